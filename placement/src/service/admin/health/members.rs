@@ -2,31 +2,33 @@
 
 use braid_proto::pb::MemberState;
 
-use super::loss::Loss;
+use super::impact::Impact;
 use super::{Findings, Rank, Scene};
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
-    let loss = |member: &MemberState| {
+    let impact = |member: &MemberState| {
         let stores = scene.beside(member);
-        (!stores.is_empty()).then(|| Loss::of(scene, &stores))
+        (!stores.is_empty()).then(|| Impact::of(scene, &stores))
     };
-    judge(scene.members, loss, found);
+    judge(scene.members, impact, found);
 }
 
-/// `loss`: what depends on the stores in the process of a member, if there are any.
-fn judge(members: &[MemberState], loss: impl Fn(&MemberState) -> Option<Loss>, found: &mut Findings) {
+/// `impact`: what depends on the stores in the process of a member, if there are any.
+fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact>, found: &mut Findings) {
     let counted = || members.iter().filter(|member| !member.learns);
     let (all, left) = (counted().count(), counted().filter(|member| member.silent.is_empty()).count());
     for member in members {
         let name = &member.name;
         if !member.silent.is_empty() {
-            let (rank, cure) = match loss(member) {
+            let (rank, cure) = match impact(member) {
                 _ if left <= all / 2 => {
                     (Rank::Outage, "Start it again; without a majority nothing can be written".to_owned())
                 }
                 None => (Rank::Warning, format!("Start it again; the other {left} are enough until then")),
-                Some(loss) if loss.since.is_empty() => (loss.rank(), loss.cure(&format!("the other {left}"))),
-                Some(loss) => (loss.rank(), format!("{}. {}", loss.cure(&format!("the other {left}")), loss.since)),
+                Some(impact) if impact.since.is_empty() => (impact.rank(), impact.cure(&format!("the other {left}"))),
+                Some(impact) => {
+                    (impact.rank(), format!("{}. {}", impact.cure(&format!("the other {left}")), impact.since))
+                }
             };
             let MemberState { peer_addr, silent, .. } = member;
             found.add(
@@ -96,15 +98,15 @@ mod tests {
             votes: true,
             ..MemberState::default()
         });
-        let said = |members: &[MemberState], loss: Option<Loss>| {
+        let said = |members: &[MemberState], impact: Option<Impact>| {
             let mut found = Findings::default();
-            judge(members, |_| loss.clone(), &mut found);
+            judge(members, |_| impact.clone(), &mut found);
             found.0.remove(0).1
         };
         let begins = |text: String, with: &str| assert!(text.starts_with(with), "{text}");
         let since = "It has been silent for 8 s".to_owned();
         begins(
-            said(&members, Some(Loss { since, ..Loss::default() })),
+            said(&members, Some(Impact { since, ..Impact::default() })),
             "n3 is down. Start it again; the other 2 serve everything until then. It has been silent for 8 s. If it is",
         );
         begins(said(&members, None), "n3 is down. Start it again; the other 2 are enough until then. If it is running");

@@ -1,6 +1,6 @@
 //! Silent, removed and slow stores, and too few stores.
 
-use super::loss::Loss;
+use super::impact::Impact;
 use super::{Findings, Scene, namesakes};
 use crate::planner::{StoreState, StoreView};
 
@@ -46,8 +46,8 @@ fn silent(scene: &Scene<'_>, store: &StoreView, found: &mut Findings) {
             ));
         }
         _ => {
-            let loss = Loss::of(scene, &[store]);
-            found.add(loss.rank(), format!("{name} is down. {}. {}", loss.cure("the others"), loss.since));
+            let impact = Impact::of(scene, &[store]);
+            found.add(impact.rank(), format!("{name} is down. {}. {}", impact.cure("the others"), impact.since));
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::planner::{StoreState, StoreView};
 
 /// What depends on the stores of a silent process.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Loss {
+pub struct Impact {
     /// Some of their regions have no quorum, or nobody has reported some keys, which may be theirs.
     pub stops: bool,
     /// Other regions have no quorum. That is not due to these stores.
@@ -22,7 +22,7 @@ pub struct Loss {
     pub since: String,
 }
 
-impl Loss {
+impl Impact {
     /// What depends on `stores`.
     pub fn of(scene: &Scene<'_>, stores: &[&StoreView]) -> Self {
         let (map, stopped) = (scene.map(), regions::without_quorum(scene.map()));
@@ -69,13 +69,14 @@ fn since(scene: &Scene<'_>, silent: &[&StoreView], held: usize) -> String {
     let seconds = silent.iter().map(|store| scene.memory.presence.silence_in_all(store.id, scene.now).as_secs()).min();
     let Some(seconds) = seconds else { return String::new() };
     let begins = format!("It has been silent for {seconds} s");
+    let rebuilt =
+        format!("the replicas of its {held} regions are rebuilt if they have a quorum and a store can take them");
     if held == 0 {
         begins
     } else if silent.iter().any(|store| store.is_lost(now_ms, down_ms_max)) {
-        format!("{begins}, so the replicas of its {held} regions are rebuilt elsewhere")
+        format!("{begins}, so {rebuilt}")
     } else {
-        let patience = down_ms_max / 1_000;
-        format!("{begins}; after {patience} s the replicas of its {held} regions are rebuilt elsewhere")
+        format!("{begins}; after {} s {rebuilt}", down_ms_max / 1_000)
     }
 }
 
@@ -85,8 +86,8 @@ mod tests {
 
     #[test]
     fn what_has_to_be_done_comes_first_and_is_as_urgent_as_what_fails() {
-        let of = |stops, full: &str, is_long| Loss { stops, full: full.to_owned(), is_long, ..Loss::default() };
-        for (loss, rank, cure) in [
+        let of = |stops, full: &str, is_long| Impact { stops, full: full.to_owned(), is_long, ..Impact::default() };
+        for (impact, rank, cure) in [
             (of(false, "", false), Rank::Warning, "Start it again; the other 2 serve everything until then"),
             (of(false, "", true), Rank::Error, "Start it again; the other 2 serve everything until then"),
             (
@@ -101,12 +102,12 @@ mod tests {
                 "Start it again, and free some space on n2 (s1): some keys cannot be read or written until then",
             ),
             (
-                Loss { others_stop: true, ..Loss::default() },
+                Impact { others_stop: true, ..Impact::default() },
                 Rank::Warning,
                 "Start it again; the other 2 serve its keys until then",
             ),
         ] {
-            assert_eq!((loss.rank(), loss.cure("the other 2").as_str()), (rank, cure), "{loss:?}");
+            assert_eq!((impact.rank(), impact.cure("the other 2").as_str()), (rank, cure), "{impact:?}");
         }
     }
 }
