@@ -179,7 +179,7 @@ impl Reach {
     /// Switches to the next endpoint. The last one may have refused a certificate that has been renewed since, or a token that it no longer
     /// knows.
     pub fn pass_over(&self) {
-        self.dial.look_again();
+        self.dial.reload_changed();
         // If it is locked, a new one is on its way.
         if let Ok(mut token) = self.token.try_lock() {
             *token = None;

@@ -186,7 +186,7 @@ impl Security {
                 looks.tick().await;
                 let (looking, announced) = (all.clone(), announced.clone());
                 let looked = tokio::task::spawn_blocking(move || {
-                    looking.iter().for_each(|credentials| credentials.look_again());
+                    looking.iter().for_each(|credentials| credentials.reload_changed());
                     tell(&looking, &announced);
                 });
                 if let Err(error) = looked.await {

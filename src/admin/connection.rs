@@ -108,7 +108,7 @@ impl Connection {
     /// Opens new connections, in case a connection itself is broken, with certificates that may have been renewed. Logs in again: tokens
     /// expire, and servers that restart forget who has used one.
     pub async fn reopen(&mut self) -> Result<()> {
-        self.dial.look_again();
+        self.dial.reload_changed();
         for door in &mut self.doors {
             *door = Door::new(&door.url, &self.dial, self.timeout)?;
         }

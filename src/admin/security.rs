@@ -37,8 +37,8 @@ impl Dial {
     }
 
     /// Reads the certificates again, because they may have been renewed. New connections use them.
-    pub fn look_again(&self) {
-        self.tls.iter().for_each(|(credentials, _)| credentials.look_again());
+    pub fn reload_changed(&self) {
+        self.tls.iter().for_each(|(credentials, _)| credentials.reload_changed());
     }
 
     /// When the first certificate expires, in seconds since 1970.

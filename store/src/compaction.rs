@@ -17,7 +17,7 @@
 //! takes nothing away from an open watch. A backup in progress makes the delay longer. Both are ignored for a compaction whose disk space
 //! somebody waits for.
 //!
-//! RocksDB drops what is below the floor whenever it compacts files anyway, through the filter in `engine/boundary.rs`. That reaches only
+//! RocksDB drops what is below the floor whenever it compacts files anyway, through `engine/compaction_filter.rs`. That reaches only
 //! files in ranges that are written to; a pass reaches the rest. It runs when at least a quarter of the history is below the floor. So the
 //! disk holds at most a third more than it must, and a row that stays is rewritten a few times in its life, not at every compaction.
 //!

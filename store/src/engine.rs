@@ -17,7 +17,7 @@
 //! - Data and apply state are written in one batch. What readers need to know besides the data is published under the same lock, so a
 //!   snapshot includes both (`region`).
 //! - A history row says from when to when it was valid, so when RocksDB compacts, it can decide from the row alone whether to drop it
-//!   (`boundary`). A delete leaves no row that hides older ones. Readers compare with the boundary afterwards.
+//!   (`compaction_filter`). A delete leaves no row that hides older ones. Readers compare with the `boundary` afterwards.
 //! - Restored keys that the region never had arrive as files of rows (`loaded`).
 //! - Lease records are stored beside the data, and so is an index of the live records that have a lease (`lease_records`, `lease_index`).
 //!
@@ -26,6 +26,7 @@
 mod apply;
 mod boundary;
 mod changes;
+mod compaction_filter;
 mod counts;
 mod events;
 mod hash;
@@ -52,8 +53,9 @@ mod tests;
 mod versions;
 
 pub use apply::Superseded;
-pub use boundary::{Boundary, Fate, fate};
+pub use boundary::Boundary;
 pub use changes::{Change, ChangeKind, Completeness};
+pub use compaction_filter::{Fate, fate};
 pub use events::{Ahead, Cursor, Moment, Page, PastEvent, known, shown};
 pub use hash::Unhashed;
 pub use key::{ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};

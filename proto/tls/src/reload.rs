@@ -1,6 +1,6 @@
 //! The certificates of a running process: read at the start, and again whenever their files have changed.
 //!
-//! 1. [`Credentials::look_again`] reads all files, and compares them with what it has read before.
+//! 1. [`Credentials::reload_changed`] reads all files, and compares them with what it has read before.
 //! 2. If they have changed, a trusted authority has expired, or the clock was set back, it builds a new configuration for the next
 //!    handshakes. Existing connections keep the old one.
 //! 3. If the new files cannot be used, the old configuration stays. The files may just be being copied, so an error is logged only if it is
@@ -172,7 +172,7 @@ impl Credentials {
     }
 
     /// Reads the files again. Blocks while it reads from disk.
-    pub fn look_again(&self) {
+    pub fn reload_changed(&self) {
         self.look_at(now());
     }
 
@@ -293,18 +293,18 @@ mod tests {
         let credentials = Credentials::load(settings).unwrap();
         let first = credentials.server().unwrap();
         assert_eq!(["localhost", "n1"].map(|host| cert_file(&credentials, host)), [None, Some("--cert-file")]);
-        credentials.look_again();
+        credentials.reload_changed();
         assert!(Arc::ptr_eq(&first, &credentials.server().unwrap()), "nothing has changed");
         // Half of a new pair.
         let new = certificate(20);
         fs::write(dir.path().join("me"), &new.certificate).unwrap();
-        credentials.look_again();
+        credentials.reload_changed();
         assert_eq!(days_left(&credentials), 10);
         write(&dir, &new);
-        credentials.look_again();
+        credentials.reload_changed();
         assert_eq!(days_left(&credentials), 20);
         fs::remove_file(dir.path().join("ca")).unwrap();
-        credentials.look_again();
+        credentials.reload_changed();
         assert!(credentials.server().is_some());
     }
 
@@ -361,7 +361,7 @@ mod tests {
         let credentials = Credentials::load(Settings::default()).unwrap();
         let has_changed = || {
             let before = credentials.client();
-            credentials.look_again();
+            credentials.reload_changed();
             !Arc::ptr_eq(&before, &credentials.client())
         };
         assert!(!has_changed());
@@ -381,7 +381,7 @@ mod tests {
         for (days, stays) in [(10, true), (1, false)] {
             let credentials = Credentials::load(own(days)).unwrap();
             let first = credentials.server().unwrap();
-            credentials.look_again();
+            credentials.reload_changed();
             assert_eq!(Arc::ptr_eq(&first, &credentials.server().unwrap()), stays, "{days}");
         }
     }

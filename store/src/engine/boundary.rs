@@ -10,32 +10,23 @@
 //! - Clients may read down to the value. The disk keeps history down to the floor, which follows some time later. So a watch that was held
 //!   up because its region lost its leader still gets the events that it has not received. So does a backup that began earlier, however
 //!   long it takes.
-//! - A filter decides row by row what to drop: versions whose successor is below the floor, and events below it. No row depends on another.
-//!   So it does not matter which files a compaction includes, and no delete leaves a marker that could disappear before the rows that it
-//!   hides (rule C2). Everything from the floor on stays, so a watch that starts there gets its events.
-//! - No read needs a version that ended exactly at the floor. But if its region is split later, the new region finds the delete at the
-//!   floor only through this version's row. So the row stays, without its value: the values of keys deleted at a revision are free once
-//!   that revision is compacted.
+//! - RocksDB drops what is below the floor while it compacts files (`compaction_filter`).
 //! - The floor is durable before any filter uses it (rule C1), and never decreases. After a start, the value equals the floor until the
 //!   store hears of the boundary again. So what a watch needs stays, even if the region's next leader has just been started. Raising the
 //!   floor early, as a raft snapshot from another store does, harms only such watches.
 //! - Filters ignore RocksDB's snapshots. Readers compare with the boundary after their last read, not before (rule C2).
 
-use std::ffi::CStr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use braid_proto::world;
 use braid_rows::{DB, WriteOptions};
-use braid_store_core::record::Head;
 use braid_store_core::view::Damaged;
 use parking_lot::Mutex;
-use rocksdb::compaction_filter::{CompactionFilter, Decision};
-use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use tokio::time::Instant;
 
-use super::key::{self, EVENTS, HISTORY, StoredKey};
-use super::scan::superseded_at;
+use super::compaction_filter::Filters;
+use super::key::{EVENTS, StoredKey};
 use super::unreadable;
 
 /// The boundary of one store.
@@ -207,144 +198,4 @@ impl Boundary {
 fn decode(row: &[u8]) -> Option<(i64, i64)> {
     let (floor, dropped) = row.split_first_chunk::<8>()?;
     Some((i64::from_be_bytes(*floor), i64::from_be_bytes(dropped.try_into().ok()?)))
-}
-
-/// What a compaction does with a row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate<'a> {
-    /// It stays unchanged.
-    Stays,
-    /// It stays, with this shorter value.
-    Shrinks(&'a [u8]),
-    /// It is dropped.
-    Goes,
-}
-
-/// What a compaction does with a row of `family` while the floor is `floor`.
-pub fn fate<'a>(family: &str, key: &[u8], value: &'a [u8], floor: i64) -> Fate<'a> {
-    match family {
-        EVENTS => fate_of_event(key, floor),
-        HISTORY => fate_of_version(value, floor),
-        _ => Fate::Stays,
-    }
-}
-
-/// A version is needed by reads below the revision that superseded it.
-fn fate_of_version(value: &[u8], floor: i64) -> Fate<'_> {
-    let mut record = value;
-    match superseded_at(&mut record) {
-        Some(ended) if ended < floor => Fate::Goes,
-        Some(ended) if ended == floor => match Head::decode(record) {
-            // A watch from the floor shows the value of a record that was written at the floor.
-            Ok((head, kept)) if head.mod_revision < floor && !kept.is_empty() => {
-                Fate::Shrinks(&value[..value.len() - kept.len()])
-            }
-            _ => Fate::Stays,
-        },
-        // A row that cannot be read stays, so that its readers can report it.
-        _ => Fate::Stays,
-    }
-}
-
-/// Marks are not events, and stay.
-fn fate_of_event(row: &[u8], floor: i64) -> Fate<'static> {
-    match key::split_event_key(row) {
-        Some((_, revision, _)) if revision < floor => Fate::Goes,
-        _ => Fate::Stays,
-    }
-}
-
-/// Creates a filter for each compaction.
-pub(super) struct Filters {
-    floor: Arc<AtomicI64>,
-    family: &'static str,
-}
-
-impl CompactionFilterFactory for Filters {
-    type Filter = Filter;
-
-    fn create(&mut self, _: CompactionFilterContext) -> Filter {
-        Filter { floor: self.floor.load(Ordering::SeqCst), family: self.family, dropped: 0 }
-    }
-
-    fn name(&self) -> &CStr {
-        c"braid.compaction"
-    }
-}
-
-/// Drops history below the floor, in one compaction.
-pub(super) struct Filter {
-    floor: i64,
-    family: &'static str,
-    dropped: u64,
-}
-
-impl CompactionFilter for Filter {
-    fn filter(&mut self, _: u32, key: &[u8], value: &[u8]) -> Decision {
-        match fate(self.family, key, value, self.floor) {
-            Fate::Stays => Decision::Keep,
-            Fate::Shrinks(left) => change_to(left),
-            Fate::Goes => {
-                self.dropped += 1;
-                Decision::Remove
-            }
-        }
-    }
-
-    fn name(&self) -> &CStr {
-        c"braid.compaction"
-    }
-}
-
-/// The decision of a filter that keeps only a part of the value that it was called with.
-#[allow(unsafe_code, reason = "rocksdb's decision wants a value that lives for ever, though it is copied at once")]
-fn change_to(part: &[u8]) -> Decision {
-    // SAFETY: RocksDB's C interface copies the bytes as soon as the filter has returned (`rocksdb_compactionfilter_t::Filter`). The value
-    // that they are part of still exists then, and nothing else uses the decision.
-    Decision::Change(unsafe { std::slice::from_raw_parts(part.as_ptr(), part.len()) })
-}
-
-impl Drop for Filter {
-    fn drop(&mut self) {
-        if self.dropped > 0 {
-            metrics::counter!("braid_history_rows_dropped_total", "family" => self.family).increment(self.dropped);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_a_read_or_a_watch_from_the_floor_on_needs_stays() {
-        let version = |made: u8, superseded: u64, value: &[u8]| {
-            let mut row = Vec::new();
-            braid_store_core::record::put_varint(&mut row, superseded);
-            braid_store_core::record::put_varint(&mut row, 0);
-            row.extend_from_slice(&[0, made, 0, 1]);
-            row.extend_from_slice(value);
-            row
-        };
-        let at = |row: &[u8], floor| match fate(HISTORY, b"", row, floor) {
-            Fate::Shrinks(left) => Some(left.to_vec()),
-            Fate::Stays => Some(row.to_vec()),
-            Fate::Goes => None,
-        };
-        let (row, empty) = (version(90, 100, b"value"), version(90, 100, b""));
-        assert_eq!(at(&row, 99), Some(row.clone()));
-        assert_eq!(at(&row, 100), Some(empty.clone()), "the row shows the event at the floor");
-        assert_eq!(at(&empty, 100), Some(empty.clone()));
-        assert_eq!([at(&row, 101), at(&empty, 101)], [None, None]);
-        let within = version(100, 100, b"value");
-        assert_eq!(at(&within, 100), Some(within.clone()), "put and deleted by one transaction: an event shows it");
-        assert_eq!(fate(HISTORY, b"", b"", 300), Fate::Stays, "a damaged row");
-        let region = braid_proto::id::RegionId(7);
-        let event = |revision| StoredKey::Event { region, revision, sub: 3 }.encode();
-        assert_eq!(fate(EVENTS, &event(299), b"", 300), Fate::Goes);
-        assert_eq!(fate(EVENTS, &event(300), b"", 300), Fate::Stays);
-        for mark in [StoredKey::EventsMark { region }, StoredKey::AppliedMark { region }, StoredKey::Boundary] {
-            assert_eq!(fate(EVENTS, &mark.encode(), b"", i64::MAX), Fate::Stays, "{mark:?}");
-        }
-    }
 }

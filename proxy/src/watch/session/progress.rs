@@ -1,0 +1,147 @@
+//! The progress of a client's watches: periodic notifications of single ones (`progress_notify`), and reports on all (`progress_request`).
+//!
+//! A report has a revision that every watch has reached. If newer events were sent in the meantime, or watches were added, it is tried once
+//! more at the newest of these events, and newer ones are held back for that short time. So the revisions that a client sees never go back.
+
+use std::mem;
+use std::sync::atomic::Ordering;
+
+use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+
+use super::{NO_WATCH, Order, Purpose, Session};
+use crate::watch::SubscriptionId;
+use crate::watch::wire::Response;
+
+/// The state of a report on all watches.
+pub(super) enum Report {
+    None,
+    /// Waits for the watches to reach this revision. Only those with subscriptions below the second value count.
+    Waiting(i64, SubscriptionId),
+    /// The same, while events above the revision are held back.
+    Held(i64, SubscriptionId),
+}
+
+impl Report {
+    /// Whether a watch is too new to be part of the report, so that its events have to follow it.
+    pub(super) fn leaves_out(&self, subscription: SubscriptionId) -> bool {
+        matches!(self, Report::Held(_, limit) if subscription >= *limit)
+    }
+}
+
+impl Session {
+    /// Processes the result of an [`Order::Reach`]: the subscriptions that have reached `revision` in time.
+    pub fn reached(&mut self, purpose: Purpose, revision: i64, subscriptions: &[SubscriptionId]) {
+        for subscription in subscriptions {
+            if let Some(watch) = self.watches.get_mut(subscription) {
+                watch.done = watch.done.max(revision);
+            }
+        }
+        match purpose {
+            Purpose::Notices => self.send_notices(subscriptions),
+            Purpose::Report if matches!(self.report, Report::Waiting(at, _) if at == revision) => self.advance_report(),
+            Purpose::HeldReport if matches!(self.report, Report::Held(at, _) if at == revision) => {
+                self.advance_report()
+            }
+            // Its report is already over.
+            Purpose::Report | Purpose::HeldReport => {}
+        }
+    }
+
+    /// Progress notifications are due.
+    pub fn notices_due(&mut self) {
+        if self.notices || !self.due.is_empty() {
+            return;
+        }
+        for (subscription, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.notify) {
+            if mem::replace(&mut watch.idle, true) {
+                self.due.push(*subscription);
+            }
+        }
+        // Replaces the random order of the hash map by the order of creation.
+        self.due.sort_unstable();
+    }
+
+    fn send_notices(&mut self, reached: &[SubscriptionId]) {
+        self.notices = false;
+        if matches!(self.report, Report::Held(..)) {
+            // They would be sent after the report, which covers more. A watch without a notification stays idle until the next round.
+            return;
+        }
+        for subscription in reached {
+            if let Some(watch) = self.watches.get(subscription).filter(|watch| watch.idle)
+                && self.outbox.room() > 0
+            {
+                let (watch_id, revision) = (watch.id, watch.done);
+                self.outbox.notice(Response { watch_id, revision, ..Default::default() });
+            }
+        }
+    }
+
+    /// The client requests a report on all its watches. `revision` is a bound taken since. As in etcd, there is no response while a watch
+    /// has not started yet, or was ended by a compaction and not cancelled since.
+    pub(super) fn request_report(&mut self, revision: i64) {
+        if !matches!(self.report, Report::None) {
+            self.report_again = true;
+            return;
+        }
+        let ended = self.compacted > 0;
+        if ended || self.watches.is_empty() || self.watches.values().any(|watch| watch.start > revision) {
+            return;
+        }
+        self.report = Report::Waiting(revision, self.next_name());
+        self.order_reach(Purpose::Report, revision);
+    }
+
+    fn order_reach(&mut self, purpose: Purpose, revision: i64) {
+        let mut subscriptions: Vec<_> = self.watches.keys().copied().collect();
+        subscriptions.sort_unstable();
+        self.orders.push(Order::Reach(purpose, revision, subscriptions));
+    }
+
+    fn next_name(&self) -> SubscriptionId {
+        SubscriptionId(self.names.load(Ordering::Relaxed))
+    }
+
+    fn advance_report(&mut self) {
+        match self.report {
+            Report::None => {}
+            Report::Waiting(revision, limit) if self.lags(revision, limit) => self.end_report(None),
+            Report::Waiting(revision, _) => {
+                let newest = self.outbox.newest();
+                if newest <= revision && !self.lags(revision, self.next_name()) {
+                    return self.end_report(Some(revision));
+                }
+                let revision = revision.max(newest);
+                if self.watches.values().any(|watch| watch.start > revision) {
+                    return self.end_report(None);
+                }
+                self.report = Report::Held(revision, self.next_name());
+                self.outbox.hold(revision);
+                self.order_reach(Purpose::HeldReport, revision);
+            }
+            Report::Held(revision, limit) => {
+                let revision = (!self.lags(revision, limit)).then_some(revision);
+                self.end_report(revision);
+            }
+        }
+    }
+
+    /// Whether a watch with a subscription below `limit` has not reached `revision`.
+    fn lags(&self, revision: i64, limit: SubscriptionId) -> bool {
+        self.watches.iter().any(|(subscription, watch)| *subscription < limit && watch.done < revision)
+    }
+
+    /// Ends the current report, with or without a response. In the latter case, the client asks again.
+    pub(super) fn end_report(&mut self, revision: Option<i64>) {
+        if matches!(self.report, Report::None) {
+            return;
+        }
+        self.report = Report::None;
+        let revision = revision.filter(|_| !self.watches.is_empty());
+        let report = revision.map(|revision| Response { watch_id: NO_WATCH, revision, ..Default::default() });
+        self.outbox.release(report);
+        if mem::take(&mut self.report_again) {
+            self.pending.push_back(RequestUnion::ProgressRequest(Default::default()));
+        }
+    }
+}
