@@ -9,6 +9,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"os"
@@ -72,7 +73,12 @@ func (s *apiServer) ready() error {
 // Says in the place of a controller how many pods of a StatefulSet there are, and how many of them are ready.
 func (s *apiServer) podsReady(set string, all, ready int) error {
 	status := fmt.Sprintf(`{"status": {"replicas": %d, "readyReplicas": %d}}`, all, ready)
-	return s.ask(http.MethodPatch, "apis/apps/v1/namespaces/"+namespace+"/statefulsets/"+set+"/status", status)
+	return s.ask(http.MethodPatch, statefulSet(set)+"/status", status)
+}
+
+// The page of a StatefulSet.
+func statefulSet(name string) string {
+	return "apis/apps/v1/namespaces/" + namespace + "/statefulsets/" + name
 }
 
 // Makes the claim of a disk that an earlier release has left.
@@ -84,11 +90,17 @@ func (s *apiServer) claim(name, release string) error {
 }
 
 func (s *apiServer) ask(method, page, change string) error {
+	_, err := s.read(method, page, change)
+	return err
+}
+
+// Returns the answer to a request.
+func (s *apiServer) read(method, page, change string) (string, error) {
 	anybody := &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
 	client := http.Client{Transport: anybody, Timeout: 10 * time.Second}
 	request, err := http.NewRequest(method, "https://127.0.0.1:"+s.port+"/"+page, strings.NewReader(change))
 	if err != nil {
-		return err
+		return "", err
 	}
 	request.Header.Set("Authorization", "Bearer "+token)
 	content := "application/merge-patch+json"
@@ -98,13 +110,14 @@ func (s *apiServer) ask(method, page, change string) error {
 	request.Header.Set("Content-Type", content)
 	answer, err := client.Do(request)
 	if err != nil {
-		return err
+		return "", err
 	}
-	answer.Body.Close()
+	defer answer.Body.Close()
 	if answer.StatusCode != http.StatusOK && answer.StatusCode != http.StatusCreated {
-		return fmt.Errorf("/%s says %s", page, answer.Status)
+		return "", fmt.Errorf("/%s says %s", page, answer.Status)
 	}
-	return nil
+	body, err := io.ReadAll(answer.Body)
+	return string(body), err
 }
 
 // With it the server signs tokens of pods, of which there are none.

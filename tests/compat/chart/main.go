@@ -47,6 +47,9 @@ func check(braid, tools, chart string) (failed error) {
 	if err := helm.knowsOthers(); err != nil {
 		return err
 	}
+	if err := firstYear(helm, server); err != nil {
+		return fmt.Errorf("changes of values: %w", err)
+	}
 	if err := servers(helm, server, braid, filepath.Join(dir, "servers")); err != nil {
 		return fmt.Errorf("three servers: %w", err)
 	}

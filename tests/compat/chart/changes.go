@@ -1,0 +1,95 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+)
+
+// What people change in their first year, as the manual says. These are no dry runs, because only a real upgrade shows whether the API
+// server takes the change.
+func firstYear(helm *helm, server *apiServer) error {
+	if err := changeServers(&release{helm, server, "year"}); err != nil {
+		return err
+	}
+	return changeParts(&release{helm, server, "grown"})
+}
+
+func changeServers(r *release) error {
+	const set = "year-braid"
+	if _, err := r.helm.install(r.name, "image.repository=registry.example/braid"); err != nil {
+		return err
+	}
+	for _, change := range []struct{ values, shows string }{
+		{"image.tag=next", `"registry.example/braid:next"`},
+		{"image.pullSecrets={registry}", `"imagePullSecrets"`},
+		{"servers.resources.limits.memory=4Gi", `"4Gi"`},
+		{"servers.flags.auto-compaction-retention=1h", "--auto-compaction-retention=1h"},
+		{"spread.hosts=preferred,spread.zones=required", "DoNotSchedule"},
+		{"pods.nodeSelector.pool=fast,pods.priorityClassName=high,pods.annotations.team=data", `"pool":"fast"`},
+		{"service.type=LoadBalancer,monitoring.dashboards=true,backup.to=s3://bucket/braid,backup.secret=backup", ""},
+		{"service.type=ClusterIP,backup.schedule=@daily,backup.keep=7d", ""},
+		{"servers.disk.size=20480Mi", `"storage":"20Gi"`},
+		{"tls.peers.secret=peers,tls.clients.secret=clients,servers.flags.peer-tls-optional=true", "--peer-tls-optional=true"},
+		{"servers.flags.peer-tls-optional=false", "--peer-tls-optional=false"},
+		{"servers.replicas=4,servers.members=4", `"replicas":4`},
+	} {
+		if err := errors.Join(r.change(change.values), r.shows(set, change.shows)); err != nil {
+			return err
+		}
+	}
+	// Larger disks. There are no pods here that would have to be kept.
+	if err := r.server.ask(http.MethodDelete, statefulSet(set), ""); err != nil {
+		return err
+	}
+	return errors.Join(r.change("servers.disk.size=40Gi"), r.shows(set, `"storage":"40Gi"`, `"replicas":4`, "braid:next"))
+}
+
+// No job ever runs here. So each drain is one that has not ended, and no store may go.
+func changeParts(r *release) error {
+	const set = "grown-braid-store"
+	if _, err := r.helm.install(r.name, "shape=parts"); err != nil {
+		return err
+	}
+	if err := errors.Join(r.change("stores.replicas=5,proxies.replicas=3"), r.shows(set, `"replicas":5`)); err != nil {
+		return err
+	}
+	if err := refused(r.change("stores.replicas=4"), "pre-upgrade hooks failed"); err != nil {
+		return err
+	}
+	_, err := r.helm.run("rollback", r.name, "1", hookTimeout)
+	if err := refused(err, "timed out waiting"); err != nil {
+		return err
+	}
+	return r.shows(set, `"replicas":5`)
+}
+
+const hookTimeout = "--timeout=2s"
+
+// A release, and the API server that has it.
+type release struct {
+	helm   *helm
+	server *apiServer
+	name   string
+}
+
+// Changes some values, and keeps the others.
+func (r *release) change(values string) error {
+	_, err := r.helm.run("upgrade", r.name, r.helm.chart, "--reset-then-reuse-values", hookTimeout, "--set", values)
+	return err
+}
+
+// Whether the JSON of a StatefulSet has all of `parts`.
+func (r *release) shows(set string, parts ...string) error {
+	object, err := r.server.read(http.MethodGet, statefulSet(set), "")
+	if err != nil {
+		return err
+	}
+	for _, part := range parts {
+		if !strings.Contains(object, part) {
+			return fmt.Errorf("%s lacks %s: %s", set, part, object)
+		}
+	}
+	return nil
+}
