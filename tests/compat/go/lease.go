@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -46,7 +47,9 @@ func (l *lease) round(ctx context.Context, _ int) error {
 }
 
 func (l *lease) end(ctx context.Context) error {
-	if _, err := l.client.Revoke(ctx, l.id); err != nil {
+	// If a leader changes meanwhile, the client repeats the revocation by itself, and finds no lease. The last round has
+	// shown that there was one.
+	if _, err := l.client.Revoke(ctx, l.id); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return err
 	}
 	left, err := l.client.Get(ctx, "leased")
