@@ -8,10 +8,22 @@ const pick = (name, options) => el("select", { name }, options.map(([value, text
 export const title = (store) => `${store.name} (s${store.store.id})`;
 const isUp = (store) => store.state === "up";
 
-export const drain = (store, redraw) => ask(`Drain ${title(store)}`,
-  `Its ${count(store.replicas)} replicas (${size(store.bytes)}) are copied to other stores one by one, and its ${count(store.leaders)} leaders `
-  + "are moved away first. Clients only notice the load. You can stop the drain at any time. Afterwards the store can be removed.", [],
-  "Drain", () => order("StoreSet", { store_id: store.store.id, drain: true }, `Draining ${title(store)}`, redraw));
+// The title of the store with this id. A removed store is not among `stores`, but may still have replicas.
+export function titleOf(id, stores) {
+  const store = stores.find((store) => store.store.id === id);
+  return store ? title(store) : `s${id}`;
+}
+
+// `replicas`: how many each region has.
+export function drain(store, stores, replicas, redraw) {
+  const others = stores.filter((other) => other !== store && !other.drain && other.state !== "down").length;
+  return ask(`Drain ${title(store)}`,
+    others < replicas && store.replicas
+      ? `Its replicas have nowhere to go: without it there are ${others} stores for ${replicas} replicas of each region. Add a store first.`
+      : `Its ${count(store.replicas)} replicas (${size(store.bytes)}) are copied to other stores one by one, and its ${count(store.leaders)} leaders `
+        + "are moved away first. Clients only notice the load. You can stop the drain at any time. Afterwards the store can be removed.", [],
+    "Drain", () => order("StoreSet", { store_id: store.store.id, drain: true }, `Draining ${title(store)}`, redraw));
+}
 
 export const keep = (store, redraw) => ask(`Stop draining ${title(store)}`, "Replicas that have not moved yet stay, and others may come back.", [],
   "Stop draining", () => order("StoreSet", { store_id: store.store.id, drain: false }, `The drain of ${title(store)} has stopped`, redraw));
@@ -33,7 +45,7 @@ export const split = (region, redraw) => ask(`Split r${region.id}`,
 export const lead = (region, leader, stores, redraw) => ask(`Transfer the leader of r${region.id}`,
   "The other store takes over as soon as it has caught up. Writes wait for some milliseconds.",
   [["Store", pick("store", voters(region, stores).filter((store) => store.store.id !== leader).map((store) => [store.store.id, title(store)]))]], "Transfer",
-  ({ store }) => order("RegionTransferLeader", { region_id: region.id, to_store: store }, `s${store} now leads r${region.id}`, redraw));
+  ({ store }) => order("RegionTransferLeader", { region_id: region.id, to_store: store }, `${titleOf(store, stores)} now leads r${region.id}`, redraw));
 
 export function move(region, bytes, stores, redraw) {
   const held = region.peers.map((peer) => peer.store_id);

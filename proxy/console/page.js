@@ -26,11 +26,11 @@ export const tag = (text, kind = "") => el("span", { class: `tag ${kind}` }, tex
 export const facts = (list) => el("div", { class: "facts" },
   list.map(([name, value]) => el("div", {}, el("b", {}, value), el("span", { class: "soft" }, name))));
 
-export function bar(part, whole) {
+export function bar(part, whole, kind = "") {
   const share = Math.min(100, whole ? (100 * part) / whole : 0);
   const filled = el("i");
   filled.style.width = `${share}%`;
-  return el("span", { class: "bar", title: `${share.toFixed(1)} %` }, filled);
+  return el("span", { class: `bar ${kind}`, title: `${share.toFixed(1)} %` }, filled);
 }
 
 let silence;

@@ -14,9 +14,10 @@ const PAGE = 50;
 export async function show(path, { redraw }) {
   const [from, given] = path.split("\n");
   const start = given || (from && internal(keyBytes(from)));
-  const [{ stores = [] }, { regions = [] }, { operators = [] }, { schedulers = [] }] = await Promise.all([
+  const [{ stores = [] }, { regions = [] }, { operators = [] }, { schedulers = [], settings = [] }] = await Promise.all([
     admin("StoreList"), admin("RegionList", { start, limit: PAGE + 1 }), admin("OperatorList"), admin("SchedulerList")]);
   const there = stores.filter((store) => store.state !== "removed");
+  const replicas = Number(settings.find((setting) => setting.name === "replicas").value);
   return [
     el("h1", {}, "Stores"),
     table([
@@ -25,9 +26,9 @@ export async function show(path, { redraw }) {
       ["Leaders", (store) => count(store.leaders), "number"],
       ["Replicas", (store) => count(store.replicas), "number"],
       ["Operations/s", (store) => count(store.ops_per_second), "number"],
-      ["Data", (store) => [bar(Number(store.stats?.used_bytes), Number(store.stats?.capacity_bytes)), size(store.stats?.used_bytes)]],
+      ["Data", ({ stats = {} }) => [bar(Number(stats.used_bytes), Number(stats.capacity_bytes), stats.full && "error"), size(stats.used_bytes)]],
       ["Free", (store) => size(store.stats?.available_bytes), "number"],
-      ["", (store) => storeButtons(store, redraw)],
+      ["", (store) => storeButtons(store, there, replicas, redraw)],
     ], there),
     el("h2", {}, "Moving"),
     table([
@@ -64,9 +65,10 @@ function state(store) {
   ].flat().filter(Boolean);
 }
 
-function storeButtons(store, redraw) {
+function storeButtons(store, stores, replicas, redraw) {
+  const drain = () => actions.drain(store, stores, replicas, redraw);
   const button = (text, act, danger) => [el("button", { class: danger && "danger", onclick: () => act(store, redraw) }, text), " "];
-  return [store.drain ? button("Stop draining", actions.keep) : button("Drain", actions.drain),
+  return [store.drain ? button("Stop draining", actions.keep) : button("Drain", drain),
     (store.state !== "up" || !store.replicas) && button("Remove", actions.remove, true)].flat().filter(Boolean);
 }
 
@@ -74,7 +76,7 @@ function regionTable(listed, stores, redraw) {
   const regions = listed.slice(0, PAGE).map((state, at) => ({ ...state, ...state.report, next: listed[at + 1]?.report.region }));
   const where = (row) => (row.region.peers || []).flatMap((peer) => {
     const ill = (row.down_peers || []).includes(peer.id) ? "error" : (row.catching_up || []).includes(peer.id) ? "warning" : "";
-    return [tag(`s${peer.store_id}`, peer.store_id === row.leader_store ? "good" : ill), " "];
+    return [tag(actions.titleOf(peer.store_id, stores), peer.store_id === row.leader_store ? "good" : ill), " "];
   });
   const buttons = (row) => [
     ["Split", () => actions.split(row.region, redraw)],

@@ -63,6 +63,11 @@ fn every_screen_answers_its_question() {
 
     screen("Regions");
     browser.reads("Schedulers");
+    // Stores have their names in the table of regions, too.
+    browser.click("//td/span[contains(@class, 'tag')][starts-with(text(), 'n3 (s')]");
+    button("Drain");
+    browser.reads("there are 2 stores for 3 replicas of each region. Add a store first.");
+    button("Cancel");
     button("Split");
     browser.types("//dialog//input[@name='key']", "config/");
     browser.click("//dialog//button[text()='Split']");
