@@ -80,8 +80,8 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, old_side_i
     let Err(why) = moved else {
         say(format_args!(
             "clients can use the new cluster, from revision {} on; writes were refused for {:.1} s. The old side \
-             still refuses writes; braid migrate follow keeps it in sync from now on, and braid migrate undo reverts \
-             the cut-over",
+             still refuses writes; unless it has users, braid migrate follow keeps it in sync from now on. braid \
+             migrate undo reverts the cut-over",
             notes.said()?.opened,
             begun.elapsed().as_secs_f64()
         ));

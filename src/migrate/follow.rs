@@ -17,7 +17,7 @@ use super::distance::Distance;
 use super::filling::{Filling, steps};
 use super::notes::{MoveState, Notes, Stage};
 use super::sides::{NEW, OLD, Sides};
-use super::{back, fence};
+use super::{back, fence, gate};
 use crate::args::types::Url;
 use crate::backup::say;
 use crate::reach::Unanswered;
@@ -109,6 +109,12 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
         old.revision,
         said.revision
     );
+    if matches!(said.stage, Stage::Begun | Stage::Following) && gate::has_users(&sides.old).await.context(OLD)? {
+        say(format_args!(
+            "{OLD} has users, so it cannot be kept in sync after the cut-over. Once clients have written to the new \
+             cluster, only a snapshot takes their writes back to etcd"
+        ));
+    }
     match said.stage {
         Stage::Begun => {}
         Stage::Following => return must_be_ours(sides, &said).await,

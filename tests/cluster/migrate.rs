@@ -313,7 +313,9 @@ fn what_cannot_move_says_why_and_changes_nothing() {
     assert!(this.run(&["cut-over"]).1.contains("--user"));
     // Killed where both sides are closed, or nearly: it is called again.
     let running = Running::start(&mut this.command(&["cut-over", "--user", "root:secret"]));
-    while !running.line().contains("refuses writes from now on") {}
+    let before: String =
+        (0..).map(|_| running.line()).take_while(|line| !line.contains("refuses writes from now on")).collect();
+    assert!(before.contains("has users, so it cannot be kept in sync"), "{before}");
     running.kill();
     assert!(this.run(&["follow", "--user", "root:secret"]).1.contains("a cut-over was interrupted"));
     let (done, said) = this.run(&["cut-over", "--user", "root:secret"]);
