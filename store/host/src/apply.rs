@@ -331,79 +331,84 @@ impl Delegate {
     ) {
         self.state.applied_index = entry.index;
         self.state.applied_term = entry.term;
-        match admin {
+        let (region, index) = (self.handle.id(), entry.index);
+        let outcome = match admin {
             Admin::Compact(compact) => {
-                if compact.index > self.state.truncated_index && compact.index < entry.index {
+                if compact.index > self.state.truncated_index && compact.index < index {
                     self.state.truncated_index = compact.index;
                     self.state.truncated_term = compact.term;
                     metrics::counter!("braid_raft_log_truncations_total").increment(1);
                     changed.effect.truncated = Some((compact.index, compact.term));
                 }
                 self.write_state(core);
-                self.tell(done, Outcome::Applied);
+                Outcome::Applied
             }
             Admin::Split(split) => {
                 changed.effect.reshaped = true;
-                let halves = refuse_frozen(self.handle.frozen()).and_then(|()| halves(&self.handle.region(), &split));
-                match halves {
+                match refuse_frozen(self.handle.frozen()).and_then(|()| halves(&self.handle.region(), &split)) {
                     Ok((parent, child)) => {
                         host.add(self.split(core, parent, child));
-                        self.tell(done, Outcome::Applied);
+                        Outcome::Applied
                     }
                     Err(why) => {
-                        tracing::warn!(region = self.handle.id(), index = entry.index, why, "split refused at apply");
-                        self.write_state(core);
-                        self.tell(done, Outcome::Dropped);
+                        tracing::warn!(region, index, why, "split refused at apply");
+                        self.skip(core)
                     }
                 }
             }
             Admin::Freeze(_) | Admin::Thaw(_) | Admin::Merge(_) | Admin::Bump(_) => {
                 changed.effect.reshaped |= matches!(admin, Admin::Freeze(_));
-                match self.apply_merge(core, &admin, host) {
-                    Some(outcome) => self.tell(done, outcome),
-                    None => changed.absorbed = true,
-                }
+                let Some(outcome) = self.apply_merge(core, &admin, host) else {
+                    changed.absorbed = true;
+                    return;
+                };
+                outcome
             }
             Admin::Force(force) => match forced(&self.handle.region(), &force) {
                 Ok((region, changes)) => {
                     self.change_peers(core, region);
                     changed.effect.changes.extend(changes);
-                    self.tell(done, Outcome::Applied);
+                    Outcome::Applied
                 }
                 Err(why) => {
-                    tracing::info!(
-                        region = self.handle.id(),
-                        index = entry.index,
-                        why,
-                        "the region does not continue from one copy"
-                    );
-                    self.write_state(core);
-                    self.tell(done, Outcome::Dropped);
+                    tracing::info!(region, index, why, "the region does not continue from one copy");
+                    self.skip(core)
                 }
             },
-            Admin::Change(change) => match self.change(&change) {
-                // The stored region stays as it was, because the tombstone is made from it.
-                Ok(region) if region.peer(PeerId(self.handle.0.peer.id)).is_none() => {
-                    tracing::info!(region = region.id, epoch = %region.region_epoch(), "this peer was removed");
-                    changed.removed = true;
-                }
-                Ok(region) => {
-                    self.change_peers(core, region);
-                    changed.effect.changes.push(change);
-                    self.tell(done, Outcome::Applied);
-                }
-                Err(why) => {
-                    tracing::warn!(
-                        region = self.handle.id(),
-                        index = entry.index,
-                        why,
-                        "change of peers refused at apply"
-                    );
-                    self.write_state(core);
-                    self.tell(done, Outcome::Dropped);
-                }
-            },
+            Admin::Change(change) => {
+                let Some(outcome) = self.apply_change(core, change, changed) else { return };
+                outcome
+            }
+        };
+        self.tell(done, outcome);
+    }
+
+    /// Applies a change of peers. `None`: it removes this peer.
+    fn apply_change(&self, core: &Core, change: Change, changed: &mut Changed) -> Option<Outcome> {
+        match self.change(&change) {
+            // The stored region stays as it was, because the tombstone is made from it.
+            Ok(region) if region.peer(PeerId(self.handle.0.peer.id)).is_none() => {
+                tracing::info!(region = region.id, epoch = %region.region_epoch(), "this peer was removed");
+                changed.removed = true;
+                None
+            }
+            Ok(region) => {
+                self.change_peers(core, region);
+                changed.effect.changes.push(change);
+                Some(Outcome::Applied)
+            }
+            Err(why) => {
+                let (region, index) = (self.handle.id(), self.state.applied_index);
+                tracing::warn!(region, index, why, "change of peers refused at apply");
+                Some(self.skip(core))
+            }
         }
+    }
+
+    /// Passes over an entry that every replica refuses.
+    fn skip(&self, core: &Core) -> Outcome {
+        self.write_state(core);
+        Outcome::Dropped
     }
 
     /// The region after the change, or why the change is refused.

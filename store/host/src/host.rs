@@ -333,33 +333,7 @@ impl Host {
                 return Err(format!("{} is being installed by a raft snapshot; try again", busy.region_id()));
             }
         }
-        let mut new: Vec<Region> = Vec::new();
-        let mut seen = HashSet::new();
-        for region in regions {
-            if table.get(region.id).is_some() || !seen.insert(region.id) {
-                continue;
-            }
-            let own = region.peer_on(host).expect("checked").id;
-            if self.core.missed.lock().get(&region.id).is_some_and(|(_, lost)| lost.id >= own) {
-                let id = region.region_id();
-                return Err(format!("{id} had a peer here that has lost data and was given up; it cannot come back"));
-            }
-            if self.core.buried(region.id).is_some_and(|buried| buried >= own) {
-                tracing::info!(
-                    region = region.id,
-                    peer = own,
-                    "region not created again, because this peer was removed from it"
-                );
-                continue;
-            }
-            if let Some(other) = table.overlapping(&region.range(), region.id) {
-                return Err(format!("{} would overlap r{other}", region.region_id()));
-            }
-            new.push(region);
-        }
-        if let Some((one, other)) = overlap(&new) {
-            return Err(format!("{one} would overlap {other}"));
-        }
+        let new = self.core.yet_to_create(&table, regions)?;
         if new.is_empty() {
             return Ok(());
         }
@@ -562,6 +536,38 @@ fn post_boxes(workers: usize, bell: &dyn Fn() -> Arc<Bell>, apply: &Ringing<Appl
 }
 
 impl Core {
+    /// Those of `regions` that have no peer here and never had this one. Fails if one of them cannot be created.
+    fn yet_to_create(&self, table: &RegionTable, regions: Vec<Region>) -> Result<Vec<Region>, String> {
+        let mut new: Vec<Region> = Vec::new();
+        let mut seen = HashSet::new();
+        for region in regions {
+            if table.get(region.id).is_some() || !seen.insert(region.id) {
+                continue;
+            }
+            let own = region.peer_on(StoreId(self.env.host_id)).expect("checked").id;
+            if self.missed.lock().get(&region.id).is_some_and(|(_, lost)| lost.id >= own) {
+                let id = region.region_id();
+                return Err(format!("{id} had a peer here that has lost data and was given up; it cannot come back"));
+            }
+            if self.buried(region.id).is_some_and(|buried| buried >= own) {
+                tracing::info!(
+                    region = region.id,
+                    peer = own,
+                    "region not created again, because this peer was removed from it"
+                );
+                continue;
+            }
+            if let Some(other) = table.overlapping(&region.range(), region.id) {
+                return Err(format!("{} would overlap r{other}", region.region_id()));
+            }
+            new.push(region);
+        }
+        if let Some((one, other)) = overlap(&new) {
+            return Err(format!("{one} would overlap {other}"));
+        }
+        Ok(new)
+    }
+
     /// Adds a region to the table.
     fn enter(&self, table: &mut RegionTable, region: &Region, apply: Option<ApplyState>) -> PeerHandle {
         let own = *region.peer_on(StoreId(self.env.host_id)).expect("checked: the region has a peer here");

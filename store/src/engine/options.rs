@@ -48,80 +48,53 @@ pub struct EngineOptions {
 pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<ColumnFamilyDescriptor> {
     // A cache without locks, because every point read uses it several times. It estimates the size of an entry by itself (0).
     let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
-    let common = |memtable_bytes| {
-        let mut family = Options::default();
-        family.set_compression_type(DBCompressionType::Lz4);
-        family.set_write_buffer_size(memtable_bytes);
-        family.set_max_write_buffer_number(MEMTABLES_MAX);
-        family.set_level_compaction_dynamic_level_bytes(true);
-        family.set_level_zero_slowdown_writes_trigger(LEVEL0_BRAKES.0);
-        family.set_level_zero_stop_writes_trigger(LEVEL0_BRAKES.1);
+    let family = |name| {
+        let mut family = common(name, options.memtable_bytes, &cache);
         family.set_disable_auto_compactions(boundary.compactions_wait());
-        family
-    };
-    let blocks = |family| {
-        let mut blocks = blocks_of(family);
-        blocks.set_block_cache(&cache);
-        // Limited by the cache, no matter how much data the store has.
-        blocks.set_cache_index_and_filter_blocks(true);
-        blocks.set_cache_index_and_filter_blocks_with_high_priority(true);
-        blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        blocks
-    };
-
-    // Both are written at random places, which is cheaper with huge pages. A small memtable would be a single block.
-    let scattered = |memtable_bytes| {
-        let mut family = common(memtable_bytes);
-        if memtable_bytes >= 8 * MEMTABLE_BLOCK_BYTES {
-            family.set_arena_block_size(MEMTABLE_BLOCK_BYTES);
+        if matches!(name, HISTORY | EVENTS) {
+            family.set_target_file_size_base(HISTORY_FILE_BYTES);
+            family.set_level_zero_file_num_compaction_trigger(HISTORY_LEVEL0_FILES);
+            family.set_compaction_filter_factory(boundary.filter(name));
         }
-        family
+        ColumnFamilyDescriptor::new(name, family)
     };
+    [LATEST, HISTORY, EVENTS, LOCKS, LEASES, ATTACHED].map(family).into()
+}
 
-    let mut latest = scattered(options.memtable_bytes);
-    latest.set_block_based_table_factory(&blocks(LATEST));
-    latest.set_memtable_whole_key_filtering(true);
-    latest.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
-    latest.add_compact_on_deletion_collector_factory(DELETES_COMPACTED.0, DELETES_COMPACTED.1, 0.5);
+/// The options of a column family that do not depend on the compaction boundary.
+fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
+    let mut family = Options::default();
+    family.set_compression_type(DBCompressionType::Lz4);
+    family.set_max_write_buffer_number(MEMTABLES_MAX);
+    family.set_level_compaction_dynamic_level_bytes(true);
+    family.set_level_zero_slowdown_writes_trigger(LEVEL0_BRAKES.0);
+    family.set_level_zero_stop_writes_trigger(LEVEL0_BRAKES.1);
 
-    let mut history = scattered(options.memtable_bytes);
-    history.set_block_based_table_factory(&blocks(HISTORY));
-    set_prefix(&mut history, HISTORY);
-    history.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
-    history.set_target_file_size_base(HISTORY_FILE_BYTES);
-    history.set_level_zero_file_num_compaction_trigger(HISTORY_LEVEL0_FILES);
-    history.set_compaction_filter_factory(boundary.filter(HISTORY));
+    let mut blocks = blocks_of(name);
+    blocks.set_block_cache(cache);
+    // Limited by the cache, no matter how much data the store has.
+    blocks.set_cache_index_and_filter_blocks(true);
+    blocks.set_cache_index_and_filter_blocks_with_high_priority(true);
+    blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    family.set_block_based_table_factory(&blocks);
+    set_prefix(&mut family, name);
 
-    let mut events = common(options.memtable_bytes / 4);
-    events.set_block_based_table_factory(&blocks(EVENTS));
-    events.set_target_file_size_base(HISTORY_FILE_BYTES);
-    events.set_level_zero_file_num_compaction_trigger(HISTORY_LEVEL0_FILES);
-    events.set_compaction_filter_factory(boundary.filter(EVENTS));
-
-    let mut locks = common(options.memtable_bytes / 4);
-    locks.set_block_based_table_factory(&blocks(LOCKS));
-
-    let mut leases = common(options.memtable_bytes / 4);
-    leases.set_block_based_table_factory(&blocks(LEASES));
-    // Records are written and removed again. A new leader reads all of them, and must not have to step over the removed ones.
-    leases.add_compact_on_deletion_collector_factory(DELETES_COMPACTED.0, DELETES_COMPACTED.1, 0.5);
-
-    let mut attached = common(options.memtable_bytes / 4);
-    attached.set_block_based_table_factory(&blocks(ATTACHED));
-    set_prefix(&mut attached, ATTACHED);
-    attached.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
-    // Every row is deleted once, and many of them at the same moment. A walk over a lease only meets tombstones of that lease, because it
-    // ends where the next one begins. Files of tombstones are compacted anyway, because nothing else frees their space.
-    attached.add_compact_on_deletion_collector_factory(DELETES_COMPACTED.0, DELETES_COMPACTED.1, 0.5);
-
-    vec![
-        ColumnFamilyDescriptor::new(LATEST, latest),
-        ColumnFamilyDescriptor::new(HISTORY, history),
-        ColumnFamilyDescriptor::new(EVENTS, events),
-        ColumnFamilyDescriptor::new(LOCKS, locks),
-        ColumnFamilyDescriptor::new(LEASES, leases),
-        ColumnFamilyDescriptor::new(ATTACHED, attached),
-    ]
+    let is_large = matches!(name, LATEST | HISTORY);
+    family.set_write_buffer_size(if is_large { memtable_bytes } else { memtable_bytes / 4 });
+    // Both are written at random places, which is cheaper with huge pages. A small memtable would be a single block.
+    if is_large && memtable_bytes >= 8 * MEMTABLE_BLOCK_BYTES {
+        family.set_arena_block_size(MEMTABLE_BLOCK_BYTES);
+    }
+    family.set_memtable_whole_key_filtering(name == LATEST);
+    if matches!(name, LATEST | HISTORY | ATTACHED) {
+        family.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
+    }
+    // A new leader reads all lease records, and must not have to step over the removed ones. Rows of `attached` are deleted once each, many
+    // of them at the same moment, and nothing else frees their space.
+    if matches!(name, LATEST | LEASES | ATTACHED) {
+        family.add_compact_on_deletion_collector_factory(DELETES_COMPACTED.0, DELETES_COMPACTED.1, 0.5);
+    }
+    family
 }
 
 /// The options for files of rows that are created outside the database, which takes them in unchanged.
