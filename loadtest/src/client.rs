@@ -111,11 +111,16 @@ impl Address {
 
     /// Connects at the first call, and again after every lost connection. Must be called inside a runtime.
     pub fn connect_lazy(&self) -> Kv {
+        unlimited(self.channel_lazy())
+    }
+
+    /// The same, for any service.
+    pub fn channel_lazy(&self) -> Channel {
         let channel = match &self.tls {
             None => self.endpoint().connect_lazy(),
             Some(_) => self.dialler().connect_lazily(&self.endpoint()),
         };
-        unlimited(InterceptedService::new(channel, self.bearer.clone()))
+        InterceptedService::new(channel, self.bearer.clone())
     }
 
     fn dialler(&self) -> Dialler {

@@ -85,6 +85,8 @@ pub struct Cluster {
     pub system: System,
     /// The members.
     pub members: Vec<Member>,
+    /// The URL at which other processes reach each member.
+    pub peers: Vec<String>,
     /// Extra stores, which clients do not connect to.
     pub stores: Vec<Process>,
     /// Relays between the members, if requested.
@@ -149,6 +151,7 @@ impl Cluster {
         Ok(Self {
             system: binary.system,
             members,
+            peers,
             stores,
             relays,
             disks,
@@ -170,6 +173,12 @@ impl Cluster {
             self.lacks_users = None;
         }
         Ok(())
+    }
+
+    /// Starts one more extra store. `folder` is the cluster's. Returns the store's name.
+    pub fn add_store(&mut self, binary: &Binary, folder: &Path) -> anyhow::Result<String> {
+        self.stores.push(start_store(binary, self.stores.len() + 1, &self.peers, folder)?);
+        Ok(store_name(self.stores.len()))
     }
 
     /// Where clients reach the members.
@@ -199,6 +208,17 @@ impl Cluster {
 }
 
 impl Member {
+    /// Starts it with an empty folder, as a new member of the running cluster. It must have exited, and have been removed and added again.
+    pub fn start_anew(&mut self) -> anyhow::Result<()> {
+        ensure!(self.process.ended()?.is_some(), "{} still runs", self.name);
+        fs::remove_dir_all(&self.data_dir).with_context(|| format!("cannot remove {}", self.data_dir.display()))?;
+        let mut spec = self.process.spec().clone();
+        let state = spec.args.iter_mut().skip_while(|arg| *arg != "--initial-cluster-state").nth(1);
+        *state.context("it has no --initial-cluster-state")? = "existing".to_owned();
+        self.process = Process::start(spec)?;
+        Ok(())
+    }
+
     /// Waits until a linearizable get succeeds at this member, or its process has exited.
     pub async fn ready(&mut self, deadline: Instant) -> anyhow::Result<()> {
         const ATTEMPT: Duration = Duration::from_secs(2);
@@ -225,7 +245,7 @@ impl Member {
 /// Starts an extra store. `peers` are the addresses of the members' cluster ports.
 fn start_store(binary: &Binary, number: usize, peers: &[String], folder: &Path) -> anyhow::Result<Process> {
     ensure!(binary.system == System::Braid, "only braid has extra stores");
-    let name = format!("store-{number}");
+    let name = store_name(number);
     let home = folder.join(&name);
     fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
     let (data_dir, url) = (home.join("data").display().to_string(), url(free_port()?));
@@ -244,6 +264,10 @@ fn start_store(binary: &Binary, number: usize, peers: &[String], folder: &Path) 
         env_hidden_prefixes: vec!["BRAID_".into()],
         log: home.join("log"),
     })
+}
+
+fn store_name(number: usize) -> String {
+    format!("store-{number}")
 }
 
 /// What differs from member to member.

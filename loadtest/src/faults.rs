@@ -25,7 +25,7 @@ pub mod blows;
 pub mod churn;
 pub mod dealer;
 mod fault;
-mod logs;
+pub mod logs;
 pub mod recovery;
 pub mod schedule;
 pub mod targets;

@@ -30,7 +30,7 @@ use crate::report::Report;
 use crate::resources::{self, Memory, Usage};
 use crate::workload::{Common, Workload};
 
-mod light;
+pub(crate) mod light;
 mod worker;
 
 pub(crate) use worker::Schedule;

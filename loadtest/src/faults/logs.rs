@@ -20,7 +20,8 @@ pub fn broken_invariants(targets: &Targets) -> anyhow::Result<Vec<Violation>> {
     processes.map(of_process).collect::<anyhow::Result<Vec<_>>>().map(|violations| violations.concat())
 }
 
-fn of_process(process: &Process) -> anyhow::Result<Vec<Violation>> {
+/// The same for one process.
+pub fn of_process(process: &Process) -> anyhow::Result<Vec<Violation>> {
     let path = &process.spec().log;
     let log = File::open(path).with_context(|| format!("cannot read the log {}", path.display()))?;
     let name = &process.spec().name;

@@ -30,7 +30,7 @@ use crate::workload::Trouble;
 use crate::workload::unary::Unary;
 
 mod hpack;
-mod http2;
+pub(crate) mod http2;
 
 use http2::{Connection, Ended};
 

@@ -46,6 +46,17 @@ pub struct WatchStream {
     early: Vec<WatchMessage>,
 }
 
+/// The error when the server has ended a watch, with its response. All other errors are those of the stream.
+#[derive(Debug)]
+pub struct Cancelled(pub WatchResponse);
+
+impl fmt::Display for Cancelled {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let WatchResponse { watch_id, cancel_reason, compact_revision, .. } = &self.0;
+        write!(f, "the server cancelled watch {watch_id}: {cancel_reason:?}, compact revision {compact_revision}")
+    }
+}
+
 impl WatchStream {
     /// Opens a stream with a watch on each target, and waits until all of them are created.
     pub async fn open(channel: Channel, targets: Vec<Target>) -> anyhow::Result<Self> {
@@ -113,12 +124,7 @@ impl WatchStream {
         let head = message.head().map_err(tonic::Status::from)?;
         if head.canceled {
             let whole = WatchResponse::decode(message.bytes().clone())?;
-            bail!(
-                "the server cancelled watch {}: {:?}, compact revision {}",
-                head.watch_id,
-                whole.cancel_reason,
-                whole.compact_revision
-            );
+            bail!(Cancelled(whole));
         }
         Ok((head, message))
     }

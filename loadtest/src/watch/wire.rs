@@ -34,6 +34,12 @@ pub struct Event<'a> {
     pub revision: i64,
     /// The value that was put; empty for a delete.
     pub value: &'a [u8],
+    /// The key.
+    pub key: &'a [u8],
+    /// The key's version after a put; 0 for a delete.
+    pub version: i64,
+    /// The mod_revision of `prev_kv`, if the event has one.
+    pub previous: Option<i64>,
 }
 
 /// The bytes are not a watch response.
@@ -86,16 +92,26 @@ impl<'a> Event<'a> {
     fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut event = Self::default();
         for field in Fields(bytes) {
-            let (2, Value::Bytes(kv)) = field? else { continue };
-            for field in Fields(kv) {
-                match field? {
-                    (3, Value::Varint(revision)) => event.revision = revision as i64,
-                    (5, Value::Bytes(value)) => event.value = value,
-                    _ => {}
-                }
+            match field? {
+                (2, Value::Bytes(kv)) => event.read_kv(kv)?,
+                (3, Value::Bytes(previous)) => event.previous = Some(varint_of(previous, 3)?),
+                _ => {}
             }
         }
         Ok(event)
+    }
+
+    fn read_kv(&mut self, kv: &'a [u8]) -> Result<(), Malformed> {
+        for field in Fields(kv) {
+            match field? {
+                (1, Value::Bytes(key)) => self.key = key,
+                (3, Value::Varint(revision)) => self.revision = revision as i64,
+                (4, Value::Varint(version)) => self.version = version as i64,
+                (5, Value::Bytes(value)) => self.value = value,
+                _ => {}
+            }
+        }
+        Ok(())
     }
 }
 
@@ -250,7 +266,8 @@ mod tests {
         let head = Head { watch_id: 77, revision: 1 << 33, created: false, canceled: false };
         assert_eq!(message.head(), Ok(head));
         let events: Vec<_> = message.events().collect();
-        let want = [Event { revision: 300, value: b"one" }, Event { revision: 1 << 33, value: b"" }];
+        let first = Event { revision: 300, value: b"one", key: b"a key", version: 1 << 40, previous: Some(1) };
+        let want = [first, Event { revision: 1 << 33, value: b"", ..first }];
         assert_eq!(events, want.map(Ok));
     }
 
