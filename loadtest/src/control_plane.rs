@@ -1,41 +1,63 @@
-//! The store of a Kubernetes control plane: the objects of a cluster with many nodes, and its steady life.
+//! The store of a Kubernetes control plane: the objects of a cluster with many nodes, its steady life, and what disturbs it.
 //!
 //! 1. Three members start and get the objects, by puts or by `braid restore`.
-//! 2. API servers start: each lists every resource in pages at one revision, and watches it from there on.
-//! 3. Nodes renew their leases, pods come and go, one API server compacts (`life`).
-//! 4. At the end, each watch must have received every write.
+//! 2. The API servers start together: each lists every resource in pages at one revision, and watches it from there on (`reflector`).
+//! 3. Nodes renew their leases, pods come and go, one API server compacts (`life`). This is measured.
+//! 4. Life goes on during one `disturbance` after the other. What clients see is recorded for each of them.
+//! 5. At the end, each `cache` must have what the `ledger` says was written.
+//!
+//! A wrong answer or event ends the run without a result. Slow and failed requests are results.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use serde::Serialize;
+use futures::future::try_join_all;
 use tokio::process::Command;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::backup;
 use crate::client::Address;
 use crate::cluster::{Binary, Cluster, Setup, System};
-use crate::histogram::Summary;
+use crate::faults::logs;
 use crate::loader::Loader;
 use crate::measure::FILLERS;
 use crate::progress;
 use crate::resources::{Usage, resident_bytes_of_all};
 
 mod api_server;
+mod attempts;
+mod cache;
+mod disturbance;
+mod ledger;
 mod life;
+mod line;
+mod objectives;
 pub mod objects;
 mod records;
+mod reflector;
+mod report;
+mod shared;
+pub mod values;
 
-use api_server::{ApiServer, Seen, Shared, follow};
-use life::Span;
+use api_server::ApiServer;
+pub use disturbance::Disturbance;
+use disturbance::Stage;
+use life::Life;
+pub use objectives::{Objective, Objectives};
 use objects::{Objects, Resource};
 pub use records::Outcome;
+use records::Tally;
+pub use report::{Disturbed, Report, Seen, Started};
+use shared::Shared;
+
+/// How long a disturbance may take in a small cluster. It gets a millisecond more for each pod.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A member's quota for each pod: four times what the objects take, because there is history too.
+const POD_QUOTA_BYTES: u64 = 32 << 10;
 
 /// How long the cluster may take to start.
 const READY: Duration = Duration::from_secs(60);
@@ -67,6 +89,12 @@ pub struct Plan {
     pub duration: Duration,
     /// Time between two compactions.
     pub compaction: Duration,
+    /// How long an event is kept.
+    pub event_ttl: Duration,
+    /// What happens after the measurement, in this order.
+    pub disturbances: Vec<Disturbance>,
+    /// Time after each disturbance that still counts for it, and for which a killed server stays down.
+    pub rest: Duration,
     /// Seed of the objects.
     pub seed: u64,
 }
@@ -80,64 +108,30 @@ impl Plan {
         Ok(())
     }
 
+    /// When a disturbance or a start of API servers that begins now is given up.
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.rest + PATIENCE + Duration::from_millis(self.nodes * self.pods_per_node)
+    }
+
     /// The objects at the start.
     pub fn objects(&self) -> Objects {
         Objects::new(self.nodes, self.pods_per_node, self.seed)
     }
 }
 
-/// The results.
-#[derive(Debug, Clone, Serialize)]
-pub struct Report {
-    /// Nodes of the cluster.
-    pub nodes: u64,
-    /// Objects at the start, by resource.
-    pub objects: BTreeMap<&'static str, u64>,
-    /// Length of the measurement.
-    pub seconds: f64,
-    /// Requests by kind. Those of `list page` are from the start of the API servers, before the measurement.
-    pub requests: BTreeMap<&'static str, Outcome>,
-    /// How late events arrived at the API servers' watches, from the start of the write.
-    pub events: Summary,
-    /// Work that was due but not started at the end, because the servers or this program were too slow.
-    pub missed: u64,
-    /// How many CPUs the servers used together on average.
-    pub server_cpus: Option<f64>,
-    /// How many CPUs this program used.
-    pub client_cpus: f64,
-    /// Resident memory of all servers at the end.
-    pub server_memory_bytes: Option<u64>,
-}
-
-impl Report {
-    /// Requests that failed.
-    pub fn failed(&self) -> u64 {
-        self.requests.values().flat_map(|outcome| outcome.errors.values()).sum()
-    }
-}
-
-/// A report of a cluster that was started for it.
-#[derive(Debug, Clone, Serialize)]
-pub struct Started {
-    /// Its version.
-    pub version: String,
-    /// How long it took to load the objects.
-    pub load_seconds: f64,
-    /// Disk space that all members have written after loading, and at the end.
-    pub disk_bytes: [u64; 2],
-    /// The results.
-    #[serde(flatten)]
-    pub report: Report,
-}
-
 /// Starts three members in a folder, loads the objects and measures. `restores`: with `braid restore` instead of puts.
 pub async fn run(binary: &Binary, plan: &Plan, restores: bool, folder: &Path) -> anyhow::Result<Started> {
     plan.check()?;
     ensure!(!restores || binary.system == System::Braid, "only braid restores backups of braid: load etcd by puts");
+    for disturbance in &plan.disturbances {
+        ensure!(disturbance.fits(binary.system), "{disturbance} needs braid: etcd has no regions and no stores");
+    }
     let version = binary.version()?;
     let home = folder.join("cluster");
     std::fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
-    let mut cluster = Cluster::start(binary, &Setup { flags: flags(&version), ..Setup::default() }, &home)?;
+    let quota_bytes = Setup::default().quota_bytes.max(plan.nodes * plan.pods_per_node * POD_QUOTA_BYTES);
+    let mut cluster =
+        Cluster::start(binary, &Setup { flags: flags(&version), quota_bytes, ..Setup::default() }, &home)?;
     cluster.ready(READY).await?;
     let (endpoints, objects, start) = (cluster.endpoints(), plan.objects(), Instant::now());
     match restores {
@@ -145,9 +139,13 @@ pub async fn run(binary: &Binary, plan: &Plan, restores: bool, folder: &Path) ->
         false => load(&endpoints, &objects).await?,
     }
     let load_seconds = start.elapsed().as_secs_f64();
-    let loaded = cluster.written_bytes()?;
-    let report = measure(&endpoints, &cluster.pids(), plan, objects).await?;
-    Ok(Started { version, load_seconds, disk_bytes: [loaded, cluster.written_bytes()?], report })
+    let (loaded, pids) = (cluster.written_bytes()?, cluster.pids());
+    let stage = Stage { cluster: &mut cluster, binary, folder: &home };
+    let report = judged(&endpoints, &pids, plan, objects, Some(stage)).await;
+    let troubles = troubles(&mut cluster)?;
+    let report =
+        report.map_err(|error| troubles.iter().fold(error, |error, trouble| error.context(trouble.clone())))?;
+    Ok(Started { version, load_seconds, disk_bytes: [loaded, cluster.written_bytes()?], troubles, report })
 }
 
 /// Puts all objects.
@@ -159,112 +157,168 @@ pub async fn load(endpoints: &[Address], objects: &Objects) -> anyhow::Result<()
     Ok(())
 }
 
+/// Measures a running cluster that has the objects. `servers` are its local processes, if they are to be measured. Of the disturbances,
+/// only `relist` is possible.
+pub async fn measure(endpoints: &[Address], servers: &[u32], plan: &Plan, objects: Objects) -> anyhow::Result<Report> {
+    plan.check()?;
+    judged(endpoints, servers, plan, objects, None).await
+}
+
 /// Writes a backup with all objects, and restores it to an empty cluster.
 async fn restore(binary: &Binary, endpoints: &[Address], objects: &Objects, folder: &Path) -> anyhow::Result<()> {
     let saved = folder.join("backup");
     tokio::task::block_in_place(|| backup::write(&saved, objects.total(), |index| objects.entry(index)))?;
-    let urls: Vec<_> = endpoints.iter().map(Address::url).collect();
-    let mut command = Command::new(&binary.path);
-    command.arg("restore").arg(&saved).args(["--endpoints", &urls.join(",")]).stdin(Stdio::null()).kill_on_drop(true);
-    let output = command.output().await?;
-    ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+    run_braid(binary, &["restore"], &saved, endpoints).await?;
     std::fs::remove_dir_all(&saved).with_context(|| format!("cannot remove {}", saved.display()))
 }
 
-/// Measures a cluster that has the objects. `servers` are its local processes, if they are to be measured.
-pub async fn measure(endpoints: &[Address], servers: &[u32], plan: &Plan, objects: Objects) -> anyhow::Result<Report> {
-    plan.check()?;
-    let shared = Arc::new(Shared::new(objects, life::new_pods(plan.nodes, plan.warmup + plan.duration)));
-    let mut watches = Watches::default();
-    let mut api_servers = Vec::new();
-    for endpoint in endpoints.iter().cycle().take(plan.api_servers) {
-        let server = Arc::new(ApiServer::connect(Arc::clone(&shared), endpoint).await?);
-        watches.open(&shared, &server).await?;
-        api_servers.push(server);
+/// Runs a command of braid with a folder of backups.
+async fn run_braid(binary: &Binary, words: &[&str], folder: &Path, endpoints: &[Address]) -> anyhow::Result<()> {
+    let urls: Vec<_> = endpoints.iter().map(Address::url).collect();
+    let mut command = Command::new(&binary.path);
+    command.args(words).arg(folder).args(["--endpoints", &urls.join(",")]).stdin(Stdio::null()).kill_on_drop(true);
+    let output = command.output().await?;
+    ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}
+
+/// Servers that have exited, or have logged a broken invariant.
+fn troubles(cluster: &mut Cluster) -> anyhow::Result<Vec<String>> {
+    let mut troubles = Vec::new();
+    for process in cluster.members.iter_mut().map(|member| &mut member.process).chain(&mut cluster.stores) {
+        troubles.extend(logs::of_process(process)?.into_iter().map(|violation| violation.text));
+        if let Some(status) = process.ended()? {
+            troubles.push(format!("{} has exited ({status}); {}", process.spec().name, process.log_tail(10)));
+        }
     }
-    let begin = Instant::now();
-    let span = Span { begin, end: begin + plan.warmup + plan.duration };
-    let everything = async {
-        tokio::try_join!(
-            observe(&shared, servers, plan, span),
-            life::live(&api_servers, &shared.objects, span),
-            api_servers[0].compact(plan.compaction, span.end),
-        )
+    Ok(troubles)
+}
+
+/// Runs the control plane until its end, or until the first wrong answer or event.
+async fn judged(
+    endpoints: &[Address],
+    pids: &[u32],
+    plan: &Plan,
+    objects: Objects,
+    stage: Option<Stage<'_>>,
+) -> anyhow::Result<Report> {
+    let shared = Arc::new(Shared::new(endpoints, objects, plan.event_ttl));
+    let servers = (0..plan.api_servers).map(|number| ApiServer::new(Arc::clone(&shared), number % endpoints.len()));
+    let plane = Plane { plan, shared: &shared, servers: servers.collect::<anyhow::Result<_>>()?, stage };
+    let report = tokio::select! {
+        violation = shared.violation() => Err(violation),
+        report = plane.live(pids) => report,
     };
-    let ((used, memory), missed, ()) = tokio::select! {
-        done = everything => done?,
-        broken = watches.broken() => return Err(broken),
-    };
-    watches.complete(&shared).await?;
-    let seconds = plan.duration.as_secs_f64();
-    Ok(Report {
-        nodes: plan.nodes,
-        objects: Resource::ALL.map(|resource| (resource.name(), shared.objects.count(resource))).into(),
-        seconds,
-        requests: shared.records.requests(),
-        events: shared.records.events(),
-        missed,
-        server_cpus: used.servers.map(|time| time.as_secs_f64() / seconds),
-        client_cpus: used.client.as_secs_f64() / seconds,
-        server_memory_bytes: memory,
-    })
+    // The last event may have been wrong, and a list that is wrong fails without saying why.
+    shared.check().and(report)
 }
 
-/// Ends the warm-up, and reads CPU time from then to the end, and memory at the end.
-async fn observe(shared: &Shared, servers: &[u32], plan: &Plan, span: Span) -> anyhow::Result<(Usage, Option<u64>)> {
-    let bar = progress::timing("control plane", plan.duration);
-    sleep_until(span.begin + plan.warmup).await;
-    shared.records.end_warmup();
-    let before = Usage::read(servers)?;
-    while Instant::now() < span.end {
-        bar.set_position((span.begin + plan.warmup).elapsed().as_millis() as u64);
-        sleep_until(span.end.min(Instant::now() + PROGRESS)).await;
-    }
-    let used = Usage::read(servers)?.since(&before);
-    bar.finish_and_clear();
-    Ok((used, resident_bytes_of_all(servers)?))
+/// A control plane during a run.
+struct Plane<'a, 'b> {
+    plan: &'a Plan,
+    shared: &'a Shared,
+    servers: Arc<[ApiServer]>,
+    stage: Option<Stage<'b>>,
 }
 
-/// The watches of all API servers.
-#[derive(Default)]
-struct Watches {
-    tasks: JoinSet<anyhow::Result<()>>,
-    seen: Vec<(Resource, watch::Receiver<Seen>)>,
-}
-
-impl Watches {
-    /// Starts an API server's watches.
-    async fn open(&mut self, shared: &Arc<Shared>, server: &ApiServer) -> anyhow::Result<()> {
+impl Plane<'_, '_> {
+    async fn live(mut self, pids: &[u32]) -> anyhow::Result<Report> {
+        let (plan, shared, begin) = (self.plan, self.shared, Instant::now());
+        self.start().await?;
+        let (start_seconds, first_lists) = (begin.elapsed().as_secs_f64(), shared.records.take());
+        let life = Life::start(Arc::clone(&self.servers), &shared.objects, plan.compaction);
+        sleep(plan.warmup).await;
+        shared.records.take();
+        let (used, memory) = observe(pids, plan.duration).await?;
+        let mut tallies = vec![shared.records.take()];
+        tallies[0].merge(&first_lists);
+        let mut outcomes = Vec::new();
+        for &disturbance in &plan.disturbances {
+            eprintln!("disturbance: {disturbance}");
+            let begin = Instant::now();
+            outcomes.push((disturbance, self.disturb(disturbance).await, begin.elapsed()));
+            // Calls that it has held up must not count for the next one.
+            shared.await_calls(plan.deadline()).await;
+            sleep(plan.rest).await;
+            tallies.push(shared.records.take());
+        }
+        let left = life.end().await?;
         for resource in Resource::ALL {
-            let stream = server.list_and_watch(resource).await.with_context(|| resource.name())?;
-            let (sender, seen) = watch::channel(Seen::default());
-            self.tasks.spawn(follow(Arc::clone(shared), stream, sender));
-            self.seen.push((resource, seen));
+            try_join_all(self.servers.iter().map(|server| server.complete(resource))).await?;
+        }
+        // What was in progress at the end counts too, or the slowest requests would be missing.
+        tallies[outcomes.len()].merge(&shared.records.take());
+        let mut objectives = Objectives::of(&tallies.iter().collect::<Vec<&Tally>>());
+        objectives.call.iter_mut().for_each(|call| call.met &= left.unfinished == 0);
+        let disturbed = outcomes.into_iter().zip(&tallies[1..]);
+        let disturbed = disturbed.map(|((which, outcome, took), tally)| Disturbed::new(which, outcome, took, tally));
+        let seconds = plan.duration.as_secs_f64();
+        Ok(Report {
+            nodes: plan.nodes,
+            objects: Resource::ALL.map(|resource| (resource.name(), shared.objects.count(resource))).into(),
+            start_seconds,
+            seconds,
+            steady: Seen::of(&tallies[0]),
+            disturbances: disturbed.collect(),
+            run_objectives: objectives,
+            missed: left.missed,
+            unfinished: left.unfinished,
+            server_cpus: used.servers.map(|time| time.as_secs_f64() / seconds),
+            client_cpus: used.client.as_secs_f64() / seconds,
+            server_memory_bytes: memory,
+        })
+    }
+
+    /// Starts all API servers, and begins the ledger with what the first one has listed.
+    async fn start(&self) -> anyhow::Result<()> {
+        let starts = try_join_all(self.servers.iter().map(ApiServer::start));
+        timeout_at(self.plan.deadline(), starts).await.with_context(|| {
+            let pages = self.shared.records.take().requests().remove("list page").unwrap_or_default();
+            format!(
+                "the API servers have not started in time: {} pages, errors {:?}",
+                pages.latency.count, pages.errors
+            )
+        })??;
+        for resource in Resource::ALL {
+            let stamps = locked(&self.servers[0].cache(resource)).stamps.clone();
+            let missing =
+                (0..self.shared.objects.count(resource)).filter(|&number| !stamps.get(number).exists()).count();
+            ensure!(missing == 0, "WRONG: a list lacks {missing} of the {} that were loaded", resource.name());
+            self.shared.ledger.begin(resource, stamps);
         }
         Ok(())
     }
 
-    /// Waits for the first watch that breaks.
-    async fn broken(&mut self) -> anyhow::Error {
-        match self.tasks.join_next().await {
-            Some(Ok(Err(error))) => error.context("an API server's watch"),
-            ended => anyhow::anyhow!("an API server's watch has ended: {ended:?}"),
-        }
-    }
-
-    /// Waits until all watches have received all writes.
-    async fn complete(mut self, shared: &Shared) -> anyhow::Result<()> {
-        let seen = std::mem::take(&mut self.seen);
-        let all = async {
-            for (resource, seen) in seen {
-                shared.complete(resource, seen).await?;
+    /// Returns what was done.
+    async fn disturb(&mut self, disturbance: Disturbance) -> anyhow::Result<String> {
+        let deadline = self.plan.deadline();
+        let stage = self.stage.as_mut().context("this needs members that loadtest has started");
+        match disturbance {
+            Disturbance::Relist => {
+                timeout_at(deadline, self.servers[0].start()).await.context("it has not ended in time")??;
+                Ok("an API server has listed everything".to_owned())
             }
-            anyhow::Ok(())
-        };
-        tokio::select! {
-            biased;
-            broken = self.broken() => Err(broken),
-            done = all => done,
+            Disturbance::SplitMerge => stage?.split_and_merge(&self.shared.objects, deadline).await,
+            Disturbance::Backup => stage?.back_up(deadline).await,
+            Disturbance::Kill => stage?.kill(self.plan.rest, deadline).await,
+            Disturbance::Replace => stage?.replace(deadline).await,
+            Disturbance::Join => stage?.join(deadline).await,
         }
     }
+}
+
+/// Reads CPU time from now to the end of the measurement, and memory at its end.
+async fn observe(pids: &[u32], duration: Duration) -> anyhow::Result<(Usage, Option<u64>)> {
+    let (bar, begin, before) = (progress::timing("control plane", duration), Instant::now(), Usage::read(pids)?);
+    while begin.elapsed() < duration {
+        bar.set_position(begin.elapsed().as_millis() as u64);
+        sleep_until((begin + duration).min(Instant::now() + PROGRESS)).await;
+    }
+    let used = Usage::read(pids)?.since(&before);
+    bar.finish_and_clear();
+    Ok((used, resident_bytes_of_all(pids)?))
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

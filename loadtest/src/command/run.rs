@@ -148,7 +148,7 @@ impl Run {
             Some(Case::Growth(case)) => block_on(case.run()),
             Some(Case::Moves(case)) => block_on(case.run()),
             Some(Case::Overwrite(case)) => block_on(case.run()),
-            Some(Case::ControlPlane(case)) => block_on(case.run()),
+            Some(Case::ControlPlane(case)) => case.run(),
         }
     }
 

@@ -1,275 +1,318 @@
-//! One API server: when it starts, it lists every resource in pages at one revision and watches it from there on. Then it changes objects for
-//! nodes, controllers and users, by transactions on their mod_revisions.
+//! One API server. When it starts, it fills a cache of every resource (`reflector`). It reads and changes objects for nodes, controllers and
+//! users, by transactions on their mod_revisions.
+//!
+//! It sends requests to its own endpoint, and to the next one while that fails. A failed request is sent again unchanged, as its client
+//! would. If a write of unknown outcome has happened, the comparison fails the next time, and the transaction reads the write's own value.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, bail, ensure};
 use braid_proto::etcd::etcdserverpb::request_op::Request as Change;
-use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnResponse, WatchCreateRequest};
+use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
-use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, timeout};
-use tonic::{Response, Status};
+use prost::Message;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::objects::{Objects, Resource, number_of, time_of};
-use super::records::{Records, Request};
-use crate::client::{Address, Channel, Kv, Leases, header_revision, prefix_end, range, unlimited};
-use crate::watch::stream::{Target, WatchStream};
+use super::attempts::{Attempts, PATIENCE, unanswered, within};
+use super::cache::Cache;
+use super::ledger::Stamp;
+use super::line::{Line, Unanswered};
+use super::locked;
+use super::objects::Resource;
+use super::records::Request;
+use super::reflector::Reflector;
+use super::shared::Shared;
+use super::values::Age;
+use crate::client::{Address, Channel, Failure, Leases, unlimited};
 use crate::workload::kubernetes::compactor::Compactor;
 use crate::workload::kubernetes::event_lease::EventLease;
-use crate::workload::update::{at_revision, revision_after};
+use crate::workload::update::{at_revision, found, revision_after};
 
-/// Keys of a page, as in API servers' caches.
-const PAGE: i64 = 10_000;
-/// Seconds until an event is deleted.
-const EVENT_TTL: i64 = 3_600;
-/// Longest time for a request.
-const PATIENCE: Duration = Duration::from_secs(30);
-
-/// What all API servers know.
-pub struct Shared {
-    /// The objects.
-    pub objects: Objects,
-    /// The results.
-    pub records: Records,
-    /// Times in values are relative to this.
-    begin: Instant,
-    /// Last known mod_revision of each object, by resource and number; 0: it has not been created.
-    revisions: [Vec<AtomicI64>; Resource::ALL.len()],
-    written: [Written; Resource::ALL.len()],
-}
-
-/// Writes of one resource.
-#[derive(Default)]
-struct Written {
-    puts: AtomicU64,
-    /// Writes that may or may not have happened.
-    unknown: AtomicU64,
-    /// The highest revision of an acknowledged write.
-    revision: AtomicI64,
-}
-
-impl Shared {
-    /// For a cluster that gets up to `new_pods` pods.
-    pub fn new(objects: Objects, new_pods: u64) -> Self {
-        let revisions = Resource::ALL.map(|resource| {
-            let new = if resource == Resource::Pod { new_pods } else { 0 };
-            (0..objects.count(resource) + new).map(|_| AtomicI64::new(0)).collect()
-        });
-        Self { objects, records: Records::default(), begin: Instant::now(), revisions, written: Default::default() }
-    }
-
-    fn learn(&self, resource: Resource, kv: &KeyValue) {
-        let known = number_of(&kv.key).and_then(|number| self.revisions[resource as usize].get(number));
-        if let Some(known) = known {
-            known.store(kv.mod_revision, Ordering::Relaxed);
-        }
-    }
-
-    /// Fails unless a watch has received every write of a resource.
-    pub async fn complete(&self, resource: Resource, mut seen: watch::Receiver<Seen>) -> anyhow::Result<()> {
-        let written = &self.written[resource as usize];
-        let last = written.revision.load(Ordering::Relaxed);
-        let all = timeout(PATIENCE, seen.wait_for(|seen| seen.revision >= last)).await;
-        let name = resource.name();
-        ensure!(all.is_ok_and(|seen| seen.is_ok()), "LOST: a watch of {name} has not received revision {last}");
-        let (puts, acknowledged) = (seen.borrow().puts, written.puts.load(Ordering::Relaxed));
-        let most = acknowledged + written.unknown.load(Ordering::Relaxed);
-        ensure!(
-            (acknowledged..=most).contains(&puts),
-            "a watch of {name} has received {puts} puts, but {acknowledged} to {most} happened"
-        );
-        Ok(())
-    }
-}
-
-/// What a watch has received.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Seen {
-    /// The highest revision.
-    revision: i64,
-    puts: u64,
-}
+/// An etcd lease lasts so much longer than an event's TTL, because later events share it.
+const LEASE_REUSE: Duration = Duration::from_secs(60);
+/// Interval between two comparisons of a cache with the ledger.
+const LOOK: Duration = Duration::from_millis(100);
 
 /// The server.
 pub struct ApiServer {
     shared: Arc<Shared>,
-    channel: Channel,
-    kv: Kv,
-    leases: Leases,
-    events: Mutex<EventLease>,
+    /// The number of its own endpoint.
+    home: usize,
+    /// Connections to each endpoint: for transactions, for gets, and for rare calls.
+    txns: Vec<Line>,
+    gets: Vec<Line>,
+    channels: Vec<Channel>,
+    events: tokio::sync::Mutex<EventLease>,
+    caches: Mutex<Caches>,
+    /// Its caches are filled, so a load balancer would send it requests.
+    ready: AtomicBool,
 }
 
 impl ApiServer {
-    /// Connects it to an endpoint.
-    pub async fn connect(shared: Arc<Shared>, endpoint: &Address) -> anyhow::Result<Self> {
-        let channel = endpoint.channel().await?;
-        let (kv, leases) = (unlimited(channel.clone()), Leases::new(channel.clone()));
-        Ok(Self { shared, channel, kv, leases, events: Mutex::default() })
+    /// A server that has not been started. `home` is the number of its own endpoint.
+    pub fn new(shared: Arc<Shared>, home: usize) -> anyhow::Result<Self> {
+        let lines =
+            |path| shared.endpoints.iter().map(|address| Line::new(address, path)).collect::<anyhow::Result<_>>();
+        let (txns, gets) = (lines("/etcdserverpb.KV/Txn")?, lines("/etcdserverpb.KV/Range")?);
+        let channels = shared.endpoints.iter().map(Address::channel_lazy).collect();
+        let (events, caches, ready) = Default::default();
+        Ok(Self { shared, home, txns, gets, channels, events, caches, ready })
     }
 
-    /// Lists a resource, and opens a watch that continues from there.
-    pub async fn list_and_watch(&self, resource: Resource) -> anyhow::Result<WatchStream> {
-        let key = Bytes::from_static(resource.prefix().as_bytes());
-        let target = Target { end: prefix_end(&key), key, start_revision: self.list(resource).await? + 1 };
-        let as_api_servers_do =
-            |create: WatchCreateRequest| WatchCreateRequest { prev_kv: true, progress_notify: true, ..create };
-        WatchStream::open_as(self.channel.clone(), vec![target], as_api_servers_do).await
+    /// Starts it, or restarts it: drops its caches and watches, and waits until it has listed all resources, all at once.
+    pub async fn start(&self) -> anyhow::Result<()> {
+        self.ready.store(false, Ordering::Relaxed);
+        let (mut caches, mut lists) = (Caches::default(), Vec::new());
+        for resource in Resource::ALL {
+            let (cache, (filled, list)) = (Arc::clone(&caches.all[resource as usize]), oneshot::channel());
+            caches.reflectors.spawn(Reflector::new(Arc::clone(&self.shared), resource, cache, self.home).run(filled));
+            lists.push(list);
+        }
+        *locked(&self.caches) = caches;
+        futures::future::try_join_all(lists).await.context("a list has failed")?;
+        self.ready.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
-    /// Reads all objects of a resource at one revision, and returns it.
-    async fn list(&self, resource: Resource) -> anyhow::Result<i64> {
-        let mut start = Bytes::from_static(resource.prefix().as_bytes());
-        let (end, mut revision) = (prefix_end(&start), 0);
+    /// Whether it takes requests.
+    pub fn is_ready(&self) -> bool {
+        self.ready.load(Ordering::Relaxed)
+    }
+
+    /// Its cache of a resource.
+    pub fn cache(&self, resource: Resource) -> Arc<Mutex<Cache>> {
+        Arc::clone(&locked(&self.caches).all[resource as usize])
+    }
+
+    /// Waits until a cache has everything that was written. Fails if it has not, and has stopped moving.
+    pub async fn complete(&self, resource: Resource) -> anyhow::Result<()> {
+        let (cache, expire) = (self.cache(resource), self.shared.may_expire(resource));
+        let (mut revision, mut moved) = (0, Instant::now());
         loop {
-            let page = RangeRequest { limit: PAGE, revision, ..range(start, end.clone()) };
-            let begin = Instant::now();
-            let reply = within(self.kv.clone().range(page)).await;
-            self.shared.records.add(Request::ListPage, begin.elapsed(), reply.as_ref().map(|_| true));
-            let reply = reply?;
-            if revision == 0 {
-                revision = header_revision(&reply);
+            {
+                let cache = locked(&cache);
+                let Some((number, written)) = self.shared.ledger.difference(resource, &cache.stamps, expire) else {
+                    return Ok(());
+                };
+                if cache.revision != revision {
+                    (revision, moved) = (cache.revision, Instant::now());
+                }
+                if moved.elapsed() > PATIENCE {
+                    let (key, cached) = (self.shared.objects.key(resource, number), cache.stamps.get(number));
+                    ensure!(revision > 0, "an API server cannot list {} at the end", resource.name());
+                    bail!(
+                        "LOST: {} has {written}, but a cache at revision {revision} has {cached}",
+                        key.escape_ascii()
+                    );
+                }
             }
-            reply.kvs.iter().for_each(|kv| self.shared.learn(resource, kv));
-            match reply.kvs.last().filter(|_| reply.more) {
-                Some(last) => start = [&last.key[..], b"\0"].concat().into(),
-                None => return Ok(revision),
-            }
+            sleep(LOOK).await;
         }
     }
 
-    /// Puts an object if it is as last known. Returns whether it was. Latency counts from `due`.
-    pub async fn put(&self, request: Request, resource: Resource, number: u64, due: Instant) -> bool {
-        self.put_with(request, resource, number, 0, due).await
+    /// Creates or updates an object, unless it has been deleted. Latency counts from `due`.
+    pub async fn put(&self, request: Request, resource: Resource, number: u64, age: Age, due: Instant) {
+        self.write(request, resource, number, Write::Put { age, lease: 0 }, due).await;
     }
 
     /// Creates an event with an etcd lease.
     pub async fn create_event(&self, number: u64) {
         let due = Instant::now();
-        let lease = self.events.lock().await.next(&mut self.leases.clone(), EVENT_TTL).await;
-        match lease {
-            Ok(lease) => {
-                self.put_with(Request::EventCreate, Resource::Event, number, lease, due).await;
-            }
-            Err(status) => self.shared.records.add(Request::EventCreate, due.elapsed(), Err(&status)),
-        }
+        let put = Write::Put { age: Age::Grown, lease: self.event_lease().await };
+        self.write(Request::EventCreate, Resource::Event, number, put, due).await;
     }
 
-    async fn put_with(&self, request: Request, resource: Resource, number: u64, lease: i64, due: Instant) -> bool {
-        let objects = &self.shared.objects;
-        let (key, value) =
-            (objects.key(resource, number), objects.value(resource, number, self.shared.begin.elapsed()));
-        let put = Change::RequestPut(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() });
-        let Some(revision) = self.change(request, resource, number, &key, put, due).await else { return false };
-        let written = &self.shared.written[resource as usize];
-        written.puts.fetch_add(1, Ordering::Relaxed);
-        written.revision.fetch_max(revision, Ordering::Relaxed);
-        true
-    }
-
-    /// Deletes a pod if it is as last known.
+    /// Deletes a pod.
     pub async fn delete_pod(&self, number: u64) {
-        let key = self.shared.objects.key(Resource::Pod, number);
-        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        let delete = Change::RequestDeleteRange(delete);
-        self.change(Request::PodDelete, Resource::Pod, number, &key, delete, Instant::now()).await;
+        self.write(Request::PodDelete, Resource::Pod, number, Write::Delete, Instant::now()).await;
     }
 
-    /// Changes an object if it is as last known. Returns the revision, if it was.
-    async fn change(
-        &self,
-        request: Request,
-        resource: Resource,
-        number: u64,
-        key: &Bytes,
-        change: Change,
-        due: Instant,
-    ) -> Option<i64> {
-        let known = self.shared.revisions[resource as usize].get(number as usize);
-        let expected = known.map_or(0, |known| known.load(Ordering::Relaxed));
-        let reply = within(self.kv.clone().txn(at_revision(key, expected, change))).await;
-        let outcome = reply.and_then(|reply: TxnResponse| Ok((reply.succeeded, revision_after(&reply)?)));
-        self.shared.records.add(request, due.elapsed(), outcome.as_ref().map(|(succeeded, _)| *succeeded));
-        let Ok((succeeded, revision)) = outcome else {
-            self.shared.written[resource as usize].unknown.fetch_add(1, Ordering::Relaxed);
-            return None;
-        };
-        if let Some(known) = known {
-            known.fetch_max(revision, Ordering::Relaxed);
-        }
-        succeeded.then_some(revision)
-    }
-
-    /// Compacts at this interval until the end.
-    pub async fn compact(&self, interval: Duration, end: Instant) -> anyhow::Result<()> {
-        let mut kv = self.kv.clone();
-        let mut compactor = Compactor::start(&mut kv).await?;
-        let mut due = Instant::now() + interval;
-        while due < end {
-            tokio::time::sleep_until(due).await;
-            let compacted = timeout(PATIENCE, compactor.compact(&mut kv)).await.unwrap_or_else(|_| Err(unanswered()));
-            self.shared.records.add(Request::Compaction, due.elapsed(), compacted.as_ref().copied());
-            due += interval;
-        }
-        Ok(())
-    }
-}
-
-/// Receives the events of one watch until it breaks.
-pub async fn follow(shared: Arc<Shared>, mut stream: WatchStream, seen: watch::Sender<Seen>) -> anyhow::Result<()> {
-    let mut now_seen = Seen::default();
-    loop {
-        let (_, message) = stream.next().await?;
-        let now = shared.begin.elapsed();
-        for event in message.events() {
-            let event = event.map_err(Status::from)?;
-            ensure!(
-                event.revision >= now_seen.revision,
-                "DISORDER: revision {} came after {}",
-                event.revision,
-                now_seen.revision
-            );
-            now_seen.revision = event.revision;
-            // A delete has no value.
-            if let Some(written) = time_of(event.value) {
-                now_seen.puts += 1;
-                shared.records.add_event(now.saturating_sub(written));
+    /// Reads a pod, which must be as it was last written.
+    pub async fn get_pod(&self, number: u64) {
+        let (due, known) = (Instant::now(), self.shared.ledger.claim(Resource::Pod, number).await);
+        let get = RangeRequest { key: self.shared.objects.key(Resource::Pod, number), ..RangeRequest::default() };
+        if let Some(Answered { answer, .. }) = self.send::<RangeResponse>(Request::PodGet, &self.gets, &get).await {
+            self.shared.records.add(Request::PodGet, due.elapsed());
+            let (read, key) = (stamp_of(answer.kvs.first()), get.key.escape_ascii());
+            if read != known && (read.exists() || known.exists()) {
+                self.shared.blame(&anyhow::anyhow!("WRONG: {key} has {known}, but a get has found {read}"));
             }
         }
-        seen.send_replace(now_seen);
+        self.shared.ledger.release(Resource::Pod, number, known);
+    }
+
+    /// Compacts at this interval, until it is dropped. As in API servers, a compaction that fails is left to the next time.
+    pub async fn compact(&self, interval: Duration) {
+        let mut attempts = self.attempts();
+        let mut compactor = loop {
+            match within(Compactor::start(&mut unlimited(self.channels[attempts.endpoint()].clone()))).await {
+                Ok(compactor) => break compactor,
+                Err(status) => self.shared.records.add_failure(Request::Compaction, &status),
+            }
+            attempts.on_failure().await;
+        };
+        sleep(interval).await;
+        loop {
+            let (begin, mut kv) = (Instant::now(), unlimited(self.channels[attempts.endpoint()].clone()));
+            match within(compactor.compact(&mut kv)).await {
+                Ok(true) => self.shared.records.add(Request::Compaction, begin.elapsed()),
+                Ok(false) => self.shared.records.add_conflict(Request::Compaction),
+                Err(status) if Failure::of(&status) == Failure::NotSent => {
+                    attempts.on_failure().await;
+                    continue;
+                }
+                Err(status) => self.shared.records.add_failure(Request::Compaction, &status),
+            }
+            attempts.on_success();
+            sleep(interval).await;
+        }
+    }
+
+    async fn write(&self, request: Request, resource: Resource, number: u64, write: Write, due: Instant) {
+        let Shared { objects, ledger, records, .. } = &*self.shared;
+        let before = ledger.claim(resource, number).await;
+        let (begin, key) = (Instant::now(), objects.key(resource, number));
+        let (value, change) = match write {
+            Write::Put { age, lease } if !before.deleted => {
+                let value = objects.values.value(resource, number, age, begin - self.shared.begin);
+                let put = PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
+                (Some(value), Change::RequestPut(put))
+            }
+            Write::Delete if before.exists() => {
+                (None, Change::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() }))
+            }
+            _ => return ledger.release(resource, number, before),
+        };
+        let txn = at_revision(&key, before.revision, change);
+        let Some(answered) = self.send::<TxnResponse>(request, &self.txns, &txn).await else {
+            return ledger.release(resource, number, before);
+        };
+        records.add_write(request, due.elapsed(), begin.elapsed());
+        if !answered.answer.succeeded {
+            records.add_conflict(request);
+        }
+        match outcome(before, value.as_ref(), &answered) {
+            Ok(after) => ledger.release(resource, number, after),
+            Err(error) => self.shared.blame(&error.context(key.escape_ascii().to_string())),
+        }
+    }
+
+    /// Sends a request until it is answered; none if it is refused.
+    async fn send<A: Message + Default>(
+        &self,
+        kind: Request,
+        lines: &[Line],
+        request: &impl Message,
+    ) -> Option<Answered<A>> {
+        let _in_progress = self.shared.begin_call();
+        let (mut attempts, mut repeated) = (self.attempts(), false);
+        loop {
+            let attempt = timeout(PATIENCE, lines[attempts.endpoint()].call(request)).await;
+            match attempt.unwrap_or_else(|_| Err(Unanswered::Failed(unanswered()))) {
+                Ok(answer) => return Some(Answered { answer, repeated }),
+                Err(Unanswered::NotSent) => {}
+                Err(Unanswered::Failed(status)) => {
+                    self.shared.records.add_failure(kind, &status);
+                    if Failure::of(&status) == Failure::Refused {
+                        return None;
+                    }
+                    repeated = true;
+                }
+            }
+            attempts.on_failure().await;
+        }
+    }
+
+    /// The etcd lease for the next event.
+    async fn event_lease(&self) -> i64 {
+        let ttl = (self.shared.event_ttl + LEASE_REUSE).as_secs().cast_signed();
+        let (mut current, mut attempts) = (self.events.lock().await, self.attempts());
+        loop {
+            let mut leases = Leases::new(self.channels[attempts.endpoint()].clone());
+            match within(current.next(&mut leases, ttl)).await {
+                Ok(lease) => return lease,
+                Err(status) => self.shared.records.add_failure(Request::EventCreate, &status),
+            }
+            attempts.on_failure().await;
+        }
+    }
+
+    fn attempts(&self) -> Attempts {
+        Attempts::new(self.home, self.channels.len())
     }
 }
 
-async fn within<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
-    timeout(PATIENCE, call).await.unwrap_or_else(|_| Err(unanswered())).map(Response::into_inner)
+/// The caches of one start. Their reflectors end when this is dropped.
+#[derive(Default)]
+struct Caches {
+    all: [Arc<Mutex<Cache>>; Resource::ALL.len()],
+    reflectors: JoinSet<()>,
 }
 
-fn unanswered() -> Status {
-    Status::deadline_exceeded(format!("no answer within {PATIENCE:?}"))
+#[derive(Clone, Copy)]
+enum Write {
+    Put { age: Age, lease: i64 },
+    Delete,
+}
+
+struct Answered<A> {
+    answer: A,
+    /// An earlier attempt may have happened.
+    repeated: bool,
+}
+
+/// The state of an object after a put of this value, or after a delete. Fails if the answer cannot be true.
+fn outcome(before: Stamp, value: Option<&Bytes>, answered: &Answered<TxnResponse>) -> anyhow::Result<Stamp> {
+    let Answered { answer, repeated } = answered;
+    if !answer.succeeded {
+        let kv = found(answer).context("WRONG")?;
+        let read = stamp_of(kv);
+        let own = kv.map(|kv| &kv.value) == value && (kv.is_none() || read.version == before.version + 1);
+        ensure!(*repeated && own, "WRONG: it has {before}, but a transaction has failed and found {read}");
+    }
+    if value.is_none() {
+        return Ok(before.into_deleted());
+    }
+    let revision = revision_after(answer).context("WRONG")?;
+    ensure!(revision > before.revision, "WRONG: it has {before}, but the next put has revision {revision}");
+    Ok(Stamp::new(revision, before.version + 1))
+}
+
+fn stamp_of(kv: Option<&KeyValue>) -> Stamp {
+    kv.map_or_else(Stamp::default, |kv| Stamp::new(kv.mod_revision, u32::try_from(kv.version).unwrap_or(u32::MAX)))
 }
 
 #[cfg(test)]
 mod tests {
+    use braid_proto::etcd::etcdserverpb::ResponseOp;
+    use braid_proto::etcd::etcdserverpb::response_op::Response;
+
     use super::*;
 
-    #[tokio::test]
-    async fn a_watch_that_lacks_a_write_is_found() {
-        let shared = Shared::new(Objects::new(1, 1, 1), 0);
-        let written = &shared.written[Resource::Pod as usize];
-        written.puts.store(3, Ordering::Relaxed);
-        written.unknown.store(1, Ordering::Relaxed);
-        written.revision.store(9, Ordering::Relaxed);
-        let complete = async |revision, puts| {
-            // The sender is gone, as if the watch had ended.
-            let (_, seen) = watch::channel(Seen { revision, puts });
-            shared.complete(Resource::Pod, seen).await.map_err(|error| error.to_string())
+    #[test]
+    fn a_comparison_fails_only_after_an_attempt_of_the_same_write() {
+        let (before, ours) = (Stamp::new(5, 1), Bytes::from_static(b"ours"));
+        let after = |value: Option<&Bytes>, read: Option<&'static str>, repeated| {
+            let kv = |value: &'static str| KeyValue {
+                value: value.into(),
+                mod_revision: 9,
+                version: 2,
+                ..Default::default()
+            };
+            let range = RangeResponse { kvs: read.map(kv).into_iter().collect(), ..RangeResponse::default() };
+            let responses = vec![ResponseOp { response: Some(Response::ResponseRange(range)) }];
+            outcome(before, value, &Answered { answer: TxnResponse { responses, ..Default::default() }, repeated }).ok()
         };
-        assert_eq!(complete(9, 3).await, Ok(()));
-        assert_eq!(complete(10, 4).await, Ok(()));
-        assert!(complete(8, 3).await.unwrap_err().contains("has not received revision 9"));
-        assert!(complete(9, 2).await.unwrap_err().contains("received 2 puts, but 3 to 4 happened"));
+        assert_eq!(after(Some(&ours), Some("ours"), true), Some(Stamp::new(9, 2)));
+        assert_eq!(after(None, None, true), Some(before.into_deleted()));
+        assert_eq!(after(Some(&ours), Some("ours"), false), None);
+        assert_eq!(after(Some(&ours), Some("theirs"), true), None);
+        assert_eq!(after(Some(&ours), None, true), None);
+        assert_eq!(after(None, Some("theirs"), true), None);
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | every 10 s | it renews its lease |
 //! | every 5 min | it reports its status |
-//! | every 200 s | a pod comes, with its updates, events and endpoint slice, and the oldest one goes |
+//! | every 200 s | a pod comes, with its gets, updates, events and endpoint slice, and the oldest one goes |
 //!
 //! As in an open loop of `runner`, latency counts from the scheduled time.
 
@@ -13,12 +13,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::api_server::ApiServer;
-use super::objects::{Objects, Resource};
+use super::objects::{Objects, POD_EVENTS, Resource};
 use super::records::Request;
+use super::values::Age;
 
 /// Nodes for each lease renewal in a second.
 const RENEWAL: f64 = 10.0;
@@ -33,100 +35,126 @@ const IN_PROGRESS: f64 = 5.0;
 /// The fewest and the most workers for one kind of work.
 const WORKERS: (usize, usize) = (4, 2_000);
 
-/// Updates of a pod until it runs: it is bound to a node, its containers are created, it is ready.
-const STEPS: u64 = 3;
-/// Events of a pod: one when it is created, and one for each step.
-const EVENTS: u64 = 1 + STEPS;
+/// How long the work that is in progress at the end may take.
+const DRAIN: Duration = Duration::from_secs(60);
 
-/// When life begins and ends.
-#[derive(Debug, Clone, Copy)]
-pub struct Span {
-    /// The first time.
-    pub begin: Instant,
-    /// Nothing starts from here on.
-    pub end: Instant,
+/// The work that goes on. It stops when this is dropped.
+pub struct Life {
+    servers: Arc<[ApiServer]>,
+    begin: Instant,
+    /// Nothing starts from this time on.
+    end: watch::Sender<Option<Instant>>,
+    /// Each returns how many turns it has missed.
+    workers: JoinSet<u64>,
+    compactor: JoinSet<()>,
 }
 
-/// How many pods come at most.
-pub fn new_pods(nodes: u64, time: Duration) -> u64 {
-    (nodes as f64 / PODS * time.as_secs_f64()).ceil() as u64 + 1
+/// The work that was not done at the end.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Left {
+    /// It was due, but had not started.
+    pub missed: u64,
+    /// It had started, but has not ended within `DRAIN`.
+    pub unfinished: u64,
 }
 
-/// Lives. Returns how much work was due but not started at the end.
-pub async fn live(servers: &[Arc<ApiServer>], objects: &Objects, span: Span) -> anyhow::Result<u64> {
-    let nodes = objects.count(Resource::Node);
-    let pods = objects.count(Resource::Pod);
-    let slices = objects.count(Resource::EndpointSlice);
-    let rate = |nodes_each: f64| nodes as f64 / nodes_each;
-    let renewals = steadily(servers, span, rate(RENEWAL), move |server, turn, due| async move {
-        server.put(Request::LeaseRenewal, Resource::Lease, turn % nodes, due).await;
-    });
-    let reports = steadily(servers, span, rate(STATUS), move |server, turn, due| async move {
-        server.put(Request::NodeStatus, Resource::Node, turn % nodes, due).await;
-    });
-    let pods = steadily(servers, span, rate(PODS), move |server, turn, due| async move {
-        // The pod that goes is the oldest one.
-        come(&server, pods + turn, slices, due).await;
-        go(&server, turn, slices).await;
-    });
-    let (renewals, reports, pods) = tokio::try_join!(renewals, reports, pods)?;
-    Ok(renewals + reports + pods)
-}
-
-async fn come(server: &ApiServer, pod: u64, slices: u64, due: Instant) {
-    if !server.put(Request::PodCreate, Resource::Pod, pod, due).await {
-        return;
-    }
-    server.create_event(pod * EVENTS).await;
-    for step in 1..=STEPS {
-        server.put(Request::PodUpdate, Resource::Pod, pod, Instant::now()).await;
-        server.create_event(pod * EVENTS + step).await;
-    }
-    server.put(Request::EndpointSlice, Resource::EndpointSlice, pod % slices, Instant::now()).await;
-}
-
-async fn go(server: &ApiServer, pod: u64, slices: u64) {
-    server.put(Request::PodUpdate, Resource::Pod, pod, Instant::now()).await;
-    server.put(Request::EndpointSlice, Resource::EndpointSlice, pod % slices, Instant::now()).await;
-    server.delete_pod(pod).await;
-}
-
-/// Does the same `rate` times a second, with the number of the turn and its scheduled time.
-async fn steadily<F>(
-    servers: &[Arc<ApiServer>],
-    span: Span,
-    rate: f64,
-    act: impl Fn(Arc<ApiServer>, u64, Instant) -> F + Copy + Send + Sync + 'static,
-) -> anyhow::Result<u64>
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let turns = Arc::new(AtomicU64::new(0));
-    let mut tasks = JoinSet::new();
-    for worker in 0..workers(rate) {
-        let (server, turns) = (Arc::clone(&servers[worker % servers.len()]), Arc::clone(&turns));
-        tasks.spawn(async move {
-            let mut missed = 0_u64;
-            loop {
-                let turn = turns.fetch_add(1, Ordering::Relaxed);
-                let due = span.begin + Duration::from_secs_f64(turn as f64 / rate);
-                if due >= span.end {
-                    return missed;
-                }
-                if Instant::now() >= span.end {
-                    missed += 1;
-                    continue;
-                }
-                sleep_until(due).await;
-                act(Arc::clone(&server), turn, due).await;
-            }
+impl Life {
+    /// Begins now. The first API server compacts at the interval `compaction`.
+    pub fn start(servers: Arc<[ApiServer]>, objects: &Objects, compaction: Duration) -> Self {
+        let [nodes, pods, slices] =
+            [Resource::Node, Resource::Pod, Resource::EndpointSlice].map(|of| objects.count(of));
+        let (end, workers, compactor) = (watch::Sender::new(None), JoinSet::new(), JoinSet::new());
+        let mut life = Self { servers: Arc::clone(&servers), begin: Instant::now(), end, workers, compactor };
+        life.compactor.spawn(async move { servers[0].compact(compaction).await });
+        let rate = |nodes_each: f64| nodes as f64 / nodes_each;
+        life.steadily(rate(RENEWAL), move |servers, turn, due| async move {
+            choose(&servers, turn).put(Request::LeaseRenewal, Resource::Lease, turn % nodes, Age::Grown, due).await;
         });
+        life.steadily(rate(STATUS), move |servers, turn, due| async move {
+            choose(&servers, turn).put(Request::NodeStatus, Resource::Node, turn % nodes, Age::Grown, due).await;
+        });
+        life.steadily(rate(PODS), move |servers, turn, due| async move {
+            let server = choose(&servers, turn);
+            come(server, pods + turn, turn * POD_EVENTS, slices, due).await;
+            // The pod that goes is the oldest one.
+            go(server, turn, slices).await;
+        });
+        life
     }
-    let mut missed = 0;
-    while let Some(ended) = tasks.join_next().await {
-        missed += ended.context("a worker panicked")?;
+
+    /// Starts nothing more, and waits for the work in progress.
+    pub async fn end(mut self) -> anyhow::Result<Left> {
+        let now = Instant::now();
+        self.end.send_replace(Some(now));
+        let mut missed = 0;
+        while let Ok(Some(ended)) = timeout_at(now + DRAIN, self.workers.join_next()).await {
+            missed += ended.context("a worker panicked")?;
+        }
+        let unfinished = self.workers.len() as u64;
+        self.workers.shutdown().await;
+        self.compactor.shutdown().await;
+        Ok(Left { missed, unfinished })
     }
-    Ok(missed)
+
+    /// Does the same `rate` times a second, with the number of the turn and its scheduled time.
+    fn steadily<F>(
+        &mut self,
+        rate: f64,
+        act: impl Fn(Arc<[ApiServer]>, u64, Instant) -> F + Copy + Send + Sync + 'static,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (turns, begin) = (Arc::new(AtomicU64::new(0)), self.begin);
+        for _ in 0..workers(rate) {
+            let (servers, turns, mut end) = (Arc::clone(&self.servers), Arc::clone(&turns), self.end.subscribe());
+            self.workers.spawn(async move {
+                let mut missed = 0;
+                loop {
+                    let turn = turns.fetch_add(1, Ordering::Relaxed);
+                    let due = begin + Duration::from_secs_f64(turn as f64 / rate);
+                    let ended = *end.borrow();
+                    match ended {
+                        Some(end) if due < end => missed += 1,
+                        Some(_) => return missed,
+                        None => tokio::select! {
+                            biased;
+                            () = sleep_until(due) => act(Arc::clone(&servers), turn, due).await,
+                            _ = end.changed() => return missed,
+                        },
+                    }
+                }
+            });
+        }
+    }
+}
+
+/// The API server for a turn. Like a load balancer, this skips one that is starting, unless there is no other.
+fn choose(servers: &[ApiServer], turn: u64) -> &ApiServer {
+    let (before, from) = servers.split_at(turn as usize % servers.len());
+    from.iter().chain(before).find(|server| server.is_ready()).unwrap_or(&from[0])
+}
+
+/// A pod is created and bound to a node. Its kubelet reports twice: the containers are being created, and they are ready.
+async fn come(server: &ApiServer, pod: u64, first_event: u64, slices: u64, due: Instant) {
+    server.put(Request::PodCreate, Resource::Pod, pod, Age::Young, due).await;
+    server.create_event(first_event).await;
+    for (age, event) in [Age::Young, Age::Grown, Age::Grown].into_iter().zip(first_event + 1..) {
+        // A kubelet reads a pod before it reports its status.
+        if age == Age::Grown {
+            server.get_pod(pod).await;
+        }
+        server.put(Request::PodUpdate, Resource::Pod, pod, age, Instant::now()).await;
+        server.create_event(event).await;
+    }
+    server.put(Request::EndpointSlice, Resource::EndpointSlice, pod % slices, Age::Grown, Instant::now()).await;
+}
+
+/// A pod is asked to stop, leaves its service, and is deleted.
+async fn go(server: &ApiServer, pod: u64, slices: u64) {
+    server.put(Request::PodUpdate, Resource::Pod, pod, Age::Grown, Instant::now()).await;
+    server.put(Request::EndpointSlice, Resource::EndpointSlice, pod % slices, Age::Grown, Instant::now()).await;
+    server.get_pod(pod).await;
+    server.delete_pod(pod).await;
 }
 
 /// How many workers do work that comes at this rate.

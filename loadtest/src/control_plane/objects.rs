@@ -1,15 +1,15 @@
-//! The objects of a Kubernetes cluster, below the keys and about as large as its API servers store them.
+//! The objects of a Kubernetes cluster, and the keys at which its API servers store them.
 //!
-//! Names end in the object's number, so that a list tells which objects it contains. A value begins with the time of its update, which shows
-//! how late its event is.
+//! A name contains the object's number, so that a list or an event tells which object it is about. The number is scrambled: objects that are
+//! written one after the other are not neighbours.
 
-use std::ops::Range;
 use std::time::Duration;
 
-use braid_judges::Random;
+use braid_judges::random::mix;
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::dataset::text;
+use super::values::{Age, Values};
+use crate::dataset::text::{APPS, ROLES, put_decimal, put_hex, put_letters};
 
 /// Something that API servers store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,48 +73,36 @@ impl Resource {
             Self::Custom => "/registry/example.com/widgets/",
         }
     }
-
-    /// Bytes of a value. These are estimates for objects with managed fields.
-    fn bytes(self) -> Range<u64> {
-        match self {
-            Self::Node => 4_000..8_000,
-            Self::Lease => 400..500,
-            Self::Pod => 3_000..7_000,
-            Self::EndpointSlice => 1_500..5_000,
-            Self::Event => 700..1_100,
-            Self::ConfigMap => 400..4_000,
-            Self::Secret => 500..3_000,
-            Self::Custom => 1_000..4_000,
-        }
-    }
 }
+
+/// Events of a new pod.
+pub const POD_EVENTS: u64 = 4;
 
 /// Pods of one service, so of one endpoint slice.
 const SERVICE_PODS: u64 = 20;
 /// Pods of one namespace, when the cluster is loaded.
 const NAMESPACE_PODS: u64 = 100;
-/// Values are parts of a text of this size.
-const TEXT_BYTES: usize = 4 << 20;
-/// Bytes of the time at the start of a value.
-const TIME_BYTES: usize = 8;
+/// Room for the longest key.
+const KEY_BYTES: usize = 96;
+
+/// Numbers are multiplied by this. It is odd, so that `UNSCRAMBLE` undoes it for any number of low bits.
+const SCRAMBLE: u64 = 0x9e37_79b9_7f4a_7c15;
+const UNSCRAMBLE: u64 = 0xf1de_83e1_9937_733d;
+const _: () = assert!(SCRAMBLE.wrapping_mul(UNSCRAMBLE) == 1);
 
 /// All objects of a cluster.
 #[derive(Debug, Clone)]
 pub struct Objects {
     nodes: u64,
     pods: u64,
-    seed: u64,
-    text: Bytes,
+    /// Their values.
+    pub values: Values,
 }
 
 impl Objects {
     /// The objects of a cluster of this size.
     pub fn new(nodes: u64, pods_per_node: u64, seed: u64) -> Self {
-        let (mut text, mut random) = (BytesMut::with_capacity(TEXT_BYTES + text::SLACK_BYTES), Random::new(seed, 0));
-        while text.len() < TEXT_BYTES {
-            text::put_field(&mut text, &mut random);
-        }
-        Self { nodes, pods: nodes * pods_per_node, seed, text: text.freeze() }
+        Self { nodes, pods: nodes * pods_per_node, values: Values::new(seed) }
     }
 
     /// How many objects exist at first.
@@ -138,7 +126,7 @@ impl Objects {
     pub fn entry(&self, mut index: u64) -> (Bytes, Bytes) {
         for resource in Resource::ALL {
             if index < self.count(resource) {
-                return (self.key(resource, index), self.value(resource, index, Duration::ZERO));
+                return (self.key(resource, index), self.values.value(resource, index, Age::Grown, Duration::ZERO));
             }
             index -= self.count(resource);
         }
@@ -147,38 +135,65 @@ impl Objects {
 
     /// Key of an object.
     pub fn key(&self, resource: Resource, number: u64) -> Bytes {
-        let prefix = resource.prefix();
+        let mut key = BytesMut::with_capacity(KEY_BYTES);
+        key.put_slice(resource.prefix().as_bytes());
         match resource {
-            Resource::Node | Resource::Lease => format!("{prefix}node-{number:07}").into(),
-            _ => {
-                let namespace = number % self.pods.div_ceil(NAMESPACE_PODS).max(1);
-                format!("{prefix}team-{namespace:05}/app-{number:010}").into()
+            Resource::Node | Resource::Lease => put_node(&mut key, number),
+            Resource::Pod => self.put_pod(&mut key, number),
+            Resource::Event => {
+                self.put_pod(&mut key, self.pods + number / POD_EVENTS);
+                key.put_u8(b'.');
+                put_hex(&mut key, number, 16);
             }
+            _ => self.put_name(&mut key, number),
         }
+        key.freeze()
     }
 
-    /// A value that was written at this time. All values of an object have the same size.
-    pub fn value(&self, resource: Resource, number: u64, time: Duration) -> Bytes {
-        let Range { start, end } = resource.bytes();
-        let bytes = start + Random::new(self.seed, number).below(end - start);
-        let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let from = Random::new(nanos, number).below(self.text.len() as u64 - bytes) as usize;
-        let mut value = BytesMut::with_capacity(bytes as usize);
-        value.put_u64_le(nanos);
-        value.put_slice(&self.text[from..from + bytes as usize - TIME_BYTES]);
-        value.freeze()
+    /// Writes `team-00012/billing-api-77b59d86f7-4ctl2`.
+    fn put_pod(&self, key: &mut BytesMut, number: u64) {
+        self.put_name(key, number);
+        key.put_u8(b'-');
+        put_letters(key, mix(number), 5);
     }
-}
 
-/// When a value was written; none if it is too short.
-pub fn time_of(value: &[u8]) -> Option<Duration> {
-    value.first_chunk::<TIME_BYTES>().map(|nanos| Duration::from_nanos(u64::from_le_bytes(*nanos)))
+    /// Writes `team-00012/billing-api-77b59d86f7`.
+    fn put_name(&self, key: &mut BytesMut, number: u64) {
+        key.put_slice(b"team-");
+        put_decimal(key, number % self.pods.div_ceil(NAMESPACE_PODS).max(1), 5);
+        let words = mix(number) as usize;
+        for part in ["/", APPS[words % APPS.len()], "-", ROLES[words / APPS.len() % ROLES.len()], "-"] {
+            key.put_slice(part.as_bytes());
+        }
+        put_hex(key, number.wrapping_mul(SCRAMBLE), 10);
+    }
 }
 
 /// The number in an object's key.
-pub fn number_of(key: &[u8]) -> Option<usize> {
-    let (_, number) = std::str::from_utf8(key).ok()?.rsplit_once('-')?;
-    number.parse().ok()
+pub fn number_of(resource: Resource, key: &[u8]) -> Option<u64> {
+    let name = std::str::from_utf8(key.strip_prefix(resource.prefix().as_bytes())?).ok()?;
+    let hex = |digits: &str| u64::from_str_radix(digits, 16).ok();
+    let unscrambled = |number: u64, bits: u32| number.wrapping_mul(UNSCRAMBLE) & ((1 << bits) - 1);
+    match resource {
+        Resource::Node | Resource::Lease => {
+            let (address, _) = name.strip_prefix("ip-10-")?.split_once('.')?;
+            let add = |number: u64, byte: &str| Some(number << 8 | u64::from(byte.parse::<u8>().ok()?));
+            Some(unscrambled(address.split('-').try_fold(0, add)?, 24))
+        }
+        Resource::Pod => Some(unscrambled(hex(name.rsplit('-').nth(1)?)?, 40)),
+        Resource::Event => hex(name.rsplit('.').next()?),
+        _ => Some(unscrambled(hex(name.rsplit('-').next()?)?, 40)),
+    }
+}
+
+/// Writes `ip-10-0-105-82.eu-west-1.compute.internal`.
+fn put_node(key: &mut BytesMut, number: u64) {
+    key.put_slice(b"ip-10");
+    for byte in &number.wrapping_mul(SCRAMBLE).to_be_bytes()[5..] {
+        key.put_u8(b'-');
+        put_decimal(key, u64::from(*byte), 1);
+    }
+    key.put_slice(b".eu-west-1.compute.internal");
 }
 
 #[cfg(test)]
@@ -193,21 +208,10 @@ mod tests {
         let keys: HashSet<_> = (0..objects.total()).map(|index| objects.entry(index).0).collect();
         assert_eq!(keys.len() as u64, 50 + 50 + 200 + 10 + 40 + 20 + 20);
         for resource in Resource::ALL {
-            let key = objects.key(resource, 12);
-            assert!(key.starts_with(resource.prefix().as_bytes()));
-            assert_eq!(number_of(&key), Some(12));
+            for number in [0, 12, 999_999] {
+                assert_eq!(number_of(resource, &objects.key(resource, number)), Some(number));
+            }
+            assert_eq!(number_of(resource, b"compact_rev_key"), None);
         }
-        assert_eq!(number_of(b"compact_rev_key"), None);
-    }
-
-    #[test]
-    fn an_update_changes_a_value_but_not_its_size() {
-        let objects = Objects::new(50, 4, 1);
-        let [old, new] = [5, 6].map(|second| objects.value(Resource::Pod, 7, Duration::from_secs(second)));
-        assert_eq!(old.len(), new.len());
-        assert!(Resource::Pod.bytes().contains(&(new.len() as u64)));
-        assert_ne!(old[TIME_BYTES..], new[TIME_BYTES..]);
-        assert_eq!(time_of(&new), Some(Duration::from_secs(6)));
-        assert_eq!(time_of(b""), None);
     }
 }

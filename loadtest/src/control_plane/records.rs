@@ -1,18 +1,22 @@
-//! What the API servers' requests took, by kind.
+//! What the API servers saw: how long requests took, by kind, how late events were, and what became of watches.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use serde::Serialize;
 use tonic::Status;
 
+use super::locked;
+use crate::client::Failure;
 use crate::histogram::{Latencies, Summary};
 
 /// A kind of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
 pub enum Request {
+    /// All pages of a list.
+    List,
     /// A page of a list, when an API server starts.
     ListPage,
     /// A node renews its lease.
@@ -21,6 +25,8 @@ pub enum Request {
     NodeStatus,
     /// A new pod.
     PodCreate,
+    /// A pod is read.
+    PodGet,
     /// A pod is bound to a node, changes its state, or is asked to stop.
     PodUpdate,
     /// A pod is gone.
@@ -35,11 +41,13 @@ pub enum Request {
 
 impl Request {
     /// All kinds with their names, in order of their number.
-    const ALL: [(Self, &'static str); 9] = [
+    const ALL: [(Self, &'static str); 11] = [
+        (Self::List, "list"),
         (Self::ListPage, "list page"),
         (Self::LeaseRenewal, "lease renewal"),
         (Self::NodeStatus, "node status"),
         (Self::PodCreate, "pod create"),
+        (Self::PodGet, "pod get"),
         (Self::PodUpdate, "pod update"),
         (Self::PodDelete, "pod delete"),
         (Self::EndpointSlice, "endpoint slice"),
@@ -51,12 +59,115 @@ impl Request {
 /// The results of one kind of request.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Outcome {
-    /// Requests that succeeded, and their latencies.
+    /// Requests that were answered, and their latencies, with all their attempts.
     pub latency: Summary,
-    /// Updates that did not happen because the object had changed.
+    /// Comparisons that failed, because an earlier attempt of unknown outcome had happened.
     pub conflicts: u64,
-    /// Failed requests by code and text.
+    /// Failed attempts by code and text.
     pub errors: BTreeMap<String, u64>,
+}
+
+/// What was seen during some time.
+#[derive(Default)]
+pub struct Tally {
+    requests: [Record; Request::ALL.len()],
+    /// How late events arrived at watches, from the start of their writes.
+    pub events: Latencies,
+    /// The longest time from the first attempt of a write to its answer.
+    pub longest_write: Duration,
+    /// Watches whose stream broke.
+    pub resumed_watches: u64,
+    /// Caches that had to be filled again, by reason.
+    pub relists: BTreeMap<String, u64>,
+}
+
+impl Tally {
+    /// Adds what was seen during another time.
+    pub fn merge(&mut self, other: &Self) {
+        for (record, other) in self.requests.iter_mut().zip(&other.requests) {
+            record.latencies.merge(&other.latencies);
+            record.conflicts += other.conflicts;
+            add_counts(&mut record.errors, &other.errors);
+        }
+        self.events.merge(&other.events);
+        self.longest_write = self.longest_write.max(other.longest_write);
+        self.resumed_watches += other.resumed_watches;
+        add_counts(&mut self.relists, &other.relists);
+    }
+
+    /// The results of all kinds of requests that occurred, by name.
+    pub fn requests(&self) -> BTreeMap<&'static str, Outcome> {
+        let all = Request::ALL.iter().map(|&(request, name)| {
+            let Record { latencies, conflicts, errors } = &self.requests[request as usize];
+            (name, Outcome { latency: latencies.summary(), conflicts: *conflicts, errors: errors.clone() })
+        });
+        let occurred = |outcome: &Outcome| outcome.latency.count + outcome.conflicts > 0 || !outcome.errors.is_empty();
+        all.filter(|(_, outcome)| occurred(outcome)).collect()
+    }
+
+    /// The latencies of whole lists.
+    pub fn lists(&self) -> &Latencies {
+        &self.requests[Request::List as usize].latencies
+    }
+
+    /// The latencies of each kind of call for a single object.
+    pub fn calls(&self) -> impl Iterator<Item = &Latencies> {
+        let single = |request: &Request| !matches!(request, Request::List | Request::ListPage | Request::Compaction);
+        let kinds = Request::ALL.into_iter().map(|(request, _)| request).filter(single);
+        kinds.map(|request| &self.requests[request as usize].latencies)
+    }
+}
+
+/// The tally of all API servers. A request counts at the time of its answer.
+#[derive(Default)]
+pub struct Records(Mutex<Tally>);
+
+impl Records {
+    /// Adds a request that was answered.
+    pub fn add(&self, request: Request, latency: Duration) {
+        locked(&self.0).requests[request as usize].latencies.record(latency);
+    }
+
+    /// The same for a write, which was answered `sent` after its first attempt.
+    pub fn add_write(&self, request: Request, latency: Duration, sent: Duration) {
+        let mut tally = locked(&self.0);
+        tally.requests[request as usize].latencies.record(latency);
+        tally.longest_write = tally.longest_write.max(sent);
+    }
+
+    /// Adds a comparison that failed.
+    pub fn add_conflict(&self, request: Request) {
+        locked(&self.0).requests[request as usize].conflicts += 1;
+    }
+
+    /// Adds an attempt that failed, unless it was never sent: an API server does not notice that.
+    pub fn add_failure(&self, request: Request, status: &Status) {
+        if Failure::of(status) != Failure::NotSent {
+            let text = format!("{:?}: {}", status.code(), status.message());
+            *locked(&self.0).requests[request as usize].errors.entry(text).or_default() += 1;
+        }
+    }
+
+    /// Adds an event that arrived so long after the start of its write.
+    pub fn add_event(&self, late: Duration) {
+        locked(&self.0).events.record(late);
+    }
+
+    /// Adds a watch whose stream broke.
+    pub fn add_resumed_watch(&self) {
+        locked(&self.0).resumed_watches += 1;
+    }
+
+    /// Adds a cache that has to be filled again.
+    pub fn add_relist(&self, why: String) {
+        *locked(&self.0).relists.entry(why).or_default() += 1;
+    }
+
+    /// Returns what was seen since the last time.
+    pub fn take(&self) -> Tally {
+        let empty = Tally::default();
+        std::mem::replace(&mut *locked(&self.0), empty)
+    }
 }
 
 #[derive(Default)]
@@ -66,58 +177,8 @@ struct Record {
     errors: BTreeMap<String, u64>,
 }
 
-/// The records of all API servers.
-#[derive(Default)]
-pub struct Records {
-    requests: [Mutex<Record>; Request::ALL.len()],
-    /// How late events arrived at watches.
-    events: Mutex<Latencies>,
-}
-
-impl Records {
-    /// Adds a request: whether it changed something, or its error.
-    pub fn add(&self, request: Request, latency: Duration, outcome: Result<bool, &Status>) {
-        let mut record = locked(&self.requests[request as usize]);
-        match outcome {
-            Ok(true) => record.latencies.record(latency),
-            Ok(false) => record.conflicts += 1,
-            Err(status) => {
-                let text = format!("{:?}: {}", status.code(), status.message());
-                *record.errors.entry(text).or_default() += 1;
-            }
-        }
-    }
-
-    /// Adds an event that arrived so long after the start of its write.
-    pub fn add_event(&self, late: Duration) {
-        locked(&self.events).record(late);
-    }
-
-    /// Forgets everything but the lists, which only happen at the start.
-    pub fn end_warmup(&self) {
-        self.requests.iter().skip(1).for_each(|record| *locked(record) = Record::default());
-        *locked(&self.events) = Latencies::new();
-    }
-
-    /// The results of all kinds of requests that occurred, by name.
-    pub fn requests(&self) -> BTreeMap<&'static str, Outcome> {
-        let all = Request::ALL.iter().map(|&(request, name)| {
-            let record = locked(&self.requests[request as usize]);
-            let Record { latencies, conflicts, errors } = &*record;
-            (name, Outcome { latency: latencies.summary(), conflicts: *conflicts, errors: errors.clone() })
-        });
-        let occurred = |outcome: &Outcome| outcome.latency.count + outcome.conflicts > 0 || !outcome.errors.is_empty();
-        all.filter(|(_, outcome)| occurred(outcome)).collect()
-    }
-
-    /// How late events arrived.
-    pub fn events(&self) -> Summary {
-        locked(&self.events).summary()
-    }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+fn add_counts(sum: &mut BTreeMap<String, u64>, other: &BTreeMap<String, u64>) {
+    other.iter().for_each(|(text, count)| *sum.entry(text.clone()).or_default() += count);
 }
 
 #[cfg(test)]
@@ -130,18 +191,19 @@ mod tests {
     }
 
     #[test]
-    fn only_lists_outlive_the_warmup() {
+    fn a_request_counts_in_one_tally() {
         let records = Records::default();
-        records.add(Request::ListPage, Duration::from_millis(1), Ok(true));
-        records.add(Request::PodUpdate, Duration::from_millis(1), Ok(true));
+        records.add(Request::ListPage, Duration::from_millis(1));
         records.add_event(Duration::from_millis(1));
-        records.end_warmup();
-        records.add(Request::PodCreate, Duration::from_millis(1), Ok(false));
-        records.add(Request::PodCreate, Duration::from_millis(1), Err(&Status::unavailable("gone")));
-        let requests = records.requests();
+        let mut first = records.take();
+        records.add_conflict(Request::PodCreate);
+        records.add_failure(Request::PodCreate, &Status::unavailable("gone"));
+        let second = records.take();
+        assert!(second.requests().keys().eq(&["pod create"]) && second.events.count() == 0);
+        first.merge(&second);
+        let requests = first.requests();
         assert!(requests.keys().eq(&["list page", "pod create"]));
         let created = &requests["pod create"];
         assert_eq!((created.latency.count, created.conflicts, created.errors["Unavailable: gone"]), (0, 1, 1));
-        assert_eq!(records.events().count, 0);
     }
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::memory::{Fault, Memory};
-use braid_loadtest::control_plane::{self, Plan};
+use crate::memory::{Fault, Faults, Memory};
+use braid_loadtest::control_plane::{self, Disturbance, Plan, Report};
 use braid_loadtest::workload::kubernetes::compactor::Compactor;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_control_plane_lives_and_its_watches_see_everything() {
+/// Loads a server and lets a control plane live on it, with these faults in its transactions.
+async fn live(txn_faults: Faults, disturbances: &[Disturbance]) -> (Memory, anyhow::Result<Report>) {
     let server = Memory::start(|_| Fault::None).await;
     let plan = Plan {
         nodes: 600,
@@ -16,28 +16,61 @@ async fn a_control_plane_lives_and_its_watches_see_everything() {
         warmup: Duration::from_millis(300),
         duration: Duration::from_secs(2),
         compaction: Duration::from_millis(700),
+        event_ttl: Duration::from_secs(3_600),
+        disturbances: disturbances.to_vec(),
+        rest: Duration::from_millis(300),
         seed: 1,
     };
     let (endpoints, objects) = ([server.address.clone()], plan.objects());
     control_plane::load(&endpoints, &objects).await.unwrap();
     assert_eq!(server.state.lock().await.keys.len() as u64, objects.total());
-    let report = control_plane::measure(&endpoints, &[std::process::id()], &plan, objects).await.unwrap();
-    assert_eq!(report.failed(), 0, "{:?}", report.requests);
+    server.state.lock().await.txn_faults = txn_faults;
+    let report = control_plane::measure(&endpoints, &[std::process::id()], &plan, objects).await;
+    (server, report)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_control_plane_lives_and_its_watches_see_everything() {
+    let (server, report) = live(|_| Fault::None, &[Disturbance::Relist, Disturbance::Kill]).await;
+    let Report { steady, disturbances, server_cpus, server_memory_bytes, .. } = report.unwrap();
+    assert!(steady.failed() == 0 && steady.relists.is_empty(), "{steady:?}");
     for name in [
+        "list",
         "list page",
         "lease renewal",
         "node status",
         "pod create",
+        "pod get",
         "pod update",
         "pod delete",
         "endpoint slice",
         "event create",
         "compaction",
     ] {
-        assert!(report.requests.get(name).is_some_and(|outcome| outcome.latency.count > 0), "no {name}");
+        assert!(steady.requests.get(name).is_some_and(|outcome| outcome.latency.count > 0), "no {name}");
     }
-    assert!(report.events.count > 0 && report.server_cpus > Some(0.0) && report.server_memory_bytes > Some(0));
+    assert!(steady.events.count > 0 && server_cpus > Some(0.0) && server_memory_bytes > Some(0));
     assert!(server.state.lock().await.compacted > 0);
+    let [relist, kill] = &disturbances[..] else { panic!("{disturbances:?}") };
+    assert!(relist.done && relist.seen.requests["list"].latency.count == 8, "{relist:?}");
+    assert!(!kill.done && kill.text.contains("members that loadtest has started"), "{kill:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_of_unknown_outcome_is_repeated_and_counts_once() {
+    let (_, report) = live(|revision| if revision % 5 == 0 { Fault::AnswerLost } else { Fault::None }, &[]).await;
+    let steady = report.unwrap().steady;
+    assert!(steady.failed() > 0 && steady.requests["lease renewal"].conflicts > 0, "{steady:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_or_repeated_event_fails_the_run() {
+    let lost: Faults = |revision| if revision % 3 == 0 { Fault::Untold } else { Fault::None };
+    let repeated: Faults = |_| Fault::ToldTwice;
+    for (faults, verdict) in [(lost, "LOST"), (repeated, "REPEATED")] {
+        let error = live(faults, &[]).await.1.unwrap_err().to_string();
+        assert!(error.contains(verdict), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -75,6 +75,8 @@ pub struct State {
     /// Leases by id.
     leases: BTreeMap<i64, leasing::Lease>,
     lease_fault: LeaseFault,
+    /// Chooses the fault of a put in a transaction, by the revision before it. Only `AnswerLost`, `Untold` and `ToldTwice` are possible.
+    pub txn_faults: Faults,
 }
 
 /// How many puts a watch may lag behind.
@@ -96,6 +98,7 @@ impl Memory {
             history: Vec::new(),
             leases: BTreeMap::new(),
             lease_fault,
+            txn_faults: |_| Fault::None,
         }));
         let service = Service { state: Arc::clone(&state), puts: AtomicU64::new(0), faults };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -129,8 +132,14 @@ impl State {
     }
 
     fn put(&mut self, request: &PutRequest) {
+        self.put_told(request, 1);
+    }
+
+    /// Puts, and sends the event so many times.
+    fn put_told(&mut self, request: &PutRequest, times: usize) {
+        let previous = self.keys.get(&request.key).cloned();
         let kv = self.put_untold(request);
-        self.tell(EventType::Put, kv);
+        (0..times).for_each(|_| self.tell(EventType::Put, kv.clone(), previous.clone()));
     }
 
     /// Checks that the lease of a put exists.
@@ -141,8 +150,8 @@ impl State {
         }
     }
 
-    fn tell(&mut self, kind: EventType, kv: KeyValue) {
-        let event = Event { r#type: kind.into(), kv: Some(kv), ..Event::default() };
+    fn tell(&mut self, kind: EventType, kv: KeyValue, prev_kv: Option<KeyValue>) {
+        let event = Event { r#type: kind.into(), kv: Some(kv), prev_kv };
         self.history.push(event.clone());
         // There may be no watches.
         let _ = self.events.send(event);
@@ -155,7 +164,11 @@ impl State {
         if let Some(lease) = self.leases.get_mut(&old.lease) {
             lease.keys.remove(key);
         }
-        self.tell(EventType::Delete, KeyValue { key: key.clone(), mod_revision: revision, ..KeyValue::default() });
+        self.tell(
+            EventType::Delete,
+            KeyValue { key: key.clone(), mod_revision: revision, ..KeyValue::default() },
+            Some(old),
+        );
         true
     }
 
@@ -233,13 +246,8 @@ impl Kv for Service {
                 state.put(request);
                 state.put(request);
             }
-            Fault::Untold => {
-                state.put_untold(request);
-            }
-            Fault::ToldTwice => {
-                let kv = state.put_untold(request);
-                (0..2).for_each(|_| state.tell(EventType::Put, kv.clone()));
-            }
+            Fault::Untold => state.put_told(request, 0),
+            Fault::ToldTwice => state.put_told(request, 2),
             Fault::None | Fault::AnswerLost | Fault::Hangs => state.put(request),
         }
         match fault {
@@ -269,7 +277,16 @@ impl Kv for Service {
                 response: Some(match op.request {
                     Some(Op::RequestPut(put)) => {
                         state.has_lease(&put)?;
-                        state.put(&put);
+                        match (state.txn_faults)(state.revision as u64) {
+                            Fault::None => state.put(&put),
+                            Fault::Untold => state.put_told(&put, 0),
+                            Fault::ToldTwice => state.put_told(&put, 2),
+                            Fault::AnswerLost => {
+                                state.put(&put);
+                                return Err(Status::unavailable("etcdserver: request timed out"));
+                            }
+                            _ => panic!("transactions do not have this fault"),
+                        }
                         OpReply::ResponsePut(PutResponse { header: state.header(), prev_kv: None })
                     }
                     Some(Op::RequestRange(range)) => OpReply::ResponseRange(state.range(&range)),

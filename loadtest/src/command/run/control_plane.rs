@@ -1,15 +1,19 @@
 //! `loadtest run control-plane`: the load that the control plane of a large Kubernetes cluster puts on its store.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 
 use super::started::seconds;
 use crate::cluster::{Binary, System, disk_folder};
 use crate::command::{Output, mebibytes};
-use crate::control_plane::{Plan, Report, Started, run};
+use crate::control_plane::{Disturbance, Disturbed, Objective, Objectives, Plan, Report, Seen, Started, run};
 use crate::histogram::Summary;
 use crate::scale::unless_interrupted;
+
+/// The load gets one thread for so many CPUs. Threads that wake each other take CPU time from the servers.
+const THREAD_CPUS: usize = 4;
 
 /// Flags of `run control-plane`.
 #[derive(Debug, Args)]
@@ -41,6 +45,15 @@ pub struct ControlPlane {
     /// Time between two compactions
     #[arg(long, value_name = "S", default_value_t = 300.0)]
     compaction_seconds: f64,
+    /// How long an event is kept; its etcd lease lasts a minute longer
+    #[arg(long, value_name = "S", default_value_t = 3_600)]
+    event_ttl_seconds: u32,
+    /// After the measurement, disturb the cluster in these ways, one after the other; without a list, in all that it allows
+    #[arg(long, value_name = "LIST", value_enum, value_delimiter = ',', num_args = 0..)]
+    disturb: Option<Vec<Disturbance>>,
+    /// Time after each disturbance that still counts for it, and for which a killed server stays down
+    #[arg(long, value_name = "S", default_value_t = 10.0)]
+    rest_seconds: f64,
     /// Folder on a real disk for the data, removed at the end [default: the system's temporary folder]
     #[arg(long, value_name = "FOLDER")]
     work_dir: Option<PathBuf>,
@@ -53,12 +66,25 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    pub async fn run(self) -> anyhow::Result<()> {
+    pub fn run(self) -> anyhow::Result<()> {
+        let threads = std::thread::available_parallelism()?.get().div_ceil(THREAD_CPUS);
+        tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(threads)
+            .enable_all()
+            .build()?
+            .block_on(self.measure())
+    }
+
+    async fn measure(self) -> anyhow::Result<()> {
         let binary = match (&self.etcd_bin, &self.braid_bin) {
             (Some(path), _) => Binary::new(System::Etcd, path),
             (None, Some(path)) => Binary::new(System::Braid, path),
             (None, None) => Binary::beside_this_program(),
         }?;
+        let disturbances = match self.disturb {
+            Some(named) if named.is_empty() => Disturbance::all(binary.system),
+            named => named.unwrap_or_default(),
+        };
         let plan = Plan {
             nodes: self.nodes,
             pods_per_node: self.pods_per_node,
@@ -66,45 +92,105 @@ impl ControlPlane {
             warmup: seconds("--warmup-seconds", self.warmup_seconds)?,
             duration: seconds("--seconds", self.seconds)?,
             compaction: seconds("--compaction-seconds", self.compaction_seconds)?,
+            event_ttl: Duration::from_secs(self.event_ttl_seconds.into()),
+            disturbances,
+            rest: seconds("--rest-seconds", self.rest_seconds)?,
             seed: self.seed,
         };
         let folder = disk_folder(self.work_dir.as_deref())?;
         let started = unless_interrupted(run(&binary, &plan, self.restore, folder.path())).await?;
-        self.output.print(&started, print)?;
-        anyhow::ensure!(started.report.failed() == 0, "{} requests failed", started.report.failed());
-        Ok(())
+        self.output.print(&started, print)
     }
 }
 
 fn print(started: &Started) {
-    let Started { version, load_seconds, disk_bytes, report } = started;
-    let Report { nodes, objects, seconds, requests, events, missed, server_cpus, client_cpus, server_memory_bytes } =
-        report;
-    let all: u64 = objects.values().sum();
-    println!("{version}: {nodes} nodes, {all} objects, loaded in {load_seconds:.1} s; measured for {seconds:.0} s\n");
-    println!("{:<16}{:>10}{:>10}{:>10}{:>10}{:>10}{:>10}", "ms", "count", "per s", "p50", "p99", "conflicts", "failed");
-    let row = |name: &str, latency: &Summary, conflicts: u64, failed: u64| {
-        let (count, rate) = (latency.count, latency.count as f64 / seconds);
-        let [p50, p99] = [latency.p50_us, latency.p99_us].map(|micros| micros / 1e3);
-        println!("{name:<16}{count:>10}{rate:>10.1}{p50:>10.2}{p99:>10.2}{conflicts:>10}{failed:>10}");
-    };
-    for (name, outcome) in requests {
-        row(name, &outcome.latency, outcome.conflicts, outcome.errors.values().sum());
-    }
-    row("events, late by", events, 0, 0);
-    println!();
-    if let (Some(cpus), Some(memory)) = (server_cpus, server_memory_bytes) {
-        println!("servers         {cpus:.2} CPUs, {:.0} MiB of memory (all members)", mebibytes(*memory));
+    let Started { version, load_seconds, disk_bytes, troubles, report } = started;
+    let Report { nodes, start_seconds, seconds, client_cpus, missed, unfinished, .. } = report;
+    let all: u64 = report.objects.values().sum();
+    println!("{version}: {nodes} nodes, {all} objects, loaded in {load_seconds:.1} s");
+    println!("API servers started in {start_seconds:.1} s; measured for {seconds:.0} s\n");
+    print_requests(&report.steady, *seconds);
+    if let (Some(cpus), Some(memory)) = (report.server_cpus, report.server_memory_bytes) {
+        println!("servers         {cpus:.2} CPUs, {:.0} MiB of memory (all members)", mebibytes(memory));
     }
     let [loaded, end] = disk_bytes.map(mebibytes);
     println!("disk            {loaded:.0} MiB after loading, {end:.0} MiB at the end (all members)");
     println!("load generator  {client_cpus:.2} CPUs");
+    print_errors("steady", &report.steady);
+    if !report.disturbances.is_empty() {
+        print_disturbances(report);
+    }
+    println!();
+    for (name, objective) in named(&report.run_objectives) {
+        if let Some(Objective { seconds, limit_seconds, met }) = objective {
+            let verdict = if met { "met" } else { "MISSED" };
+            println!("{verdict:<16}{}: {seconds:.3} s, must be under {limit_seconds} s", name.1);
+        }
+    }
+    println!("{:<16}no event lost, repeated or out of order; no wrong answer", "met");
     if *missed > 0 {
         println!("CANNOT KEEP UP  {missed} pieces of work were due but not started at the end");
     }
-    for (name, outcome) in requests {
-        outcome.errors.iter().for_each(|(text, count)| println!("FAILED          {count} x {name}: {text}"));
+    if *unfinished > 0 {
+        println!("UNFINISHED      {unfinished} requests were never answered");
     }
+    troubles.iter().for_each(|trouble| println!("SERVER          {trouble}"));
+}
+
+fn print_requests(seen: &Seen, seconds: f64) {
+    println!("{:<16}{:>10}{:>10}{:>10}{:>10}{:>10}{:>10}", "ms", "count", "per s", "p50", "p99", "conflicts", "failed");
+    let row = |name: &str, latency: &Summary, conflicts: u64, failed: u64| {
+        let count = latency.count;
+        // Lists are from the time before the measurement.
+        let rate = if name.starts_with("list") { String::new() } else { format!("{:.1}", count as f64 / seconds) };
+        let [p50, p99] = [latency.p50_us, latency.p99_us].map(|micros| micros / 1e3);
+        println!("{name:<16}{count:>10}{rate:>10}{p50:>10.2}{p99:>10.2}{conflicts:>10}{failed:>10}");
+    };
+    for (name, outcome) in &seen.requests {
+        row(name, &outcome.latency, outcome.conflicts, outcome.errors.values().sum());
+    }
+    row("events, late by", &seen.events, 0, 0);
+    println!();
+}
+
+fn print_disturbances(report: &Report) {
+    println!(
+        "\nms             took s     calls  failed  call p99  longest write  event p99  latest event  resumed  objectives"
+    );
+    let row = |name: &str, seconds: f64, seen: &Seen| {
+        let Seen { calls, resumed_watches, .. } = seen;
+        let call = seen.objectives.call.map_or(0.0, |call| call.seconds * 1e3);
+        let (failed, write) = (seen.failed(), seen.longest_write_seconds * 1e3);
+        let [event, latest] = [seen.events.p99_us, seen.events.max_us].map(|micros| micros / 1e3);
+        let missed = named(&seen.objectives).into_iter().filter(|(_, objective)| objective.is_some_and(|it| !it.met));
+        let missed: Vec<_> = missed.map(|(name, _)| name.0).collect();
+        let verdict = if missed.is_empty() { "met".to_owned() } else { format!("MISSED: {}", missed.join(", ")) };
+        print!("{name:<12}{seconds:>9.1}{calls:>10}{failed:>8}{call:>10.1}{write:>15.1}");
+        println!("{event:>11.1}{latest:>14.1}{resumed_watches:>9}  {verdict}");
+    };
+    row("steady", report.seconds, &report.steady);
+    report.disturbances.iter().for_each(|disturbed| row(&disturbed.name, disturbed.seconds, &disturbed.seen));
+    println!();
+    for Disturbed { name, done, text, seen, .. } in &report.disturbances {
+        println!("{name:<16}{}{text}", if *done { "" } else { "NOT DONE: " });
+        print_errors(name, seen);
+    }
+}
+
+fn print_errors(during: &str, seen: &Seen) {
+    for (name, outcome) in &seen.requests {
+        outcome.errors.iter().for_each(|(text, count)| println!("FAILED          {during}: {count} x {name}: {text}"));
+    }
+    seen.relists.iter().for_each(|(why, count)| println!("LISTED AGAIN    {during}: {count} x {why}"));
+}
+
+/// The objectives with their short and their long names.
+fn named(objectives: &Objectives) -> [((&'static str, &'static str), Option<Objective>); 3] {
+    [
+        (("call", "p99 of the slowest kind of call"), objectives.call),
+        (("list", "p99 of lists"), objectives.list),
+        (("event", "latest event, beyond the longest write"), objectives.event),
+    ]
 }
 
 #[cfg(test)]
@@ -117,6 +203,16 @@ mod tests {
     struct Flags {
         #[command(flatten)]
         control_plane: ControlPlane,
+    }
+
+    #[test]
+    fn disturbances_are_none_all_or_those_named() {
+        let parse = |args: &[&str]| Flags::try_parse_from(args).map(|flags| flags.control_plane.disturb).ok();
+        assert_eq!(parse(&["run"]), Some(None));
+        assert_eq!(parse(&["run", "--disturb", "--restore"]), Some(Some(Vec::new())));
+        let named = vec![Disturbance::Kill, Disturbance::SplitMerge];
+        assert_eq!(parse(&["run", "--disturb", "kill,split-merge"]), Some(Some(named)));
+        assert_eq!(parse(&["run", "--disturb", "flood"]), None);
     }
 
     #[test]

@@ -54,7 +54,7 @@ async fn serve(state: Arc<Mutex<State>>, mut requests: Streaming<WatchRequest>, 
                     let watch = Open { from: if start > 0 { start } else { state.revision + 1 }, request };
                     let created = WatchResponse { watch_id, created: true, ..WatchResponse::default() };
                     let past = state.history.iter().filter(|event| watch.sees(event));
-                    let replies = std::iter::once(created).chain(past.map(|event| response(watch_id, event.clone())));
+                    let replies = std::iter::once(created).chain(past.map(|event| watch.response(event)));
                     let replies: Vec<_> = replies.collect();
                     watches.push(Open { from: state.revision + 1, ..watch });
                     replies
@@ -68,7 +68,7 @@ async fn serve(state: Arc<Mutex<State>>, mut requests: Streaming<WatchRequest>, 
             event = events.recv() => {
                 let Ok(event) = event else { return };
                 let told = watches.iter().filter(|watch| watch.sees(&event));
-                told.map(|watch| response(watch.request.watch_id, event.clone())).collect()
+                told.map(|watch| watch.response(&event)).collect()
             }
         };
         for reply in replies {
@@ -91,8 +91,9 @@ impl Open {
         let wanted = event.r#type() == EventType::Delete || !request.filters.contains(&noput);
         inside && wanted && kv.mod_revision >= self.from
     }
-}
 
-fn response(watch_id: i64, event: Event) -> WatchResponse {
-    WatchResponse { watch_id, events: vec![event], ..WatchResponse::default() }
+    fn response(&self, event: &Event) -> WatchResponse {
+        let event = Event { prev_kv: event.prev_kv.clone().filter(|_| self.request.prev_kv), ..event.clone() };
+        WatchResponse { watch_id: self.request.watch_id, events: vec![event], ..WatchResponse::default() }
+    }
 }

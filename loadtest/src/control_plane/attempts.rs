@@ -1,0 +1,58 @@
+//! Where and when an API server tries again: at once at the next endpoint, and after a pause when all of them have failed.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+/// Longest time for one attempt.
+pub const PATIENCE: Duration = Duration::from_secs(30);
+
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// As long as a kubelet waits before it renews its lease again.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// The attempts of one call.
+#[derive(Debug)]
+pub struct Attempts {
+    first: usize,
+    endpoints: usize,
+    failed: usize,
+    pause: Duration,
+}
+
+impl Attempts {
+    /// Begins at one of so many endpoints.
+    pub fn new(first: usize, endpoints: usize) -> Self {
+        Self { first, endpoints, failed: 0, pause: PAUSE_MIN }
+    }
+
+    /// The endpoint to use.
+    pub fn endpoint(&self) -> usize {
+        (self.first + self.failed) % self.endpoints
+    }
+
+    /// Moves on after a failure.
+    pub async fn on_failure(&mut self) {
+        self.failed += 1;
+        if self.failed >= self.endpoints {
+            sleep(self.pause).await;
+            self.pause = (self.pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Stays at this endpoint, and forgets the failures.
+    pub fn on_success(&mut self) {
+        *self = Self::new(self.endpoint(), self.endpoints);
+    }
+}
+
+/// Waits for an attempt, up to `PATIENCE`.
+pub async fn within<T>(attempt: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    timeout(PATIENCE, attempt).await.unwrap_or_else(|_| Err(unanswered()))
+}
+
+/// The error of an attempt that took longer than `PATIENCE`.
+pub fn unanswered() -> Status {
+    Status::deadline_exceeded(format!("no answer within {PATIENCE:?}"))
+}
