@@ -12,8 +12,9 @@
 //!
 //! The newest revision of a cluster without any write can be higher than those of the keys, because it rises with every change of
 //! placement's leader. Reads have been told then that there is nothing up to there. So the cluster always continues above it. Until then,
-//! reads may see a part of the keys, and regions accept writes. So before the first key is sent, placement stores that a restore is
-//! unfinished. Until it is complete, all proxies refuse changes, and `/health` refuses clients.
+//! reads may see a part of the keys, and regions accept writes. The leader can also change after a restore has ended early, and the crash
+//! that ends it often causes that. So before the first key is sent, placement always stores that a restore is unfinished. Until it is
+//! complete, all proxies refuse changes and backups, and `/health` refuses clients.
 //!
 //! `braid migrate` does the same step by step while the other cluster is in use ([`RestoreService::restore_steps`]).
 
@@ -238,10 +239,9 @@ impl<'s> Restoring<'s> {
         }
     }
 
-    /// Has proxies refuse changes until the restore is complete, if the newest revision has risen without a write. Otherwise regions refuse
-    /// them, because restored keys are newer.
+    /// Has proxies refuse changes until the restore is complete.
     async fn close(&mut self) -> Result<(), Status> {
-        if self.is_closed || self.shared.numbers.heard().1 <= Revision::INITIAL.0 {
+        if self.is_closed {
             return Ok(());
         }
         mark_unfinished(self.shared, MembersChange::Raise).await?;

@@ -11,7 +11,7 @@ use braid_proto::etcd::etcdserverpb::AuthUserAddRequest;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestoreEnd, RestorePart, RestoredChange, RestoredTxn, UserChange};
+use braid_proto::pb::{RestoreEnd, RestorePart, RestoreStep, RestoredChange, RestoredTxn, UserChange};
 use braid_proxy::backup::saved::Saved;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;
@@ -153,10 +153,22 @@ fn what_etcd_has_saved_fills_a_new_cluster_and_watches_from_before_begin_anew() 
 /// A new cluster whose newest revision has risen without any write.
 fn restarted() -> Cluster {
     let mut cluster = Cluster::dev(&CHEAP);
-    cluster.process("dev").kill().expect("it can be killed");
-    cluster.process("dev").restart().expect("it starts again");
+    crash(&mut cluster);
     cluster.wait_healthy();
     cluster
+}
+
+fn crash(cluster: &mut Cluster) {
+    cluster.process("dev").kill().expect("it can be killed");
+    cluster.process("dev").restart().expect("it starts again");
+}
+
+/// A part of a backup with the key `a`, at revision 5.
+fn one_key() -> RestorePart {
+    let kv = KeyValue { key: "a".into(), create_revision: 5, mod_revision: 5, version: 1, ..KeyValue::default() };
+    let change = RestoredChange { kv: Some(kv), ..RestoredChange::default() };
+    let txns = vec![RestoredTxn { revision: 5, changes: vec![change] }];
+    RestorePart { txns, by_key: true, ..RestorePart::default() }
 }
 
 /// A read has been told that there is nothing up to its newest revision.
@@ -171,21 +183,19 @@ fn a_new_cluster_that_was_restarted_and_read_can_still_be_restored() {
     assert_eq!(server.lines(&by_root(&["get", "leased", "--print-value-only", "--consistency=s"])), ["later"]);
 }
 
-/// Its regions would accept writes, because their newest keys are older than its newest revision.
+/// After the crash its regions would accept writes, because their newest keys are older than its newest revision.
 #[test]
 fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
-    let cluster = restarted();
+    let mut cluster = Cluster::dev(&CHEAP);
     let endpoint = cluster.endpoints[0].clone();
-    let kv = KeyValue { key: "a".into(), create_revision: 5, mod_revision: 5, version: 1, ..KeyValue::default() };
-    let change = RestoredChange { kv: Some(kv), ..RestoredChange::default() };
-    let txns = vec![RestoredTxn { revision: 5, changes: vec![change] }];
-    let begun = RestorePart { txns, by_key: true, ..RestorePart::default() };
     let interrupted = async {
         let mut client = RestorationClient::connect(endpoint.clone()).await.expect("a connection");
-        client.restore(futures::stream::iter([begun])).await.expect_err("there is no end")
+        client.restore(futures::stream::iter([one_key()])).await.expect_err("there is no end")
     };
     let status = tokio::runtime::Runtime::new().expect("a runtime").block_on(interrupted);
     assert_eq!(status.message(), "braid: the backup is incomplete");
+    crash(&mut cluster);
+    wait_for("reads to be served", || Etcdctl::of(&cluster).output(&["get", "b"], b"").status.success().then_some(()));
     assert!(Etcdctl::of(&cluster).error(&["put", "b", "1"], b"").contains("that was not completed"));
     let (status, body) = http_get(&endpoint, "/health").expect("it answers");
     assert!(status == 503 && body.contains("RESTORING A BACKUP"), "{status} {body}");
@@ -196,21 +206,32 @@ fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
     assert!(!refused.status.success() && why.contains("a backup is being restored"), "{why}");
 }
 
+/// Reads do not show them, and they would appear among the keys of the next backup.
+#[test]
+fn keys_that_an_earlier_restore_has_left_keep_the_next_one_out() {
+    let cluster = Cluster::dev(&CHEAP);
+    let endpoint = cluster.endpoints[0].clone();
+    // A step is answered once its keys have arrived.
+    let left = async {
+        let mut client = RestorationClient::connect(endpoint.clone()).await.expect("a connection");
+        let step = futures::stream::iter([RestoreStep { part: Some(one_key()), again: false }]);
+        let mut answers = client.restore_steps(step).await.expect("a stream").into_inner();
+        answers.message().await.expect("it is taken").expect("an answer")
+    };
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(left);
+    assert_eq!(Etcdctl::of(&cluster).get("a"), Vec::<String>::new());
+    let (done, said) = restore(&["proxy/tests/fixtures/etcd-3.7.1.snapshot", "--endpoints", &endpoint]);
+    assert!(!done && said.contains("an earlier restore into this cluster was not completed"), "{said}");
+}
+
 /// Until its users are there, everyone could read and change it.
 #[test]
 fn nothing_is_shown_before_its_users_are_restored() {
     let cluster = Cluster::dev(&CHEAP);
     let endpoint = cluster.endpoints[0].clone();
-    let kv = KeyValue { key: "a".into(), create_revision: 5, mod_revision: 5, version: 1, ..KeyValue::default() };
-    let change = RestoredChange { kv: Some(kv), ..RestoredChange::default() };
     let nameless = UserChange { change: Some(Change::AddUser(AuthUserAddRequest::default())) };
-    let whole = RestorePart {
-        txns: vec![RestoredTxn { revision: 5, changes: vec![change] }],
-        by_key: true,
-        users: vec![nameless],
-        end: Some(RestoreEnd { revision: 5, compacted: 0 }),
-        ..RestorePart::default()
-    };
+    let end = Some(RestoreEnd { revision: 5, compacted: 0 });
+    let whole = RestorePart { users: vec![nameless], end, ..one_key() };
     let refused = async {
         let mut client = RestorationClient::connect(endpoint).await.expect("a connection");
         client.restore(futures::stream::iter([whole])).await.expect_err("a user needs a name")
