@@ -3,6 +3,10 @@
 //! A watch can be asked how far it is, and answers with a revision up to which it has sent everything. At that point the file is a complete
 //! backup, and can still grow afterwards. If the watch breaks, a new one starts at the last revision seen, and events that were received
 //! before are skipped.
+//!
+//! A revision does not identify a history: a cluster that continues from an older copy of its folders assigns revisions a second time, and
+//! a restore or a move can add keys below the newest revision. So the skipped events must be the same as before. If it is not known which
+//! they were, the cluster's hash of its keys must be. That is the second choice, because it reads all data.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -66,6 +70,8 @@ pub struct Changes {
     cluster: u64,
     /// Revision of the last change received, and its index within that revision.
     written: (i64, u32),
+    /// Checksum of the changes received for that revision; `None` if there are none, or they are not known.
+    last: Option<u32>,
     all: Log,
     /// The changes since the last backup; `None`: there was none, so these are all.
     recent: Option<Log>,
@@ -82,6 +88,17 @@ struct Watch {
     ask: mpsc::Sender<WatchRequest>,
     /// Revision and index of the last change received.
     heard: (i64, u32),
+    /// Checksum of the changes that were skipped; `None` once it has been compared.
+    skipped: Option<u32>,
+}
+
+/// Why changes cannot follow a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gap {
+    /// Some of them have been compacted.
+    Compacted,
+    /// The cluster's history up to there is not that of the backup.
+    OtherHistory,
 }
 
 /// The result of listening to a watch.
@@ -89,8 +106,8 @@ struct Watch {
 pub enum Taken {
     /// Everything up to this revision was received.
     UpTo(i64),
-    /// Some of the changes have been compacted.
-    Compacted,
+    /// The changes cannot follow those received before.
+    Gap(Gap),
     /// Another cluster, this one, now answers at the addresses.
     Elsewhere(u64),
 }
@@ -126,8 +143,15 @@ impl Log {
         self.writer.pause().context(Unkept)
     }
 
-    /// Makes a backup, whose newest revision is `revision`.
-    async fn put(&mut self, work: &Work, cluster: u64, revision: i64, with_hash: bool) -> Result<(Name, Manifest)> {
+    /// Makes a backup, whose newest revision is `revision`. `last` is the checksum of the changes at that revision.
+    async fn put(
+        &mut self,
+        work: &Work,
+        cluster: u64,
+        revision: i64,
+        last: Option<u32>,
+        with_hash: bool,
+    ) -> Result<(Name, Manifest)> {
         let time = self.moments.last().map_or_else(super::now, |moment| moment.time);
         let name = Name { cluster, revision, after: self.after, time };
         let (end, seal) = end_of(self.pause()?);
@@ -143,6 +167,7 @@ impl Log {
             after: self.after,
             changes: self.count,
             hash,
+            last,
             moments: self.moments.clone(),
             files: vec![changes, others],
             ..Manifest::default()
@@ -157,13 +182,13 @@ impl Changes {
     /// Starts with the changes after `revision`.
     pub fn after(cluster: u64, revision: i64) -> Result<Self> {
         let (written, all) = ((revision, u32::MAX), Log::after(revision)?);
-        Ok(Self { cluster, written, all, recent: None, watch: None })
+        Ok(Self { cluster, written, last: None, all, recent: None, watch: None })
     }
 
     /// Starts again with later changes. The watch stays open.
     pub fn next(self) -> Result<Self> {
-        let Self { cluster, written, watch, .. } = self;
-        Ok(Self { watch, ..Self::after(cluster, written.0)? })
+        let Self { cluster, written, last, watch, .. } = self;
+        Ok(Self { last, watch, ..Self::after(cluster, written.0)? })
     }
 
     /// The revision up to which the changes are complete, as of the last progress response.
@@ -181,8 +206,8 @@ impl Changes {
         self.all.file.metadata().map_or(0, |file| file.len())
     }
 
-    /// Receives changes until `then`, and then everything that had happened by that time. Returns false if some of it has been compacted.
-    pub async fn take_until(&mut self, work: &Work, then: Instant) -> Result<bool> {
+    /// Receives changes until `then`, and then everything that had happened by that time. Returns the gap, if there is one.
+    pub async fn take_until(&mut self, work: &Work, then: Instant) -> Result<Option<Gap>> {
         let taken = work.reach.ask(async |door| {
             let taken = self.listen(work, &door, then).await;
             if !matches!(taken, Ok(Ok(Taken::UpTo(_)))) {
@@ -192,16 +217,17 @@ impl Changes {
         });
         let revision = match taken.await?.context(Unkept)? {
             Taken::UpTo(revision) => revision,
-            Taken::Compacted => return Ok(false),
+            Taken::Gap(gap) => return Ok(Some(gap)),
             Taken::Elsewhere(other) => return Err(OtherCluster { cluster: self.cluster, other }.into()),
         };
         if revision < self.written.0 {
             bail!("the watch has gone back from {} to {revision}; is this the same cluster?", self.written.0);
         }
+        self.last = self.last.filter(|_| revision == self.written.0);
         self.written = (revision, u32::MAX);
         let moment = Moment { time: super::now(), revision };
         self.logs().for_each(|log| log.is_at(moment));
-        Ok(true)
+        Ok(None)
     }
 
     /// Returns how far the watch is. The inner error is the disk's.
@@ -232,7 +258,7 @@ impl Changes {
             };
             let answer = answer.ok_or_else(|| Status::unavailable("the watch has ended"))?;
             if answer.canceled && answer.compact_revision > 0 {
-                return Ok(Ok(Taken::Compacted));
+                return Ok(Ok(Taken::Gap(Gap::Compacted)));
             }
             if answer.canceled {
                 return Err(cancelled(&answer.cancel_reason));
@@ -241,11 +267,16 @@ impl Changes {
             let revision = answer.header.as_ref().map_or(0, |header| header.revision);
             let is_report = asked && !answer.created && answer.events.is_empty();
             for event in answer.events {
-                if let Err(error) = self.take(&mut watch, event) {
-                    return Ok(Err(error));
+                match self.take(&mut watch, event) {
+                    Ok(true) => {}
+                    Ok(false) => return Ok(Ok(Taken::Gap(Gap::OtherHistory))),
+                    Err(error) => return Ok(Err(error)),
                 }
             }
             if is_report {
+                if revision >= self.written.0 && !self.is_continued_by(&mut watch) {
+                    return Ok(Ok(Taken::Gap(Gap::OtherHistory)));
+                }
                 self.watch = Some(watch);
                 return Ok(Ok(Taken::UpTo(revision)));
             }
@@ -266,22 +297,34 @@ impl Changes {
         _ = ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
         let mut client = WatchClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
         let answers = client.watch(door.request(ReceiverStream::new(asked))).await?.into_inner();
-        Ok(Watch { answers, ask, heard: (0, 0) })
+        Ok(Watch { answers, ask, heard: (0, 0), skipped: Some(0) })
     }
 
-    fn take(&mut self, watch: &mut Watch, event: Event) -> io::Result<()> {
+    /// Returns false if the event does not follow the changes received before.
+    fn take(&mut self, watch: &mut Watch, event: Event) -> io::Result<bool> {
         let deleted = event.r#type() == EventType::Delete;
-        let Some(kv) = event.kv else { return Ok(()) };
+        let Some(kv) = event.kv else { return Ok(true) };
         let revision = kv.mod_revision;
         // A watch over all keys sends all changes of a transaction, in order.
         watch.heard = if watch.heard.0 == revision { (revision, watch.heard.1 + 1) } else { (revision, 0) };
-        if watch.heard <= self.written {
-            return Ok(());
-        }
-        self.written = watch.heard;
         let kv = if deleted { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
+        if watch.heard <= self.written {
+            watch.skipped = watch.skipped.map(|before| checksum(before, &kv));
+            return Ok(true);
+        }
+        if !self.is_continued_by(watch) {
+            return Ok(false);
+        }
+        let before = self.last.filter(|_| revision == self.written.0).unwrap_or(0);
+        (self.written, self.last) = (watch.heard, Some(checksum(before, &kv)));
         let change = RestoredChange { kv: Some(kv), sub: watch.heard.1, deleted };
-        self.logs().try_for_each(|log| log.add(revision, change.clone()))
+        self.logs().try_for_each(|log| log.add(revision, change.clone()))?;
+        Ok(true)
+    }
+
+    /// Whether the watch began with the changes that were received last. Call it when all of those must have been skipped.
+    fn is_continued_by(&self, watch: &mut Watch) -> bool {
+        watch.skipped.take().zip(self.last).is_none_or(|(skipped, last)| skipped == last)
     }
 
     fn logs(&mut self) -> impl Iterator<Item = &mut Log> {
@@ -290,7 +333,7 @@ impl Changes {
 
     /// Makes a backup of all changes received so far. Call it after [`Self::take_until`].
     pub async fn put(&mut self, work: &Work, with_hash: bool) -> Result<(Name, Manifest)> {
-        let made = self.all.put(work, self.cluster, self.written.0, with_hash).await?;
+        let made = self.all.put(work, self.cluster, self.written.0, self.last, with_hash).await?;
         if let Some(recent) = &mut self.recent {
             *recent = Log::after(made.0.revision)?;
         }
@@ -300,10 +343,16 @@ impl Changes {
     /// The same for the changes since the last backup.
     pub async fn put_recent(&mut self, work: &Work) -> Result<(Name, Manifest)> {
         let recent = self.recent.as_mut().unwrap_or(&mut self.all);
-        let made = recent.put(work, self.cluster, self.written.0, false).await?;
+        let made = recent.put(work, self.cluster, self.written.0, self.last, false).await?;
         self.recent = Some(Log::after(made.0.revision)?);
         Ok(made)
     }
+}
+
+/// Continues the checksum of a revision's changes with one more. A delete has version 0.
+fn checksum(before: u32, kv: &KeyValue) -> u32 {
+    let parts: [&[u8]; 3] = [&kv.key, &kv.version.to_le_bytes(), &kv.value];
+    parts.into_iter().fold(before, crc32c::crc32c_append)
 }
 
 /// The result of backing up what changed after a backup.
@@ -312,19 +361,25 @@ pub enum Since {
     Made(Name, Manifest),
     /// Nothing has changed.
     Nothing,
-    /// Some of the changes have been compacted.
-    Compacted,
+    /// Only a full backup is possible.
+    Gap(Gap),
 }
 
-/// Backs up what has changed since `last`.
-pub async fn since(work: &Work, last: Name, with_hash: bool) -> Result<Since> {
+/// Backs up what has changed since `last`. `known` is the manifest of a backup with that revision, if the cluster is to be compared with it.
+pub async fn since(work: &Work, last: Name, known: Option<&Manifest>, with_hash: bool) -> Result<Since> {
     let history = History::keep(&work.reach, last.revision).await?;
     if !history.is_there() {
-        return Ok(Since::Compacted);
+        return Ok(Since::Gap(Gap::Compacted));
+    }
+    if let Some(&Manifest { last: None, hash: Some(then), .. }) = known.filter(|_| with_hash)
+        && full::hash(&work.reach, last.revision).await?.is_some_and(|now| now != then)
+    {
+        return Ok(Since::Gap(Gap::OtherHistory));
     }
     let mut changes = Changes::after(last.cluster, last.revision)?;
-    if !changes.take_until(work, Instant::now()).await? {
-        return Ok(Since::Compacted);
+    changes.last = known.and_then(|known| known.last);
+    if let Some(gap) = changes.take_until(work, Instant::now()).await? {
+        return Ok(Since::Gap(gap));
     }
     if changes.revision() == last.revision {
         return Ok(Since::Nothing);

@@ -1,7 +1,7 @@
 //! `braid backup create`: makes sure that everything up to the time of the call can be restored.
 //!
-//! 1. Back up the changes since the newest backup, if the cluster still has them. If there are none, back up users, roles and settings if
-//!    those have changed.
+//! 1. Back up the changes since the newest backup, if the cluster still has them and the history that they follow. If there are none, back
+//!    up users, roles and settings if those have changed.
 //! 2. Otherwise back up everything. If another run is already doing that, wait for it and start again at 1. If such a run was interrupted,
 //!    continue its backup. Then do 1 once more, unless the full backup is newer than the call.
 
@@ -18,7 +18,7 @@ use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use bytes::Bytes;
 
 use super::alive::is_written;
-use super::changes::{self, Since};
+use super::changes::{self, Gap, Since};
 use super::full::{self, Work};
 use super::history::History;
 use super::pace::Pace;
@@ -83,18 +83,21 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
         for (name, why) in choice.broken.into_iter().filter(|(name, _)| told.insert(*name)) {
             say(format_args!("{} cannot be restored: {why}; continuing without it", work.place.shown(name)));
         }
-        let newest = choice.chain.and_then(|chain| chain.links.into_iter().next_back());
-        let last = newest.as_ref().map(|(name, _)| *name);
+        let links = choice.chain.map_or_else(Vec::new, |chain| chain.links);
+        let (newest, mut gap) = (links.last(), None);
+        let last = newest.map(|(name, _)| *name);
         if let Some(last) = last.filter(|last| !is_new && last.revision > now.revision) {
             must_have_reached(work, last).await?;
         }
-        if let Some((last, manifest)) = newest.filter(|_| !full) {
+        if let Some(&(last, ref manifest)) = newest.filter(|_| !full) {
+            // A backup that this run has just made needs no comparison.
+            let known = links.iter().rfind(|(name, _)| !name.is_without_keys()).filter(|_| !is_new);
             let mut since = match last.revision >= now.revision {
                 true => Since::Nothing,
-                false => changes::since(work, last, with_hash).await?,
+                false => changes::since(work, last, known.map(|(_, known)| known), with_hash).await?,
             };
             if matches!(since, Since::Nothing) && !is_new {
-                let Some(changed) = others::since(work, last, &manifest).await? else { continue };
+                let Some(changed) = others::since(work, last, manifest).await? else { continue };
                 since = changed;
             }
             match since {
@@ -103,7 +106,7 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
                     return Ok(Made { last, is_new: true });
                 }
                 Since::Nothing => return Ok(Made { last, is_new }),
-                Since::Compacted => {}
+                Since::Gap(found) => gap = Some(found),
             }
         }
         let unfinished = match unfinished(work, cluster, last).await? {
@@ -118,16 +121,26 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
             }
             unfinished => unfinished,
         };
-        if let Some(last) = last.filter(|_| !full) {
-            say(format_args!(
-                "some changes after revision {} have been compacted, so everything is backed up; to avoid this, make \
-                 backups more often or set a longer --auto-compaction-retention",
-                last.revision
-            ));
+        if let Some((gap, last)) = gap.zip(last) {
+            say(why_everything(gap, last.revision));
         }
         let (name, manifest) = full::make(work, cluster, unfinished, with_hash).await?;
         say(line(work, name, &manifest));
         (is_new, full) = (true, false);
+    }
+}
+
+/// Explains why a full backup follows the one that ends at `revision`.
+fn why_everything(gap: Gap, revision: i64) -> String {
+    match gap {
+        Gap::Compacted => format!(
+            "some changes after revision {revision} have been compacted, so everything is backed up; to avoid this, make \
+             backups more often or set a longer --auto-compaction-retention"
+        ),
+        Gap::OtherHistory => format!(
+            "the cluster differs from the last backup at revision {revision}, so everything is backed up: it was \
+             restored, or data was moved into it, after that backup"
+        ),
     }
 }
 

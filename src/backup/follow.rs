@@ -17,7 +17,7 @@ use braid_archive::name::Name;
 use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::changes::{Changes, Since, Unkept};
+use super::changes::{Changes, Gap, Since, Unkept};
 use super::create::{self, line};
 use super::full::Work;
 use super::history::OtherCluster;
@@ -73,34 +73,39 @@ pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behi
             () = stop.wanted() => return Ok(()),
         };
         drop(history);
-        if let Some(last) = last {
-            behind.is_at(last.revision, last.time);
-            if follow(work, dest, last, changes, every, behind, stop).await? {
-                return Ok(());
+        let gap = match last {
+            Ok(last) => {
+                behind.is_at(last.revision, last.time);
+                follow(work, dest, last, changes, every, behind, stop).await?
             }
+            Err(gap) => Some(gap),
+        };
+        match gap {
+            None => return Ok(()),
+            Some(Gap::Compacted) => say("a compaction has overtaken the watch: starting again"),
+            Some(Gap::OtherHistory) => say("the cluster differs from the last backup: starting again"),
         }
-        say("a compaction has overtaken the watch: starting again");
     }
 }
 
-/// Makes a full backup while `changes` receives new changes. Returns `None` if some of those have been compacted.
-async fn copy(work: &Arc<Work>, changes: &mut Changes, every: Duration) -> Result<Option<Name>> {
+/// Makes a full backup while `changes` receives new changes. The inner error is a gap in those.
+async fn copy(work: &Arc<Work>, changes: &mut Changes, every: Duration) -> Result<Result<Name, Gap>> {
     let is_copied = Cell::new(false);
     let watching = async {
         while !is_copied.get() {
-            if !changes.take_until(work, Instant::now() + every).await? {
-                return Ok(false);
+            if let Some(gap) = changes.take_until(work, Instant::now() + every).await? {
+                return Ok(Some(gap));
             }
         }
-        anyhow::Ok(true)
+        anyhow::Ok(None)
     };
     let copying = async {
         let made = create::make(work, false, true).await;
         is_copied.set(true);
         made
     };
-    let (made, is_watched) = tokio::try_join!(copying, watching)?;
-    Ok(is_watched.then_some(made.last))
+    let (made, gap) = tokio::try_join!(copying, watching)?;
+    Ok(gap.map_or(Ok(made.last), Err))
 }
 
 /// What is backed up of the changes that are being followed.
@@ -111,7 +116,7 @@ struct Written {
     revision: i64,
 }
 
-/// Backs up `changes`, which include everything after `last`, until stopped. Returns false if some changes have been compacted.
+/// Backs up `changes`, which include everything after `last`, until stopped or until there is a gap.
 async fn follow(
     work: &Work,
     dest: &str,
@@ -120,7 +125,7 @@ async fn follow(
     every: Duration,
     behind: &Behind,
     stop: &Stop,
-) -> Result<bool> {
+) -> Result<Option<Gap>> {
     let (mut begun, mut written) = (Instant::now(), Written { parts: Vec::new(), revision: last.revision });
     loop {
         let then = Instant::now() + every;
@@ -133,8 +138,8 @@ async fn follow(
         };
         let ends = is_last || changes.bytes() > FILE_BYTES || begun.elapsed() > FILE_LASTS;
         let put = match taken {
-            Ok(true) => put(work, &mut changes, &mut written).await,
-            Ok(false) => return Ok(false),
+            Ok(None) => put(work, &mut changes, &mut written).await,
+            Ok(Some(gap)) => return Ok(Some(gap)),
             Err(error) => Err(error),
         };
         match put {
@@ -171,7 +176,7 @@ async fn follow(
             (changes, begun) = (changes.next()?, Instant::now());
         }
         if is_last {
-            return Ok(true);
+            return Ok(None);
         }
         if begun.elapsed() > FILE_LASTS {
             // No key has changed for so long, but a user may have.

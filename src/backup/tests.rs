@@ -497,6 +497,54 @@ fn a_cluster_that_has_gone_back_is_not_taken_for_backed_up() {
     });
 }
 
+/// No run has seen the cluster below the revision of its last backup.
+#[test]
+fn a_cluster_that_has_gone_back_and_caught_up_is_backed_up_anew() {
+    simulated(1, |dice: Dice| async move {
+        let world = World::new();
+        let copied = world.cluster.newest();
+        world.create(world.place(&dice), false).await.expect("it is there");
+        world.cluster.change("k1", Some("lost".into()));
+        world.create(world.place(&dice), false).await.expect("it is there");
+        world.cluster.add_user("ann");
+        world.create(world.place(&dice), false).await.expect("it is there");
+        world.cluster.go_back_to(copied);
+        ["k2", "k3"].into_iter().for_each(|key| world.cluster.change(key, Some("other".into())));
+        world.create(world.place(&dice), false).await.expect("it is there");
+        world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await.expect("it is whole");
+
+        // From here on, changes are enough again.
+        for key in ["k4", "k5"] {
+            world.cluster.change(key, Some("more".into()));
+            let made = create::make(&world.work(world.place(&dice)), false, false).await.expect("it is there");
+            assert!(!made.last.is_full(), "{}", made.last);
+        }
+    });
+}
+
+#[test]
+fn somebody_who_follows_a_cluster_that_goes_back_begins_anew() {
+    simulated(1, |dice: Dice| async move {
+        let world = World::new();
+        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+        let work = world.work(world.place(&dice));
+        let following = follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop);
+        let living = async {
+            let copied = world.cluster.newest();
+            sleep(Duration::from_secs(60)).await;
+            world.cluster.change("k1", Some("lost".into()));
+            sleep(Duration::from_secs(60)).await;
+            world.cluster.go_back_to(copied);
+            ["k2", "k3"].into_iter().for_each(|key| world.cluster.change(key, Some("other".into())));
+            sleep(Duration::from_secs(60)).await;
+            wish.send_replace(true);
+        };
+        let (followed, ()) = tokio::join!(following, living);
+        followed.expect("nothing fails");
+        world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await.expect("it is whole");
+    });
+}
+
 #[tokio::test]
 async fn a_run_that_fails_from_the_start_is_announced_to_any_server_that_is_up() {
     let (cluster, port) = (Cluster::new(7), TcpListener::bind("127.0.0.1:0").await.expect("a free port"));

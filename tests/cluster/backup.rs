@@ -20,6 +20,7 @@ use serde_json::Value;
 use crate::clients;
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, braid, free_url, http_get, run, texts, wait_for};
+use crate::migrate::Etcd;
 
 /// Passwords need not be expensive here.
 const CHEAP: [&str; 2] = ["--bcrypt-cost", "4"];
@@ -181,6 +182,39 @@ fn a_new_cluster_that_was_restarted_and_read_can_still_be_restored() {
     let (done, said) = restore(&[file, "--endpoints", &cluster.endpoints[0], "--bump-revision", "0"]);
     assert!(done, "{said}");
     assert_eq!(server.lines(&by_root(&["get", "leased", "--print-value-only", "--consistency=s"])), ["later"]);
+}
+
+/// The restored keys are older than the revision at which the empty cluster was backed up.
+#[test]
+fn a_backup_of_the_empty_cluster_is_not_continued_after_a_restore() {
+    let cluster = restarted();
+    let (endpoint, dest) = (&cluster.endpoints[0], cluster.path("backups"));
+    let backup = |args: &[&str]| {
+        let output = run(&[&["backup", "--endpoints", endpoint][..], args, &[&dest]].concat());
+        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{said}");
+        said
+    };
+    backup(&["create"]);
+    let file = cluster.path("snapshot");
+    {
+        let etcd = Etcd::start();
+        let old = Etcdctl::at(&etcd.url);
+        old.put("a", "1");
+        old.lines(&["snapshot", "save", &file]);
+    }
+    let (done, said) = restore(&[&file, "--endpoints", endpoint, "--bump-revision", "0"]);
+    assert!(done, "{said}");
+    let said = backup(&["create"]);
+    assert!(said.contains("the cluster differs from the last backup"), "{said}");
+    // The same history is recognised: by the hash after a full backup, and then by the last changes.
+    let server = Etcdctl::of(&cluster);
+    for change in ["\nput b 1\ndel a\nput c 1\n\n\n", "\ndel b\n\n\n", "\nput d 1\n\n\n"] {
+        server.lines_with(&["txn"], change);
+        let said = backup(&["create"]);
+        assert!(said.contains("changes since the last backup"), "{said}");
+    }
+    backup(&["verify", "--level", "hash"]);
 }
 
 /// After the crash its regions would accept writes, because their newest keys are older than its newest revision.

@@ -31,6 +31,9 @@ pub struct Manifest {
     /// The cluster's own HashKV at `revision`, if it was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash: Option<u32>,
+    /// Of a backup with changes: a checksum of those at `revision`, if there are any. It shows whether a cluster still has this history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last: Option<u32>,
     /// Of a backup that grew for a while: moments, with the newest revision at each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moments: Vec<Moment>,

@@ -58,6 +58,8 @@ struct Held {
     id: u64,
     changes: Vec<Change>,
     compacted: i64,
+    /// How often it has gone back. That ends all watches.
+    restarts: u64,
     users: Vec<UserChange>,
     reports: Vec<FollowingBackup>,
 }
@@ -78,6 +80,7 @@ impl Cluster {
     /// From now on, the cluster continues from a copy of its folders that was made at `revision`.
     pub fn go_back_to(&self, revision: i64) {
         self.held.lock().changes.retain(|(at, ..)| *at <= revision);
+        self.held.lock().restarts += 1;
         self.newest.send_replace(revision);
     }
 
@@ -242,7 +245,7 @@ impl Cluster {
             return;
         };
         let (mut next, mut newest) = (create.start_revision, self.newest.subscribe());
-        let Held { id: cluster_id, compacted: compact_revision, .. } = *self.held.lock();
+        let Held { id: cluster_id, compacted: compact_revision, restarts, .. } = *self.held.lock();
         let is_late = next < compact_revision;
         let answer = |revision| {
             let header = Some(ResponseHeader { revision, cluster_id, ..ResponseHeader::default() });
@@ -264,6 +267,9 @@ impl Cluster {
                     Err(_) => return,
                 },
             };
+            if self.held.lock().restarts != restarts {
+                return;
+            }
             let revision = self.newest();
             let events = self.events(next, revision);
             next = revision + 1;
