@@ -43,6 +43,7 @@ mod stores;
 #[cfg(test)]
 mod tests;
 
+pub use needed::Needed;
 pub use run::run;
 
 /// Time between two runs of the schedulers.

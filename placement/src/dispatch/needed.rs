@@ -1,15 +1,27 @@
 //! Whether the cluster still needs a store. However long a store was away, its data is valid when it comes back: peer ids are never reused,
 //! and a peer that was removed from its region is told so. So a store is refused only if it is no longer needed.
+//!
+//! Every question whether a store may go is answered here. A map with gaps can say no; only a [`Whole`] says yes (rule K2).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_proto::id::StoreId;
-use braid_proto::pb::RemoveStore;
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::{Peer, RemoveStore};
 use tokio::time::Instant;
 
 use super::Dispatch;
-use crate::leader::Memory;
-use crate::planner::Whole;
+use crate::planner::{RegionView, Whole};
+use crate::presence::Presence;
+
+/// Why stores may not go.
+#[derive(Debug)]
+pub enum Needed {
+    /// These regions need them. Never empty.
+    By(Vec<RegionId>),
+    /// Some regions are unknown, and may need them. The text says which, and what to do.
+    Unknown(String),
+}
 
 impl Dispatch {
     /// A view of all regions, for conclusions from missing reports: that a store can be removed, that it is empty, or that the cluster is
@@ -42,21 +54,81 @@ impl Dispatch {
     pub fn knows_all(&self) -> bool {
         self.whole().is_ok()
     }
-}
 
-impl Memory {
+    /// Checks that every region with a voter on `store` has a quorum of healthy voters without it.
+    ///
+    /// # Errors
+    /// See [`Needed`].
+    pub fn can_lose(&self, store: StoreId) -> Result<(), Needed> {
+        let map = self.planner.map();
+        self.none_needs(&[store], |region| {
+            let stays = |peer: &Peer| peer.store_id != store.0 && region.is_well(map, peer);
+            votes_on(region, &[store]) && lacks_quorum(region, stays)
+        })
+    }
+
+    /// Checks that every region with a voter on these stores has a quorum that responds. Without one it cannot even move elsewhere.
+    ///
+    /// # Errors
+    /// See [`Needed`].
+    pub fn can_empty(&self, stores: &[StoreId]) -> Result<(), Needed> {
+        let map = self.planner.map();
+        self.none_needs(stores, |region| {
+            votes_on(region, stores) && lacks_quorum(region, |peer| region.responds(map, peer))
+        })
+    }
+
+    /// Checks that every region on these stores has a quorum of healthy voters without them, and without all that are `gone`. Names
+    /// regions only when all are known.
+    ///
+    /// # Errors
+    /// See [`Needed`].
+    pub fn can_spare(&self, stores: &[StoreId], gone: &BTreeSet<StoreId>) -> Result<(), Needed> {
+        let map = self.planner.map();
+        let needs = |region: &RegionView| {
+            let stays = |peer: &Peer| {
+                let store = StoreId(peer.store_id);
+                !gone.contains(&store) && !stores.contains(&store) && region.is_well(map, peer)
+            };
+            (votes_on(region, stores) || region.news.joint) && lacks_quorum(region, stays)
+        };
+        self.whole().map_err(Needed::Unknown)?.none_needs(stores, needs).map_err(Needed::By)
+    }
+
+    /// Like [`Whole::none_needs`], but also names regions while others are unknown.
+    fn none_needs(&self, stores: &[StoreId], needs: impl Fn(&RegionView) -> bool) -> Result<(), Needed> {
+        match self.whole() {
+            Ok(whole) => whole.none_needs(stores, needs).map_err(Needed::By),
+            // A store that has not reported to a new leader yet need not be down.
+            Err(why) if !self.ready => Err(Needed::Unknown(why)),
+            Err(why) => {
+                let known = self.planner.map().known_to_need(stores, needs);
+                Err(if known.is_empty() { Needed::Unknown(why) } else { Needed::By(known) })
+            }
+        }
+    }
+
     /// A silent store that can be removed from the list: no region depends on it, and it has been silent for so long that neither its
     /// return nor the probation of the store that replaces it has to be waited for.
-    pub fn dispensable(&self, now: Instant) -> Option<RemoveStore> {
-        let config = self.dispatch.planner.config();
+    pub fn dispensable(&self, presence: &Presence, now: Instant) -> Option<RemoveStore> {
+        let config = self.planner.config();
         let patience = Duration::from_millis(config.store_down_ms_max.max(config.store_proven_ms_min));
-        let silent = |store: &StoreId| self.presence.silence_in_all(*store, now) > patience;
+        let silent = |store: &StoreId| presence.silence_in_all(*store, now) > patience;
         let mut replaced = config.namesakes.replaced.iter();
-        let (old, new) = replaced.find(|(old, _)| silent(old) && !self.dispatch.may_need(**old))?;
+        let (old, new) = replaced.find(|(old, _)| silent(old) && !self.may_need(**old))?;
         let why = format!(
             "it had been silent for {} s, {new} had its name, and no region depended on it any more",
-            self.presence.silence_in_all(*old, now).as_secs()
+            presence.silence_in_all(*old, now).as_secs()
         );
         Some(RemoveStore { store_id: old.0, why })
     }
+}
+
+fn votes_on(region: &RegionView, stores: &[StoreId]) -> bool {
+    region.voters().any(|peer| stores.contains(&StoreId(peer.store_id)))
+}
+
+/// Whether the voters that count are too few for a quorum.
+fn lacks_quorum(region: &RegionView, counts: impl Fn(&Peer) -> bool) -> bool {
+    region.voters().filter(|peer| counts(peer)).count() < region.quorum()
 }

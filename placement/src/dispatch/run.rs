@@ -55,7 +55,7 @@ fn schedule(shared: &Shared, term: Term, meters: &Meters) -> Option<RemoveStore>
     memory.heat.look(memory.dispatch.planner().map(), memory.dispatch.now_ms());
     let now = Instant::now();
     meters.set(&mut memory.dispatch, &memory.presence.backups, now);
-    memory.dispensable(now)
+    memory.dispatch.dispensable(&memory.presence, now)
 }
 
 async fn remove(shared: &Shared, term: Term, dispensable: RemoveStore) {

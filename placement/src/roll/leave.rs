@@ -11,15 +11,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_host::{ChangeRefused, PeerChange};
-use braid_proto::id::{PeerId, RegionId, StoreId, Term};
+use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{Peer, RemoveStore, RollMember};
+use braid_proto::pb::{RemoveStore, RollMember};
 use tokio::time::{Instant, timeout};
 
 use super::change::{self, Failed};
+use crate::dispatch::Needed;
 use crate::leader::{CommitError, Shared};
 use crate::membership::join;
-use crate::planner::{RegionMap, RegionView};
 use crate::proxies;
 use crate::state::State;
 
@@ -91,35 +91,16 @@ pub fn can_be_spared(shared: &Shared, term: Term, member: &RollMember) -> Result
         return Ok(());
     }
     shared.resync(term);
-    let memory = shared.memory(term);
-    memory.dispatch.whole()?;
-    match needing(memory.map(), &stores, &gone).next() {
-        Some(region) => Err(format!("{} has too few replicas elsewhere", region.id())),
-        None => Ok(()),
-    }
+    shared.memory(term).dispatch.can_spare(&stores, &gone).map_err(|needed| match needed {
+        Needed::By(regions) => format!("{} has too few replicas elsewhere", regions[0]),
+        Needed::Unknown(why) => why,
+    })
 }
 
 /// Stores that can be switched off at any time.
 fn on_the_way_out(state: &State) -> BTreeSet<StoreId> {
     let removed = state.stores().filter(|record| record.removed.is_some()).map(|record| StoreId(record.store.id));
     super::emptied(state).into_iter().chain(removed).collect()
-}
-
-/// Regions on these stores that would have no majority without these stores and all that are `gone`.
-fn needing<'a>(
-    map: &'a RegionMap,
-    stores: &'a [StoreId],
-    gone: &'a BTreeSet<StoreId>,
-) -> impl Iterator<Item = &'a RegionView> {
-    let held = stores.iter().filter_map(|store| map.store(*store)).flat_map(|store| &store.replicas);
-    held.filter_map(|id| map.region(*id)).filter(|region| {
-        let stays = |peer: &&Peer| {
-            let store = StoreId(peer.store_id);
-            !gone.contains(&store) && !stores.contains(&store) && region.is_well(map, peer)
-        };
-        let votes = region.voters().any(|peer| stores.contains(&StoreId(peer.store_id)));
-        (votes || region.news.joint) && region.voters().filter(stays).count() < region.quorum()
-    })
 }
 
 /// Refuses to remove a member if not all its data can be moved: the removal would wait forever. A new leader has until `deadline` to
@@ -132,41 +113,22 @@ pub async fn refuse_loss(shared: &Shared, term: Term, member: &RollMember, deadl
         let news = shared.news.notified();
         shared.resync(term);
         let stores = shared.replica.read(|state| super::stores_of(state, member));
-        let unknown = {
-            let memory = shared.memory(term);
-            // A region that has not been reported to a new leader yet need not be down.
-            if memory.dispatch.ready().is_ok()
-                && let Some(stuck) = stuck(memory.map(), &stores)
-            {
+        let answer = shared.memory(term).dispatch.can_empty(&stores);
+        match answer {
+            Ok(()) => return Ok(()),
+            Err(Needed::By(stuck)) => {
                 return Err(format!(
-                    "{stuck}, which has a replica on its store, has no majority of replicas that respond: start the stores that \
-                     are down, or continue with the replicas that are left: `braid admin recover`"
+                    "{}, which has a replica on its store, has no majority of replicas that respond: start the stores that \
+                     are down, or continue with the replicas that are left: `braid admin recover`",
+                    stuck[0]
                 ));
             }
-            match memory.dispatch.whole() {
-                Err(why) if !stores.is_empty() => why,
-                _ => return Ok(()),
-            }
-        };
-        if Instant::now() >= deadline {
-            return Err(unknown);
+            Err(Needed::Unknown(_)) if stores.is_empty() => return Ok(()),
+            Err(Needed::Unknown(why)) if Instant::now() >= deadline => return Err(why),
+            Err(Needed::Unknown(_)) => {}
         }
         _ = timeout(LOOK, news).await;
     }
-}
-
-/// A region with a voter on these stores that has no majority, so that it cannot even move elsewhere.
-fn stuck(map: &RegionMap, stores: &[StoreId]) -> Option<RegionId> {
-    let answers = |region: &RegionView, peer: &Peer| {
-        let is_up = map.store(StoreId(peer.store_id)).is_some_and(|store| store.is_up());
-        is_up && !region.news.down.contains(&PeerId(peer.id))
-    };
-    let held = stores.iter().filter_map(|store| map.store(*store)).flat_map(|store| &store.replicas);
-    let mut voted = held.filter_map(|id| map.region(*id)).filter(|region| {
-        let votes = region.voters().any(|peer| stores.contains(&StoreId(peer.store_id)));
-        votes && region.voters().filter(|peer| answers(region, peer)).count() < region.quorum()
-    });
-    voted.next().map(RegionView::id)
 }
 
 /// Takes the vote of a member's peer, and ends the peer, unless the removal was cancelled or the member is needed again.

@@ -148,11 +148,15 @@ impl RegionView {
         self.news.bytes.max(REGION_BYTES_MIN)
     }
 
+    /// Whether a peer responds to its leader, as far as is known, and its store is up.
+    pub fn responds(&self, map: &RegionMap, peer: &Peer) -> bool {
+        let heard = map.store(StoreId(peer.store_id)).is_some_and(|store| store.state == StoreState::Up);
+        heard && !self.news.down.contains(&PeerId(peer.id))
+    }
+
     /// Whether a peer is healthy: it responds and has caught up, and its store is up.
     pub fn is_well(&self, map: &RegionMap, peer: &Peer) -> bool {
-        let id = PeerId(peer.id);
-        let heard = map.store(StoreId(peer.store_id)).is_some_and(|store| store.state == StoreState::Up);
-        heard && !self.news.down.contains(&id) && !self.news.catching_up.contains(&id)
+        self.responds(map, peer) && !self.news.catching_up.contains(&PeerId(peer.id))
     }
 
     /// Whether the peer on `store` could lead: it has a vote and is healthy.

@@ -11,8 +11,8 @@ use braid_proto::key::strip_user;
 use braid_proto::world;
 use bytes::Bytes;
 
-use super::RegionMap;
 use super::news::Source;
+use super::{RegionMap, RegionView};
 
 /// Most gaps that a message names.
 const NAMED_MAX: usize = 3;
@@ -25,6 +25,15 @@ impl Whole<'_> {
     /// Whether no region depends on a store, now or after the operators in progress.
     pub fn does_without(&self, store: StoreId) -> bool {
         self.0.stores.get(&store).is_none_or(|store| store.counted_on() == 0)
+    }
+
+    /// Checks that no region with a replica on these stores `needs` them.
+    ///
+    /// # Errors
+    /// The regions that do.
+    pub fn none_needs(&self, stores: &[StoreId], needs: impl Fn(&RegionView) -> bool) -> Result<(), Vec<RegionId>> {
+        let regions = self.0.known_to_need(stores, needs);
+        if regions.is_empty() { Ok(()) } else { Err(regions) }
     }
 }
 
@@ -58,6 +67,12 @@ impl RegionMap {
             Some(gaps) if !world::breaks("K2") => Err(gaps),
             _ => Ok(Whole(self)),
         }
+    }
+
+    /// The known regions with a replica on these stores that `needs` them. An empty list proves nothing, see [`Whole::none_needs`].
+    pub fn known_to_need(&self, stores: &[StoreId], needs: impl Fn(&RegionView) -> bool) -> Vec<RegionId> {
+        let held = stores.iter().filter_map(|store| self.store(*store)).flat_map(|store| &store.replicas);
+        held.filter_map(|id| self.region(*id)).filter(|region| needs(region)).map(RegionView::id).collect()
     }
 
     /// Keys whose region has not been reported by its leader. Leaves out regions that are not `wanted`.
@@ -110,7 +125,7 @@ impl RegionMap {
     }
 }
 
-impl super::RegionView {
+impl RegionView {
     /// Whether everything that the map has about it comes from its leader.
     pub(super) fn is_sure(&self) -> bool {
         self.source == Source::Leader && !self.cut

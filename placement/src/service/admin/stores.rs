@@ -9,9 +9,10 @@ use tokio::time::Instant;
 
 use super::texts::{self, drain_waits};
 use super::{Failed, not_committed};
+use crate::dispatch::Needed;
 use crate::leader::{Memory, Shared};
 use crate::planner::map::WEIGHT_MIN;
-use crate::planner::{RegionView, StoreState as Seen, StoreView};
+use crate::planner::{StoreState as Seen, StoreView};
 use crate::state::StoreRecord;
 
 /// The largest weight: such a store gets a thousand times as much as one of weight 1.
@@ -156,8 +157,7 @@ pub async fn remove(shared: &Shared, term: Term, request: StoreRemoveRequest) ->
 fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Result<(), Failed> {
     let memory = shared.memory(term);
     memory.dispatch.ready()?;
-    let map = memory.map();
-    let Some(store) = map.store(id) else { return Ok(()) };
+    let Some(store) = memory.map().store(id) else { return Ok(()) };
     let held = store.counted_on();
     if memory.presence.is_up(id, Instant::now()) && held > 0 {
         return Err(format!(
@@ -165,24 +165,17 @@ fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Resu
              if it is to be given up"
         ));
     }
-    let loses = |region: &&RegionView| {
-        let others = region.voters().filter(|peer| peer.store_id != id.0 && region.is_well(map, peer)).count();
-        region.voters().any(|peer| peer.store_id == id.0) && others < region.quorum()
-    };
-    let lost: Vec<_> =
-        store.replicas.iter().filter_map(|id| map.region(*id)).filter(loses).map(RegionView::id).collect();
-    if !lost.is_empty() && !force {
-        return Err(format!(
+    match memory.dispatch.can_lose(id) {
+        Ok(()) => Ok(()),
+        Err(_) if force => Ok(()),
+        Err(Needed::By(lost)) => Err(format!(
             "{} regions ({}) would have no quorum of healthy voters without {id}: start their other stores again, or \
              wait until their replicas have caught up; --force gives up what only {id} holds",
             lost.len(),
             texts::listed(lost.iter().copied())
-        ));
-    }
-    match memory.dispatch.whole() {
-        Err(why) if !force => {
+        )),
+        Err(Needed::Unknown(why)) => {
             Err(format!("{why}; {id} may be the last that holds them, and --force gives up what only {id} holds"))
         }
-        _ => Ok(()),
     }
 }
