@@ -29,7 +29,7 @@ use crate::planner::plan::missing_folders::Namesakes;
 use crate::planner::{
     Answer, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
 };
-use crate::presence::{DISCONNECTED, Presence};
+use crate::presence::Presence;
 use crate::roll;
 use crate::state::{self, State};
 
@@ -258,7 +258,7 @@ impl Dispatch {
         self.sync_settings(state, defaults);
         self.sync_stores(state, presence);
         let now = Instant::now();
-        let heard = |id| presence.has_said_all(id) || presence.silence(id, now) > DISCONNECTED;
+        let heard = |id| !presence.is_awaited(id, now);
         let mut there = state.stores().filter(|record| record.removed.is_none());
         let ids_at_hand = self.planner.ids_wanted() == 0;
         self.ready |= state.regions_started() && ids_at_hand && there.all(|record| heard(StoreId(record.store.id)));

@@ -12,6 +12,8 @@ use braid_proto::pb::{
 use braid_proto::world;
 use tokio::time::Instant;
 
+use crate::planner::StoreState;
+
 mod earlier_leaders;
 mod starts;
 
@@ -29,11 +31,6 @@ const DOWN: Duration = Duration::from_secs(60);
 pub const PROXY_DOWN: Duration = Duration::from_secs(10);
 /// How many proxies are remembered. A proxy may have a new id after each restart.
 pub const PROXIES_MAX: usize = 10_000;
-
-/// A store that has been silent for this long counts as down.
-pub fn down() -> Duration {
-    world::span(DOWN)
-}
 
 /// The result of a store's heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,6 +170,11 @@ impl Presence {
         self.stores.get(&store).is_some_and(|heard| heard.said_all)
     }
 
+    /// Whether a store's report of all its regions is still awaited. Other stores lead the regions of one that is no longer up.
+    pub fn is_awaited(&self, store: StoreId, now: Instant) -> bool {
+        !self.has_said_all(store) && self.is_up(store, now)
+    }
+
     /// Whether a store has sent a heartbeat in this leader's term.
     pub fn has_beaten(&self, store: StoreId) -> bool {
         self.stores.get(&store).is_some_and(|heard| heard.start.incarnation != 0)
@@ -218,7 +220,7 @@ impl Presence {
     pub fn silence_in_all(&self, store: StoreId, now: Instant) -> Duration {
         let own = self.silence(store, now);
         match self.before.silence(store, now) {
-            Some(before) if own > down() && self.heard_at(store).is_none() => own.max(before),
+            Some(before) if self.is_down(store, now) && self.heard_at(store).is_none() => own.max(before),
             _ => own,
         }
     }
@@ -239,18 +241,36 @@ impl Presence {
             .then(|| StoreTimes { stores: stores.filter_map(time).collect(), ..StoreTimes::default() })
     }
 
+    /// Whether a store has been silent for a few heartbeats at most. That includes one that a new leader has not heard yet, unlike
+    /// [`Self::speaks`].
+    pub fn is_up(&self, store: StoreId, now: Instant) -> bool {
+        self.silence(store, now) <= DISCONNECTED
+    }
+
+    /// Whether a store has been silent for long. A simulation shortens that time so much that a store can be both up and down.
+    pub fn is_down(&self, store: StoreId, now: Instant) -> bool {
+        self.silence(store, now) > world::span(DOWN)
+    }
+
     /// The state of a store, as shown to administrators.
     pub fn state(&self, store: StoreId, now: Instant) -> &'static str {
-        match self.silence(store, now) {
-            silence if silence <= DISCONNECTED => "up",
-            silence if silence <= down() => "disconnected",
-            _ => "down",
+        match (self.is_up(store, now), self.is_down(store, now)) {
+            (true, _) => "up",
+            (false, false) => "disconnected",
+            (false, true) => "down",
         }
     }
 
-    /// Whether a store can be given something to do.
-    pub fn is_up(&self, store: StoreId, now: Instant) -> bool {
-        self.silence(store, now) <= DISCONNECTED
+    /// The state of a store for the planner, whose clock shows `now_ms`. Stricter than [`Self::state`]: a store that has not sent a
+    /// heartbeat to this leader yet gets nothing to do.
+    pub fn planner_state(&self, store: StoreId, removed: bool, now: Instant, now_ms: u64) -> StoreState {
+        let since_ms = now_ms.saturating_sub(self.silence_in_all(store, now).as_millis() as u64);
+        match (self.speaks(store, now), self.is_down(store, now)) {
+            (true, _) => StoreState::Up,
+            _ if removed => StoreState::Removed,
+            (false, false) => StoreState::Disconnected { since_ms },
+            (false, true) => StoreState::Down { since_ms },
+        }
     }
 
     /// How many broken invariants the process of a store has found.

@@ -121,7 +121,7 @@ impl Stores {
 /// Whether each store has reported all the regions it leads, or has been silent for so long that others lead them.
 fn all_said(state: &State, presence: &Presence, now: Instant) -> bool {
     let mut there = state.stores().filter(|record| record.removed.is_none()).map(|record| StoreId(record.store.id));
-    there.all(|id| presence.has_said_all(id) || !presence.is_up(id, now))
+    there.all(|id| !presence.is_awaited(id, now))
 }
 
 /// The age of the oldest report from which it is known that the replicas here have caught up.

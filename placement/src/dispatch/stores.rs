@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::{Dispatch, drain};
 use crate::planner::plan::missing_folders::{Named, Namesakes};
-use crate::planner::{By, Kind, Operator, StoreState, StoreView};
-use crate::presence::{Presence, down};
+use crate::planner::{By, Kind, Operator, StoreView};
+use crate::presence::Presence;
 use crate::roll;
 use crate::state::{State, StoreRecord};
 
@@ -64,18 +64,9 @@ impl Dispatch {
             map.put_store(id, labels, record.weight);
         }
         map.set_name(id, &record.name);
-        let silence = presence.silence(id, now);
-        let since_ms = now_ms.saturating_sub(presence.silence_in_all(id, now).as_millis() as u64);
         let (speaks, removed) = (presence.speaks(id, now), record.removed.is_some());
-        let state = match silence {
-            // A store that has registered but has not sent a heartbeat yet gets nothing to do.
-            _ if speaks => StoreState::Up,
-            _ if removed => StoreState::Removed,
-            silence if silence <= down() => StoreState::Disconnected { since_ms },
-            _ => StoreState::Down { since_ms },
-        };
-        map.set_state(id, state);
-        map.set_silence(id, silence.as_millis() as u64);
+        map.set_state(id, presence.planner_state(id, removed, now, now_ms));
+        map.set_silence(id, presence.silence(id, now).as_millis() as u64);
         map.set_pace(id, presence.pace(id));
         match removed {
             // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.

@@ -64,7 +64,7 @@ pub async fn objection(
 /// only by an administrator.
 fn is_given_up(shared: &Shared, term: Term, name: &str) -> bool {
     let (memory, now) = (shared.memory(term), Instant::now());
-    let speaks = |id: StoreId| memory.presence.has_beaten(id) && memory.presence.is_up(id, now);
+    let speaks = |id: StoreId| memory.presence.speaks(id, now);
     shared.replica.read(|state| {
         let same = state.stores().filter(|record| record.name == name);
         all_are_known(same.map(|record| (record.removed.is_some(), speaks(StoreId(record.store.id)))))

@@ -15,7 +15,6 @@ use super::texts::listed;
 use super::{Failed, not_committed};
 use crate::leader::{Memory, Shared};
 use crate::planner::map::Copy;
-use crate::presence::{DISCONNECTED, down};
 use crate::recovery::{LostRegion, Plan, is_back};
 
 /// See [`said`].
@@ -91,15 +90,14 @@ fn look(shared: &Shared, term: Term, request: &RecoverRequest) -> Result<(Recove
 
 /// The stores to give up: those in the request, or all that are down, and removed ones as soon as they are silent.
 fn given_up(shared: &Shared, memory: &Memory, named: &[u64]) -> Result<BTreeSet<StoreId>, Failed> {
-    let now = Instant::now();
-    let silence = |store: StoreId| memory.presence.silence(store, now);
+    let (presence, now) = (&memory.presence, Instant::now());
     if named.is_empty() {
         let all = shared.replica.read(|state| {
             let store = |record: &crate::state::StoreRecord| (StoreId(record.store.id), record.removed.is_some());
             state.stores().map(store).collect::<Vec<_>>()
         });
         let is_lost = |(store, removed): &(StoreId, bool)| {
-            silence(*store) > down() || (*removed && silence(*store) > DISCONNECTED)
+            presence.is_down(*store, now) || (*removed && !presence.is_up(*store, now))
         };
         return Ok(all.into_iter().filter(is_lost).map(|(store, _)| store).collect());
     }
@@ -108,11 +106,11 @@ fn given_up(shared: &Shared, memory: &Memory, named: &[u64]) -> Result<BTreeSet<
         if shared.record(store).is_none() {
             return Err(format!("there is no store {store}; `braid admin store list` shows the stores"));
         }
-        if silence(store) <= DISCONNECTED {
+        if presence.is_up(store, now) {
             return Err(format!(
                 "{} was heard {} s ago: what is heard is not lost; stop its process first if it is to be given up",
                 title(shared, store),
-                silence(store).as_secs()
+                presence.silence(store, now).as_secs()
             ));
         }
         lost.insert(store);

@@ -11,8 +11,8 @@ use super::texts::{self, drain_waits};
 use super::{Failed, not_committed};
 use crate::dispatch::Needed;
 use crate::leader::{Memory, Shared};
+use crate::planner::StoreView;
 use crate::planner::map::WEIGHT_MIN;
-use crate::planner::{StoreState as Seen, StoreView};
 use crate::state::StoreRecord;
 
 /// The largest weight: such a store gets a thousand times as much as one of weight 1.
@@ -127,8 +127,7 @@ fn begin_drain(shared: &Shared, term: Term, id: StoreId) -> Result<StoredDrain, 
     let memory = shared.memory(term);
     memory.dispatch.ready()?;
     let (map, replicas) = (memory.map(), memory.dispatch.settings().config.replicas);
-    let lasts = |state: Seen| matches!(state, Seen::Up | Seen::Disconnected { .. });
-    let others = map.stores().filter(|other| other.id != id && other.draining.is_none() && lasts(other.state));
+    let others = map.stores().filter(|other| other.id != id && other.draining.is_none() && other.may_come_back());
     let (others, store) = (others.count(), map.store(id));
     let held = store.map_or((0, 0), |store| (store.replicas.len() as u64, store.leaders.len() as u64));
     if others < replicas && held.0 > 0 {
