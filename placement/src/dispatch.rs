@@ -37,14 +37,13 @@ mod carry;
 mod hand_over;
 mod meters;
 mod needed;
-mod run;
+pub mod run;
 pub mod spare_ids;
 mod stores;
 #[cfg(test)]
 mod tests;
 
 pub use needed::Needed;
-pub use run::run;
 
 /// Time between two runs of the schedulers.
 const TICK: Duration = Duration::from_secs(1);

@@ -16,15 +16,15 @@ use crate::bootstrap::Plan;
 use crate::dispatch::{Dispatch, Setup};
 use crate::heat::Heat;
 use crate::local_sequencer::LocalSequencer;
-use crate::machine::{ProposeError, Replica, Role};
-use crate::membership::{self, Others, OwnFolder, Says};
+use crate::machine::{ProposeError, REGION, Replica, Role};
+use crate::membership::ask::{Others, Says};
+use crate::membership::folder::OwnFolder;
 use crate::orders::StoreOrders;
-use crate::placement::{MemberConfig, REGION};
 use crate::planner::RegionMap;
 use crate::presence::Presence;
-use crate::roll;
+use crate::roll::{self, MemberConfig};
 use crate::state::{Applied, StoreRecord};
-use crate::users::{Followers, News};
+use crate::users::followers::{Followers, News};
 
 /// How long a change waits for the previous one.
 const TURN_PATIENCE: Duration = Duration::from_secs(5);
@@ -178,11 +178,18 @@ impl Shared {
         self.host.get()?.upgrade()?.handle(REGION)
     }
 
+    /// The id of the local peer, if it is a voter, or a learner that should be one, as far as it knows.
+    pub fn taking_part(&self, host: &Host) -> Option<u64> {
+        let voter = host.handle(REGION).map(|handle| handle.peer()).filter(|peer| !peer.learner).map(|peer| peer.id);
+        let learner = || host.handle(REGION).map(|handle| handle.peer().id).filter(|_| self.only_learns(self.member));
+        voter.or_else(learner)
+    }
+
     /// What this member tells other members about itself.
     pub fn says(&self) -> MemberResponse {
         let peer_id = self.peer().map_or(0, |handle| handle.peer().id);
         let host = self.host.get().and_then(Weak::upgrade);
-        let takes_part = host.is_some_and(|host| membership::taking_part(self, &host, REGION).is_some());
+        let takes_part = host.is_some_and(|host| self.taking_part(&host).is_some());
         MemberResponse {
             peer_id,
             knows_users: true,

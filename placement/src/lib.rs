@@ -21,12 +21,16 @@
 //!
 //! Only what could not be learned from anyone else is replicated. Regions, the state of stores, and which processes are alive are in the
 //! leader's memory, and are learned again from heartbeats after each election.
+//!
+//! `leader` is in the middle. It imports the values that it holds; the tasks and services that work on them import it. So where a module
+//! has both, they are in different files: `dispatch` and `dispatch::run`, `users::followers` and `users`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
 pub mod bootstrap;
 mod compaction;
 mod dispatch;
+mod error;
 mod founding;
 mod heat;
 mod leader;
@@ -47,6 +51,8 @@ pub mod state;
 mod users;
 
 pub use compaction::AutoCompaction;
-pub use placement::{MEMBERS_MAX, MemberConfig, Placement, PlacementConfig, PlacementError, REPLICAS_MAX};
+pub use error::PlacementError;
+pub use placement::{Placement, PlacementConfig, REPLICAS_MAX};
 pub use recovery::alone;
+pub use roll::{MEMBERS_MAX, MemberConfig};
 pub use service::{AdminService, MembersService, PlacementService, SequencerService, UsersService};

@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_host::{DataRange, Entry, Outcome, PeerHandle, RegionMachine, StateMachine, end_damaged};
-use braid_proto::id::Term;
+use braid_host::{
+    ChangeRefused, DataRange, Entry, Outcome, PeerChange, PeerHandle, RegionMachine, StateMachine, end_damaged,
+};
+use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{Peer, PlacementCommand, Region, Roll};
+use braid_proto::world;
 use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
@@ -19,6 +22,8 @@ use tokio::sync::{oneshot, watch};
 use crate::state::rows::Row;
 use crate::state::{Applied, State};
 
+/// The single region of placement.
+pub const REGION: RegionId = RegionId(1);
 /// The column family for the state's rows.
 pub const CF_PLACEMENT: &str = "placement";
 /// Memory for rows that are not in files yet.
@@ -280,6 +285,26 @@ impl RegionMachine for Member {
     fn approximate_size(&self) -> (u64, u64) {
         (0, 0)
     }
+}
+
+/// Changes the group, and waits for the outcome.
+///
+/// # Errors
+/// See [`ChangeRefused`].
+pub async fn propose_change(
+    handle: &PeerHandle,
+    term: Term,
+    group: &Region,
+    change: PeerChange,
+) -> Result<(), ChangeRefused> {
+    let (sender, receiver) = oneshot::channel();
+    handle.propose_change(term, group.region_epoch(), change, Box::new(move |ended| _ = sender.send(ended)));
+    receiver.await.unwrap_or(Err(ChangeRefused::Unknown))
+}
+
+/// Distinguishes this start of the process from all others.
+pub fn drawn_life() -> u64 {
+    world::draw().max(1)
 }
 
 fn decode(entry: &Entry) -> PlacementCommand {

@@ -39,16 +39,16 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::placement::{MemberConfig, drawn_life};
+use crate::machine::drawn_life;
+use crate::roll::MemberConfig;
 
-mod ask;
-mod folder;
+pub mod ask;
+pub mod folder;
 mod gate;
 pub mod join;
 mod trust;
 
-pub use ask::{GrpcOthers, Others, Says};
-pub use folder::OwnFolder;
+use ask::Says;
 pub use gate::Gate;
 
 /// Pause between two rounds of questions to the other members.
@@ -99,22 +99,11 @@ pub async fn keep(shared: Arc<Shared>, host: Arc<Host>, gate: Arc<Gate>, group: 
         begin_if_due(&shared, &host, &gate, &group, new, &mut log).await;
     }
     loop {
-        while taking_part(&shared, &host, id).is_some() {
+        while shared.taking_part(&host).is_some() {
             tokio::time::sleep(LOOK).await;
         }
         join_anew(&shared, &host, &gate, id, &mut log).await;
     }
-}
-
-/// The id of the local peer, if it is a voter as far as it knows.
-pub fn voter(host: &Host, group: RegionId) -> Option<u64> {
-    host.handle(group).map(|handle| handle.peer()).filter(|peer| !peer.learner).map(|peer| peer.id)
-}
-
-/// The id of the local peer, if it is a voter, or a learner that should be one, as far as it knows.
-pub fn taking_part(shared: &Shared, host: &Host, group: RegionId) -> Option<u64> {
-    let learner = || host.handle(group).map(|handle| handle.peer().id).filter(|_| shared.only_learns(shared.member));
-    voter(host, group).or_else(learner)
 }
 
 /// Creates the group together with the others, unless a group exists that was created without this folder.

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use braid_host::config::{HostConfig, Timing};
 use braid_host::transport::AddressBook;
-use braid_host::{Host, Inbound, OpenError, Transport};
-use braid_proto::id::{ClusterId, PeerId, RegionId, Term};
+use braid_host::{Host, Inbound, Transport};
+use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
 use braid_proto::pb::members_server::MembersServer;
 use braid_proto::pb::placement_server::PlacementServer;
@@ -19,7 +19,6 @@ use braid_proto::pb::{Domain, Peer, ProxyMember, Region, RegionEpoch, Roll};
 use braid_proto::service::NumberService;
 use braid_proto::world;
 use bytes::Bytes;
-use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
@@ -28,22 +27,23 @@ use tonic::service::Routes;
 use crate::bootstrap::Plan;
 use crate::compaction::{self, AutoCompaction};
 use crate::dispatch::{self, Setup};
+use crate::error::PlacementError;
 use crate::founding;
 use crate::leader::Shared;
 use crate::local_sequencer::LocalSequencer;
-use crate::machine::{MEMTABLE_BYTES, Machine, Replica, Role};
-use crate::membership::{self, Gate, GrpcOthers, Others, OwnFolder};
+use crate::machine::{MEMTABLE_BYTES, Machine, REGION, Replica, Role, drawn_life};
+use crate::membership::ask::{GrpcOthers, Others};
+use crate::membership::folder::OwnFolder;
+use crate::membership::{self, Gate};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::recovery::alone;
-use crate::roll;
+use crate::roll::{self, MEMBERS_MAX, MemberConfig};
 use crate::service::{AdminService, MembersService, PlacementService, SequencerService, UsersService};
 use crate::users;
 
 #[cfg(test)]
 mod tests;
 
-/// The single region of placement.
-pub(crate) const REGION: RegionId = RegionId(1);
 /// How often the leader does what depends on time.
 const TICK: Duration = Duration::from_millis(200);
 /// How long a leader that is stopping tries to record its last revision. That needs a majority.
@@ -54,24 +54,10 @@ const HAND_OVER_PATIENCE: Duration = Duration::from_millis(1_500);
 const FIRST_REGIONS_MAX: usize = 20_000;
 /// The most replicas that a region can have. More would slow down writes without better protection.
 pub const REPLICAS_MAX: usize = 7;
-/// The most members that a new placement group can have, and up to which members can be added, for the same reason. An even number survives
-/// no more losses than the odd one below it.
-pub const MEMBERS_MAX: usize = 7;
 /// The block cache of a member's database. Small, because its state is small.
 const CACHE_BYTES: usize = 8 << 20;
 /// Members' logs are small too, and a new member should not need a snapshot after a busy minute.
 const LOG_PURGE_BYTES: u64 = 64 << 20;
-
-/// A placement member, as the administrator configures it.
-#[derive(Clone, Debug)]
-pub struct MemberConfig {
-    /// Its id, the same on every member.
-    pub id: u64,
-    /// Its name.
-    pub name: String,
-    /// Where it listens, as `host:port`.
-    pub peer_addr: String,
-}
 
 /// The configuration of a member.
 #[derive(Clone, Debug)]
@@ -96,23 +82,6 @@ pub struct PlacementConfig {
     pub split_keys: Vec<Bytes>,
     /// When to compact automatically.
     pub auto_compaction: AutoCompaction,
-}
-
-/// Why a member does not start.
-#[derive(Debug, Error)]
-pub enum PlacementError {
-    /// The folder cannot be used.
-    #[error(transparent)]
-    Host(#[from] OpenError),
-    /// The group could not be created.
-    #[error("placement's group cannot be created: {0}")]
-    Create(String),
-    /// The configuration contradicts itself, or the folder.
-    #[error("{0}")]
-    Config(String),
-    /// The replicated state in the folder cannot be used.
-    #[error("{0}")]
-    Data(String),
 }
 
 /// Values that tests change in order to run faster.
@@ -382,7 +351,7 @@ async fn begin(
     gate: &Arc<Gate>,
 ) -> Result<JoinHandle<()>, PlacementError> {
     let group = group(&config.members);
-    let votes = || membership::voter(host, REGION).is_some();
+    let votes = || host.handle(REGION).is_some_and(|handle| !handle.peer().learner);
     let alone = config.members.len() == 1;
     if alone && !votes() && !config.new {
         return Err(PlacementError::Config(format!(
@@ -405,7 +374,7 @@ async fn begin(
         })
     };
     own.await.map_err(std::io::Error::other).flatten().map_err(|error| own_file(config, &error))?;
-    if let Some(peer) = membership::taking_part(shared, host, REGION) {
+    if let Some(peer) = shared.taking_part(host) {
         gate.open(peer);
     }
     if alone && let Some(handle) = host.handle(REGION) {
@@ -492,13 +461,8 @@ async fn lead(shared: &Shared, term: Term) {
     tokio::join!(
         founding::found(shared, term),
         tick,
-        dispatch::run(shared, term),
+        dispatch::run::run(shared, term),
         roll::leave::run(shared, term),
         users::renew_keys(shared, term)
     );
-}
-
-/// Distinguishes this start of the process from all others.
-pub(crate) fn drawn_life() -> u64 {
-    world::draw().max(1)
 }

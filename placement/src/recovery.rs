@@ -18,7 +18,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_host::LEAP;
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ChosenCopy, ForcedReplica, Peer, Recovery, RegionEpoch};
 
@@ -177,4 +177,10 @@ pub fn orders(recovery: &Recovery, map: &RegionMap, store: StoreId, named: &[Reg
         ForcedReplica { region_id, peer_id, epoch, leads }
     };
     own.into_iter().filter(|chosen| leads || !is_ready(chosen)).map(order).collect()
+}
+
+/// Whether placement's group has continued from one member's copy ([`alone`]) at some time before `term`, so that later changes may be
+/// lost. No group has as many elections.
+pub fn has_lost_changes(term: Term) -> bool {
+    term.0 > LEAP
 }

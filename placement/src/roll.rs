@@ -19,11 +19,25 @@ use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Roll, RollMember};
 
-use crate::placement::MemberConfig;
 use crate::state::{State, StoreRecord};
 
 pub mod change;
 pub mod leave;
+
+/// The most members that a new placement group can have, and up to which members can be added. More would slow down its writes. An even
+/// number survives no more losses than the odd one below it.
+pub const MEMBERS_MAX: usize = 7;
+
+/// A placement member, as the administrator configures it.
+#[derive(Clone, Debug)]
+pub struct MemberConfig {
+    /// Its id, the same on every member.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// Where it listens, as `host:port`.
+    pub peer_addr: String,
+}
 
 /// The members on the roll that have been started; `None`: there is no roll.
 pub fn members(roll: &Roll) -> Option<Vec<MemberConfig>> {

@@ -9,7 +9,6 @@
 //! A proxy's time starts when it sends its request, which is before this member records it. A new leader does not know which proxies the
 //! previous one has answered, so it waits as if there were some.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,19 +19,17 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, TokenKey, UserChange};
 use braid_proto::world;
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::leader::Shared;
 use crate::machine::ProposeError;
 use crate::presence::PROXY_DOWN;
-use crate::recovery::alone;
 use crate::state::{Applied, State};
 
-/// How long a proxy may use the permissions that it knows, from the time of its request.
-pub const DECIDES: Duration = Duration::from_secs(3);
-/// How long the leader waits for that time to pass. Longer, because clocks do not run at the same speed.
-const WAIT: Duration = Duration::from_millis(3_100);
+pub mod followers;
+
+use followers::{DECIDES, WAIT};
+
 /// How long a proxy's request waits for a change. The proxy then sends the next one at once, so its permissions never expire.
 const HOLD: Duration = Duration::from_secs(1);
 /// How long a change waits for placement's group.
@@ -42,8 +39,6 @@ const KEY_LIFE: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How often the age of the key is checked.
 const KEY_LOOK: Duration = Duration::from_secs(60);
 const SECRET_BYTES: usize = 32;
-/// How many proxies are remembered before those are removed whose time is over.
-const FOLLOWERS_KEPT: usize = 1_000;
 
 /// Why a change of users and roles has failed.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,72 +51,6 @@ pub enum Failed {
     NotDone(String),
     /// It may have been done.
     Unknown(String),
-}
-
-/// Wakes tasks that wait for changes of users and roles, or for requests of proxies.
-#[derive(Debug, Default)]
-pub struct News {
-    changed: watch::Sender<()>,
-    followed: watch::Sender<()>,
-}
-
-#[derive(Debug)]
-struct Follower {
-    member: u64,
-    version: Option<u64>,
-    until: Instant,
-}
-
-/// Which version of users and roles each proxy uses, as far as this leader knows.
-#[derive(Debug)]
-pub struct Followers {
-    /// When this leader started to receive requests.
-    since: Instant,
-    /// Placement's group has continued from one member's copy at some time, so a proxy may know other changes by the same versions.
-    forced: bool,
-    known: BTreeMap<u64, Follower>,
-}
-
-impl Followers {
-    /// The leader of `term` starts to receive requests.
-    pub fn new(term: Term, now: Instant) -> Self {
-        Self { since: now, forced: alone::has_lost_changes(term), known: BTreeMap::new() }
-    }
-
-    /// Records a request. Returns the version from which the proxy needs only the changes; `None`: it needs everything. `newest` is the
-    /// newest version that exists.
-    fn heard(&mut self, request: &FollowUsersRequest, newest: u64, now: Instant) -> Option<u64> {
-        if self.known.len() >= FOLLOWERS_KEPT {
-            self.known.retain(|_, follower| follower.until > now);
-        }
-        let is_ours = !self.forced || self.known.contains_key(&request.life);
-        let version = request.version.filter(|version| is_ours && *version <= newest);
-        let follower = Follower { member: request.member_id, version, until: now + WAIT };
-        self.known.insert(request.life, follower);
-        version
-    }
-
-    /// Until when some proxy may use an older version than `version`; `None`: none does.
-    fn behind(&self, version: u64, now: Instant) -> Option<Instant> {
-        // A proxy that had no version has received one since, but it is not known which.
-        let lags = |follower: &&Follower| follower.version.is_none_or(|known| known < version);
-        let known = self.known.values().filter(lags).map(|follower| follower.until);
-        known.chain([self.since + WAIT]).filter(|until| *until > now).max()
-    }
-
-    fn follows(&self, member: u64) -> bool {
-        self.known.values().any(|follower| follower.member == member)
-    }
-
-    /// Whether a proxy has sent a request after `since`.
-    fn has_asked(&self, member: u64, since: Instant) -> bool {
-        self.known.values().any(|follower| follower.member == member && follower.until > since + WAIT)
-    }
-
-    /// Whether a proxy has sent a request with `version` or a later one.
-    fn has(&self, member: u64, version: u64) -> bool {
-        self.known.values().any(|follower| follower.member == member && follower.version >= Some(version))
-    }
 }
 
 /// Changes users or roles. When this returns, every proxy uses the change. The same holds for a refusal: to a client whose first attempt
@@ -314,52 +243,7 @@ fn drawn_key() -> TokenKey {
 
 #[cfg(test)]
 mod tests {
-    use braid_host::LEAP;
-
     use super::*;
-
-    const SECOND: Duration = Duration::from_secs(1);
-
-    fn asks(life: u64, version: Option<u64>) -> FollowUsersRequest {
-        FollowUsersRequest { member_id: life, life, version, ..Default::default() }
-    }
-
-    #[test]
-    fn a_change_waits_for_every_proxy_that_may_decide_without_it() {
-        let begun = Instant::now();
-        let mut followers = Followers::new(Term(5), begun);
-        assert_eq!(followers.behind(1, begun), Some(begun + WAIT), "the previous leader may have answered a proxy");
-        let now = begun + WAIT;
-        assert_eq!(followers.behind(1, now), None);
-        followers.heard(&asks(1, Some(4)), 9, now);
-        followers.heard(&asks(2, Some(5)), 9, now + SECOND);
-        assert_eq!(followers.behind(5, now + SECOND), Some(now + WAIT), "one proxy has an older version");
-        assert_eq!(followers.behind(6, now + SECOND), Some(now + SECOND + WAIT), "two have older versions");
-        followers.heard(&asks(3, None), 9, now + SECOND);
-        assert_eq!(followers.behind(5, now + SECOND), Some(now + SECOND + WAIT), "one has just started");
-        followers.heard(&asks(3, Some(5)), 9, now + SECOND);
-        followers.heard(&asks(1, Some(5)), 9, now + SECOND);
-        assert_eq!(followers.behind(5, now + SECOND), None);
-        assert_eq!(followers.behind(9, now + SECOND + WAIT), None, "all of them had to stop by now");
-        assert!(followers.follows(3) && !followers.follows(4));
-        assert!(followers.has_asked(3, now) && !followers.has_asked(3, now + SECOND));
-        assert!(followers.has(3, 5) && !followers.has(3, 6));
-    }
-
-    #[test]
-    fn a_proxy_that_knows_what_force_new_cluster_has_lost_is_told_everything() {
-        let begun = Instant::now();
-        let (mut followers, now) = (Followers::new(Term(5 + LEAP), begun), begun + WAIT);
-        assert_eq!(followers.heard(&asks(1, Some(5)), 9, now), None, "there may have been another version 5");
-        assert_eq!(followers.behind(5, now), Some(now + WAIT));
-        assert_eq!(followers.heard(&asks(1, Some(9)), 9, now), Some(9));
-        assert_eq!(followers.heard(&asks(1, Some(12)), 9, now), None);
-        assert_eq!(
-            Followers::new(Term(5), now).heard(&asks(1, Some(5)), 9, now),
-            Some(5),
-            "no other leader has lost any"
-        );
-    }
 
     #[test]
     fn who_follows_is_told_what_it_lacks() {

@@ -7,14 +7,15 @@
 
 use std::time::Duration;
 
-use braid_host::{ChangeRefused, PeerChange, PeerHandle};
+use braid_host::{ChangeRefused, PeerChange};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::membership::{Says, trust};
+use crate::machine::propose_change;
+use crate::membership::ask::Says;
+use crate::membership::trust;
 use crate::roll::{self, change};
 
 /// How long the leader works on one request. The member repeats it.
@@ -113,7 +114,7 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
                 return waits(why);
             }
         }
-        match propose(&handle, term, &group, change.clone()).await {
+        match propose_change(&handle, term, &group, change.clone()).await {
             Ok(()) => {
                 let now = match &change {
                     PeerChange::AddLearner(_) => "is a learner",
@@ -135,16 +136,6 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
 /// Whether this change takes the vote of a peer that the group may depend on.
 fn takes_a_vote(change: &PeerChange) -> bool {
     matches!(change, PeerChange::Voters { demote, .. } if !demote.is_empty())
-}
-
-/// Changes the group, and waits for the outcome.
-///
-/// # Errors
-/// See [`ChangeRefused`].
-pub async fn propose(handle: &PeerHandle, term: Term, group: &Region, change: PeerChange) -> Result<(), ChangeRefused> {
-    let (sender, receiver) = oneshot::channel();
-    handle.propose_change(term, group.region_epoch(), change, Box::new(move |ended| _ = sender.send(ended)));
-    receiver.await.unwrap_or(Err(ChangeRefused::Unknown))
 }
 
 #[cfg(test)]

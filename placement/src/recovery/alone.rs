@@ -13,7 +13,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use braid_host::{Host, LEAP, PeerHandle};
-use braid_proto::id::Term;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, OpenWindow, PlacementCommand, RegionEpoch, Roll};
 use bytes::Bytes;
@@ -21,8 +20,9 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::error::PlacementError;
 use crate::leader::Shared;
-use crate::placement::{PlacementError, REGION};
+use crate::machine::REGION;
 use crate::roll::change;
 use crate::state::{IDS_MAX, State};
 
@@ -60,12 +60,6 @@ pub fn forget(dir: &Path) -> io::Result<()> {
         Some(DONE) => fs::remove_file(dir.join(FILE)),
         _ => Ok(()),
     }
-}
-
-/// Whether the group has continued from one member's copy at some time before `term`, so that later changes may be lost. No group has as
-/// many elections.
-pub(crate) fn has_lost_changes(term: Term) -> bool {
-    term.0 > LEAP
 }
 
 fn read(dir: &Path) -> io::Result<Option<String>> {

@@ -16,11 +16,10 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use super::leave;
+use super::{MEMBERS_MAX, MemberConfig, leave};
 use crate::leader::{CommitError, Shared};
 use crate::machine::ProposeError;
 use crate::membership::join;
-use crate::placement::{MEMBERS_MAX, MemberConfig};
 use crate::proxies;
 use crate::readiness::{self, Process};
 

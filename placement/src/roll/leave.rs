@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::change::{self, Failed};
 use crate::dispatch::Needed;
 use crate::leader::{CommitError, Shared};
-use crate::membership::join;
+use crate::machine::propose_change;
 use crate::proxies;
 use crate::state::State;
 
@@ -147,7 +147,7 @@ async fn end_peer(shared: &Shared, term: Term, member: &RollMember) -> Result<()
             Some(peer) if peer.learner => PeerChange::Remove(member),
             Some(_) => PeerChange::Voters { promote: Vec::new(), demote: vec![member] },
         };
-        match join::propose(&handle, term, &group, change).await {
+        match propose_change(&handle, term, &group, change).await {
             // The group has changed, so the next step is derived from its new state.
             Ok(()) | Err(ChangeRefused::Epoch) => {}
             Err(why) => return Err(why.to_string()),

@@ -22,7 +22,7 @@ use crate::leader::Shared;
 use crate::machine::ProposeError;
 use crate::presence::{Beat, Word};
 use crate::proxies;
-use crate::recovery::{self, alone};
+use crate::recovery;
 use crate::state::{Applied, StoreRecord};
 
 /// How many routes one response contains at most.
@@ -105,7 +105,7 @@ impl PlacementService {
     /// Whether a store of this cluster may have joined after the copy was made from which placement has continued.
     fn is_forgotten(&self, term: Term, id: StoreId, cluster_id: u64) -> bool {
         let is_ours = id.is_valid() && cluster_id == self.shared.cluster_id.0;
-        is_ours && alone::has_lost_changes(term) && self.shared.record(id).is_none()
+        is_ours && recovery::has_lost_changes(term) && self.shared.record(id).is_none()
     }
 
     /// Has placement's group admit the store `id` by `op`. Then it counts as up. `turn` is that of its name.

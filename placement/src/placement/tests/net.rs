@@ -16,8 +16,9 @@ use tonic::{Request, Response};
 
 use super::CLUSTER;
 use crate::leader::Shared;
-use crate::membership::{Others, Says};
-use crate::placement::{MemberConfig, Placement};
+use crate::membership::ask::{Others, Says};
+use crate::placement::Placement;
+use crate::roll::MemberConfig;
 use crate::service::MembersService;
 
 #[derive(Default)]

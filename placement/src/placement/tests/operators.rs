@@ -1,6 +1,6 @@
 //! Orders from administrators, with stores that refuse them, move regions and lose responses.
 
-use braid_proto::id::StoreId;
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{

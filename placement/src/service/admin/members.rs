@@ -10,8 +10,8 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::membership::Says;
-use crate::placement::MemberConfig;
+use crate::membership::ask::Says;
+use crate::roll::MemberConfig;
 
 /// How long a member that knows no leader waits for one. An election takes less, unless there is no majority.
 const ELECTION: Duration = Duration::from_secs(2);

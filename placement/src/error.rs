@@ -1,0 +1,21 @@
+//! The error of opening a placement member.
+
+use braid_host::OpenError;
+use thiserror::Error;
+
+/// Why a member does not start.
+#[derive(Debug, Error)]
+pub enum PlacementError {
+    /// The folder cannot be used.
+    #[error(transparent)]
+    Host(#[from] OpenError),
+    /// The group could not be created.
+    #[error("placement's group cannot be created: {0}")]
+    Create(String),
+    /// The configuration contradicts itself, or the folder.
+    #[error("{0}")]
+    Config(String),
+    /// The replicated state in the folder cannot be used.
+    #[error("{0}")]
+    Data(String),
+}
