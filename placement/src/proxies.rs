@@ -44,7 +44,6 @@ const HANDOVER_PATIENCE: Duration = Duration::from_millis(1_500);
 /// Takes a proxy's heartbeat in `term`. The caller adds the header to the response, and the information about placement's group.
 pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> ProxyHeartbeatResponse {
     let myself = member(&beat);
-    let (name, peer_urls) = (myself.name.clone(), myself.peer_urls.clone());
     let is_removed = shared.replica.read(|state| is_off_the_roll(state.roll(), &myself));
     if !is_removed && is_news(shared, &myself) {
         list(shared, term, myself, false).await;
@@ -72,13 +71,18 @@ pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> P
         tracing::info!(name = silent.name, "a proxy was removed from the member list after a day of silence");
         list(shared, term, silent, true).await;
     }
-    if !peer_urls.is_empty() {
+    let process = Process { name: &beat.name, peer_urls: &beat.peer_urls };
+    ProxyHeartbeatResponse { not_removed, not_led, ..respond(shared, term, &process) }
+}
+
+/// What the proxy in `process` is told about the cluster.
+fn respond(shared: &Shared, term: Term, process: &Process<'_>) -> ProxyHeartbeatResponse {
+    if !process.peer_urls.is_empty() {
         // The stores' state must not be older than the heartbeat.
         shared.resync(term);
     }
     let (memory, now) = (shared.memory(term), Instant::now());
-    let process = Process { name: &name, peer_urls: &peer_urls };
-    let readiness = shared.replica.read(|state| readiness::judge(state, &memory, &process, now));
+    let readiness = shared.replica.read(|state| readiness::judge(state, &memory, process, now));
     let up: Vec<ProxyMember> = memory.presence.proxies(now).into_iter().map(|heard| heard.member.clone()).collect();
     let mut members: BTreeMap<u64, ProxyMember> =
         shared.replica.read(|state| state.proxies().map(|proxy| (proxy.member_id, proxy.clone())).collect());
@@ -98,8 +102,6 @@ pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> P
         full: full_stores(shared.stores(), &memory.presence, now),
         backups: memory.presence.backups.say(now),
         restoring: memory.presence.is_restoring(now),
-        not_removed,
-        not_led,
         readiness: Some(readiness),
         ..Default::default()
     }

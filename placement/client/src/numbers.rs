@@ -94,6 +94,16 @@ enum Driver {
     Task,
 }
 
+/// How one attempt at a request has ended. A text continues the error message for its callers.
+enum Attempt {
+    /// No caller waits any more.
+    Ended,
+    /// Another attempt would not help.
+    Refused(String),
+    /// Another attempt may help.
+    Failed(String),
+}
+
 impl Numbers {
     /// Starts the client. `local` is the sequencer of this process's placement member, if it has one.
     /// Must be called inside a tokio runtime.
@@ -274,57 +284,12 @@ impl Numbers {
     async fn serve(&self, request: NumberRequest, stream: &mut Option<Stream>) {
         let mut pause = PAUSE;
         let mut asked = false;
-        // The epoch at the time when an answer was lost first.
         let mut lost = None;
         let why = loop {
-            let why = match self.ask(&request, stream, &mut asked).await {
-                Ok(answer) => match self.take(&answer) {
-                    Answered::Dealt(blocks) => {
-                        // The sequencer of that epoch may have assigned other numbers, of which its successor knows nothing.
-                        if lost.is_some_and(|epoch| epoch < answer.epoch) {
-                            count_lost(&request);
-                        }
-                        return deal(blocks);
-                    }
-                    // The request was given up because the client has stopped.
-                    Answered::Ignored if self.state.lock().core.outstanding() != Some(request.seq) => return,
-                    Answered::Stale(text) => match self.stranger(stream.as_ref().map(|open| open.member.clone())).await
-                    {
-                        Some(why) => {
-                            *stream = None;
-                            format!(": {why}")
-                        }
-                        None => break format!(": {text}"),
-                    },
-                    Answered::Busy => ": the sequencer is preparing its next window".to_owned(),
-                    Answered::NotLeader(leader) => {
-                        if let Some(stream) = stream.take() {
-                            self.placement.refused(&stream.member, &leader);
-                        }
-                        ": the member asked does not lead".to_owned()
-                    }
-                    Answered::Behind(text) => {
-                        tracing::error!(
-                            why = text,
-                            "the sequencer is behind a revision that this process has heard of: placement's data is \
-                             older than the cluster's. Restore placement from its newest copy."
-                        );
-                        format!(": {text}")
-                    }
-                    Answered::Ignored => {
-                        if let Some(stream) = stream.take() {
-                            self.placement.failed(&stream.member);
-                        }
-                        ": the member asked is not the newest sequencer".to_owned()
-                    }
-                },
-                Err(error) => {
-                    *stream = None;
-                    if asked {
-                        lost.get_or_insert(self.heard_epoch.load(Ordering::Acquire));
-                    }
-                    format!(": {error}")
-                }
+            let why = match self.attempt(&request, stream, &mut asked, &mut lost).await {
+                Attempt::Ended => return,
+                Attempt::Refused(why) => break why,
+                Attempt::Failed(why) => why,
             };
             let deadline = self.state.lock().core.deadline();
             if deadline.is_none_or(|deadline| Instant::now() + pause >= deadline) {
@@ -338,6 +303,68 @@ impl Numbers {
             count_lost(&request);
         }
         time_out(callers, &why);
+    }
+
+    /// Sends a request once. `asked`: see [`Self::ask`]. `lost` is the epoch at the time when an answer was lost first.
+    async fn attempt(
+        &self,
+        request: &NumberRequest,
+        stream: &mut Option<Stream>,
+        asked: &mut bool,
+        lost: &mut Option<u64>,
+    ) -> Attempt {
+        let why = match self.ask(request, stream, asked).await {
+            Ok(answer) => match self.take(&answer) {
+                Answered::Dealt(blocks) => {
+                    // The sequencer of that epoch may have assigned other numbers, of which its successor knows nothing.
+                    if lost.is_some_and(|epoch| epoch < answer.epoch) {
+                        count_lost(request);
+                    }
+                    deal(blocks);
+                    return Attempt::Ended;
+                }
+                // The request was given up because the client has stopped.
+                Answered::Ignored if self.state.lock().core.outstanding() != Some(request.seq) => {
+                    return Attempt::Ended;
+                }
+                Answered::Stale(text) => match self.stranger(stream.as_ref().map(|open| open.member.clone())).await {
+                    Some(why) => {
+                        *stream = None;
+                        format!(": {why}")
+                    }
+                    None => return Attempt::Refused(format!(": {text}")),
+                },
+                Answered::Busy => ": the sequencer is preparing its next window".to_owned(),
+                Answered::NotLeader(leader) => {
+                    if let Some(stream) = stream.take() {
+                        self.placement.refused(&stream.member, &leader);
+                    }
+                    ": the member asked does not lead".to_owned()
+                }
+                Answered::Behind(text) => {
+                    tracing::error!(
+                        why = text,
+                        "the sequencer is behind a revision that this process has heard of: placement's data is \
+                         older than the cluster's. Restore placement from its newest copy."
+                    );
+                    format!(": {text}")
+                }
+                Answered::Ignored => {
+                    if let Some(stream) = stream.take() {
+                        self.placement.failed(&stream.member);
+                    }
+                    ": the member asked is not the newest sequencer".to_owned()
+                }
+            },
+            Err(error) => {
+                *stream = None;
+                if *asked {
+                    lost.get_or_insert(self.heard_epoch.load(Ordering::Acquire));
+                }
+                format!(": {error}")
+            }
+        };
+        Attempt::Failed(why)
     }
 
     /// Called when a sequencer has refused a request for good. If it belongs to another cluster, which refuses every request, returns an

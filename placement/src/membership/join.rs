@@ -67,29 +67,10 @@ fn objection(request: &JoinRequest, says: &Says) -> Option<String> {
 /// Does the next steps for a member, as far as possible. Called by the leader of `term`, for one member at a time.
 pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResponse {
     let member = StoreId(request.member_id);
-    let waits = |waits: String| JoinResponse { waits, ..Default::default() };
     let Some(handle) = shared.peer() else { return waits("placement's group has not begun".to_owned()) };
     let _one_at_a_time = shared.joining.lock().await;
-    match shared.replica.read(|state| (state.roll().members.is_empty(), state.on_roll(member.0).cloned())) {
-        (true, _) => {}
-        (false, None) => return JoinResponse { removed: true, ..Default::default() },
-        (false, Some(known)) if known.leaves => return waits("the member is being removed".to_owned()),
-        (false, Some(known)) if known.name.is_empty() => {
-            // From now on the member counts as started.
-            let named = change::edit(shared, term, |roll| {
-                roll::find(roll, member.0)?.name.clone_from(&request.name);
-                Ok(())
-            });
-            if let Err(why) = named.await {
-                return waits(format!("its name cannot be stored: {why:?}"));
-            }
-            tracing::info!(
-                name = request.name,
-                member = format!("{:016x}", member.0),
-                "a member that was added has started for the first time"
-            );
-        }
-        (false, Some(_)) => {}
+    if let Some(refusal) = check_in(shared, term, &request).await {
+        return refusal;
     }
     if let Some(why) = objection(&request, &shared.ask(member.0).await) {
         return waits(why);
@@ -131,6 +112,37 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
             Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
+}
+
+/// Looks a member up in the roll, and stores its name at its first start. Returns a response if the member may not join now.
+async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
+    let id = request.member_id;
+    match shared.replica.read(|state| (state.roll().members.is_empty(), state.on_roll(id).cloned())) {
+        (true, _) => None,
+        (false, None) => Some(JoinResponse { removed: true, ..Default::default() }),
+        (false, Some(known)) if known.leaves => Some(waits("the member is being removed".to_owned())),
+        (false, Some(known)) if known.name.is_empty() => {
+            // From now on the member counts as started.
+            let named = change::edit(shared, term, |roll| {
+                roll::find(roll, id)?.name.clone_from(&request.name);
+                Ok(())
+            });
+            if let Err(why) = named.await {
+                return Some(waits(format!("its name cannot be stored: {why:?}")));
+            }
+            tracing::info!(
+                name = request.name,
+                member = format!("{id:016x}"),
+                "a member that was added has started for the first time"
+            );
+            None
+        }
+        (false, Some(_)) => None,
+    }
+}
+
+fn waits(why: String) -> JoinResponse {
+    JoinResponse { waits: why, ..Default::default() }
 }
 
 /// Whether this change takes the vote of a peer that the group may depend on.

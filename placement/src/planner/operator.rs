@@ -246,6 +246,12 @@ impl Operator {
             let waited = if self.message.is_empty() { String::new() } else { format!(" ({})", self.message) };
             return Progress::Failed(format!("not done in {} s: {step}{waited}", patience / 1_000));
         }
+        self.order_if_due(region, map, config, now_ms)
+    }
+
+    /// Orders the current step, unless its last order may still be under way.
+    fn order_if_due(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
+        let step = &self.plan.steps[self.at];
         if self.handed_to.is_some_and(|store| store == region.leader_store()) {
             // The leader has changed as ordered, so the step itself can be ordered without delay.
             (self.handed_to, self.again_ms) = (None, None);
@@ -259,7 +265,7 @@ impl Operator {
         match self.order(step, region, map, config) {
             Ok(order) => {
                 (self.again_ms, self.refusal) = (Some(now_ms + config.order_retry_ms), None);
-                self.handed_to = match (&order.step, &self.plan.steps[self.at]) {
+                self.handed_to = match (&order.step, step) {
                     (_, Step::TransferLeader { .. }) => None,
                     (Step::TransferLeader { store }, _) => Some(*store),
                     _ => None,
