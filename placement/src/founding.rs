@@ -147,7 +147,7 @@ fn seen(shared: &Shared, term: Term, stores: &[Store]) -> (RegionMap, Config) {
         view.put_store(id, record.labels(), record.weight);
         view.set_draining(id, record.drain.is_some(), 0);
         if let Some(stats) = memory.presence.stats(id) {
-            view.set_space(id, stats.capacity_bytes, stats.used_bytes, stats.available_bytes);
+            view.set_space(id, stats.capacity_bytes, stats.available_bytes);
         }
     }
     (view, settings.config.clone())

@@ -160,10 +160,7 @@ pub struct Sequencer {
     end: Revision,
     /// A window has been proposed, and its outcome is not known yet.
     asked: bool,
-    /// The size of the largest request that did not fit into the window.
-    demand: u32,
-    /// The highest number requested by clients that need numbers above some revision, if the window does not reach that far.
-    wish: Revision,
+    demand: Demand,
     /// The revisions skipped at the start have been counted, but the record does not say so yet.
     uncounted: bool,
     length: WindowLength,
@@ -175,6 +172,24 @@ pub struct Sequencer {
     stalled_since: Option<Duration>,
     /// The time at the last call of [`Sequencer::begin`] or [`Sequencer::forget_silent`].
     now: Duration,
+}
+
+/// What the requests that did not fit into the window need from the next one.
+#[derive(Debug)]
+struct Demand {
+    /// The size of the largest request.
+    count: u32,
+    /// The highest number requested by clients that need numbers above some revision.
+    last: Revision,
+}
+
+impl Demand {
+    const NONE: Self = Self { count: 0, last: Revision::INITIAL };
+
+    /// Whether they fit between the last revision assigned and the end of a window.
+    fn fits(&self, counter: Revision, end: Revision) -> bool {
+        end.0 - counter.0 >= i64::from(self.count) && end >= self.last
+    }
 }
 
 #[derive(Debug)]
@@ -230,8 +245,7 @@ impl Sequencer {
             counter: initial,
             end: initial,
             asked: false,
-            demand: 0,
-            wish: initial,
+            demand: Demand::NONE,
             uncounted: false,
             length: WindowLength::new(WINDOW_MIN, initial, Duration::ZERO),
             clients: Clients::default(),
@@ -256,8 +270,7 @@ impl Sequencer {
         self.counter = record.end;
         self.end = record.end;
         self.asked = false;
-        self.demand = 0;
-        self.wish = Revision::INITIAL;
+        self.demand = Demand::NONE;
         self.uncounted = false;
         self.had_lease = false;
         (self.stalled_since, self.now) = (Some(now), now);
@@ -323,8 +336,8 @@ impl Sequencer {
             _ => (self.counter, self.counter),
         };
         self.asked = true;
-        let ahead = self.length.length().max(2 * i64::from(self.demand));
-        let end = Revision(self.counter.max(self.wish).max(passed).0.saturating_add(ahead));
+        let ahead = self.length.length().max(2 * i64::from(self.demand.count));
+        let end = Revision(self.counter.max(self.demand.last).max(passed).0.saturating_add(ahead));
         if let Phase::Starting(start) = &mut self.phase {
             start.proposed = start.proposed.max(end);
         }
@@ -345,8 +358,8 @@ impl Sequencer {
                 self.end = self.end.max(window.end);
                 self.uncounted = false;
                 // Requests that came after the window was proposed may need a longer one.
-                if self.end.0 - self.counter.0 >= i64::from(self.demand) && self.end >= self.wish {
-                    (self.demand, self.wish, self.stalled_since) = (0, Revision::INITIAL, None);
+                if self.demand.fits(self.counter, self.end) {
+                    (self.demand, self.stalled_since) = (Demand::NONE, None);
                 }
                 None
             }
@@ -487,9 +500,9 @@ impl Sequencer {
         let above = Revision(request.above.max(if world::breaks("R3") { self.counter.0 + 1 } else { 0 }));
         let block = Block { base: self.counter.max(above), count: request.count };
         if block.last() > self.end {
-            self.demand = self.demand.max(request.count);
+            self.demand.count = self.demand.count.max(request.count);
             if above > self.counter {
-                self.wish = self.wish.max(block.last());
+                self.demand.last = self.demand.last.max(block.last());
             }
             self.stalled_since.get_or_insert(now);
             return Err(Refusal::Busy("the next window is being committed".into()));
@@ -524,7 +537,7 @@ impl Sequencer {
 
     fn is_window_short(&self) -> bool {
         let left = self.end.0 - self.counter.0;
-        self.uncounted || left < self.length.reserve() || left < i64::from(self.demand) || self.wish > self.end
+        self.uncounted || left < self.length.reserve() || !self.demand.fits(self.counter, self.end)
     }
 }
 

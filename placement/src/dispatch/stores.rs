@@ -75,7 +75,7 @@ impl Dispatch {
             false => map.put_drain(id, record.drain.as_ref().map(drain)),
         }
         if let Some(stats) = presence.stats(id) {
-            map.set_space(id, stats.capacity_bytes, stats.used_bytes, stats.available_bytes);
+            map.set_space(id, stats.capacity_bytes, stats.available_bytes);
             map.set_full(id, &stats);
         }
         if speaks && !was_up && !removed && !emptied && record.drain.is_none() {

@@ -74,7 +74,7 @@ fn a_region_with_too_few_voters_is_waited_for_where_it_goes() {
     assert_eq!(lacking(&late, None), [3], "a late heartbeat does not matter");
     let full = |peers: &[i64], store| {
         let mut map = map(4, peers, as_it_is);
-        map.set_space(StoreId(store), 100, 99, 1);
+        map.set_space(StoreId(store), 100, 1);
         map
     };
     assert_eq!(lacking(&full(&[1, 2], 3), None), [4], "the other one has space");

@@ -73,8 +73,6 @@ pub struct StoreView {
     pub weight: f64,
     /// How many bytes it may hold, limited by its disk and its quota; 0 if it has not reported yet.
     pub capacity_bytes: u64,
-    /// How many bytes it holds.
-    pub used_bytes: u64,
     /// How many more bytes it may hold.
     pub available_bytes: u64,
     /// Whether it responds.
@@ -116,7 +114,6 @@ impl StoreView {
             labels: BTreeMap::new(),
             weight: 1.0,
             capacity_bytes: 0,
-            used_bytes: 0,
             available_bytes: 0,
             state: StoreState::Up,
             silent_ms: 0,

@@ -78,10 +78,9 @@ impl RegionMap {
     }
 
     /// Updates what a store reports about its disk.
-    pub fn set_space(&mut self, id: StoreId, capacity_bytes: u64, used_bytes: u64, available_bytes: u64) {
+    pub fn set_space(&mut self, id: StoreId, capacity_bytes: u64, available_bytes: u64) {
         if let Some(store) = self.stores.get_mut(&id) {
-            (store.capacity_bytes, store.used_bytes, store.available_bytes) =
-                (capacity_bytes, used_bytes, available_bytes);
+            (store.capacity_bytes, store.available_bytes) = (capacity_bytes, available_bytes);
         }
     }
 

@@ -44,7 +44,7 @@ fn schedule_says_which_bytes_nothing_can_move() {
     let mut sim = lopsided(2, 8, 10);
     stays(&proposal(&sim, Kind::Leaders), "no region led by s1 has a replica that could lead");
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
-    sim.planner.map_mut().set_space(StoreId(2), 1_000 * MIB, 950 * MIB, 50 * MIB);
+    sim.planner.map_mut().set_space(StoreId(2), 1_000 * MIB, 50 * MIB);
     stays(&proposal(&sim, Kind::Replicas), "8 without room, as s2 has no space above its reserve of 10 %");
 }
 
@@ -127,7 +127,7 @@ fn schedule_says_which_labels_and_which_space_are_missing() {
     assert!(message.ends_with("; s3 without a label zone count as one place"), "{message}");
     let mut sim = three(6, &["a", "a", "b", "c"]);
     assert!(!proposal(&sim, Kind::Labels).plans.is_empty());
-    sim.planner.map_mut().set_space(StoreId(4), 100 * MIB, 95 * MIB, 5 * MIB);
+    sim.planner.map_mut().set_space(StoreId(4), 100 * MIB, 5 * MIB);
     stays(&proposal(&sim, Kind::Labels), "closer together than need be: s4 has no space above its reserve of 10 %");
 }
 

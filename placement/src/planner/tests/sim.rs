@@ -127,7 +127,7 @@ impl Sim {
     pub fn add_store(&mut self, id: u64, labels: BTreeMap<String, String>, weight: f64) {
         self.live.insert(StoreId(id), true);
         self.planner.map_mut().put_store(StoreId(id), labels, weight);
-        self.planner.map_mut().set_space(StoreId(id), 1 << 40, 0, 1 << 40);
+        self.planner.map_mut().set_space(StoreId(id), 1 << 40, 1 << 40);
     }
 
     pub fn add_stores(&mut self, ids: std::ops::RangeInclusive<u64>) {
