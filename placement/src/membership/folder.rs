@@ -1,8 +1,8 @@
 //! What a member's folder records about itself: its random token, the folders of the other founders of the group, and whether it replaced
 //! another folder.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,9 +11,10 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 
+use crate::small_file;
+
 /// The file with the [`StoredMember`].
 const FILE: &str = "MEMBER";
-const TEMPORARY_FILE: &str = "MEMBER.tmp";
 
 /// A member's folder. Methods that change it block on the disk, and the change is durable when they return.
 pub struct OwnFolder {
@@ -36,7 +37,7 @@ impl OwnFolder {
             Ok(bytes) => StoredMember::decode(&bytes[..]).map_err(io::Error::other)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let new = StoredMember { token: drawn, ..Default::default() };
-                write(dir, &new)?;
+                small_file::replace(dir, FILE, &new.encode_to_vec())?;
                 new
             }
             Err(error) => return Err(error),
@@ -120,21 +121,11 @@ impl OwnFolder {
         let mut new = stored.clone();
         change(&mut new);
         if new != *stored {
-            write(&self.dir, &new)?;
+            small_file::replace(&self.dir, FILE, &new.encode_to_vec())?;
             *stored = new;
         }
         Ok(())
     }
-}
-
-/// Replaces the file atomically: after a crash, the folder has either the old or the new one.
-fn write(dir: &Path, what: &StoredMember) -> io::Result<()> {
-    let temporary = dir.join(TEMPORARY_FILE);
-    let mut file = File::create(&temporary)?;
-    file.write_all(&what.encode_to_vec())?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(FILE))?;
-    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

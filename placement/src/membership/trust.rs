@@ -13,7 +13,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::roll::MemberConfig;
+use crate::roll::{MemberConfig, quorum};
 
 /// When a member has been running for this long, its old store, which was in the old folder, certainly counts as silent.
 const OLD_STORE_SILENT: Duration = Duration::from_secs(10);
@@ -83,7 +83,7 @@ fn all_are_known(stores: impl Iterator<Item = (bool, bool)>) -> bool {
 
 /// Why too few of these folders are permanent, for a group of `members`. `lasting`: how long a new folder must have been in use.
 fn weigh(members: usize, standings: &[Standing], lasting: Duration) -> Option<String> {
-    let needed = members / 2 + 1;
+    let needed = quorum(members);
     let mut young: Vec<&str> =
         standings.iter().filter(|standing| !standing.proven).map(|standing| standing.name).collect();
     if standings.len() - young.len() >= needed {

@@ -7,8 +7,8 @@
 //!    that the others may have assigned, take every store for one that has peers, and leave only this member in the roll and in the
 //!    configuration. A member that comes back is told that it was removed.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,11 +24,11 @@ use crate::error::PlacementError;
 use crate::leader::Shared;
 use crate::machine::REGION;
 use crate::roll::change;
+use crate::small_file;
 use crate::state::{IDS_MAX, State};
 
 /// Contains [`WANTED`] or [`DONE`].
 const FILE: &str = "FORCE-NEW-CLUSTER";
-const TEMPORARY_FILE: &str = "FORCE-NEW-CLUSTER.tmp";
 const WANTED: &str = "wanted\n";
 const DONE: &str = "done\n";
 /// How many revisions are skipped: as many as etcd's documentation recommends for a restore.
@@ -47,7 +47,7 @@ pub fn want(dir: &Path) -> io::Result<bool> {
     if read(dir)?.as_deref() == Some(DONE) {
         return Ok(false);
     }
-    write(dir, WANTED)?;
+    small_file::replace(dir, FILE, WANTED.as_bytes())?;
     Ok(true)
 }
 
@@ -68,15 +68,6 @@ fn read(dir: &Path) -> io::Result<Option<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
-}
-
-fn write(dir: &Path, text: &str) -> io::Result<()> {
-    let temporary = dir.join(TEMPORARY_FILE);
-    let mut file = File::create(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(FILE))?;
-    File::open(dir)?.sync_all()
 }
 
 /// Fulfils the request in `dir`, if there is one, before anything relies on the member.
@@ -101,7 +92,7 @@ pub(crate) async fn fulfil(shared: &Shared, host: &Host, dir: &Path) -> Result<(
             "this member is now the only one of placement's group; the folders of the others must not be used again"
         );
     }
-    write(dir, DONE).map_err(failed)
+    small_file::replace(dir, FILE, DONE.as_bytes()).map_err(failed)
 }
 
 /// Whether the member is the only one of its group. An earlier start may have ended right after that was decided. Then the decision is in
@@ -208,7 +199,7 @@ mod tests {
         assert!(want(dir).expect("written") && want(dir).expect("written"), "the first start was interrupted");
         forget(dir).expect("read");
         assert_eq!(read(dir).expect("read").as_deref(), Some(WANTED), "it has not been done yet");
-        write(dir, DONE).expect("written");
+        small_file::replace(dir, FILE, DONE.as_bytes()).expect("written");
         assert!(!want(dir).expect("read"), "the flag was not removed");
         forget(dir).expect("removed");
         assert!(want(dir).expect("written"), "the flag was removed and set again");

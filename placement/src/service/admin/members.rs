@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::leader::Shared;
 use crate::membership::ask::Says;
-use crate::roll::MemberConfig;
+use crate::roll::{MemberConfig, quorum};
 
 /// How long a member that knows no leader waits for one. An election takes less, unless there is no majority.
 const ELECTION: Duration = Duration::from_secs(2);
@@ -124,7 +124,7 @@ pub fn without_leader(shared: &Shared, members: Vec<MemberState>) -> HealthRespo
 fn leaderless(me: &str, members: &[MemberState]) -> String {
     let voters: Vec<&MemberState> = members.iter().filter(|member| !member.learns).collect();
     let silent: Vec<&MemberState> = voters.iter().filter(|member| !member.silent.is_empty()).copied().collect();
-    let (all, needed, left) = (voters.len(), voters.len() / 2 + 1, voters.len() - silent.len());
+    let (all, needed, left) = (voters.len(), quorum(voters.len()), voters.len() - silent.len());
     if left >= needed {
         return format!(
             "nothing can be written, because placement has no leader that {me} knows, although {left} of {all} members \
