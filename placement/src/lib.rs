@@ -29,6 +29,8 @@
 
 pub mod bootstrap;
 mod compaction;
+#[cfg(test)]
+mod dice;
 mod dispatch;
 mod error;
 mod founding;

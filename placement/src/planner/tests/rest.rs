@@ -3,8 +3,9 @@
 
 use braid_proto::id::StoreId;
 
-use super::sim::{Dice, Faults, config, labels};
+use super::sim::{Faults, config, labels};
 use super::*;
+use crate::dice::Dice;
 use crate::planner::{Config, Kind, Load, RegionMap, choose};
 
 fn random_start(seed: u64, regions: usize, faults: Faults) -> Sim {

@@ -10,31 +10,12 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use bytes::Bytes;
 
+use crate::dice::Dice;
 use crate::planner::{Answer, Config, Load, Order, Planner, RegionNews, SplitAt, Step, StoreState};
 
 pub const TICK_MS: u64 = 1_000;
 /// The first id that the planner assigns, above all ids that a test starts with.
 const DRIVER_IDS: u64 = 1_000_000;
-
-/// xorshift: repeatable from its seed.
-pub struct Dice(pub u64);
-
-impl Dice {
-    pub fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    pub fn roll(&mut self, sides: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 % sides as u64) as usize
-    }
-
-    pub fn one_in(&mut self, sides: usize) -> bool {
-        sides > 0 && self.roll(sides) == 0
-    }
-}
 
 enum Event {
     Order(Box<Order>),

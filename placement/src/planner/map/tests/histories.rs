@@ -5,23 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
+use crate::dice::Dice;
 
 const KEYS: u64 = 12;
 const STORES: u64 = 6;
 const STEPS: usize = 150;
-
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, below: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % below
-    }
-
-    fn pick<T: Clone>(&mut self, of: &[T]) -> Option<T> {
-        (!of.is_empty()).then(|| of[self.roll(of.len() as u64) as usize].clone())
-    }
-}
 
 /// A region as one store knows it, which may be outdated.
 #[derive(Clone, Debug)]
@@ -56,7 +44,7 @@ fn place_of(key: &Bytes, end: bool) -> u64 {
 impl Cluster {
     fn new(seed: u64) -> Self {
         let mut cluster = Self {
-            dice: Dice(seed),
+            dice: Dice::new(seed),
             first: Vec::new(),
             regions: BTreeMap::new(),
             held: BTreeMap::new(),
@@ -67,7 +55,7 @@ impl Cluster {
             now_ms: 1,
         };
         for part in 0..3 {
-            let (id, at) = (cluster.id(), cluster.dice.roll(2));
+            let (id, at) = (cluster.id(), cluster.dice.below(2));
             let peers = (0..3).map(|peer| Peer::voter(cluster.id(), at + peer + 1)).collect();
             let (start, end) = (key(part * KEYS / 3), key((part + 1) * KEYS / 3));
             let region = Region { id, start, end, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), peers };
@@ -111,7 +99,7 @@ impl Cluster {
         if to - from < 2 {
             return;
         }
-        let at = key(from + 1 + self.dice.roll(to - from - 1));
+        let at = key(from + 1 + self.dice.below(to - from - 1));
         raise(&mut left.region, 0, 1);
         let mut right = Replica { region: left.region.clone(), absorbed: BTreeSet::new() };
         (left.region.end, right.region.start) = (at.clone(), at);
@@ -157,7 +145,7 @@ impl Cluster {
             .filter(|store| !self.down.contains(store) && region.region.peer_on(StoreId(*store)).is_none())
             .collect();
         let Some(to) = self.dice.pick(&free) else { return };
-        let at = self.dice.roll(region.region.peers.len() as u64) as usize;
+        let at = self.dice.roll(region.region.peers.len());
         let from = std::mem::replace(&mut region.region.peers[at], Peer::voter(self.id(), to)).store_id;
         raise(&mut region.region, 3, 0);
         if !self.down.contains(&from) {
@@ -187,19 +175,19 @@ impl Cluster {
         let serving: Vec<Replica> =
             self.regions.values().filter(|region| self.has_quorum(&region.region)).cloned().collect();
         let region = self.dice.pick(&serving);
-        match (self.dice.roll(10), region) {
+        match (self.dice.below(10), region) {
             (0 | 1, Some(region)) => self.split(region),
             (2..=4, Some(region)) => self.merge(region),
             (5 | 6, Some(region)) => self.move_peer(region),
             (7 | 8, _) => {
-                let store = 1 + self.dice.roll(STORES);
+                let store = 1 + self.dice.below(STORES);
                 self.toggle(store);
             }
-            (9, _) if self.dice.roll(4) == 0 => self.lead_anew(),
+            (9, _) if self.dice.below(4) == 0 => self.lead_anew(),
             _ => {}
         }
         for store in (1..=STORES).filter(|store| !self.down.contains(store)).collect::<Vec<_>>() {
-            if self.dice.roll(2) == 0 {
+            if self.dice.below(2) == 0 {
                 self.beat(store);
             }
         }
@@ -314,7 +302,7 @@ fn no_member_is_destroyed_and_no_store_spared_that_is_needed_whatever_happens() 
             let mut cluster = Cluster::new(seed);
             for _ in 0..STEPS {
                 cluster.step();
-                if cluster.dice.roll(8) == 0 {
+                if cluster.dice.below(8) == 0 {
                     cluster.check_whole();
                 }
             }

@@ -3,29 +3,18 @@
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 
 use super::*;
-
-/// xorshift: repeatable from its seed.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % sides
-    }
-}
+use crate::dice::Dice;
 
 fn random_news(dice: &mut Dice, id: u64, version: u64) -> RegionNews {
-    let first = dice.roll(5);
+    let first = dice.below(5);
     let peers: Vec<Peer> = (0..3)
-        .map(|at| Peer { learner: at == 2 && dice.roll(4) == 0, ..Peer::voter(id * 10 + at, (first + at) % 5 + 1) })
+        .map(|at| Peer { learner: at == 2 && dice.below(4) == 0, ..Peer::voter(id * 10 + at, (first + at) % 5 + 1) })
         .collect();
     let epoch = Some(RegionEpoch { conf_ver: 1, version });
     let region = Region { id, start: format!("{id:03}").into(), end: format!("{:03}", id + 1).into(), epoch, peers };
-    let (bytes, keys) = (dice.roll(100) << 20, dice.roll(1_000));
-    let load = Load { ops: dice.roll(50), written: dice.roll(500) };
-    let leader = if dice.roll(5) == 0 { PeerId::INVALID } else { PeerId(id * 10) };
+    let (bytes, keys) = (dice.below(100) << 20, dice.below(1_000));
+    let load = Load { ops: dice.below(50), written: dice.below(500) };
+    let leader = if dice.below(5) == 0 { PeerId::INVALID } else { PeerId(id * 10) };
     RegionNews { region, leader, bytes, keys, load, ..RegionNews::default() }
 }
 
@@ -66,18 +55,18 @@ fn the_map_counts_as_if_counted_anew() {
     for seed in 1..=20 {
         let (mut dice, mut map) = (Dice(seed), RegionMap::new(vec!["zone".to_owned()]));
         for step in 0..200 {
-            let id = 1 + dice.roll(30);
-            match dice.roll(7) {
+            let id = 1 + dice.below(30);
+            match dice.below(7) {
                 0 => _ = map.unlink(RegionId(id)),
                 1 => _ = map.learn_leader(RegionId(id), PeerId::INVALID, step),
                 2 => {
                     let goal = Goal { stores: vec![StoreId(1), StoreId(2)], leader: Some(StoreId(2)) };
-                    map.set_goal(RegionId(id), (dice.roll(2) == 0).then_some(goal));
+                    map.set_goal(RegionId(id), (dice.below(2) == 0).then_some(goal));
                 }
                 // A store may join after regions on it are known, or get another label.
                 3 => {
-                    let zone = format!("z{}", dice.roll(2));
-                    map.put_store(StoreId(1 + dice.roll(5)), [("zone".to_owned(), zone)].into(), 1.0);
+                    let zone = format!("z{}", dice.below(2));
+                    map.put_store(StoreId(1 + dice.below(5)), [("zone".to_owned(), zone)].into(), 1.0);
                 }
                 _ => _ = map.take(random_news(&mut dice, id, step + 1), step),
             }
