@@ -50,11 +50,6 @@ impl Dispatch {
         !self.whole().is_ok_and(|whole| whole.does_without(store))
     }
 
-    /// Whether every region has been reported.
-    pub fn knows_all(&self) -> bool {
-        self.whole().is_ok()
-    }
-
     /// Checks that every region with a voter on `store` has a quorum of healthy voters without it.
     ///
     /// # Errors
