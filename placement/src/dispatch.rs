@@ -29,7 +29,7 @@ use crate::planner::plan::missing_folders::Namesakes;
 use crate::planner::{
     Answer, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
 };
-use crate::presence::{DISCONNECTED, Presence};
+use crate::presence::Presence;
 use crate::roll;
 use crate::state::{self, State};
 
@@ -37,13 +37,13 @@ mod carry;
 mod hand_over;
 mod meters;
 mod needed;
-mod run;
+pub mod run;
 pub mod spare_ids;
 mod stores;
 #[cfg(test)]
 mod tests;
 
-pub use run::run;
+pub use needed::Needed;
 
 /// Time between two runs of the schedulers.
 const TICK: Duration = Duration::from_secs(1);
@@ -257,7 +257,7 @@ impl Dispatch {
         self.sync_settings(state, defaults);
         self.sync_stores(state, presence);
         let now = Instant::now();
-        let heard = |id| presence.has_said_all(id) || presence.silence(id, now) > DISCONNECTED;
+        let heard = |id| !presence.is_awaited(id, now);
         let mut there = state.stores().filter(|record| record.removed.is_none());
         let ids_at_hand = self.planner.ids_wanted() == 0;
         self.ready |= state.regions_started() && ids_at_hand && there.all(|record| heard(StoreId(record.store.id)));

@@ -7,14 +7,15 @@
 
 use std::time::Duration;
 
-use braid_host::{ChangeRefused, PeerChange, PeerHandle};
+use braid_host::{ChangeRefused, PeerChange};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::membership::{Says, trust};
+use crate::machine::propose_change;
+use crate::membership::ask::Says;
+use crate::membership::trust;
 use crate::roll::{self, change};
 
 /// How long the leader works on one request. The member repeats it.
@@ -66,29 +67,10 @@ fn objection(request: &JoinRequest, says: &Says) -> Option<String> {
 /// Does the next steps for a member, as far as possible. Called by the leader of `term`, for one member at a time.
 pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResponse {
     let member = StoreId(request.member_id);
-    let waits = |waits: String| JoinResponse { waits, ..Default::default() };
     let Some(handle) = shared.peer() else { return waits("placement's group has not begun".to_owned()) };
     let _one_at_a_time = shared.joining.lock().await;
-    match shared.replica.read(|state| (state.roll().members.is_empty(), state.on_roll(member.0).cloned())) {
-        (true, _) => {}
-        (false, None) => return JoinResponse { removed: true, ..Default::default() },
-        (false, Some(known)) if known.leaves => return waits("the member is being removed".to_owned()),
-        (false, Some(known)) if known.name.is_empty() => {
-            // From now on the member counts as started.
-            let named = change::edit(shared, term, |roll| {
-                roll::find(roll, member.0)?.name.clone_from(&request.name);
-                Ok(())
-            });
-            if let Err(why) = named.await {
-                return waits(format!("its name cannot be stored: {why:?}"));
-            }
-            tracing::info!(
-                name = request.name,
-                member = format!("{:016x}", member.0),
-                "a member that was added has started for the first time"
-            );
-        }
-        (false, Some(_)) => {}
+    if let Some(refusal) = check_in(shared, term, &request).await {
+        return refusal;
     }
     if let Some(why) = objection(&request, &shared.ask(member.0).await) {
         return waits(why);
@@ -113,7 +95,7 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
                 return waits(why);
             }
         }
-        match propose(&handle, term, &group, change.clone()).await {
+        match propose_change(&handle, term, &group, change.clone()).await {
             Ok(()) => {
                 let now = match &change {
                     PeerChange::AddLearner(_) => "is a learner",
@@ -132,19 +114,40 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
     }
 }
 
+/// Looks a member up in the roll, and stores its name at its first start. Returns a response if the member may not join now.
+async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
+    let id = request.member_id;
+    match shared.replica.read(|state| (state.roll().members.is_empty(), state.on_roll(id).cloned())) {
+        (true, _) => None,
+        (false, None) => Some(JoinResponse { removed: true, ..Default::default() }),
+        (false, Some(known)) if known.leaves => Some(waits("the member is being removed".to_owned())),
+        (false, Some(known)) if known.name.is_empty() => {
+            // From now on the member counts as started.
+            let named = change::edit(shared, term, |roll| {
+                roll::find(roll, id)?.name.clone_from(&request.name);
+                Ok(())
+            });
+            if let Err(why) = named.await {
+                return Some(waits(format!("its name cannot be stored: {why:?}")));
+            }
+            tracing::info!(
+                name = request.name,
+                member = format!("{id:016x}"),
+                "a member that was added has started for the first time"
+            );
+            None
+        }
+        (false, Some(_)) => None,
+    }
+}
+
+fn waits(why: String) -> JoinResponse {
+    JoinResponse { waits: why, ..Default::default() }
+}
+
 /// Whether this change takes the vote of a peer that the group may depend on.
 fn takes_a_vote(change: &PeerChange) -> bool {
     matches!(change, PeerChange::Voters { demote, .. } if !demote.is_empty())
-}
-
-/// Changes the group, and waits for the outcome.
-///
-/// # Errors
-/// See [`ChangeRefused`].
-pub async fn propose(handle: &PeerHandle, term: Term, group: &Region, change: PeerChange) -> Result<(), ChangeRefused> {
-    let (sender, receiver) = oneshot::channel();
-    handle.propose_change(term, group.region_epoch(), change, Box::new(move |ended| _ = sender.send(ended)));
-    receiver.await.unwrap_or(Err(ChangeRefused::Unknown))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::placement::MemberConfig;
+use crate::roll::{MemberConfig, quorum};
 
 /// When a member has been running for this long, its old store, which was in the old folder, certainly counts as silent.
 const OLD_STORE_SILENT: Duration = Duration::from_secs(10);
@@ -64,7 +64,7 @@ pub async fn objection(
 /// only by an administrator.
 fn is_given_up(shared: &Shared, term: Term, name: &str) -> bool {
     let (memory, now) = (shared.memory(term), Instant::now());
-    let speaks = |id: StoreId| memory.presence.has_beaten(id) && memory.presence.is_up(id, now);
+    let speaks = |id: StoreId| memory.presence.speaks(id, now);
     shared.replica.read(|state| {
         let same = state.stores().filter(|record| record.name == name);
         all_are_known(same.map(|record| (record.removed.is_some(), speaks(StoreId(record.store.id)))))
@@ -83,7 +83,7 @@ fn all_are_known(stores: impl Iterator<Item = (bool, bool)>) -> bool {
 
 /// Why too few of these folders are permanent, for a group of `members`. `lasting`: how long a new folder must have been in use.
 fn weigh(members: usize, standings: &[Standing], lasting: Duration) -> Option<String> {
-    let needed = members / 2 + 1;
+    let needed = quorum(members);
     let mut young: Vec<&str> =
         standings.iter().filter(|standing| !standing.proven).map(|standing| standing.name).collect();
     if standings.len() - young.len() >= needed {
