@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use braid_proto::elections;
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::Peer;
 
 use super::{Findings, Scene};
 use crate::planner::{Gaps, RegionMap, RegionView, StoreView};
@@ -106,12 +105,6 @@ pub fn looked_at(map: &RegionMap) -> impl Iterator<Item = &RegionView> {
 /// Those with too few voters that respond for a quorum. A voter that lags does respond.
 pub fn without_quorum(map: &RegionMap) -> BTreeSet<RegionId> {
     let stopped =
-        |region: &&RegionView| region.voters().filter(|peer| answers(region, map, peer)).count() < region.quorum();
+        |region: &&RegionView| region.voters().filter(|peer| region.responds(map, peer)).count() < region.quorum();
     looked_at(map).filter(stopped).map(RegionView::id).collect()
-}
-
-/// Whether a peer responds to its leader, as far as is known, and is on a store that is up.
-pub fn answers(region: &RegionView, map: &RegionMap, peer: &Peer) -> bool {
-    let is_down = region.news.down.iter().any(|down| down.0 == peer.id);
-    !is_down && map.store(StoreId(peer.store_id)).is_some_and(|store| store.is_up())
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::{RegionId, StoreId};
 
-use super::regions::{answers, looked_at, without_quorum};
+use super::regions::{looked_at, without_quorum};
 use super::{Findings, Scene};
 use crate::planner::RegionView;
 use crate::planner::map::LAGS_LONG_MS;
@@ -24,7 +24,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         .filter(|region| !stopped.contains(&region.id()))
         .map(|region| (region.id(), region))
         .collect();
-    let ill = |region: &RegionView| region.voters().any(|peer| !answers(region, map, peer));
+    let ill = |region: &RegionView| region.voters().any(|peer| !region.responds(map, peer));
     let few = |region: &RegionView| !ill(region) && region.voters().count() < wanted;
     let many = |region: &RegionView| !ill(region) && region.voters().count() > wanted;
     let classes: [(&Holds, &str); 3] = [
