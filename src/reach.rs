@@ -39,6 +39,8 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 const PAUSE: Duration = Duration::from_millis(300);
 /// Errors that end with a new login, or by themselves.
 const PASSING: [EtcdStatus; 3] = [error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION, error::TOO_MANY_REQUESTS];
+/// The error of a member of etcd that is still a learner.
+const AT_LEARNER: &str = "etcdserver: rpc not supported for learner";
 /// How long a token is used. Servers forget the tokens of users who are silent for five minutes.
 const TOKEN_LASTS: Duration = Duration::from_secs(60);
 
@@ -240,7 +242,7 @@ fn dialled(
 fn may_help(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal => true,
-        _ => PASSING.iter().any(|error| status.message() == error.message),
+        _ => status.message() == AT_LEARNER || PASSING.iter().any(|error| status.message() == error.message),
     }
 }
 
@@ -296,6 +298,12 @@ mod tests {
         *user.token.lock().await = Some((Instant::now(), Token::from_static("old")));
         user.pass_over();
         assert!(user.token.lock().await.is_none());
+    }
+
+    #[test]
+    fn a_learner_of_etcd_is_passed_over() {
+        assert!(may_help(&Status::failed_precondition("etcdserver: rpc not supported for learner")));
+        assert!(!may_help(&Status::failed_precondition("etcdserver: authentication is not enabled")));
     }
 
     #[tokio::test]
