@@ -153,17 +153,15 @@ async fn serializable(
     let named = range.revision.max(read_at);
     loop {
         let applied = frontier::here(region);
-        if named > applied {
-            // The proxy tries the leader before it returns this error to its client.
+        // The proxy tries the leader before it returns "future revision" to its client.
+        if read_at > applied {
             return etcd_error(error::FUTURE_REVISION);
         }
-        if range.revision > 0 && range.revision < region.data().boundary() && !world::breaks("C2") {
-            return etcd_error(error::COMPACTED);
-        }
-        let revision = match range.revision {
-            named if named > 0 => named,
-            _ if read_at > 0 => read_at,
-            _ => applied,
+        let compacted = if world::breaks("C2") { 0 } else { region.data().boundary() };
+        let revision = match (Bound { revision: applied, compacted }).read_at(range.revision) {
+            Ok(_) if range.revision <= 0 && read_at > 0 => read_at,
+            Ok(revision) => revision,
+            Err(status) => return etcd_error(status),
         };
         match collect(region, range, asked, (revision, applied), Vec::new(), timeout).await {
             Ok(answer) => return RegionResponse { result: Some(region_response::Result::Range(answer)) },

@@ -14,6 +14,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{FrontierRequest, FrontierResponse, region_request, region_response};
 use braid_proto::range::{for_each_region, merge};
 use braid_proto::world;
+use braid_store_client::bound::{Bound, is_compacted};
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
 use futures::stream::{StreamExt, TryStreamExt};
@@ -33,15 +34,13 @@ const FANOUT: usize = 64;
 pub async fn range(shared: &Shared, request: &RangeRequest, patience: Patience) -> Result<RangeResponse, Status> {
     let named = if world::breaks("N7") { request.revision } else { 0 };
     let floor = shared.seen.floor(&shared.numbers).await.max(named);
-    if request.revision > 0 && request.revision < shared.seen.compacted() {
+    if is_compacted(request.revision, shared.seen.compacted()) {
         return Err(error::COMPACTED.into());
     }
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
         let revision = floor.max(1);
-        if request.revision > revision {
-            return Err(error::FUTURE_REVISION.into());
-        }
+        read_at(request, revision)?;
         return Ok(RangeResponse { header: header(revision), ..RangeResponse::default() });
     }
     covering(shared, request, &span, floor, patience).await
@@ -88,13 +87,15 @@ async fn spread(
         }
     }
     let frontier = least(shared, span, patience).await?;
-    if request.revision > frontier {
-        return Err(error::FUTURE_REVISION.into());
-    }
     snapshot(shared, request, span, frontier, patience).await
 }
 
-/// Reads from replicas at the revision in `request`, or otherwise at `newest`, which is not lower.
+/// The revision at which `request` reads from replicas that have reached `newest`. Stores check for compaction themselves.
+fn read_at(request: &RangeRequest, newest: i64) -> Result<i64, Status> {
+    Ok(Bound { revision: newest, compacted: 0 }.read_at(request.revision)?)
+}
+
+/// Reads from replicas at the revision in `request`, or otherwise at `newest`. Fails if that is lower.
 async fn snapshot(
     shared: &Shared,
     request: &RangeRequest,
@@ -102,7 +103,7 @@ async fn snapshot(
     newest: i64,
     patience: Patience,
 ) -> Result<RangeResponse, Status> {
-    let revision = if request.revision > 0 { request.revision } else { newest };
+    let revision = read_at(request, newest)?;
     let part = RangeRequest { revision, ..for_each_region(request) };
     let answer = spread_out(shared, part, span.clone(), patience).await?;
     Ok(RangeResponse { header: header(newest), ..merge(request, [answer]) })

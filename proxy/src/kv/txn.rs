@@ -15,7 +15,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::key::{KeyRange, TAG_USER};
 use braid_proto::pb::{region_request, region_response};
 use braid_proto::span::{txn_spans, txn_within};
-use braid_store_core::eval::Request;
+use braid_store_core::eval::{Request, is_compacted_in_txn};
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
@@ -133,12 +133,10 @@ async fn read_all(
     bound: Bound,
     patience: Patience,
 ) -> Result<Vec<ResponseOp>, (Status, i64)> {
-    // All revisions are validated before anything is read. A negative revision means the current one, but counts as below the compaction
-    // boundary, which is -1 before the first compaction. This is how etcd checks it.
-    let boundary = if bound.compacted == 0 { -1 } else { bound.compacted };
+    // All revisions are validated before anything is read.
     for range in ranges {
         bound.read_at(range.revision).map_err(|status| (status.into(), 1))?;
-        if range.revision < 0 && range.revision < boundary {
+        if is_compacted_in_txn(range.revision, bound.compacted) {
             return Err((error::COMPACTED.into(), 1));
         }
     }

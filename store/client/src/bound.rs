@@ -19,7 +19,8 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// The revision to read at, for a request that wants `asked` (0 or less: none in particular).
+    /// The revision to read at, for a request that wants `asked` (0 or less: none in particular). Serializable reads ask this too, with
+    /// the frontier of their replicas as the bound.
     ///
     /// # Errors
     /// If `asked` has not happened yet, or its history is gone.
@@ -27,10 +28,15 @@ impl Bound {
         match asked {
             ..=0 => Ok(self.revision),
             _ if asked > self.revision => Err(error::FUTURE_REVISION),
-            _ if asked < self.compacted => Err(error::COMPACTED),
+            _ if is_compacted(asked, self.compacted) => Err(error::COMPACTED),
             _ => Ok(asked),
         }
     }
+}
+
+/// Whether a read that wants `asked` names a revision below `compacted`. That revision itself can still be read.
+pub fn is_compacted(asked: i64, compacted: i64) -> bool {
+    asked > 0 && asked < compacted
 }
 
 /// Sends one request for a bound before this returns, so the bound covers everything that was acknowledged before (rule Q1).

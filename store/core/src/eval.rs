@@ -44,7 +44,7 @@ mod txn;
 pub use compare::{deciding, judged};
 pub use fill::{fill, fill_changes};
 pub use looks::Looks;
-pub use range::{is_apart, read};
+pub use range::{is_apart, is_compacted_in_txn, read};
 pub use run::{ROWS_BYTES_MAX, key_value, record};
 
 use run::{Run, Stop};

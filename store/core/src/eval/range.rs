@@ -39,11 +39,9 @@ pub fn read(
 /// The state before the transaction is that of the revision before its own number, which is at least `heard`. Only a fresh bound shows
 /// whether the named revision is above that, or has been compacted meanwhile.
 pub fn check(run: &Run<'_>, request: &RangeRequest) -> Result<(), Stop> {
-    // As in etcd: before the first compaction the boundary is -1, and negative revisions are compared with it too.
-    let boundary = if run.context.compacted > 0 { run.context.compacted } else { -1 };
     match request.revision {
         0 => Ok(()),
-        past if past < boundary => Err(fail(error::COMPACTED)),
+        past if is_compacted_in_txn(past, run.context.compacted) => Err(fail(error::COMPACTED)),
         _ if !run.context.heard_is_fresh => Err(Stop::Wait(WaitFor::Bound)),
         future if future > run.context.heard => {
             // If a compare has seen a write without a number, the named revision may be that write's.
@@ -52,6 +50,12 @@ pub fn check(run: &Run<'_>, request: &RangeRequest) -> Result<(), Stop> {
         }
         _ => Ok(()),
     }
+}
+
+/// Whether a range inside a transaction is refused as compacted. Unlike a range by itself, it also is for negative revisions. As in etcd,
+/// they are compared with the boundary, which is -1 before the first compaction.
+pub fn is_compacted_in_txn(asked: i64, compacted: i64) -> bool {
+    asked != 0 && asked < if compacted > 0 { compacted } else { -1 }
 }
 
 /// Whether a range inside a transaction can be read apart from it: it covers more than one key, or names a revision.
