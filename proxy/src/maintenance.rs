@@ -19,6 +19,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::pb::RaisedAlarm;
 use braid_proto::pb::change_members_request::Change;
+use braid_store_client::bound::unheard;
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
 use tokio::time::timeout_at;
@@ -28,7 +29,6 @@ use crate::auth::{Caller, RightsAge};
 use crate::backup;
 use crate::hash_kv;
 use crate::members;
-use crate::restore::unheard;
 use crate::shared::Shared;
 
 pub mod alarms;

@@ -36,7 +36,7 @@ use braid_proto::pb::{
     RestorePart, RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, UserChange,
     region_request, region_response,
 };
-use braid_store_client::deadline::Patience;
+use braid_store_client::bound::unheard;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::route::Route;
 use braid_store_client::{RegionClient, bound};
@@ -455,14 +455,6 @@ fn grants_nothing(change: &UserChange) -> Option<&AuthRoleGrantPermissionRequest
     let Some(Change::GrantPermission(grant)) = &change.change else { return None };
     let range = grant.perm.as_ref().map(|permission| KeyRange::user(&permission.key, &permission.range_end));
     range.is_some_and(|range| range.is_empty()).then_some(grant)
-}
-
-/// The error if placement has not responded.
-pub(crate) fn unheard(error: ClientError, patience: Patience) -> Status {
-    match error {
-        ClientError::Refused(status) => status,
-        ClientError::Unreachable { .. } => bound::no_leader(patience).into(),
-    }
 }
 
 /// Has the sequencer skip all revisions up to `revision`.

@@ -2,10 +2,10 @@
 //! set`). The number of replicas is not restored; it depends on the servers of the new cluster.
 
 use braid_proto::pb::{RestoredSetting, SchedulerListRequest, SchedulerSetRequest};
+use braid_store_client::bound::unheard;
 use braid_store_client::deadline::Patience;
 use tonic::Status;
 
-use crate::restore::unheard;
 use crate::shared::Shared;
 
 /// The setting that is not restored.

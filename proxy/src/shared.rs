@@ -14,11 +14,10 @@ use crate::config::ProxyConfig;
 use crate::in_flight::InFlight;
 use crate::maintenance::alarms;
 use crate::presence::Presence;
-use crate::restore::unheard;
 use crate::seen_revision::SeenRevision;
 use crate::watch::starts::WatchStarts;
 use braid_store_client::RegionClient;
-use braid_store_client::bound;
+use braid_store_client::bound::{self, unheard};
 use braid_store_client::deadline::Patience;
 use braid_store_client::locks::LockTerms;
 

@@ -5,6 +5,7 @@ use braid_placement_client::{ClientError, NumberError, Numbers};
 use braid_proto::error::{self, EtcdStatus};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
+use tonic::Status;
 
 use crate::deadline::Patience;
 use crate::retry;
@@ -78,6 +79,14 @@ pub fn no_leader(patience: Patience) -> EtcdStatus {
     if patience.require_leader || patience.leader_by.is_some() { error::NO_LEADER } else { error::TIMEOUT }
 }
 
+/// The error if placement has not responded.
+pub fn unheard(error: ClientError, patience: Patience) -> Status {
+    match error {
+        ClientError::Refused(status) => status,
+        ClientError::Unreachable { .. } => no_leader(patience).into(),
+    }
+}
+
 /// The error for a change that placement has not confirmed. "No leader" would tell the client that nothing has happened, so it is only for
 /// changes that no member has taken.
 pub fn unconfirmed(why: &ClientError, patience: Patience) -> EtcdStatus {
@@ -101,8 +110,6 @@ async fn ask(numbers: &Numbers, patience: Patience) -> Option<Bound> {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use tonic::Status;
 
     use super::*;
 
