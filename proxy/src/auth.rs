@@ -11,13 +11,12 @@
 //! 3. The caller's rights are checked before anything is done. After a read they are checked again if they have changed in the meantime.
 //! 4. The proxy may only decide while placement allows it to (rule A1). After that, requests wait until it may again; serializable reads
 //!    and watches continue with the last known rights, as in etcd.
+//!
+//! This module depends on no service. Rights to leases need their keys, so [`crate::lease::rights`] checks them.
 
 pub mod config;
 pub mod jwt;
-pub mod keep_alive;
-pub mod lease_rights;
 pub mod passwords;
-pub mod service;
 pub mod tokens;
 pub mod viewer;
 
@@ -42,6 +41,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use config::AuthConfig;
+pub(crate) use follow::too_old;
 use passwords::Passwords;
 use tokens::{Refused, Tokens};
 
@@ -245,7 +245,8 @@ impl Auth {
         Ok(())
     }
 
-    fn knows(&self, rights: RightsAge) -> bool {
+    /// Whether the known rights are as recent as `rights` demands.
+    pub(crate) fn knows(&self, rights: RightsAge) -> bool {
         match self.gate.load(Ordering::Acquire) {
             OFF => true,
             _ if rights == RightsAge::Any => true,
@@ -271,7 +272,7 @@ impl Auth {
     }
 
     /// The version of the book. If it changes, checks against the rights have to be repeated.
-    fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 

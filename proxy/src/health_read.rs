@@ -13,8 +13,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tonic::Status;
 
-use crate::kv::range::{range, user_range};
+use crate::kv::range::range;
 use crate::shared::Shared;
+use crate::user_range::user_range;
 
 /// How long to wait before reading other keys.
 const ALONE: Duration = Duration::from_millis(500);

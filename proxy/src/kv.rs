@@ -29,7 +29,8 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use crate::auth::{AllowedRequest, Caller, RightsAge, lease_rights};
+use crate::auth::{AllowedRequest, Caller, RightsAge};
+use crate::lease;
 use crate::operations::{Count, Operations};
 use crate::proxy::GZIP;
 use crate::ready;
@@ -61,7 +62,7 @@ impl KvService {
 
     /// If a key is attached to a lease, all keys of that lease end with it. So the caller must be allowed to write those, too.
     async fn may_attach(&self, caller: &Caller, asked: &AllowedRequest, patience: Patience) -> Result<(), Status> {
-        lease_rights::may_all(&self.shared, caller, Access::Write, asked.leases(), patience).await
+        lease::rights::may_all(&self.shared, caller, Access::Write, asked.leases(), patience).await
     }
 
     async fn serve_range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {

@@ -12,10 +12,12 @@
 //! If a call needs a region that is lost, the error names it. Clients would take a timeout for a temporary problem, and repeat reads for
 //! many minutes.
 
+pub mod allowed;
 pub mod grant;
 pub mod keep_alive;
 pub mod keys;
 pub mod list;
+pub mod rights;
 
 use std::sync::Arc;
 
@@ -36,11 +38,11 @@ use braid_store_client::regions::{Ask, NoAnswer};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::auth::keep_alive::Allowed;
-use crate::auth::{Credentials, RightsAge, lease_rights};
+use crate::auth::{Credentials, RightsAge};
 use crate::in_flight::too_many;
 use crate::kv::unexpected;
 use crate::shared::Shared;
+use allowed::Allowed;
 use keep_alive::KeepAlives;
 
 /// The Lease service of one proxy.
@@ -74,7 +76,7 @@ impl Lease for LeaseService {
         let patience = self.shared.patience(request.metadata()).naming_lost();
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let _writing = caller.writes();
-        lease_rights::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], patience).await?;
+        rights::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], patience).await?;
         let _changing = self.shared.may_change(|| false, patience).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         let revision = revoke(&self.shared, request.get_ref().id, patience).await?;
@@ -132,7 +134,7 @@ impl Lease for LeaseService {
         let list = list::list(&self.shared, patience).await?;
         if caller.root().is_err() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();
-            lease_rights::may_all(&self.shared, &caller, Access::Read, &ids, patience).await?;
+            rights::may_all(&self.shared, &caller, Access::Read, &ids, patience).await?;
         }
         Ok(Response::new(list))
     }

@@ -29,7 +29,7 @@
 //! | `seen_revision` | what clients may have seen; serializable reads are never older |
 //! | [`backup`], [`restore`] | writes and reads etcd's snapshots |
 //! | `hash_kv`, `inspect`, `region_check` | check whether replicas have the same data |
-//! | `cluster`, `members`, `maintenance`, `admin`, `http` | the other services |
+//! | `auth_service`, `cluster`, `members`, `maintenance`, `admin`, `http` | the other services |
 //! | `byte_counter`, `call_metrics`, `message_counter`, `meters`, `operations` | metrics with etcd's names |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
@@ -59,6 +59,7 @@ mod transact;
 pub mod watch;
 
 mod admin;
+mod auth_service;
 mod authority;
 mod byte_counter;
 mod call_metrics;
@@ -77,6 +78,7 @@ mod poll_budget;
 mod ready;
 mod region_check;
 mod settings;
+mod user_range;
 mod write_buffer;
 
 pub use config::ProxyConfig;

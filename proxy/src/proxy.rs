@@ -26,7 +26,7 @@ use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::admin::AdminService;
 use crate::auth::Auth;
-use crate::auth::service::AuthService;
+use crate::auth_service::AuthService;
 use crate::backup::archival::ArchivalService;
 use crate::cluster::ClusterService;
 use crate::config::ProxyConfig;
@@ -106,7 +106,7 @@ impl Proxy {
         let beating = Arc::clone(&shared);
         let heartbeat = tokio::spawn(async move { beating.presence.run(stopped).await });
         let (auth, placement) = (Arc::clone(&shared.auth), Arc::clone(&shared.placement));
-        let following = tokio::spawn(auth.follow(placement, shared.config.clone()));
+        let following = tokio::spawn(auth.follow(placement, shared.config.cluster_id, shared.config.member_id));
         Self { shared, hub, front, stop, heartbeat, following }
     }
 

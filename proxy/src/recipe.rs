@@ -39,8 +39,9 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tonic::{Request, Status};
 
-use crate::auth::{AllowedRequest, Caller, Credentials, RightsAge, lease_rights};
+use crate::auth::{AllowedRequest, Caller, Credentials, RightsAge};
 use crate::kv::{range, txn};
+use crate::lease;
 use crate::lease::grant;
 use crate::shared::Shared;
 use crate::watch::{Source, SubscriptionId, Wanted};
@@ -110,7 +111,7 @@ impl Recipes {
         };
         self.shared.auth.heard(RightsAge::Newest, patience).await?;
         let asked = caller.asks(|| Ok(needs))?;
-        lease_rights::may_all(&self.shared, &caller, Access::Write, asked.leases(), patience).await?;
+        lease::rights::may_all(&self.shared, &caller, Access::Write, asked.leases(), patience).await?;
         Ok(asked)
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use braid_auth::{Book, Name, RowError};
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::clocks::Moment;
+use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_proto::world;
 use braid_store_client::bound;
@@ -18,7 +19,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status};
 
 use super::{Auth, OFF, ON, State, UNHEARD};
-use crate::config::ProxyConfig;
 
 /// Time limit for a response. Placement delays it for up to a second.
 const PATIENCE: Duration = Duration::from_millis(2_000);
@@ -32,13 +32,8 @@ const OLD_LOOK: Duration = Duration::from_secs(1);
 
 impl Auth {
     /// Follows placement for ever.
-    pub async fn follow(self: Arc<Self>, placement: Arc<PlacementClient>, config: ProxyConfig) {
-        let who = FollowUsersRequest {
-            cluster_id: config.cluster_id.0,
-            member_id: config.member_id,
-            life: world::draw(),
-            ..Default::default()
-        };
+    pub async fn follow(self: Arc<Self>, placement: Arc<PlacementClient>, cluster_id: ClusterId, member_id: u64) {
+        let who = FollowUsersRequest { cluster_id: cluster_id.0, member_id, life: world::draw(), ..Default::default() };
         // The version reported to placement: no write that older rights have allowed is running any more. The known version may be newer.
         let mut version = None;
         loop {

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::tokens::Refused;
 use super::{Auth, Credentials};
-use crate::kv::range::user_range;
+use crate::user_range::user_range;
 
 // Clients compare these texts with etcd's errors as Go prints them, and create the watch again after the first two.
 const INVALID: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";

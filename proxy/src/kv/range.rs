@@ -18,11 +18,10 @@ use braid_proto::check;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::key::{KeyRange, TAG_USER, strip_user, user_key};
+use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, region_request, region_response};
 use braid_proto::range::{Fetch, fetch, for_each_region, merge};
 use braid_proto::world;
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tokio::time::timeout_at;
@@ -30,6 +29,7 @@ use tonic::Status;
 
 use super::{replicas, unexpected};
 use crate::shared::Shared;
+use crate::user_range::user_range;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
@@ -264,36 +264,4 @@ pub(super) async fn ask_one(
     };
     let region_request::Op::Read(ReadRequest { range: Some(request), .. }) = op else { unreachable!("built above") };
     Err((failed, request))
-}
-
-/// Converts internal keys to etcd's (key, range_end); the inverse of [`KeyRange::user`].
-pub(crate) fn user_range(span: &KeyRange) -> (Bytes, Bytes) {
-    let key = strip_user(&span.start).unwrap_or_default();
-    let range_end = match span.end[..] {
-        // A single key, which stores read faster than a range.
-        [ref start @ .., 0] if *start == span.start[..] => Bytes::new(),
-        [TAG_USER, ..] => span.end.slice(1..),
-        // After all user keys. This is etcd's notation for "everything from the key on".
-        _ => Bytes::from_static(&[0]),
-    };
-    (key, range_end)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pieces_are_asked_for_in_etcds_words() {
-        let check = |key: &'static [u8], range_end: &'static [u8]| {
-            let span = KeyRange::user(key, range_end);
-            assert_eq!(user_range(&span), (Bytes::from_static(key), Bytes::from_static(range_end)));
-        };
-        check(b"a", b"b");
-        check(b"a", b"");
-        check(b"a", b"a\0\0");
-        check(b"a", b"\0");
-        check(b"\0", b"\0");
-        check(b"\xff", b"\xff\xff");
-    }
 }

@@ -15,9 +15,10 @@ use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use crate::kv::range::{next_keys, overtaken, user_range};
+use crate::kv::range::{next_keys, overtaken};
 use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::user_range::user_range;
 
 /// Regions that are asked in parallel.
 const FANOUT: usize = 16;

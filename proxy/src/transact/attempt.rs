@@ -31,10 +31,11 @@ use super::fetched::Fetched;
 use super::locks;
 use super::plan::{self, Look, LookAt, Part, Plan, by_region, surely_writes};
 use super::{BYTES_MAX, CHANGES_MAX, Failed, too_large};
-use crate::kv::range::{is, next_keys, overtaken, snapshot, user_range};
+use crate::kv::range::{is, next_keys, overtaken, snapshot};
 use crate::kv::replicas;
 use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::user_range::user_range;
 
 /// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.
 const GUESS_PATIENCE: Duration = Duration::from_millis(50);

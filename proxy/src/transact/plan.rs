@@ -11,7 +11,7 @@ use braid_proto::span::op_writes;
 use braid_store_client::route::Route;
 use braid_store_core::eval::{Request, is_apart};
 
-use crate::kv::range::user_range;
+use crate::user_range::user_range;
 
 /// Everything that a transaction may touch, in both branches, because only the state under the locks decides between them.
 #[derive(Debug, Default, PartialEq)]

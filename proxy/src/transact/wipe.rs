@@ -20,8 +20,9 @@ use super::Failed;
 use super::attempt::{self, at_bound, decide, parts};
 use super::locks;
 use super::plan::{Look, LookAt, Plan};
-use crate::kv::range::{overtaken, snapshot, user_range};
+use crate::kv::range::{overtaken, snapshot};
 use crate::shared::Shared;
+use crate::user_range::user_range;
 
 /// Up to this many keys, a delete lists the deleted ones, unless a region handles fewer at a time.
 const LISTED_KEYS_MAX: usize = 4_096;

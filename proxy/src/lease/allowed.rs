@@ -25,8 +25,8 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use tonic::{Code, Status};
 
-use super::{Credentials, RightsAge, lease_rights};
-use crate::lease::keep_alive::given_up;
+use super::keep_alive::given_up;
+use crate::auth::{Credentials, RightsAge};
 use crate::shared::Shared;
 
 /// Maximum number of parallel checks. Those at lost regions take as long as a request may.
@@ -149,7 +149,7 @@ async fn look(shared: Arc<Shared>, credentials: Credentials, id: i64) -> Looked 
     let patience = Patience::within(shared.config.request_timeout);
     let version = shared.auth.version();
     let found = match shared.auth.caller(&credentials, RightsAge::Newest, patience).await {
-        Ok(caller) => lease_rights::may_all(&shared, &caller, Access::Write, &[id], patience).await.map_err(|why| {
+        Ok(caller) => super::rights::may_all(&shared, &caller, Access::Write, &[id], patience).await.map_err(|why| {
             let is_no = why.code() == Code::PermissionDenied;
             if is_no { Refusal::Final(why) } else { Refusal::Open(why) }
         }),

@@ -7,8 +7,8 @@ use braid_store_client::deadline::Patience;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::Caller;
-use crate::lease::{keys, state};
+use super::{keys, state};
+use crate::auth::Caller;
 use crate::shared::Shared;
 
 /// Leases whose keys are looked up in parallel.

@@ -19,8 +19,7 @@ use braid_store_client::deadline::Patience;
 use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
-use super::follow::too_old;
-use super::{Caller, RightsAge};
+use crate::auth::{Caller, RightsAge, too_old};
 use crate::shared::Shared;
 
 /// The Auth service of one proxy.
