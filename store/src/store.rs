@@ -144,11 +144,8 @@ pub struct Store {
     compaction: Arc<Compaction>,
     stop: signal::Sender<bool>,
     refused: signal::Receiver<String>,
-    heartbeat: JoinHandle<()>,
-    ticker: JoinHandle<()>,
-    rounds: JoinHandle<()>,
-    flow: JoinHandle<()>,
-    disk_check: JoinHandle<()>,
+    /// The tasks that end after `stop`, in the order in which a stop waits for them.
+    tasks: [JoinHandle<()>; 5],
     publisher: Arc<Publisher>,
     space: Arc<Space>,
 }
@@ -167,24 +164,8 @@ impl Store {
         transport: Arc<dyn Transport>,
         addresses: AddressBook,
     ) -> Result<Self, OpenError> {
-        let space = Arc::new(Space::new(config.dir.clone(), config.space));
-        let boundary = Arc::new(Boundary::default());
-        let unrest = Arc::new(Unrest::new());
-        let publisher = Publisher::new(Arc::clone(&numbers), Arc::clone(&unrest));
-        let shared = Arc::new(Shared {
-            numbers,
-            runtime: Handle::current(),
-            space: Arc::clone(&space),
-            boundary,
-            newest: Arc::new(NewestRecords::new(config.record_cache_bytes)),
-            cluster: Arc::clone(&cluster),
-            started: Instant::now(),
-            busy: Busy::default(),
-            unrest,
-            ended: Ended::default(),
-            flow: Arc::new(Flow::default()),
-            errands: PerStore { publisher: Arc::clone(&publisher), revocations: Arc::default() },
-        });
+        let shared = shared_state(&config, numbers, &cluster);
+        let (space, publisher) = (Arc::clone(&shared.space), Arc::clone(&shared.errands.publisher));
         let engine =
             EngineOptions { block_cache_bytes: config.block_cache_bytes, memtable_bytes: config.memtable_bytes };
         let regions = Arc::new(Regions::new(Arc::clone(&shared)));
@@ -197,16 +178,7 @@ impl Store {
         let local = Arc::new(LocalRegions::new(Arc::clone(&regions)));
         cluster.add_local(config.store_id, Arc::clone(&local) as Arc<dyn RegionService>);
         let news = Arc::new(Notify::new());
-        let tell = Arc::clone(&news);
-        let delay = COMPACTION_STAGGER * (config.store_id.0 % COMPACTION_TURNS) as u32;
-        let compaction = Compaction::start(
-            host.db(),
-            Arc::clone(&shared.boundary),
-            world::span(compaction::grace(elections::current())),
-            delay,
-            move || tell.notify_one(),
-        );
-        let compaction = Arc::new(compaction.map_err(OpenError::Thread)?);
+        let compaction = Arc::new(start_compaction(config.store_id, &host, &shared, Arc::clone(&news))?);
         let (stop, stopped) = signal::channel(false);
         let flow = tokio::spawn(flow::run(Arc::clone(&host), Arc::clone(&shared.flow), stopped.clone()));
         let disk_check = tokio::spawn(reclaim::keep(Arc::clone(&host), Arc::clone(&shared), stopped.clone()));
@@ -232,24 +204,8 @@ impl Store {
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
         let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped));
-        Ok(Self {
-            config,
-            host,
-            regions,
-            local,
-            orders,
-            cluster,
-            compaction,
-            stop,
-            refused,
-            heartbeat,
-            ticker,
-            rounds,
-            flow,
-            disk_check,
-            publisher,
-            space,
-        })
+        let tasks = [heartbeat, ticker, rounds, flow, disk_check];
+        Ok(Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space })
     }
 
     /// Its id.
@@ -342,11 +298,9 @@ impl Store {
     /// Stops without handing over leaders. For a cluster that stops as a whole, where no other store could take them.
     pub async fn close(self) {
         _ = self.stop.send(true);
-        _ = self.heartbeat.await;
-        _ = self.ticker.await;
-        _ = self.rounds.await;
-        _ = self.flow.await;
-        _ = self.disk_check.await;
+        for task in self.tasks {
+            _ = task.await;
+        }
         self.cluster.remove_local(self.config.store_id);
         let (host, compaction) = (self.host, self.compaction);
         let ended = world::off_thread(move || {
@@ -357,6 +311,36 @@ impl Store {
             tracing::error!(%error, "the store's host did not stop cleanly");
         }
     }
+}
+
+/// What all regions of a store share.
+fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<RegionClient>) -> Arc<Shared> {
+    let space = Arc::new(Space::new(config.dir.clone(), config.space));
+    let boundary = Arc::new(Boundary::default());
+    let unrest = Arc::new(Unrest::new());
+    let publisher = Publisher::new(Arc::clone(&numbers), Arc::clone(&unrest));
+    Arc::new(Shared {
+        numbers,
+        runtime: Handle::current(),
+        space,
+        boundary,
+        newest: Arc::new(NewestRecords::new(config.record_cache_bytes)),
+        cluster: Arc::clone(cluster),
+        started: Instant::now(),
+        busy: Busy::default(),
+        unrest,
+        ended: Ended::default(),
+        flow: Arc::new(Flow::default()),
+        errands: PerStore { publisher, revocations: Arc::default() },
+    })
+}
+
+/// Starts the thread that drops history. It notifies `news` when a pass has ended.
+fn start_compaction(store: StoreId, host: &Host, shared: &Shared, news: Arc<Notify>) -> Result<Compaction, OpenError> {
+    let delay = COMPACTION_STAGGER * (store.0 % COMPACTION_TURNS) as u32;
+    let grace = world::span(compaction::grace(elections::current()));
+    let started = Compaction::start(host.db(), Arc::clone(&shared.boundary), grace, delay, move || news.notify_one());
+    started.map_err(OpenError::Thread)
 }
 
 fn host_config(config: &StoreConfig) -> HostConfig {

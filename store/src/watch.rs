@@ -239,22 +239,8 @@ fn follow(publisher: &Arc<Publisher>, feed: &Arc<Feed>, order: FollowOrder) -> R
         since: AtomicU64::new(0),
         out: Handover::new(order.after),
     });
-    {
-        // Under one lock, because no frontier that covers the region may come between the two.
-        let mut follows = feed.follows.lock();
-        if follows.by_id.contains_key(&order.id) {
-            return Err(BadOrder::Named(order.id));
-        }
-        if follows.by_id.len() >= FOLLOWS_MAX {
-            left(Some(busy("the proxy follows too much")), 0);
-            return Ok(());
-        }
-        follows.add(&follow);
-        region.stir();
-        // Earlier frontiers do not cover this follow.
-        follows.last_frontier = None;
-        metrics::gauge!("braid_watch_follows").increment(1.0);
-        feed.push_joined(&follow);
+    if !join(feed, &region, &follow)? {
+        return Ok(());
     }
     region.live().lock().add(Arc::clone(&follow));
     // When this peer stops leading, all follows on the region's list are ended. This one may have been added too late for that.
@@ -269,6 +255,26 @@ fn follow(publisher: &Arc<Publisher>, feed: &Arc<Feed>, order: FollowOrder) -> R
     }
     tokio::spawn(read_past(Arc::clone(publisher), region, follow));
     Ok(())
+}
+
+/// Adds a follow to its feed, and tells the proxy. False: the feed has too many, and the follow was refused.
+fn join(feed: &Arc<Feed>, region: &Arc<RegionPeer>, follow: &Arc<Follow>) -> Result<bool, BadOrder> {
+    // Under one lock, because no frontier that covers the region may come between the two.
+    let mut follows = feed.follows.lock();
+    if follows.by_id.contains_key(&follow.id) {
+        return Err(BadOrder::Named(follow.id));
+    }
+    if follows.by_id.len() >= FOLLOWS_MAX {
+        feed.push_left(Left { id: follow.id, refusal: Some(busy("the proxy follows too much")), compacted: 0 });
+        return Ok(false);
+    }
+    follows.add(follow);
+    region.stir();
+    // Earlier frontiers do not cover this follow.
+    follows.last_frontier = None;
+    metrics::gauge!("braid_watch_follows").increment(1.0);
+    feed.push_joined(follow);
+    Ok(true)
 }
 
 async fn read_past(publisher: Arc<Publisher>, region: Arc<RegionPeer>, follow: Arc<Follow>) {

@@ -1,5 +1,6 @@
 //! One attempt at a transaction: look, attach, lock, decide.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,6 +64,14 @@ enum Evaluation {
     TooMuch,
 }
 
+/// A transaction that was evaluated under its locks, and still holds them.
+struct Locked {
+    locks: Locks,
+    taken: Vec<GrantedLock>,
+    bound: Bound,
+    outcome: Result<Evaluation, Failed>,
+}
+
 /// Runs a transaction. If `again`, an earlier attempt has failed, and guessing is skipped.
 pub async fn run(
     shared: &Arc<Shared>,
@@ -74,47 +83,15 @@ pub async fn run(
     let begun = Instant::now();
     let mut parts = parts(shared, plan, patience).await?;
     plan::compare(request, &mut parts);
-    let writes = match surely_writes(request) {
-        _ if !plan.writes() => false,
-        sure if sure || again => sure,
-        _ => is_judged_in_turn(shared, &parts) || guess(shared, request, plan).await,
+    let taken_before = match without_locks(shared, request, plan, &parts, again, patience).await? {
+        ControlFlow::Break(answer) => return Ok(answer),
+        ControlFlow::Continue(bound) => bound,
     };
-    let mut taken_before = None;
-    if !writes {
-        let bound = bound::take(&shared.numbers, patience).await?;
-        taken_before = Some(bound);
-        let state = look(shared, plan, bound, patience).await?;
-        if let Evaluation::Read(answer) = evaluate(request, &state, bound, Leases::default())? {
-            return unchanged(shared, request, answer, bound, patience).await;
-        }
-    }
     reachable(shared, plan, patience).await?;
     let looked = begun.elapsed();
     let known = attach_leases(shared, request, &mut parts, patience).await?;
-    // Needed only for the decision.
-    let bound = async {
-        match taken_before {
-            Some(bound) => Ok(bound),
-            None => bound::take(&shared.numbers, patience).await,
-        }
-    };
-    let (locked, bound) = tokio::join!(locks::take(shared, &parts, request.puts(), patience), bound);
-    let (locks, mut taken) = locked?;
-    let seen = async { Ok::<_, Failed>((bound?, under(shared, &parts, &mut taken, false, patience).await?)) };
-    let (bound, state) = match seen.await {
-        Ok(seen) => seen,
-        Err(failed) => {
-            locks.give_up().await;
-            return Err(failed);
-        }
-    };
-    let mut outcome = evaluate_all(request, plan, state, bound, &known).await;
-    if let Ok(Evaluation::TooMuch) = outcome {
-        outcome = match under(shared, &parts, &mut taken, true, patience).await {
-            Ok(all) => evaluate_all(request, plan, all, bound, &known).await,
-            Err(failed) => Err(failed),
-        };
-    }
+    let Locked { locks, taken, bound, outcome } =
+        with_locks(shared, request, plan, &parts, &known, taken_before, patience).await?;
     match outcome {
         Ok(Evaluation::Write(changes, mut answer)) => {
             if let Err(status) = apart::past(shared, request, &mut answer, bound, patience).await {
@@ -127,12 +104,7 @@ pub async fn run(
             let revision = decide(shared, locks, shares, patience).await?;
             let decided = begun.elapsed();
             tracing::debug!(regions = taken.len(), ?looked, ?locked, ?decided, revision, "a transaction over regions");
-            let mut answer = filled(answer, Some(revision), revision - 1);
-            let (own, before) = (Own::new(own, revision), Bound { revision: revision - 1, compacted: 0 });
-            let before = if world::breaks("M9") { Bound { revision, ..before } } else { before };
-            let read = apart::present(shared, request, &mut answer, &own, before, patience).await;
-            read.map_err(|why| untold(revision, &why))?;
-            Ok(answer)
+            complete(shared, request, answer, own, revision, patience).await
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
         Ok(Evaluation::Read(answer)) => {
@@ -159,6 +131,85 @@ pub async fn run(
             Err(failed)
         }
     }
+}
+
+/// Answers a transaction that changes nothing, unless it is expected to write. Otherwise returns the bound, if it has taken one.
+async fn without_locks(
+    shared: &Arc<Shared>,
+    request: &Request,
+    plan: &Plan,
+    parts: &[Part],
+    again: bool,
+    patience: Patience,
+) -> Result<ControlFlow<region_response::Result, Option<Bound>>, Failed> {
+    let writes = match surely_writes(request) {
+        _ if !plan.writes() => false,
+        sure if sure || again => sure,
+        _ => is_judged_in_turn(shared, parts) || guess(shared, request, plan).await,
+    };
+    if writes {
+        return Ok(ControlFlow::Continue(None));
+    }
+    let bound = bound::take(&shared.numbers, patience).await?;
+    let state = look(shared, plan, bound, patience).await?;
+    if let Evaluation::Read(answer) = evaluate(request, &state, bound, Leases::default())? {
+        return unchanged(shared, request, answer, bound, patience).await.map(ControlFlow::Break);
+    }
+    Ok(ControlFlow::Continue(Some(bound)))
+}
+
+/// Takes the locks, and evaluates the transaction on the data under them.
+async fn with_locks(
+    shared: &Arc<Shared>,
+    request: &Request,
+    plan: &Plan,
+    parts: &[Part],
+    known: &KnownLeases,
+    taken_before: Option<Bound>,
+    patience: Patience,
+) -> Result<Locked, Failed> {
+    // Needed only for the decision.
+    let bound = async {
+        match taken_before {
+            Some(bound) => Ok(bound),
+            None => bound::take(&shared.numbers, patience).await,
+        }
+    };
+    let (locked, bound) = tokio::join!(locks::take(shared, parts, request.puts(), patience), bound);
+    let (locks, mut taken) = locked?;
+    let seen = async { Ok::<_, Failed>((bound?, under(shared, parts, &mut taken, false, patience).await?)) };
+    let (bound, state) = match seen.await {
+        Ok(seen) => seen,
+        Err(failed) => {
+            locks.give_up().await;
+            return Err(failed);
+        }
+    };
+    let mut outcome = evaluate_all(request, plan, state, bound, known).await;
+    if let Ok(Evaluation::TooMuch) = outcome {
+        outcome = match under(shared, parts, &mut taken, true, patience).await {
+            Ok(all) => evaluate_all(request, plan, all, bound, known).await,
+            Err(failed) => Err(failed),
+        };
+    }
+    Ok(Locked { locks, taken, bound, outcome })
+}
+
+/// Completes the response of a transaction that has happened at `revision`: inserts that, and reads the ranges that are read apart.
+async fn complete(
+    shared: &Arc<Shared>,
+    request: &Request,
+    answer: region_response::Result,
+    own: Vec<Change>,
+    revision: i64,
+    patience: Patience,
+) -> Result<region_response::Result, Failed> {
+    let mut answer = filled(answer, Some(revision), revision - 1);
+    let (own, before) = (Own::new(own, revision), Bound { revision: revision - 1, compacted: 0 });
+    let before = if world::breaks("M9") { Bound { revision, ..before } } else { before };
+    let read = apart::present(shared, request, &mut answer, &own, before, patience).await;
+    read.map_err(|why| untold(revision, &why))?;
+    Ok(answer)
 }
 
 /// Whether many transactions are waiting for the primary's keys. Then its region decides, when the lock's turn has come, whether the

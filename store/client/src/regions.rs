@@ -148,10 +148,7 @@ impl RegionClient {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,
                 Ok((from, answer)) => {
                     if !any_replica {
-                        route.trouble.answered();
-                        if route.leader() != Some(from) {
-                            route.follow(from);
-                        }
+                        leader_has_answered(&route, from);
                     }
                     return Ok(answer);
                 }
@@ -181,10 +178,8 @@ impl RegionClient {
                     // Skips the pause only once in a row, because replicas may name each other as the leader.
                     attempts.hurried = !attempts.hurried && route.leader().is_some_and(|leader| led != Some(leader));
                     if !pause.is_zero() && !attempts.hurried {
-                        if leaderless && attempts.stalled.is_none() {
-                            let place = self.stalled.try_acquire();
-                            attempts.stalled =
-                                Some(place.map_err(|_| NoAnswer::Failed(error::TOO_MANY_REQUESTS.into()))?);
+                        if leaderless {
+                            attempts.stall(&self.stalled)?;
                         }
                         route.wait(pause.min(patience.deadline - Instant::now())).await;
                     }
@@ -446,7 +441,23 @@ fn result_of(answer: Option<RegionResponse>) -> Result<region_response::Result, 
     Ok(answer.result.unwrap_or_else(|| region_response::Result::Refusal(Refusal::default())))
 }
 
-impl Attempts<'_> {
+/// Notes that the region answers, and that `from` leads it.
+fn leader_has_answered(route: &Route, from: StoreId) {
+    route.trouble.answered();
+    if route.leader() != Some(from) {
+        route.follow(from);
+    }
+}
+
+impl<'a> Attempts<'a> {
+    /// Takes one of the `places` for requests that wait for a leader, unless it has one.
+    fn stall(&mut self, places: &'a Semaphore) -> Result<(), NoAnswer> {
+        if self.stalled.is_none() {
+            self.stalled = Some(places.try_acquire().map_err(|_| NoAnswer::Failed(error::TOO_MANY_REQUESTS.into()))?);
+        }
+        Ok(())
+    }
+
     /// Records that the region of `route` has no leader that answers. Returns how long this has lasted, unless the problem is in this
     /// process. If any replica may answer, only the time of this request counts.
     fn refused_by(&mut self, route: &Route, any_replica: bool) -> Option<Duration> {

@@ -178,12 +178,17 @@ fn generate(
         rows.status().map_err(|error| error.to_string())?;
     }
     manifest.mark = core.machine.snapshot_mark();
+    Ok((message_of(&manifest, &apply, &region), files))
+}
+
+/// Raft's message for the files in `manifest`, which hold `region` as of `apply`.
+fn message_of(manifest: &SnapshotManifest, apply: &ApplyState, region: &Region) -> Box<Snapshot> {
     let mut snapshot = Snapshot { data: manifest.encode_to_vec().into(), ..Snapshot::default() };
     let meta = snapshot.mut_metadata();
     meta.index = apply.applied_index;
     meta.term = apply.applied_term;
     meta.set_conf_state(conf_state(&region.peers));
-    Ok((Box::new(snapshot), files))
+    Box::new(snapshot)
 }
 
 /// Size of a range in the database's files.

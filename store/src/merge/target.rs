@@ -52,17 +52,7 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
     if current.region_epoch() != epoch {
         return refusal(busy("the region has not reached the epoch of the merge yet"));
     }
-    let given_up = match check(&source, &current) {
-        Err(why) => Some(why),
-        Ok(()) => {
-            let wanted = (current.region_id(), epoch);
-            let stores = source.peers.iter().map(|peer| frozen_on(&region, &source, StoreId(peer.store_id), wanted));
-            let frozen = join_all(stores).await.into_iter().zip(&source.peers);
-            let missing: Vec<u64> = frozen.filter(|(frozen, _)| !frozen).map(|(_, peer)| peer.store_id).collect();
-            (!missing.is_empty()).then(|| format!("not frozen in time on stores {missing:?}"))
-        }
-    };
-    if let Some(why) = given_up {
+    if let Err(why) = ready_to_absorb(&region, &source, &current).await {
         return give_up(&region, &source, (term, epoch), &why, answer).await;
     }
     let (term, barrier) = match region.barrier(Some(epoch), Until::Empty, TARGET_PATIENCE).await {
@@ -89,6 +79,16 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
         Some(Err(ChangeRefused::Invalid(why))) => give_up(&region, &source, (term, epoch), &why, answer).await,
         Some(Err(ChangeRefused::Unknown)) | None => refusal(unknown("the merge was proposed, and may still happen")),
     }
+}
+
+/// Checks that `source` fits the target, which is `current` now, and waits until all its replicas are frozen for it.
+async fn ready_to_absorb(region: &RegionPeer, source: &Region, current: &Region) -> Result<(), String> {
+    check(source, current)?;
+    let wanted = (current.region_id(), current.region_epoch());
+    let stores = source.peers.iter().map(|peer| frozen_on(region, source, StoreId(peer.store_id), wanted));
+    let frozen = join_all(stores).await.into_iter().zip(&source.peers);
+    let missing: Vec<u64> = frozen.filter(|(frozen, _)| !frozen).map(|(_, peer)| peer.store_id).collect();
+    if missing.is_empty() { Ok(()) } else { Err(format!("not frozen in time on stores {missing:?}")) }
 }
 
 /// Whether there was not enough time for the barrier.

@@ -214,12 +214,7 @@ impl State {
         let mut groups: BTreeMap<Group, Vec<&Arc<Follow>>> = BTreeMap::new();
         let message = |ids: Vec<u64>, prev_kv: bool, places: &[usize]| {
             let events = places.iter().filter_map(|at| events[*at].clone());
-            let shown = events.map(|mut shown| {
-                if let Some(event) = shown.event.as_mut().filter(|_| !prev_kv) {
-                    event.prev_kv = None;
-                }
-                shown
-            });
+            let shown = events.map(|event| if prev_kv { event } else { without_prev_kv(event) });
             RegionEvents { ids, revision: txn.revision, events: shown.collect() }
         };
         for (follow, places) in wanted.into_values() {
@@ -253,6 +248,13 @@ impl State {
         }
         Ok(())
     }
+}
+
+fn without_prev_kv(mut shown: RegionEvent) -> RegionEvent {
+    if let Some(event) = &mut shown.event {
+        event.prev_kv = None;
+    }
+    shown
 }
 
 /// Ends a follow because its proxy does not take what it is sent. The caller removes it from the lists.

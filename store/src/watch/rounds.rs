@@ -89,6 +89,23 @@ impl Found {
     }
 }
 
+impl Rounds {
+    /// Remembers what a round has found, and ends the follows of damaged regions. No feed may be locked, because ending a follow locks it.
+    fn take_in(&mut self, found: FxHashMap<RegionId, Found>, all: bool) {
+        let mut damaged = Vec::new();
+        for (id, found) in found {
+            damaged.extend(found.damaged);
+            self.promises.looked_at(id, found.frontier, found.calm);
+        }
+        if all {
+            self.promises.forget_unfollowed();
+        }
+        for (region, term) in damaged {
+            region.live().leave(term, &not_found());
+        }
+    }
+}
+
 /// Makes rounds until `stop` changes.
 pub async fn run(publisher: Arc<Publisher>, mut stop: watch::Receiver<bool>) {
     let mut ticks = interval(TICK);
@@ -168,32 +185,10 @@ impl Publisher {
                 }
             }
             catching += follows.catching_up.len();
-            follows.catching_up.retain(|id, follow| {
-                let progress = follow.out.queued();
-                next.past(*id, progress);
-                progress < i64::MAX
-            });
-            let (frontier, reached) = next.finish(compacted);
-            if follows.last_frontier.as_ref() != Some(&frontier) {
-                feed.push_frontier(frontier.clone());
-                follows.last_frontier = Some(frontier);
-            }
-            feed.dues.covered(reached);
-            feed.flush();
+            send_frontier(&feed, &mut follows, next, compacted);
         }
         rounds.weight = found.len() + catching;
-        let mut damaged = Vec::new();
-        for (id, found) in found {
-            damaged.extend(found.damaged);
-            rounds.promises.looked_at(id, found.frontier, found.calm);
-        }
-        if all {
-            rounds.promises.forget_unfollowed();
-        }
-        // Without the locks of feeds, because ending a follow takes them.
-        for (region, term) in damaged {
-            region.live().leave(term, &not_found());
-        }
+        rounds.take_in(found, all);
         look_into.into_iter().for_each(|lock| self.look_into(lock));
         // The newest event may be part of a transaction over several regions that got its number from another store. Then this process has
         // not heard of that number.
@@ -245,6 +240,22 @@ impl Publisher {
             }
         });
     }
+}
+
+/// Completes `next` with the follows that are catching up, queues it if it is new, and sends all that the feed has queued.
+fn send_frontier(feed: &Arc<Feed>, follows: &mut Follows, mut next: FeedFrontier, compacted: i64) {
+    follows.catching_up.retain(|id, follow| {
+        let progress = follow.out.queued();
+        next.past(*id, progress);
+        progress < i64::MAX
+    });
+    let (frontier, reached) = next.finish(compacted);
+    if follows.last_frontier.as_ref() != Some(&frontier) {
+        feed.push_frontier(frontier.clone());
+        follows.last_frontier = Some(frontier);
+    }
+    feed.dues.covered(reached);
+    feed.flush();
 }
 
 /// How long to pause after a round that `took` this long.

@@ -8,7 +8,7 @@ use super::entries::Entry;
 use super::multi::fill_row;
 use super::reign::Reign;
 use super::terms::State;
-use super::unproposed::{Batch, Numbering};
+use super::unproposed::{Batch, Item, Numbering};
 use super::{BatchId, Block, Effect, EntryEnd, EntryId, Lasting, Pipeline};
 use crate::{entry, eval};
 
@@ -122,14 +122,7 @@ impl<R, W> Reign<R, W> {
                 Numbering::Known(revision) => (Some(revision), revision - 1),
                 Numbering::Beside | Numbering::None => (None, counter),
             };
-            let lookup = |seq| self.numbers.of(seq);
-            eval::fill(&mut item.response, &lookup, own, before);
-            if let Some(revision) = own {
-                eval::fill_changes(&mut item.changes, &lookup, revision);
-                for row in item.locks.iter_mut().filter_map(|row| row.lock.as_mut()) {
-                    fill_row(row, &lookup, revision);
-                }
-            }
+            self.fill(&mut item, own, before);
             self.numbers.forget(item.applied_seq);
             if let Some(revision) = own.filter(|_| !item.changes.is_empty()) {
                 // The share of a transaction over several regions is locked, and the lock holds back only the frontier of its own keys.
@@ -154,6 +147,18 @@ impl<R, W> Reign<R, W> {
         if in_flight.seq > 0 {
             effects.push(Effect::Propose { entry: in_flight.id, term, data: entry::encode(&entry) });
             lasting.entries.push(in_flight);
+        }
+    }
+
+    /// Replaces the placeholders in an item. `own` is its revision, if it has one, and `before` that of the state which it has seen.
+    fn fill(&self, item: &mut Item<R>, own: Option<i64>, before: i64) {
+        let lookup = |seq| self.numbers.of(seq);
+        eval::fill(&mut item.response, &lookup, own, before);
+        if let Some(revision) = own {
+            eval::fill_changes(&mut item.changes, &lookup, revision);
+            for row in item.locks.iter_mut().filter_map(|row| row.lock.as_mut()) {
+                fill_row(row, &lookup, revision);
+            }
         }
     }
 }
