@@ -32,6 +32,7 @@ mod late_events;
 mod leaderless;
 mod pace;
 pub mod stream;
+mod tiling;
 mod waiting;
 
 use std::collections::HashMap;
@@ -46,8 +47,9 @@ use braid_proto::world;
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use self::group::{Group, Member, Piece, Place, Silence};
+use self::group::{Group, Member};
 use self::stream::Stream;
+use self::tiling::{Piece, Place, Silence};
 use super::{Receiver, SubscriptionId, Wanted};
 
 /// Limits of a merge.
@@ -202,12 +204,7 @@ pub struct Merge {
     now: Duration,
     effects: Vec<Effect>,
     next_id: u64,
-    waiting_events: usize,
-    waiting_bytes: usize,
-    /// What all groups store for members that are behind.
-    backlogs_bytes: usize,
-    /// Too many events wait in all groups, and none can drop more. This many must wait before that is checked again.
-    patience: usize,
+    totals: bounds::Totals,
     refollows: u64,
 }
 
@@ -244,10 +241,7 @@ impl Merge {
             now: Duration::ZERO,
             effects: Vec::new(),
             next_id: 1,
-            waiting_events: 0,
-            waiting_bytes: 0,
-            backlogs_bytes: 0,
-            patience: 0,
+            totals: bounds::Totals::default(),
             refollows: 0,
         }
     }
@@ -285,7 +279,7 @@ impl Merge {
         Counts {
             groups: self.groups.len(),
             watches: self.homes.len(),
-            waiting_events: self.waiting_events,
+            waiting_events: self.totals.waiting_events,
             refollows: self.refollows,
         }
     }
@@ -400,7 +394,7 @@ impl Merge {
     pub fn placed(&mut self, piece: u64, tiles: Vec<Tile>) {
         let Some((name, index)) = self.find(piece) else { return };
         let Some(group) = self.groups.get_mut(&name) else { return };
-        let old = &group.pieces()[index];
+        let old = &group.tiling.pieces()[index];
         if old.place != Place::Nowhere || tiles.is_empty() {
             return;
         }
@@ -426,14 +420,14 @@ impl Merge {
             let (place, silence) = (Place::Asked { store, region }, Silence { region, ..silence });
             pieces.push(Piece { id, range, frontier, attempt, place, silence, cut: i64::MAX });
         }
-        group.retile(index, pieces);
+        group.tiling.retile(index, pieces);
         self.note_silence(name);
     }
 
     /// No place was found for a piece.
     pub fn not_placed(&mut self, piece: u64) {
         let Some((name, index)) = self.find(piece) else { return };
-        if self.groups[&name].pieces()[index].place == Place::Nowhere {
+        if self.groups[&name].tiling.pieces()[index].place == Place::Nowhere {
             self.place_again(name, index, Trouble::None);
         }
     }
@@ -443,11 +437,11 @@ impl Merge {
         let Some((name, index)) = self.find(id) else { return };
         let since = self.streams.entry(store).or_default().count;
         let Some(group) = self.groups.get_mut(&name) else { return };
-        let Place::Asked { store: asked, region } = group.pieces()[index].place else { return };
+        let Place::Asked { store: asked, region } = group.tiling.pieces()[index].place else { return };
         if asked != store {
             return;
         }
-        group.change(index, |piece| {
+        group.tiling.change(index, |piece| {
             piece.place = Place::Joined { store, region, since };
             piece.frontier = piece.frontier.max(frontier);
             piece.silence.looks = 0;
@@ -460,7 +454,7 @@ impl Merge {
         }
         let caught_up = if group.private { self.newest_shared(name) } else { None };
         let Some(group) = self.groups.get(&name) else { return };
-        let reached = group.pieces()[index].frontier;
+        let reached = group.tiling.pieces()[index].frontier;
         let stream = self.streams.entry(store).or_default();
         stream.hot.insert(name);
         if let Some(needed) = group.needed().max(caught_up)
@@ -475,7 +469,7 @@ impl Merge {
     /// A store has ended a follow, or has not started it.
     pub fn left(&mut self, store: StoreId, id: u64, trouble: Trouble) {
         let Some((name, index)) = self.find(id) else { return };
-        if self.groups[&name].pieces()[index].place.store() == Some(store) {
+        if self.groups[&name].tiling.pieces()[index].place.store() == Some(store) {
             self.place_again(name, index, trouble);
         }
     }
@@ -488,12 +482,12 @@ impl Merge {
         }
         let Some((name, index)) = self.find(id) else { return };
         let Some(group) = self.groups.get_mut(&name) else { return };
-        if group.pieces()[index].place.store() != Some(store) {
+        if group.tiling.pieces()[index].place.store() != Some(store) {
             return;
         }
-        let reached = group.pieces()[index].reached(&self.streams).max(group.frontier);
+        let reached = group.tiling.pieces()[index].reached(&self.streams).max(group.frontier);
         let through = compacted - 1;
-        group.change(index, |piece| (piece.frontier, piece.cut) = (reached.max(through), i64::MAX));
+        group.tiling.change(index, |piece| (piece.frontier, piece.cut) = (reached.max(through), i64::MAX));
         self.place_again(name, index, Trouble::None);
         if reached >= through {
             return;
@@ -528,7 +522,7 @@ impl Merge {
         for id in &txn.ids {
             let Some((name, index)) = self.find(*id) else { continue };
             let Some(group) = self.groups.get(&name) else { continue };
-            let piece = &group.pieces()[index];
+            let piece = &group.tiling.pieces()[index];
             // Skips what was already received before the piece was followed there.
             if piece.place.store() != Some(store)
                 || txn.revision <= piece.frontier.max(group.skipped)
@@ -551,7 +545,7 @@ impl Merge {
             if world::breaks("F4")
                 && let Some(group) = self.groups.get_mut(&name)
             {
-                group.change(index, |piece| piece.frontier = piece.frontier.max(txn.revision));
+                group.tiling.change(index, |piece| piece.frontier = piece.frontier.max(txn.revision));
             }
             if was_idle && let Some(group) = self.groups.get_mut(&name) {
                 group.idle_since = self.now;
@@ -581,7 +575,7 @@ impl Merge {
             let stays = self
                 .groups
                 .get(&name)
-                .is_some_and(|group| group.is_hot() && group.stores().any(|asked| asked == store));
+                .is_some_and(|group| group.is_hot() && group.tiling.stores().any(|asked| asked == store));
             if stays {
                 self.streams.entry(store).or_default().hot.insert(name);
             }
@@ -591,8 +585,8 @@ impl Merge {
     /// The connection to a store has ended, with all follows on it.
     pub fn lost(&mut self, store: StoreId) {
         let mut lost: Vec<u64> = Vec::new();
-        for group in self.groups.values().filter(|group| group.stores().any(|asked| asked == store)) {
-            lost.extend(group.pieces().iter().filter(|p| p.place.store() == Some(store)).map(|p| p.id));
+        for group in self.groups.values().filter(|group| group.tiling.stores().any(|asked| asked == store)) {
+            lost.extend(group.tiling.pieces().iter().filter(|p| p.place.store() == Some(store)).map(|p| p.id));
         }
         for id in lost {
             self.left(store, id, Trouble::Lost(store));
@@ -604,7 +598,7 @@ impl Merge {
 
     /// Updates [`Merge::silent`] after a change of a group's pieces.
     fn note_silence(&mut self, name: u64) {
-        match self.groups.get(&name).is_some_and(Group::is_silent) {
+        match self.groups.get(&name).is_some_and(|group| group.tiling.is_silent()) {
             true => self.silent.insert(name),
             false => self.silent.remove(&name),
         };
@@ -612,7 +606,7 @@ impl Merge {
 
     fn find(&self, piece: u64) -> Option<(u64, usize)> {
         let (name, start) = self.pieces.get(&piece)?;
-        Some((*name, self.groups.get(name)?.find(start, piece)?))
+        Some((*name, self.groups.get(name)?.tiling.find(start, piece)?))
     }
 
     /// A subscription joins the shared group, creates it, or gets a private one.
@@ -663,10 +657,10 @@ impl Merge {
         let Some(group) = self.groups.remove(&name) else { return };
         self.silent.remove(&name);
         self.handovers.remove(&name);
-        self.waiting_events -= group.waiting_events;
-        self.waiting_bytes -= group.waiting_bytes;
-        self.backlogs_bytes -= group.backlog_bytes();
-        for piece in group.pieces() {
+        self.totals.waiting_events -= group.waiting_events;
+        self.totals.waiting_bytes -= group.waiting_bytes;
+        self.totals.backlogs_bytes -= group.backlog_bytes();
+        for piece in group.tiling.pieces() {
             self.pieces.remove(&piece.id);
             leave(&mut self.streams, piece.place);
             if let Some(store) = piece.place.store() {
@@ -681,7 +675,7 @@ impl Merge {
     /// Places a piece again. It continues from its own frontier (F4), under a new id.
     fn place_again(&mut self, name: u64, index: usize, trouble: Trouble) {
         let Some(group) = self.groups.get_mut(&name) else { return };
-        let piece = &group.pieces()[index];
+        let piece = &group.tiling.pieces()[index];
         let attempt = if piece.is_settled(&self.streams) { 0 } else { piece.attempt.saturating_add(1) };
         let attempt = if piece.place == Place::Paused { 0 } else { attempt };
         let reached = piece.reached(&self.streams);
@@ -689,12 +683,12 @@ impl Merge {
         let (old, id) = (piece.id, self.next_id);
         self.next_id += 1;
         self.refollows += 1;
-        group.change(index, |piece| {
+        group.tiling.change(index, |piece| {
             (piece.id, piece.frontier, piece.attempt, piece.place) = (id, reached, attempt, Place::Nowhere);
             piece.cut = i64::MAX;
             piece.silence.why = trouble.why().unwrap_or(piece.silence.why);
         });
-        let range = group.pieces()[index].range.clone();
+        let range = group.tiling.pieces()[index].range.clone();
         self.note_silence(name);
         self.pieces.remove(&old);
         self.pieces.insert(id, (name, range.start.clone()));
@@ -704,7 +698,7 @@ impl Merge {
     /// From now on, the group needs frontiers.
     fn heat(&mut self, name: u64) {
         let Some(group) = self.groups.get(&name) else { return };
-        for store in group.stores() {
+        for store in group.tiling.stores() {
             self.streams.entry(store).or_default().hot.insert(name);
         }
     }
@@ -712,7 +706,7 @@ impl Merge {
     /// Asks the stores of a group for frontiers that reach `revision`, except the one that will send one anyway.
     fn nudge(&mut self, name: u64, revision: i64, except: Option<StoreId>) {
         let Some(group) = self.groups.get(&name) else { return };
-        for store in group.stores().filter(|store| Some(*store) != except) {
+        for store in group.tiling.stores().filter(|store| Some(*store) != except) {
             if let Some(revision) = self.streams.entry(store).or_default().want(revision) {
                 self.effects.push(Effect::Nudge { store, revision });
             }
@@ -727,9 +721,9 @@ impl Merge {
         let Some(group) = self.groups.get_mut(&name) else { return T::default() };
         let (events, bytes, backlog) = (group.waiting_events, group.waiting_bytes, group.backlog_bytes());
         let out = change(group);
-        self.waiting_events = self.waiting_events + group.waiting_events - events;
-        self.waiting_bytes = self.waiting_bytes + group.waiting_bytes - bytes;
-        self.backlogs_bytes = self.backlogs_bytes + group.backlog_bytes() - backlog;
+        self.totals.waiting_events = self.totals.waiting_events + group.waiting_events - events;
+        self.totals.waiting_bytes = self.totals.waiting_bytes + group.waiting_bytes - bytes;
+        self.totals.backlogs_bytes = self.totals.backlogs_bytes + group.backlog_bytes() - backlog;
         out
     }
 

@@ -43,7 +43,7 @@ use super::wire::Response;
 use super::{SubscriptionId, Wanted};
 use crate::auth::viewer::Viewer;
 use outbox::{Delivery, Outbox, PILE, REVISIONS_MAX};
-use progress::Report;
+use progress::{Progress, Report};
 
 /// The watch id in reports and refusals.
 const NO_WATCH: i64 = -1;
@@ -143,24 +143,23 @@ pub struct Session {
     next_id: i64,
     /// Requests for which no bound was requested yet.
     pending: VecDeque<RequestUnion>,
-    /// The same for watches that are due for a progress notification.
-    due: Vec<SubscriptionId>,
     /// Pending requests for bounds, in order. A bound never serves what arrived before an earlier request for one, because it may cover
     /// writes that the client has sent since.
     questions: VecDeque<Question>,
     /// Number of requests for bounds so far.
     asked: u64,
-    /// Whether progress notifications are being prepared.
-    notices: bool,
-    report: Report,
-    /// Whether a report was requested while another one was being prepared.
-    report_again: bool,
+    progress: Progress,
     stalled: VecDeque<SubscriptionId>,
     /// The newest revision that this stream has heard of.
     newest: i64,
     orders: Vec<Order>,
     /// `None` if the client may see everything.
-    viewer: Option<Arc<Viewer>>,
+    sight: Option<Sight>,
+}
+
+/// What a client may see.
+struct Sight {
+    viewer: Arc<Viewer>,
     /// The watched ranges; kept only while clients need permission.
     watched: FxHashMap<SubscriptionId, KeyRange>,
     /// What was known when all watches were last checked: the version of the rights, and whether authentication was on. These change one
@@ -179,25 +178,22 @@ impl Session {
             compacted: 0,
             next_id: 0,
             pending: VecDeque::new(),
-            due: Vec::new(),
             questions: VecDeque::new(),
             asked: 0,
-            notices: false,
-            report: Report::None,
-            report_again: false,
+            progress: Progress::default(),
             stalled: VecDeque::new(),
             newest: FIRST_REVISION,
             orders: Vec::new(),
-            viewer: None,
-            watched: FxHashMap::default(),
-            judged: (0, false),
+            sight: None,
         }
     }
 
     /// Restricts the stream to what the client may see.
     pub fn for_viewer(mut self, viewer: Option<Arc<Viewer>>) -> Self {
-        self.judged = viewer.as_ref().map_or((0, false), |viewer| (viewer.version(), viewer.is_asked()));
-        self.viewer = viewer;
+        self.sight = viewer.map(|viewer| {
+            let judged = (viewer.version(), viewer.is_asked());
+            Sight { viewer, watched: FxHashMap::default(), judged }
+        });
         self
     }
 
@@ -257,8 +253,8 @@ impl Session {
         }
         let mut due = question.due;
         due.retain(|id| self.has_begun(*id, bound.revision));
-        self.notices = !due.is_empty();
-        if self.notices {
+        self.progress.notices = !due.is_empty();
+        if self.progress.notices {
             self.orders.push(Order::Reach(Purpose::Notices, bound.revision, due));
         }
     }
@@ -275,7 +271,7 @@ impl Session {
                 at += 1;
                 continue;
             }
-            let run = match self.report {
+            let run = match self.progress.report {
                 Report::None => watch.run(batch, at, self.outbox.joined_bytes_max()),
                 // One revision at a time, because each may have to wait for the report.
                 _ => 1,
@@ -301,7 +297,7 @@ impl Session {
                     events,
                     fragment: watch.fragment,
                     past: revision <= watch.past,
-                    late: self.report.leaves_out(subscription),
+                    late: self.progress.report.leaves_out(subscription),
                 });
             }
         }
@@ -338,12 +334,12 @@ impl Session {
 
     /// If rights have changed, ends the watches that the client may no longer see.
     pub fn judge(&mut self) {
-        let Some(viewer) = self.viewer.clone() else { return };
+        let Some(Sight { viewer, watched, judged }) = &mut self.sight else { return };
         let known = (viewer.version(), viewer.is_asked());
-        if std::mem::replace(&mut self.judged, known) == known {
+        if mem::replace(judged, known) == known {
             return;
         }
-        let may = |id: &SubscriptionId| viewer.may_go_on(self.watched.get(id));
+        let may = |id: &SubscriptionId| viewer.may_go_on(watched.get(id));
         let mut over: Vec<_> = self.watches.keys().filter_map(|id| Some((*id, may(id).err()?))).collect();
         over.sort_unstable();
         over.into_iter().for_each(|(subscription, why)| self.end_for(subscription, why));
@@ -358,7 +354,9 @@ impl Session {
     }
 
     fn forget(&mut self, subscription: SubscriptionId) -> Option<Watch> {
-        self.watched.remove(&subscription);
+        if let Some(sight) = &mut self.sight {
+            sight.watched.remove(&subscription);
+        }
         self.watches.remove(&subscription)
     }
 
@@ -366,11 +364,11 @@ impl Session {
     /// has received everything, so it is repeated if it has not.
     fn leave(&mut self, subscription: SubscriptionId) -> Option<Watch> {
         let watch = self.forget(subscription)?;
-        if let Report::Held(revision, limit) = self.report
+        if let Report::Held(revision, limit) = self.progress.report
             && subscription < limit
             && watch.done < revision
         {
-            self.report_again = true;
+            self.progress.report_again = true;
             self.end_report(None);
         }
         Some(watch)
@@ -387,12 +385,17 @@ impl Session {
 
     /// The orders to carry out, in this order.
     pub fn take_orders(&mut self) -> Vec<Order> {
-        if !self.pending.is_empty() || !self.due.is_empty() {
+        if !self.pending.is_empty() || !self.progress.due.is_empty() {
             self.asked += 1;
             let (number, requests) = (self.asked, Vec::from(mem::take(&mut self.pending)));
-            self.notices |= !self.due.is_empty();
+            self.progress.notices |= !self.progress.due.is_empty();
             let begins = requests.iter().any(is_from_now);
-            self.questions.push_back(Question { number, requests, due: mem::take(&mut self.due), answer: None });
+            self.questions.push_back(Question {
+                number,
+                requests,
+                due: mem::take(&mut self.progress.due),
+                answer: None,
+            });
             self.orders.push(Order::Bound { question: number, begins });
         }
         mem::take(&mut self.orders)
@@ -463,8 +466,8 @@ impl Session {
         if request.start_revision < 0 {
             return Err(error::COMPACTED.message);
         }
-        if let Some(viewer) = &self.viewer {
-            viewer.may_begin(range)?;
+        if let Some(sight) = &self.sight {
+            sight.viewer.may_begin(range)?;
         }
         if range.is_empty() {
             return Err(EMPTY_RANGE);
@@ -498,8 +501,8 @@ impl Session {
         let subscription = SubscriptionId(self.names.fetch_add(1, Ordering::Relaxed));
         self.ids.insert(watch.id, Some(subscription));
         self.watches.insert(subscription, watch);
-        if self.viewer.as_ref().is_some_and(|viewer| viewer.is_asked()) {
-            self.watched.insert(subscription, wanted.range.clone());
+        if let Some(sight) = self.sight.as_mut().filter(|sight| sight.viewer.is_asked()) {
+            sight.watched.insert(subscription, wanted.range.clone());
         }
         self.orders.push(Order::Subscribe(subscription, wanted));
     }
@@ -526,7 +529,7 @@ impl Session {
 
     fn compacted(&mut self, subscription: SubscriptionId, begin: i64) {
         let Some(watch) = self.forget(subscription) else { return };
-        if !self.report.leaves_out(subscription) {
+        if !self.progress.report.leaves_out(subscription) {
             // It has not received what a report would claim.
             self.end_report(None);
         }

@@ -9,15 +9,27 @@
 //!
 //! What all groups store for members that are behind is limited as well.
 
-use super::group::{Group, Piece, Place};
+use super::group::Group;
+use super::tiling::{Piece, Place};
 use super::{Effect, Limits, Merge, Trouble, leave};
+
+/// What all groups hold together.
+#[derive(Default)]
+pub(super) struct Totals {
+    pub waiting_events: usize,
+    pub waiting_bytes: usize,
+    /// What is stored for members that are behind.
+    pub backlogs_bytes: usize,
+    /// Too many events wait, and no group can drop more. This many bytes must wait before that is checked again.
+    patience: usize,
+}
 
 impl Merge {
     /// Pauses pieces that have reached their cut, and resumes paused ones when the others have caught up.
     pub(super) fn go_on(&mut self, name: u64) {
         let Some(group) = self.groups.get(&name) else { return };
         let is_there = |piece: &Piece| piece.cut < i64::MAX && piece.reached(&self.streams) >= piece.cut;
-        let pieces = group.pieces().iter().enumerate();
+        let pieces = group.tiling.pieces().iter().enumerate();
         let there: Vec<(usize, i64)> =
             pieces.filter(|(_, piece)| is_there(piece)).map(|(index, piece)| (index, piece.cut)).collect();
         there.into_iter().for_each(|(index, cut)| self.pause(name, index, cut));
@@ -25,8 +37,8 @@ impl Merge {
         let others = group.reckon(&self.streams, true);
         let goes_on = |piece: &Piece| piece.place == Place::Paused && piece.frontier <= others;
         let waits = |piece: &Piece| piece.cut < i64::MAX || piece.place == Place::Paused && !goes_on(piece);
-        group.paused = group.pieces().iter().any(waits);
-        let pieces = group.pieces().iter().enumerate();
+        group.paused = group.tiling.pieces().iter().any(waits);
+        let pieces = group.tiling.pieces().iter().enumerate();
         let ready: Vec<usize> = pieces.filter(|(_, piece)| goes_on(piece)).map(|(index, _)| index).collect();
         ready.into_iter().for_each(|index| self.place_again(name, index, Trouble::None));
     }
@@ -34,7 +46,7 @@ impl Merge {
     /// Stops following a piece. It will receive everything after `cut` again.
     fn pause(&mut self, name: u64, index: usize, cut: i64) {
         let Some(group) = self.groups.get_mut(&name) else { return };
-        let piece = &group.pieces()[index];
+        let piece = &group.tiling.pieces()[index];
         leave(&mut self.streams, piece.place);
         let (old, id) = (piece.id, self.next_id);
         self.next_id += 1;
@@ -44,7 +56,7 @@ impl Merge {
         let start = piece.range.start.clone();
         self.pieces.remove(&old);
         self.pieces.insert(id, (name, start));
-        group.change(index, |piece| {
+        group.tiling.change(index, |piece| {
             (piece.id, piece.frontier, piece.place, piece.cut) = (id, cut, Place::Paused, i64::MAX);
         });
     }
@@ -61,28 +73,29 @@ impl Merge {
                 self.drop_half(name);
             }
         }
-        if self.waiting_bytes <= self.limits.total_bytes || self.waiting_bytes < self.patience {
+        if self.totals.waiting_bytes <= self.limits.total_bytes || self.totals.waiting_bytes < self.totals.patience {
             return;
         }
         // Frees a quarter, so that this is rarely necessary.
         for name in self.largest(|group| group.waiting_bytes) {
-            if self.waiting_bytes <= self.limits.total_bytes / 4 * 3 {
+            if self.totals.waiting_bytes <= self.limits.total_bytes / 4 * 3 {
                 break;
             }
             self.hand_over_at_once(name);
             self.drop_half(name);
         }
-        let is_still_over = self.waiting_bytes > self.limits.total_bytes;
-        self.patience = if is_still_over { self.waiting_bytes + self.waiting_bytes / 4 } else { 0 };
+        let is_still_over = self.totals.waiting_bytes > self.limits.total_bytes;
+        self.totals.patience =
+            if is_still_over { self.totals.waiting_bytes + self.totals.waiting_bytes / 4 } else { 0 };
     }
 
     /// Frees space if all groups together store too much for members that are behind: the groups that store the most park them.
     pub(super) fn shed_backlogs(&mut self) {
-        if self.backlogs_bytes <= self.limits.backlogs_bytes {
+        if self.totals.backlogs_bytes <= self.limits.backlogs_bytes {
             return;
         }
         for name in self.largest(Group::backlog_bytes) {
-            if self.backlogs_bytes <= self.limits.backlogs_bytes / 4 * 3 {
+            if self.totals.backlogs_bytes <= self.limits.backlogs_bytes / 4 * 3 {
                 break;
             }
             self.park_behind(name);
@@ -107,8 +120,8 @@ impl Merge {
             return;
         };
         (group.patience, group.paused) = (0, true);
-        self.waiting_events -= events - group.waiting_events;
-        self.waiting_bytes -= bytes - group.waiting_bytes;
+        self.totals.waiting_events -= events - group.waiting_events;
+        self.totals.waiting_bytes -= bytes - group.waiting_bytes;
         tracing::debug!(ahead = ahead.len(), events, "too many events wait for a piece that lags");
         ahead.into_iter().for_each(|index| self.pause(name, index, cut));
     }

@@ -1,7 +1,6 @@
 //! A watched range: the pieces that tile it, the events that wait for its frontier, and the members that receive them.
 //!
-//! - The pieces are disjoint, in key order, and cover the range (F3). Each has its own frontier. The group's frontier is the lowest of
-//!   them, and never decreases (R6).
+//! - Each piece has its own frontier ([`super::tiling`]). The group's frontier is the lowest of them, and never decreases (R6).
 //! - Events wait, by revision, until the frontier reaches them (H18). They are identified by (revision, sub-revision, key), so events that
 //!   a piece receives again after it was followed again are dropped (F4).
 //! - Events that members have not accepted yet are in the backlog, as long as that is small.
@@ -12,128 +11,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::StoreId;
 use braid_proto::key::{KeyRange, TAG_USER};
 use braid_proto::pb::RegionEvent;
-use braid_proto::world;
 use rustc_hash::FxHashMap;
 
 use super::keep::Copies;
 use super::pace::Handover;
 use super::stream::Stream;
+use super::tiling::{Place, Tiling};
 use super::waiting::{self, Waiting};
 use super::{Limits, Receiver, SubscriptionId};
-use crate::watch::Why;
 use crate::watch::batch::{Batch, Moment};
 
-/// Groups with more pieces than this keep a summary of their places.
-const SUMMARY_FROM: usize = 16;
 /// Memory for an event in addition to its keys and values.
 const EVENT_BYTES: usize = 128;
 /// Maximum number of revisions, and approximate size, of a batch.
 const BATCH_REVISIONS: usize = 1_024;
 const BATCH_BYTES: usize = 1 << 20;
-
-/// A part of a group's range in one region.
-#[derive(Debug)]
-pub struct Piece {
-    /// Identifies the current attempt to follow it, also on the stream from its store.
-    pub id: u64,
-    /// Its part of the range.
-    pub range: KeyRange,
-    /// Inclusive. All events up to here have been received. Does not include the frontier of its store.
-    pub frontier: i64,
-    /// How many attempts to follow it have failed in a row.
-    pub attempt: u32,
-    /// Where it is followed.
-    pub place: Place,
-    /// How long no store has been reporting on it.
-    pub silence: Silence,
-    /// Inclusive. Set if too many events were waiting: events above it are dropped, and received again when the group has reached it.
-    /// `i64::MAX` if nothing is dropped.
-    pub cut: i64,
-}
-
-/// The state of a piece that no store is reporting on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Silence {
-    /// How many checks in a row have found it so.
-    pub looks: u32,
-    /// The last known region of the piece.
-    pub region: RegionId,
-    /// The last known reason.
-    pub why: Why,
-}
-
-/// Where a piece is followed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// Its store is being looked up.
-    Nowhere,
-    /// It was ahead when too many events were waiting. It continues when the others have caught up.
-    Paused,
-    /// A follow was requested.
-    Asked {
-        /// From this store.
-        store: StoreId,
-        /// For what it has of this region.
-        region: RegionId,
-    },
-    /// The store is sending events.
-    Joined {
-        /// From this store.
-        store: StoreId,
-        /// What it has of this region.
-        region: RegionId,
-        /// The number of frontiers that the store had sent before. None of them counts (F2).
-        since: u64,
-    },
-}
-
-impl Place {
-    /// Whether no store is reporting, although one should.
-    fn is_silent(self) -> bool {
-        matches!(self, Place::Nowhere | Place::Asked { .. })
-    }
-
-    /// The store of the follow.
-    pub fn store(self) -> Option<StoreId> {
-        match self {
-            Place::Nowhere | Place::Paused => None,
-            Place::Asked { store, .. } | Place::Joined { store, .. } => Some(store),
-        }
-    }
-
-    /// The region of the follow.
-    pub fn region(self) -> Option<RegionId> {
-        match self {
-            Place::Nowhere | Place::Paused => None,
-            Place::Asked { region, .. } | Place::Joined { region, .. } => Some(region),
-        }
-    }
-}
-
-impl Piece {
-    /// Whether the last frontier of its store applies to it.
-    pub fn is_settled(&self, streams: &FxHashMap<StoreId, Stream>) -> bool {
-        match self.place {
-            Place::Joined { store, since, .. } => streams.get(&store).is_some_and(|stream| stream.count > since),
-            _ => false,
-        }
-    }
-
-    /// Its frontier, including its store's as far as nothing was dropped.
-    pub fn reached(&self, streams: &FxHashMap<StoreId, Stream>) -> i64 {
-        let reached = match self.place {
-            Place::Joined { store, region, since } => match streams.get(&store) {
-                Some(stream) if stream.count > since => self.frontier.max(stream.frontier_of(region, self.id)),
-                _ => self.frontier,
-            },
-            _ => self.frontier,
-        };
-        reached.min(self.cut)
-    }
-}
 
 /// A subscription in a group.
 pub struct Member {
@@ -181,14 +76,6 @@ struct Delivery {
     bytes: usize,
 }
 
-/// The places of the pieces of a large group, once all are settled.
-struct Summary {
-    /// Region and index, sorted.
-    regions: Vec<(RegionId, usize)>,
-    /// The ids of the follows, sorted.
-    follows: Vec<u64>,
-}
-
 /// The watches on one range.
 pub struct Group {
     /// The range.
@@ -219,14 +106,8 @@ pub struct Group {
     pub waiting_events: usize,
     /// Their size in bytes.
     pub waiting_bytes: usize,
-    pieces: Vec<Piece>,
-    /// The number of pieces that no store is reporting on.
-    silent: usize,
-    /// The number of pieces followed at each store.
-    stores: Vec<(StoreId, usize)>,
-    summary: Option<Box<Summary>>,
-    /// Index of a piece that limited the frontier in the last computation. Only a hint where to start.
-    holder: usize,
+    /// The pieces that cover the range.
+    pub tiling: Tiling,
     waiting: BTreeMap<i64, Waiting>,
     backlog: Option<Box<Backlog>>,
 }
@@ -234,10 +115,8 @@ pub struct Group {
 impl Group {
     /// A group for events above `frontier`, with a single piece that has no place yet.
     pub fn new(range: KeyRange, prev_kv: bool, frontier: i64, piece: u64) -> Self {
-        let silence = Silence { looks: 0, region: RegionId::INVALID, why: Why::Sought };
-        let (attempt, place, cut) = (0, Place::Nowhere, i64::MAX);
-        let whole = Piece { id: piece, range: range.clone(), frontier, attempt, place, silence, cut };
         Self {
+            tiling: Tiling::new(range.clone(), frontier, piece),
             range,
             prev_kv,
             private: false,
@@ -252,164 +131,19 @@ impl Group {
             patience: 0,
             waiting_events: 0,
             waiting_bytes: 0,
-            pieces: vec![whole],
-            silent: 1,
-            stores: Vec::new(),
-            summary: None,
-            holder: 0,
             waiting: BTreeMap::new(),
             backlog: None,
         }
     }
 
-    /// The pieces.
-    pub fn pieces(&self) -> &[Piece] {
-        &self.pieces
-    }
-
-    /// The piece that starts at `start`, if its current id is `id`.
-    pub fn find(&self, start: &[u8], id: u64) -> Option<usize> {
-        let index = self.pieces.binary_search_by(|piece| piece.range.start[..].cmp(start)).ok()?;
-        (self.pieces[index].id == id).then_some(index)
-    }
-
-    /// Changes a piece, including its place, but not its range.
-    pub fn change(&mut self, index: usize, change: impl FnOnce(&mut Piece)) {
-        let (before, was_silent) = (self.pieces[index].place.store(), self.pieces[index].place.is_silent());
-        change(&mut self.pieces[index]);
-        let (after, is_silent) = (self.pieces[index].place.store(), self.pieces[index].place.is_silent());
-        self.silent = self.silent + usize::from(is_silent) - usize::from(was_silent);
-        self.summary = None;
-        if before != after {
-            before.into_iter().for_each(|store| self.count_out(store));
-            after.into_iter().for_each(|store| self.count_in(store));
-        }
-    }
-
-    /// Replaces a piece by `tiles`, which cover the same keys.
-    pub fn retile(&mut self, index: usize, tiles: Vec<Piece>) {
-        self.pieces[index].place.store().into_iter().for_each(|store| self.count_out(store));
-        self.silent -= usize::from(self.pieces[index].place.is_silent());
-        for tile in &tiles {
-            self.silent += usize::from(tile.place.is_silent());
-            tile.place.store().into_iter().for_each(|store| self.count_in(store));
-        }
-        self.summary = None;
-        if let [_] = tiles[..] {
-            self.pieces[index] = tiles.into_iter().next().expect("there is one");
-        } else {
-            self.pieces.splice(index..=index, tiles);
-        }
-    }
-
-    /// Whether there is a piece that no store is reporting on.
-    pub fn is_silent(&self) -> bool {
-        self.silent > 0
-    }
-
-    /// The pieces that no store is reporting on.
-    pub fn silent(&self) -> impl Iterator<Item = &Piece> {
-        let any = if self.silent > 0 { &self.pieces[..] } else { &[] };
-        any.iter().filter(|piece| piece.place.is_silent())
-    }
-
-    /// Counts a check of the pieces that no store is reporting on.
-    pub fn count_look(&mut self) {
-        let any = if self.silent > 0 { &mut self.pieces[..] } else { &mut [] };
-        any.iter_mut().filter(|piece| piece.place.is_silent()).for_each(|piece| piece.silence.looks += 1);
-    }
-
-    /// The stores of its pieces.
-    pub fn stores(&self) -> impl Iterator<Item = StoreId> {
-        self.stores.iter().map(|(store, _)| *store)
-    }
-
-    fn count_in(&mut self, store: StoreId) {
-        match self.stores.iter_mut().find(|(known, _)| *known == store) {
-            Some((_, count)) => *count += 1,
-            None => self.stores.push((store, 1)),
-        }
-    }
-
-    fn count_out(&mut self, store: StoreId) {
-        let Some(index) = self.stores.iter().position(|(known, _)| *known == store) else { return };
-        self.stores[index].1 -= 1;
-        if self.stores[index].1 == 0 {
-            self.stores.swap_remove(index);
-        }
-    }
-
-    /// The lowest frontier of all pieces; without paused ones if `running`. If it is not above the group's own frontier, the frontier of
-    /// some piece that is not.
-    ///
-    /// It starts with the piece that limited the frontier last time, and ends at the first one that does. So while many pieces join one
-    /// after the other, most computations look at a single piece.
+    /// How far its pieces are, without paused ones if `running`. See [`Tiling::reckon`].
     pub fn reckon(&mut self, streams: &FxHashMap<StoreId, Stream>, running: bool) -> i64 {
-        if self.summary.is_some() {
-            return self.reckon_by_store(streams);
-        }
-        let (mut least, mut settled) = (i64::MAX, self.pieces.len() > SUMMARY_FROM);
-        let from = self.holder.min(self.pieces.len());
-        for index in (from..self.pieces.len()).chain(0..from) {
-            let piece = &self.pieces[index];
-            if running && piece.place == Place::Paused || piece.place.is_silent() && world::breaks("F3") {
-                settled = false;
-                continue;
-            }
-            let reached = piece.reached(streams);
-            if reached <= self.frontier {
-                self.holder = index;
-                return reached;
-            }
-            least = least.min(reached);
-            settled &= piece.is_settled(streams) && piece.cut == i64::MAX;
-        }
-        if settled {
-            self.summarise();
-        }
-        least
-    }
-
-    /// The same when every piece is settled, so that its store's frontier applies to it. The cost depends on the number of stores and
-    /// lagging regions, not of pieces.
-    fn reckon_by_store(&self, streams: &FxHashMap<StoreId, Stream>) -> i64 {
-        let Some(summary) = &self.summary else { return self.frontier };
-        let mut least = i64::MAX;
-        for (store, _) in &self.stores {
-            let Some(stream) = streams.get(store) else { return self.frontier };
-            least = least.min(stream.frontier);
-            for (region, revision) in stream.lower.iter().filter(|(_, revision)| **revision < stream.frontier) {
-                let first = summary.regions.partition_point(|(known, _)| known < region);
-                let here = summary.regions[first..].iter().take_while(|(known, _)| known == region);
-                if here.into_iter().any(|(_, index)| self.pieces[*index].place.store() == Some(*store)) {
-                    least = least.min(*revision);
-                }
-            }
-            for (follow, revision) in &stream.late {
-                if summary.follows.binary_search(follow).is_ok() {
-                    least = least.min(*revision);
-                }
-            }
-        }
-        least
-    }
-
-    fn summarise(&mut self) {
-        let region = |piece: &Piece| match piece.place {
-            Place::Joined { region, .. } => Some(region),
-            _ => None,
-        };
-        let pieces = self.pieces.iter().enumerate();
-        let mut regions: Vec<_> = pieces.filter_map(|(index, piece)| Some((region(piece)?, index))).collect();
-        regions.sort_unstable();
-        let mut follows: Vec<u64> = self.pieces.iter().map(|piece| piece.id).collect();
-        follows.sort_unstable();
-        self.summary = Some(Box::new(Summary { regions, follows }));
+        self.tiling.reckon(streams, running, self.frontier)
     }
 
     /// Adds events of one revision, received by the piece at `index`. Returns true if at least one of them is now waiting.
     pub fn hold(&mut self, index: usize, revision: i64, events: &[RegionEvent]) -> bool {
-        let range = &self.pieces[index].range;
+        let range = &self.tiling.pieces()[index].range;
         let mut news = false;
         for region_event in events {
             let Some(event) = &region_event.event else { continue };
@@ -478,21 +212,21 @@ impl Group {
         if later.is_empty() {
             return None;
         }
-        let mut dropped = vec![false; self.pieces.len()];
+        let mut dropped = vec![false; self.tiling.pieces().len()];
         for event in later.values().flat_map(Waiting::events) {
             let key = waiting::key(event);
-            let behind = self.pieces.partition_point(|piece| starts_at_or_before(&piece.range.start, key));
+            let behind = self.tiling.pieces().partition_point(|piece| starts_at_or_before(&piece.range.start, key));
             dropped[behind.saturating_sub(1)] = true;
             self.waiting_events -= 1;
             self.waiting_bytes -= size(event);
         }
         let mut ahead = Vec::new();
         for index in (0..dropped.len()).filter(|index| dropped[*index]) {
-            let piece = &self.pieces[index];
+            let piece = &self.tiling.pieces()[index];
             if piece.reached(streams) > cut {
                 ahead.push(index);
             } else if let Place::Joined { .. } = piece.place {
-                self.change(index, |piece| piece.cut = cut);
+                self.tiling.change(index, |piece| piece.cut = cut);
             }
             // Other pieces receive everything above their frontier when they are followed again.
         }

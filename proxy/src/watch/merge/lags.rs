@@ -36,7 +36,8 @@ impl Merge {
                 *found = (reached, why);
             }
         };
-        for piece in self.silent.iter().filter_map(|name| self.groups.get(name)).flat_map(|group| group.silent()) {
+        for piece in self.silent.iter().filter_map(|name| self.groups.get(name)).flat_map(|group| group.tiling.silent())
+        {
             note(piece.silence.region, piece.frontier, piece.silence.why);
         }
         for stream in self.streams.values() {
@@ -45,7 +46,7 @@ impl Merge {
                 // If one watch is catching up in a region, other watches are not affected.
                 if let Some((name, index)) = self.find(*follow)
                     && let Some(group) = self.groups.get(&name).filter(|group| !group.private)
-                    && let Some(region) = group.pieces()[index].place.region()
+                    && let Some(region) = group.tiling.pieces()[index].place.region()
                 {
                     note(region, *reached, Why::Unfinished);
                 }

@@ -21,7 +21,7 @@ impl Merge {
     pub(super) fn look_for_leaders(&mut self) {
         for name in &self.silent {
             if let Some(group) = self.groups.get_mut(name) {
-                group.count_look();
+                group.tiling.count_look();
             }
         }
     }
@@ -32,7 +32,7 @@ impl Merge {
         let is_so = |id: &&SubscriptionId| match self.homes.get(*id) {
             Some(Home::Group(name)) if self.silent.contains(name) => self.groups.get(name).is_some_and(|group| {
                 // A store that refuses because it has no lease is the leader.
-                let mut silent = group.silent().map(|piece| piece.silence);
+                let mut silent = group.tiling.silent().map(|piece| piece.silence);
                 silent.any(|silence| u64::from(silence.looks) >= looks_min && silence.why != Why::NoLease)
             }),
             _ => false,

@@ -440,7 +440,7 @@ fn where_too_much_is_stored_in_all_the_groups_that_store_most_drop_it() {
     assert_eq!(quick.lines(), ["101 b"]);
     little.give_room(1);
     script.merge.resume(SubscriptionId(2), 102);
-    assert_eq!((little.lines(), script.merge.backlogs_bytes), (vec!["101 b".to_owned()], 0));
+    assert_eq!((little.lines(), script.merge.totals.backlogs_bytes), (vec!["101 b".to_owned()], 0));
     much.give_room(2);
     script.merge.resume(SubscriptionId(3), 102);
     assert!(much.lines().is_empty(), "nothing is stored for it any more");
@@ -516,7 +516,7 @@ fn where_too_much_waits_in_all_the_groups_that_hold_most_drop_it() {
     script.merge.events(S2, &region_events(&[two, alone], 101, &[(0, "m")]));
     for revision in 102..=1_000 {
         script.merge.events(S2, &region_events(&[two], revision, &[(0, "n")]));
-        assert!(script.merge.waiting_bytes <= limits.total_bytes);
+        assert!(script.merge.totals.waiting_bytes <= limits.total_bytes);
     }
     script.collect();
     assert!(script.places().is_empty());

@@ -12,8 +12,22 @@ use super::{NO_WATCH, Order, Purpose, Session};
 use crate::watch::SubscriptionId;
 use crate::watch::wire::Response;
 
+/// The notifications and the report that a stream is preparing.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// Watches that are due for a notification, and for which no bound was requested yet.
+    pub due: Vec<SubscriptionId>,
+    /// Whether notifications are being prepared.
+    pub notices: bool,
+    pub report: Report,
+    /// Whether a report was requested while another one was being prepared.
+    pub report_again: bool,
+}
+
 /// The state of a report on all watches.
+#[derive(Default)]
 pub(super) enum Report {
+    #[default]
     None,
     /// Waits for the watches to reach this revision. Only those with subscriptions below the second value count.
     Waiting(i64, SubscriptionId),
@@ -38,8 +52,10 @@ impl Session {
         }
         match purpose {
             Purpose::Notices => self.send_notices(subscriptions),
-            Purpose::Report if matches!(self.report, Report::Waiting(at, _) if at == revision) => self.advance_report(),
-            Purpose::HeldReport if matches!(self.report, Report::Held(at, _) if at == revision) => {
+            Purpose::Report if matches!(self.progress.report, Report::Waiting(at, _) if at == revision) => {
+                self.advance_report()
+            }
+            Purpose::HeldReport if matches!(self.progress.report, Report::Held(at, _) if at == revision) => {
                 self.advance_report()
             }
             // Its report is already over.
@@ -49,21 +65,21 @@ impl Session {
 
     /// Progress notifications are due.
     pub fn notices_due(&mut self) {
-        if self.notices || !self.due.is_empty() {
+        if self.progress.notices || !self.progress.due.is_empty() {
             return;
         }
         for (subscription, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.notify) {
             if mem::replace(&mut watch.idle, true) {
-                self.due.push(*subscription);
+                self.progress.due.push(*subscription);
             }
         }
         // Replaces the random order of the hash map by the order of creation.
-        self.due.sort_unstable();
+        self.progress.due.sort_unstable();
     }
 
     fn send_notices(&mut self, reached: &[SubscriptionId]) {
-        self.notices = false;
-        if matches!(self.report, Report::Held(..)) {
+        self.progress.notices = false;
+        if matches!(self.progress.report, Report::Held(..)) {
             // They would be sent after the report, which covers more. A watch without a notification stays idle until the next round.
             return;
         }
@@ -80,15 +96,15 @@ impl Session {
     /// The client requests a report on all its watches. `revision` is a bound taken since. As in etcd, there is no response while a watch
     /// has not started yet, or was ended by a compaction and not cancelled since.
     pub(super) fn request_report(&mut self, revision: i64) {
-        if !matches!(self.report, Report::None) {
-            self.report_again = true;
+        if !matches!(self.progress.report, Report::None) {
+            self.progress.report_again = true;
             return;
         }
         let ended = self.compacted > 0;
         if ended || self.watches.is_empty() || self.watches.values().any(|watch| watch.start > revision) {
             return;
         }
-        self.report = Report::Waiting(revision, self.next_name());
+        self.progress.report = Report::Waiting(revision, self.next_name());
         self.order_reach(Purpose::Report, revision);
     }
 
@@ -103,7 +119,7 @@ impl Session {
     }
 
     fn advance_report(&mut self) {
-        match self.report {
+        match self.progress.report {
             Report::None => {}
             Report::Waiting(revision, limit) if self.lags(revision, limit) => self.end_report(None),
             Report::Waiting(revision, _) => {
@@ -115,7 +131,7 @@ impl Session {
                 if self.watches.values().any(|watch| watch.start > revision) {
                     return self.end_report(None);
                 }
-                self.report = Report::Held(revision, self.next_name());
+                self.progress.report = Report::Held(revision, self.next_name());
                 self.outbox.hold(revision);
                 self.order_reach(Purpose::HeldReport, revision);
             }
@@ -133,14 +149,14 @@ impl Session {
 
     /// Ends the current report, with or without a response. In the latter case, the client asks again.
     pub(super) fn end_report(&mut self, revision: Option<i64>) {
-        if matches!(self.report, Report::None) {
+        if matches!(self.progress.report, Report::None) {
             return;
         }
-        self.report = Report::None;
+        self.progress.report = Report::None;
         let revision = revision.filter(|_| !self.watches.is_empty());
         let report = revision.map(|revision| Response { watch_id: NO_WATCH, revision, ..Default::default() });
         self.outbox.release(report);
-        if mem::take(&mut self.report_again) {
+        if mem::take(&mut self.progress.report_again) {
             self.pending.push_back(RequestUnion::ProgressRequest(Default::default()));
         }
     }

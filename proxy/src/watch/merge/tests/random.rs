@@ -625,7 +625,7 @@ fn run(seeds: u64, lies: bool) -> Outcome {
             ids.into_iter().for_each(|id| world.merge.unsubscribe(id));
             assert_eq!((world.merge.counts().groups, world.merge.counts().watches), (0, 0));
             assert!(world.merge.pieces.is_empty(), "pieces of no group");
-            assert_eq!(world.merge.backlogs_bytes, 0, "no group is left that stores anything");
+            assert_eq!(world.merge.totals.backlogs_bytes, 0, "no group is left that stores anything");
             outcome
         });
         match outcome {
