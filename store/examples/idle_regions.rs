@@ -8,22 +8,18 @@
 #![allow(unsafe_code, reason = "an allocator that counts is one by an unsafe trait")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, TransportConfig};
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
-use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::user_key;
-use braid_proto::pb::region_store_server::RegionStore;
-use braid_proto::pb::{CreateRegionsRequest, Domain, NumberAnswer, NumberRequest, Peer, Region, RegionEpoch};
-use braid_proto::service::NumberService;
-use braid_store::{SpaceLimits, Store, StoreConfig};
-use braid_store_client::RegionClient;
-use tempfile::TempDir;
+use braid_proto::pb::{Peer, Region, RegionEpoch};
+use braid_store::Store;
 
-const CLUSTER: ClusterId = ClusterId(80);
+use support::{Site, UNLIMITED, close_all, create_regions};
+
+#[path = "../tests/support.rs"]
+mod support;
+
 const STORES: u64 = 3;
 /// Time between two checks of the heap. It has settled when it is the same, within one per cent, after this many checks.
 const LOOK: Duration = Duration::from_millis(500);
@@ -52,16 +48,6 @@ unsafe impl GlobalAlloc for Counting {
         self.pieces.fetch_sub(1, Ordering::Relaxed);
         // SAFETY: the caller guarantees what the system's allocator requires.
         unsafe { System.dealloc(at, layout) }
-    }
-}
-
-/// A sequencer that always leads.
-struct Counter(AtomicI64);
-
-impl NumberService for Counter {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
-        let base = self.0.fetch_add(i64::from(request.count), Ordering::SeqCst);
-        NumberAnswer { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
     }
 }
 
@@ -99,36 +85,6 @@ impl Held {
     }
 }
 
-async fn open(id: u64, dir: &TempDir, numbers: &Arc<Counter>, registry: &LocalRegistry) -> Store {
-    let addresses = AddressBook::default();
-    let runtime = tokio::runtime::Handle::current();
-    let config = TransportConfig::default();
-    let transport = GrpcTransport::new(runtime, CLUSTER, addresses.clone(), registry.clone(), config);
-    // There is no placement at this address: heartbeats fail, and nothing else needs it.
-    let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()]));
-    let local = Arc::clone(numbers) as Arc<dyn NumberService>;
-    let numbers = Numbers::start(NumbersConfig::new(id, CLUSTER.0), Arc::clone(&placement), Some(local));
-    let config = StoreConfig {
-        dir: dir.path().join("store"),
-        cluster_id: CLUSTER,
-        store_id: StoreId(id),
-        workers: 1,
-        block_cache_bytes: 8 << 20,
-        record_cache_bytes: 1 << 20,
-        memtable_bytes: 8 << 20,
-        log_purge_bytes: 64 << 20,
-        log_keep_entries: 10_000,
-        log_keep_bytes: 64 << 20,
-        snapshot_bytes_per_second: 0,
-        space: SpaceLimits { quota_bytes: 0, free_bytes_min: 0 },
-    };
-    let cluster = RegionClient::connect(CLUSTER, Arc::clone(&placement));
-    let store = Store::open(config, placement, numbers, cluster, Arc::new(transport), addresses).await;
-    let store = store.expect("a store");
-    registry.register(Domain::Store, id, store.inbound());
-    store
-}
-
 /// Regions with ids from `first`. Each is led by another store than the one before.
 fn regions(first: u64, count: u64) -> Vec<Region> {
     let key = |id: u64| user_key(format!("idle/{id:012}").as_bytes());
@@ -150,10 +106,7 @@ async fn create(stores: &[Store], regions: &[Region]) {
     for campaigns in [false, true] {
         for store in stores {
             let first = |region: &&Region| (region.peers[0].store_id == store.store_id().0) == campaigns;
-            let regions = regions.iter().filter(first).cloned().collect();
-            let request = CreateRegionsRequest { cluster_id: CLUSTER.0, regions };
-            let answer = store.service().create_regions(tonic::Request::new(request)).await;
-            assert_eq!(answer.expect("an answer").into_inner().failed, "");
+            create_regions(store, regions.iter().filter(first).cloned().collect()).await;
         }
     }
 }
@@ -161,12 +114,11 @@ async fn create(stores: &[Store], regions: &[Region]) {
 #[tokio::main]
 async fn main() {
     let count = std::env::args().nth(1).map_or(2_000, |count| count.parse().expect("a number of regions"));
-    let numbers = Arc::new(Counter(AtomicI64::new(1)));
-    let registry = LocalRegistry::default();
+    let site = Site::new(UNLIMITED);
     let (mut stores, mut dirs) = (Vec::new(), Vec::new());
     for id in 1..=STORES {
         let dir = tempfile::tempdir().expect("a temporary folder");
-        stores.push(open(id, &dir, &numbers, &registry).await);
+        stores.push(site.open(id, &dir).await.0);
         dirs.push(dir);
     }
     // The first few regions allocate what all of them share.
@@ -180,7 +132,5 @@ async fn main() {
     println!("{:>8} bytes of heap a replica", (after.bytes - before.bytes) / replicas);
     println!("{:>8} allocations a replica", (after.pieces - before.pieces) / replicas);
     println!("{:>8} bytes resident a replica", after.resident.saturating_sub(before.resident) / replicas);
-    for store in stores {
-        store.close().await;
-    }
+    close_all(stores);
 }

@@ -2,117 +2,61 @@
 //! proxy would.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, TransportConfig};
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare, request_op,
 };
-use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::user_key;
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
-    CreateRegionsRequest, Domain, HashRequest, NumberAnswer, NumberRequest, Peer, ReadRequest, Refusal, Region,
-    RegionEpoch, RegionRequest, RegionResponse, SplitRegionRequest, TransferLeaderRequest, refusal, region_request,
-    region_response,
+    Domain, HashRequest, Peer, ReadRequest, Refusal, Region, RegionEpoch, RegionRequest, RegionResponse,
+    SplitRegionRequest, TransferLeaderRequest, refusal, region_request, region_response,
 };
-use braid_proto::service::NumberService;
-use braid_store::{SpaceLimits, Store, StoreConfig};
-use braid_store_client::RegionClient;
-use futures::future::join_all;
+use braid_store::{SpaceLimits, Store};
 use tempfile::TempDir;
-use tokio::runtime::Handle;
-use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
-const CLUSTER: ClusterId = ClusterId(77);
+use crate::support::{Site, UNLIMITED, close_all, create_regions};
+
 const DEADLINE: Duration = Duration::from_secs(20);
-
-/// A sequencer that always leads.
-struct Counter(AtomicI64);
-
-impl NumberService for Counter {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
-        let base = self.0.fetch_add(i64::from(request.count), Ordering::SeqCst);
-        NumberAnswer { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
-    }
-}
 
 struct Cluster {
     dirs: Vec<TempDir>,
     stores: Vec<Option<Store>>,
-    numbers: Arc<Counter>,
-    registry: LocalRegistry,
-    space: SpaceLimits,
+    site: Site,
 }
 
-/// Closes the stores first, because a store whose folder disappears ends the whole process.
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let close = join_all(self.stores.iter_mut().filter_map(Option::take).map(Store::close));
-        block_in_place(|| Handle::current().block_on(close));
+        close_all(self.stores.iter_mut().filter_map(Option::take));
     }
 }
 
 impl Cluster {
     async fn start() -> Self {
-        Self::start_with(SpaceLimits { quota_bytes: 0, free_bytes_min: 0 }).await
+        Self::start_with(UNLIMITED).await
     }
 
     async fn start_with(space: SpaceLimits) -> Self {
         let dirs = (0..3).map(|_| tempfile::tempdir().expect("a temporary folder")).collect();
-        let mut cluster = Self {
-            dirs,
-            stores: vec![None, None, None],
-            numbers: Arc::new(Counter(AtomicI64::new(1))),
-            registry: LocalRegistry::default(),
-            space,
-        };
+        let mut cluster = Self { dirs, stores: vec![None, None, None], site: Site::new(space) };
         for id in 1..=3 {
             cluster.open(id).await;
         }
         for id in [2, 3, 1] {
-            let request = CreateRegionsRequest { cluster_id: CLUSTER.0, regions: vec![whole()] };
-            let answer = cluster.store(id).service().create_regions(tonic::Request::new(request)).await;
-            assert_eq!(answer.expect("an answer").into_inner().failed, "");
+            create_regions(cluster.store(id), vec![whole()]).await;
         }
         cluster
     }
 
     async fn open(&mut self, id: u64) {
-        let addresses = AddressBook::default();
-        let runtime = Handle::current();
-        let transport =
-            GrpcTransport::new(runtime, CLUSTER, addresses.clone(), self.registry.clone(), TransportConfig::default());
-        // There is no placement at this address: heartbeats fail, and nothing else needs it.
-        let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()]));
-        let local = Arc::clone(&self.numbers) as Arc<dyn NumberService>;
-        let numbers = Numbers::start(NumbersConfig::new(id, CLUSTER.0), Arc::clone(&placement), Some(local));
-        let config = StoreConfig {
-            dir: self.dirs[id as usize - 1].path().join("store"),
-            cluster_id: CLUSTER,
-            store_id: StoreId(id),
-            workers: 1,
-            block_cache_bytes: 8 << 20,
-            record_cache_bytes: 1 << 20,
-            memtable_bytes: 8 << 20,
-            log_purge_bytes: 64 << 20,
-            log_keep_entries: 10_000,
-            log_keep_bytes: 64 << 20,
-            snapshot_bytes_per_second: 0,
-            space: self.space,
-        };
-        let cluster = RegionClient::connect(CLUSTER, Arc::clone(&placement));
-        let store =
-            Store::open(config, placement, numbers, cluster, Arc::new(transport), addresses).await.expect("a store");
-        self.registry.register(Domain::Store, id, store.inbound());
+        let (store, _) = self.site.open(id, &self.dirs[id as usize - 1]).await;
         self.stores[id as usize - 1] = Some(store);
     }
 
     async fn close(&mut self, id: u64) {
-        self.registry.unregister(Domain::Store, id);
+        self.site.registry.unregister(Domain::Store, id);
         self.stores[id as usize - 1].take().expect("an open store").shutdown().await;
     }
 

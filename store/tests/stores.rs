@@ -10,5 +10,6 @@ mod peers;
 mod reads;
 mod regions;
 mod revocations;
+mod support;
 mod transactions;
 mod watch;

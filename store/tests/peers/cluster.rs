@@ -1,33 +1,26 @@
 //! Four stores in one process, with real raft, RocksDB and fsync. Region 1 begins on the first three. Requests always have its first epoch.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, TransportConfig};
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::etcd::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, compare, request_op,
 };
-use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::id::StoreId;
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, Domain, NumberAnswer, NumberRequest, Peer,
-    ReadRequest, Refusal, Region, RegionEpoch, RegionRequest, TransferLeaderRequest, refusal, region_request,
-    region_response,
+    ChangePeersRequest, ChangePeersResponse, Peer, ReadRequest, Refusal, Region, RegionEpoch, RegionRequest,
+    TransferLeaderRequest, refusal, region_request, region_response,
 };
-use braid_proto::service::NumberService;
-use braid_store::{RegionStoreService, SpaceLimits, Store, StoreConfig};
+use braid_store::{RegionStoreService, Store};
 use braid_store_client::RegionClient;
 use bytes::Bytes;
-use futures::future::join_all;
 use tempfile::TempDir;
-use tokio::runtime::Handle;
-use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
-const CLUSTER: ClusterId = ClusterId(79);
+use crate::support::{Site, UNLIMITED, close_all, create_regions};
+
 /// Time limit for whatever must happen.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 /// Time between two checks of a condition.
@@ -37,16 +30,6 @@ pub const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 /// Stores of the cluster.
 pub const STORES: u64 = 4;
 
-/// A sequencer that always leads.
-struct Counter(AtomicI64);
-
-impl NumberService for Counter {
-    fn number(&self, request: &NumberRequest) -> NumberAnswer {
-        let base = self.0.fetch_add(i64::from(request.count), Ordering::SeqCst);
-        NumberAnswer { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
-    }
-}
-
 /// See the module documentation.
 pub struct Cluster {
     stores: Vec<Store>,
@@ -55,23 +38,19 @@ pub struct Cluster {
     _dirs: Vec<TempDir>,
 }
 
-/// Closes the stores first, because a store whose folder disappears ends the whole process.
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let close = join_all(self.stores.drain(..).map(Store::close));
-        block_in_place(|| Handle::current().block_on(close));
+        close_all(self.stores.drain(..));
     }
 }
 
 impl Cluster {
     pub async fn start() -> Self {
-        let numbers = Arc::new(Counter(AtomicI64::new(1)));
-        let registry = LocalRegistry::default();
+        let site = Site::new(UNLIMITED);
         let mut cluster = Self { stores: Vec::new(), ways: Vec::new(), _dirs: Vec::new() };
         for id in 1..=STORES {
             let dir = tempfile::tempdir().expect("a temporary folder");
-            let (store, way) = open(id, &dir, &numbers, &registry).await;
-            registry.register(Domain::Store, id, store.inbound());
+            let (store, way) = site.open(id, &dir).await;
             cluster.stores.push(store);
             cluster.ways.push(way);
             cluster._dirs.push(dir);
@@ -79,9 +58,7 @@ impl Cluster {
         let peers = (1..=3).map(|store| Peer::voter(10 + store, store)).collect();
         let whole = Region { id: 1, epoch: Some(EPOCH), peers, ..Default::default() };
         for id in [2, 3, 1] {
-            let request = CreateRegionsRequest { cluster_id: CLUSTER.0, regions: vec![whole.clone()] };
-            let answer = cluster.service(id).create_regions(tonic::Request::new(request)).await;
-            assert_eq!(answer.expect("an answer").into_inner().failed, "");
+            create_regions(cluster.store(id), vec![whole.clone()]).await;
         }
         cluster
     }
@@ -252,34 +229,6 @@ impl Cluster {
             sleep(LOOK).await;
         }
     }
-}
-
-async fn open(id: u64, dir: &TempDir, numbers: &Arc<Counter>, registry: &LocalRegistry) -> (Store, Arc<RegionClient>) {
-    let addresses = AddressBook::default();
-    let runtime = Handle::current();
-    let config = TransportConfig::default();
-    let transport = GrpcTransport::new(runtime, CLUSTER, addresses.clone(), registry.clone(), config);
-    // There is no placement at this address: heartbeats fail, and nothing else needs it.
-    let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()]));
-    let local = Arc::clone(numbers) as Arc<dyn NumberService>;
-    let numbers = Numbers::start(NumbersConfig::new(id, CLUSTER.0), Arc::clone(&placement), Some(local));
-    let config = StoreConfig {
-        dir: dir.path().join("store"),
-        cluster_id: CLUSTER,
-        store_id: StoreId(id),
-        workers: 1,
-        block_cache_bytes: 8 << 20,
-        record_cache_bytes: 1 << 20,
-        memtable_bytes: 8 << 20,
-        log_purge_bytes: 64 << 20,
-        log_keep_entries: 10_000,
-        log_keep_bytes: 64 << 20,
-        snapshot_bytes_per_second: 0,
-        space: SpaceLimits { quota_bytes: 0, free_bytes_min: 0 },
-    };
-    let way = RegionClient::connect(CLUSTER, Arc::clone(&placement));
-    let store = Store::open(config, placement, numbers, Arc::clone(&way), Arc::new(transport), addresses).await;
-    (store.expect("a store"), way)
 }
 
 pub fn text(text: &str) -> Bytes {

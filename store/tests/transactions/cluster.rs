@@ -4,32 +4,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, TransportConfig};
-use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
-use braid_proto::id::{ClusterId, StoreId};
+use braid_host::transport::LocalRegistry;
+use braid_placement_client::{Numbers, NumbersConfig};
+use braid_proto::id::StoreId;
 use braid_proto::key::user_key;
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
-    CreateRegionsRequest, Domain, FrontierRequest, MergeRegionRequest, MergeRegionResponse, Peer, Region, RegionEpoch,
-    RegionRequest, SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest, refusal, region_request,
-    region_response,
+    Domain, FrontierRequest, MergeRegionRequest, MergeRegionResponse, Peer, Region, RegionEpoch, RegionRequest,
+    SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest, refusal, region_request, region_response,
 };
 use braid_proto::service::{NumberService, RegionService};
-use braid_store::{RegionStoreService, SpaceLimits, Store, StoreConfig};
+use braid_store::{RegionStoreService, Store};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::Ask;
 use braid_store_client::route::Route;
-use futures::future::join_all;
 use tempfile::TempDir;
-use tokio::runtime::Handle;
-use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
 use super::faults::{CLIENT, Faults, Link, Wire};
 use super::sequencer::Sequencer;
+use crate::support::{CLUSTER, UNLIMITED, close_all, config, create_regions, nobody, transport};
 
-const CLUSTER: ClusterId = ClusterId(78);
 /// How long the cluster may take to reach the state that a test needs at its start.
 const DEADLINE: Duration = Duration::from_secs(20);
 /// How long a store asks for a number before it gives up: long enough for every hiccup, short enough for a test.
@@ -61,13 +57,11 @@ pub struct Cluster {
     opened: u64,
 }
 
-/// Closes the stores first, because a store whose folder disappears ends the whole process.
 impl Drop for Cluster {
     fn drop(&mut self) {
         let open: Vec<Open> = self.stores.iter_mut().filter_map(Option::take).collect();
         open.iter().for_each(|open| open.numbers.stop());
-        let close = join_all(open.into_iter().map(|open| open.store.close()));
-        block_in_place(|| Handle::current().block_on(close));
+        close_all(open.into_iter().map(|open| open.store));
     }
 }
 
@@ -92,10 +86,8 @@ impl Cluster {
         for id in 1..=3 {
             cluster.open(id).await;
         }
-        for id in 1..=3 {
-            let request = CreateRegionsRequest { cluster_id: CLUSTER.0, regions: regions() };
-            let answer = cluster.service(id).create_regions(tonic::Request::new(request)).await;
-            assert_eq!(answer.expect("an answer").into_inner().failed, "");
+        for open in cluster.stores.iter().flatten() {
+            create_regions(&open.store, regions()).await;
         }
         cluster.arrange().await;
         cluster
@@ -120,10 +112,7 @@ impl Cluster {
     async fn try_open(&mut self, id: u64) -> Result<Open, String> {
         self.opened += 1;
         let faults = Arc::clone(&self.world.faults);
-        let addresses = AddressBook::default();
-        let runtime = Handle::current();
-        let config = TransportConfig::default();
-        let inner = GrpcTransport::new(runtime, CLUSTER, addresses.clone(), self.registry.clone(), config);
+        let (inner, addresses) = transport(&self.registry);
         let transport = Arc::new(Wire { inner, faults: Arc::clone(&faults) });
         let placement = nobody();
         let numbers = Numbers::start(
@@ -131,20 +120,7 @@ impl Cluster {
             Arc::clone(&placement),
             Some(Arc::clone(&self.world.sequencer) as Arc<dyn NumberService>),
         );
-        let config = StoreConfig {
-            dir: self.dirs[id as usize - 1].path().join("store"),
-            cluster_id: CLUSTER,
-            store_id: StoreId(id),
-            workers: 1,
-            block_cache_bytes: 8 << 20,
-            record_cache_bytes: 1 << 20,
-            memtable_bytes: 8 << 20,
-            log_purge_bytes: 64 << 20,
-            log_keep_entries: 10_000,
-            log_keep_bytes: 64 << 20,
-            snapshot_bytes_per_second: 0,
-            space: SpaceLimits { quota_bytes: 0, free_bytes_min: 0 },
-        };
+        let config = config(id, &self.dirs[id as usize - 1], UNLIMITED);
         let way = way_to_regions(id, &faults);
         let opened = Store::open(config, placement, Arc::clone(&numbers), Arc::clone(&way), transport, addresses).await;
         // Its own regions are also called over a connection that can be cut.
@@ -358,11 +334,6 @@ fn halves(answer: &SplitRegionResponse) -> Vec<Region> {
 /// An internal key of the region of `letter`.
 pub fn anchor(letter: char) -> bytes::Bytes {
     user_key(letter.to_string().as_bytes())
-}
-
-/// A client for placement, which does not exist here and is not needed.
-fn nobody() -> Arc<PlacementClient> {
-    Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()]))
 }
 
 fn way_to_regions(from: u64, faults: &Arc<Faults>) -> Arc<RegionClient> {

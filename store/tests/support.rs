@@ -1,0 +1,105 @@
+//! Opens stores in this process, with real raft, RocksDB and fsync, and without placement. The example `idle_regions` uses this too.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, TransportConfig};
+use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::pb::region_store_server::RegionStore;
+use braid_proto::pb::{CreateRegionsRequest, Domain, NumberAnswer, NumberRequest, Region};
+use braid_proto::service::NumberService;
+use braid_store::{SpaceLimits, Store, StoreConfig};
+use braid_store_client::RegionClient;
+use futures::future::join_all;
+use tempfile::TempDir;
+use tokio::runtime::Handle;
+use tokio::task::block_in_place;
+
+/// The id of every cluster. They stay apart because each has its own registry.
+pub const CLUSTER: ClusterId = ClusterId(77);
+/// No put is refused for lack of space.
+pub const UNLIMITED: SpaceLimits = SpaceLimits { quota_bytes: 0, free_bytes_min: 0 };
+
+/// A sequencer that always leads.
+struct Counter(AtomicI64);
+
+impl NumberService for Counter {
+    fn number(&self, request: &NumberRequest) -> NumberAnswer {
+        let base = self.0.fetch_add(i64::from(request.count), Ordering::SeqCst);
+        NumberAnswer { seq: request.seq, epoch: 1, base, count: request.count, ..Default::default() }
+    }
+}
+
+/// What the stores of a cluster without faults share.
+pub struct Site {
+    /// Delivers their raft messages.
+    pub registry: LocalRegistry,
+    sequencer: Arc<dyn NumberService>,
+    space: SpaceLimits,
+}
+
+impl Site {
+    /// For stores with these limits.
+    pub fn new(space: SpaceLimits) -> Self {
+        Self { registry: LocalRegistry::default(), sequencer: Arc::new(Counter(AtomicI64::new(1))), space }
+    }
+
+    /// Opens store `id` in `dir`. Also returns the client through which it reaches the regions of others.
+    pub async fn open(&self, id: u64, dir: &TempDir) -> (Store, Arc<RegionClient>) {
+        let (transport, addresses) = transport(&self.registry);
+        let placement = nobody();
+        let sequencer = Some(Arc::clone(&self.sequencer));
+        let numbers = Numbers::start(NumbersConfig::new(id, CLUSTER.0), Arc::clone(&placement), sequencer);
+        let way = RegionClient::connect(CLUSTER, Arc::clone(&placement));
+        let config = config(id, dir, self.space);
+        let store = Store::open(config, placement, numbers, Arc::clone(&way), Arc::new(transport), addresses).await;
+        let store = store.expect("a store");
+        self.registry.register(Domain::Store, id, store.inbound());
+        (store, way)
+    }
+}
+
+/// A small store in `dir`.
+pub fn config(id: u64, dir: &TempDir, space: SpaceLimits) -> StoreConfig {
+    StoreConfig {
+        dir: dir.path().join("store"),
+        cluster_id: CLUSTER,
+        store_id: StoreId(id),
+        workers: 1,
+        block_cache_bytes: 8 << 20,
+        record_cache_bytes: 1 << 20,
+        memtable_bytes: 8 << 20,
+        log_purge_bytes: 64 << 20,
+        log_keep_entries: 10_000,
+        log_keep_bytes: 64 << 20,
+        snapshot_bytes_per_second: 0,
+        space,
+    }
+}
+
+/// A transport to the stores in `registry`, and its address book, which is empty.
+pub fn transport(registry: &LocalRegistry) -> (GrpcTransport, AddressBook) {
+    let addresses = AddressBook::default();
+    let config = TransportConfig::default();
+    (GrpcTransport::new(Handle::current(), CLUSTER, addresses.clone(), registry.clone(), config), addresses)
+}
+
+/// A client for placement, which does not exist here: heartbeats fail, and nothing else needs it.
+pub fn nobody() -> Arc<PlacementClient> {
+    Arc::new(PlacementClient::new(vec!["127.0.0.1:1".into()]))
+}
+
+/// Has `store` create its peers of `regions`, as placement would.
+pub async fn create_regions(store: &Store, regions: Vec<Region>) {
+    let request = CreateRegionsRequest { cluster_id: CLUSTER.0, regions };
+    let answer = store.service().create_regions(tonic::Request::new(request)).await;
+    assert_eq!(answer.expect("an answer").into_inner().failed, "");
+}
+
+/// Closes `stores`, and blocks until that is done. Call this before their folders are dropped, because a store whose folder disappears
+/// ends the whole process.
+pub fn close_all(stores: impl IntoIterator<Item = Store>) {
+    let close = join_all(stores.into_iter().map(Store::close));
+    block_in_place(|| Handle::current().block_on(close));
+}
