@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, Region, RegionEpoch, TxnEffect};
@@ -26,17 +27,6 @@ const BATCH: usize = 1_000;
 const ALL: Effort<'static> = Effort::While(&|| true);
 /// Keys in a page.
 const PAGE: i64 = 500;
-
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % end
-    }
-}
 
 struct Bench {
     data: RegionData,
@@ -199,7 +189,8 @@ fn main() {
     let folder = arguments.next().map_or_else(|| temporary.path().to_owned(), PathBuf::from);
     let db = open(&folder);
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    let mut bench = Bench { data, keys, revision: 1, live: vec![(0, 0); keys as usize], random: Random(0x5eed) };
+    let mut bench =
+        Bench { data, keys, revision: 1, live: vec![(0, 0); keys as usize], random: Random::new(0x5eed, 0) };
     println!("{keys} keys, {}", if cfg!(debug_assertions) { "not optimised" } else { "optimised" });
     bench.load();
     let begin = Instant::now();

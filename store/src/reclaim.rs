@@ -123,6 +123,7 @@ impl Reclaimer {
 
 #[cfg(test)]
 mod tests {
+    use braid_judges::Random;
     use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
     use braid_proto::pb::store_stats::Full;
     use braid_proto::pb::{region_request, region_response};
@@ -136,12 +137,7 @@ mod tests {
 
     /// Bytes that cannot be compressed.
     fn noise(bytes: usize) -> Vec<u8> {
-        let mut state = 1u64;
-        let byte = || {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 56) as u8
-        };
-        std::iter::repeat_with(byte).take(bytes).collect()
+        Random::new(1, 0).bytes(bytes)
     }
 
     #[test]

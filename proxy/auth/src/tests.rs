@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_judges::Random;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::authpb::{Permission, UserAddOptions, permission::Type};
 use braid_proto::etcd::etcdserverpb::*;
@@ -16,47 +17,33 @@ use super::*;
 const NAMES: [&str; 5] = ["", "root", "ann", "bob", "cid"];
 const KEYS: [&str; 6] = ["", "\0", "a", "b", "b\0", "d"];
 
-/// Pseudo-random numbers from a seed.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % sides
-    }
-
-    fn pick(&mut self, from: &[&str]) -> String {
-        from[self.roll(from.len())].to_owned()
-    }
-
-    fn change(&mut self) -> Change {
-        let (name, role) = (self.pick(&NAMES), self.pick(&NAMES));
-        let (key, range_end) = (self.pick(&KEYS).into(), self.pick(&KEYS).into());
-        let perm_type = [Type::Read, Type::Write, Type::Readwrite][self.roll(3)].into();
-        match self.roll(24) {
-            0 => Change::Enable(AuthEnableRequest {}),
-            1 => Change::Disable(AuthDisableRequest {}),
-            2..=5 => {
-                let options = Some(UserAddOptions { no_password: self.roll(4) == 0 });
-                Change::AddUser(AuthUserAddRequest {
-                    name,
-                    hashed_password: "cGFzcw==".into(),
-                    options,
-                    ..Default::default()
-                })
-            }
-            6 => Change::DeleteUser(AuthUserDeleteRequest { name }),
-            7 => Change::ChangePassword(AuthUserChangePasswordRequest { name, ..Default::default() }),
-            8..=12 => Change::GrantRole(AuthUserGrantRoleRequest { user: name, role }),
-            13 => Change::RevokeRole(AuthUserRevokeRoleRequest { name, role }),
-            14..=16 => Change::AddRole(AuthRoleAddRequest { name: role }),
-            17 => Change::DeleteRole(AuthRoleDeleteRequest { role }),
-            18..=22 => {
-                let perm = (self.roll(20) > 0).then_some(Permission { perm_type, key, range_end });
-                Change::GrantPermission(AuthRoleGrantPermissionRequest { name: role, perm })
-            }
-            _ => Change::RevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end }),
+fn some_change(random: &mut Random) -> Change {
+    let (name, role) = (random.choose(&NAMES).to_owned(), random.choose(&NAMES).to_owned());
+    let (key, range_end) = (random.choose(&KEYS).into(), random.choose(&KEYS).into());
+    let perm_type = [Type::Read, Type::Write, Type::Readwrite][random.below(3) as usize].into();
+    match random.below(24) {
+        0 => Change::Enable(AuthEnableRequest {}),
+        1 => Change::Disable(AuthDisableRequest {}),
+        2..=5 => {
+            let options = Some(UserAddOptions { no_password: random.below(4) == 0 });
+            Change::AddUser(AuthUserAddRequest {
+                name,
+                hashed_password: "cGFzcw==".into(),
+                options,
+                ..Default::default()
+            })
         }
+        6 => Change::DeleteUser(AuthUserDeleteRequest { name }),
+        7 => Change::ChangePassword(AuthUserChangePasswordRequest { name, ..Default::default() }),
+        8..=12 => Change::GrantRole(AuthUserGrantRoleRequest { user: name, role }),
+        13 => Change::RevokeRole(AuthUserRevokeRoleRequest { name, role }),
+        14..=16 => Change::AddRole(AuthRoleAddRequest { name: role }),
+        17 => Change::DeleteRole(AuthRoleDeleteRequest { role }),
+        18..=22 => {
+            let perm = (random.below(20) > 0).then_some(Permission { perm_type, key, range_end });
+            Change::GrantPermission(AuthRoleGrantPermissionRequest { name: role, perm })
+        }
+        _ => Change::RevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end }),
     }
 }
 
@@ -191,10 +178,10 @@ fn agree(book: &Book, model: &Model) {
 #[test]
 fn random_changes_come_to_what_a_simple_model_says() {
     for seed in 0..60 {
-        let (mut dice, mut book, mut model) = (Dice(seed), Book::default(), Model::default());
+        let (mut random, mut book, mut model) = (Random::new(seed, 0), Book::default(), Model::default());
         let mut follower = Book::default();
         for step in 0..120 {
-            let change = dice.change();
+            let change = some_change(&mut random);
             let (before, context) = (book.clone(), format!("seed {seed}, step {step}: {change:?}"));
             let expected = model.apply(&change);
             let changed = book.apply(change);
@@ -202,7 +189,7 @@ fn random_changes_come_to_what_a_simple_model_says() {
             let is_news = changed.is_ok_and(|rows| !rows.is_empty());
             assert_eq!(book != before, is_news, "{context}");
             agree(&book, &model);
-            if dice.roll(3) == 0 {
+            if random.below(3) == 0 {
                 for name in book.changed_since(follower.version()).expect("it was not long ago") {
                     follower.take(name, book.row(name).as_deref()).expect("a row");
                 }

@@ -266,24 +266,13 @@ pub(super) fn success() -> HeaderMap {
 mod tests {
     use std::collections::VecDeque;
 
+    use braid_judges::Random;
     use braid_proto::etcd::etcdserverpb::{RequestOp, request_op};
     use futures::FutureExt as _;
 
     use super::*;
 
     const BYTES_MAX: usize = 300;
-
-    struct Dice(u64);
-
-    impl Dice {
-        /// A number below `sides`.
-        fn roll(&mut self, sides: usize) -> usize {
-            self.0 ^= self.0 << 13;
-            self.0 ^= self.0 >> 7;
-            self.0 ^= self.0 << 17;
-            (self.0 % sides as u64) as usize
-        }
-    }
 
     /// A body in pieces.
     struct Pieces {
@@ -350,21 +339,22 @@ mod tests {
     fn nothing_is_lost_of_what_comes_otherwise() {
         let mut passed_on = 0;
         for seed in 1..2_000_u64 {
-            let mut dice = Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-            let (_, mut bytes) = message_of(dice.roll(400));
-            match dice.roll(5) {
-                0 => bytes.truncate(dice.roll(bytes.len() + 1)),
+            let mut random = Random::new(seed, 0);
+            let mut roll = |sides: usize| random.below(sides as u64) as usize;
+            let (_, mut bytes) = message_of(roll(400));
+            match roll(5) {
+                0 => bytes.truncate(roll(bytes.len() + 1)),
                 1 => bytes.extend(message_of(3).1),
-                2 => bytes[dice.roll(8)] ^= 1 << dice.roll(8),
+                2 => bytes[roll(8)] ^= 1 << roll(8),
                 _ => {}
             }
             let mut rest = Bytes::from(bytes.clone());
             let mut pieces = VecDeque::new();
             while !rest.is_empty() {
-                let length = if dice.roll(3) == 0 { dice.roll(rest.len() + 1) } else { rest.len() };
+                let length = if roll(3) == 0 { roll(rest.len() + 1) } else { rest.len() };
                 pieces.push_back(rest.split_to(length));
             }
-            let mut body = Pieces { pieces, knows_end: dice.roll(2) == 0 };
+            let mut body = Pieces { pieces, knows_end: roll(2) == 0 };
             match read_of(&mut body) {
                 Ok(read) => {
                     let whole = PutRequest::decode(&bytes[PREFIX_BYTES..]).expect("it was read");

@@ -434,6 +434,7 @@ fn reopen(
 mod tests {
     use std::time::{Duration, Instant};
 
+    use braid_judges::Random;
     use braid_rows::ColumnFamilyDescriptor;
 
     use super::*;
@@ -448,14 +449,9 @@ mod tests {
         let db = DB::open_cf_descriptors(&options, dir.path().join("db"), families).expect("a database");
         let family = db.cf_handle("default").expect("always there");
         // Incompressible bytes.
-        let mut seed = 1_u64;
-        let mut random = || {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (seed >> 56) as u8
-        };
+        let mut random = Random::new(1, 0);
         for key in 0..4_096_u32 {
-            let value: Vec<u8> = (0..1_024).map(|_| random()).collect();
-            db.put_cf(family, key.to_be_bytes(), value).expect("written");
+            db.put_cf(family, key.to_be_bytes(), random.bytes(1_024)).expect("written");
         }
         let mut rows = db.raw_iterator_cf_opt(family, ReadOptions::default());
         rows.seek_to_first();

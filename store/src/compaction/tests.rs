@@ -2,6 +2,7 @@
 
 use std::sync::mpsc;
 
+use braid_judges::Random;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{self, Region, RegionEpoch, TxnEffect};
 use braid_rows::{IteratorMode, Options, WriteBatch};
@@ -53,14 +54,6 @@ struct Scene {
     compaction: Compaction,
 }
 
-/// A byte that cannot be compressed.
-fn noise(state: &mut u64) -> u8 {
-    *state ^= *state << 13;
-    *state ^= *state >> 7;
-    *state ^= *state << 17;
-    (*state >> 24) as u8
-}
-
 impl Scene {
     /// One key with a version at each revision from 2 to `newest`, each of `bytes`.
     fn new(newest: i64, bytes: usize) -> Self {
@@ -80,9 +73,9 @@ impl Scene {
         boundary.open(&db).expect("readable");
         let region = Region { id: 7, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), ..Default::default() };
         let data = RegionData::open(Arc::clone(&db), &region, Arc::clone(&boundary));
-        let mut state = 0x9e37_79b9_7f4a_7c15;
+        let mut random = Random::new(1, 0);
         for revision in 2..=newest {
-            let value: Vec<u8> = std::iter::repeat_with(|| noise(&mut state)).take(bytes).collect();
+            let value = random.bytes(bytes);
             let change = pb::Change {
                 key: user_key(b"k"),
                 supersedes: if revision == 2 { 0 } else { revision - 1 },
@@ -146,8 +139,7 @@ fn a_pass_is_made_by_itself_once_it_frees_enough() {
 fn what_is_deleted_is_free_once_that_revision_is_compacted() {
     let (keys, bytes) = (300, 128 << 10);
     let scene = Scene::new(1, 0);
-    let mut state = 0x9e37_79b9_7f4a_7c15;
-    let value: Vec<u8> = std::iter::repeat_with(|| noise(&mut state)).take(bytes).collect();
+    let value = Random::new(1, 0).bytes(bytes);
     let key = |revision: i64| user_key(format!("k{revision}").as_bytes());
     let apply = |revision, changes| {
         let txn = TxnEffect { revision, changes, ..Default::default() };

@@ -192,8 +192,11 @@ fn descend<'t, T>(path: &mut Vec<&'t Node<T>>, mut tree: &'t Tree<T>) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeMap;
+
+    use braid_judges::Random;
+
+    use super::*;
 
     fn range(start: u8, end: u8) -> KeyRange {
         let end = if end == u8::MAX { Bytes::new() } else { Bytes::from(vec![end]) };
@@ -214,27 +217,23 @@ mod tests {
     #[test]
     fn a_key_finds_the_ranges_that_hold_it() {
         let (mut ranges, mut list) = (Ranges::default(), BTreeMap::new());
-        let mut state = 7_u32;
-        let mut random = |below: u32| {
-            state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            (state >> 8) % below
-        };
+        let mut random = Random::new(7, 0);
         for turn in 0..4_000 {
-            let start = random(40) as u8;
-            let end = if random(8) == 0 { u8::MAX } else { start + 1 + random(30) as u8 };
+            let start = random.below(40) as u8;
+            let end = if random.below(8) == 0 { u8::MAX } else { start + 1 + random.below(30) as u8 };
             let name = (start, end);
-            if random(3) == 0 {
+            if random.below(3) == 0 {
                 assert_eq!(ranges.remove(&range(start, end)), list.remove(&name));
             } else {
                 assert_eq!(ranges.get_mut(&range(start, end)).copied(), list.get(&name).copied());
                 ranges.insert(range(start, end), turn);
                 list.insert(name, turn);
             }
-            let key = random(80) as u8;
+            let key = random.below(80) as u8;
             let holds = |&(start, end): &(u8, u8)| start <= key && (end == u8::MAX || key < end);
             let expected: Vec<u32> = list.iter().filter(|(name, _)| holds(name)).map(|(_, value)| *value).collect();
             assert_eq!(found(&ranges, &[key]), expected, "turn {turn}, key {key}");
-            let wanted = range(key, key + 1 + random(9) as u8);
+            let wanted = range(key, key + 1 + random.below(9) as u8);
             let meets = |&(start, end): &(u8, u8)| range(start, end).overlaps(&wanted);
             let expected: Vec<u32> = list.iter().filter(|(name, _)| meets(name)).map(|(_, value)| *value).collect();
             let mut met = Vec::new();

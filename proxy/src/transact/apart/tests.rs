@@ -1,26 +1,14 @@
 //! Compares ranges that are read after the transaction with ranges over a complete state.
 
+use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::key::user_key;
 use braid_proto::range::merge;
 
 use super::*;
 
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % end
-    }
-
-    fn key(&mut self) -> Bytes {
-        Bytes::from(format!("{}", (b'a' + self.below(10) as u8) as char))
-    }
+fn some_key(random: &mut Random) -> Bytes {
+    Bytes::from(format!("{}", (b'a' + random.below(10) as u8) as char))
 }
 
 /// The revision of the transaction.
@@ -45,7 +33,7 @@ fn live(random: &mut Random) -> Live {
     let key_value = |random: &mut Random| {
         let mod_revision = 1 + random.below(NOW as u64 - 1) as i64;
         KeyValue {
-            key: random.key(),
+            key: some_key(random),
             create_revision: 1 + random.below(mod_revision as u64) as i64,
             mod_revision,
             version: 1 + random.below(4) as i64,
@@ -60,7 +48,7 @@ fn live(random: &mut Random) -> Live {
 fn changes(random: &mut Random, live: &mut Live) -> Vec<Change> {
     let mut changes = Vec::new();
     for _ in 0..random.below(6) {
-        let key = random.key();
+        let key = some_key(random);
         let before = live.get(&key).cloned();
         let mut change = Change {
             key: user_key(&key),
@@ -87,8 +75,8 @@ fn changes(random: &mut Random, live: &mut Live) -> Vec<Change> {
 }
 
 fn request(random: &mut Random) -> RangeRequest {
-    let range_end = if random.below(3) == 0 { Bytes::from_static(&[0]) } else { random.key() };
-    let mut request = RangeRequest { key: random.key(), range_end, ..RangeRequest::default() };
+    let range_end = if random.below(3) == 0 { Bytes::from_static(&[0]) } else { some_key(random) };
+    let mut request = RangeRequest { key: some_key(random), range_end, ..RangeRequest::default() };
     request.limit = random.below(5) as i64;
     request.keys_only = random.below(4) == 0;
     request.count_only = random.below(6) == 0;
@@ -109,7 +97,7 @@ fn request(random: &mut Random) -> RangeRequest {
 fn a_range_sees_what_its_transaction_has_written_before_it() {
     let (mut shown, mut more) = (0, 0);
     for seed in 0..20_000 {
-        let random = &mut Random(seed);
+        let random = &mut Random::new(seed, 0);
         let before = live(random);
         let mut now = before.clone();
         let first = changes(random, &mut now);

@@ -1,5 +1,6 @@
 //! The data read for a transaction leads to the same outcome as the whole state.
 
+use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
@@ -12,56 +13,43 @@ use braid_store_core::view::View;
 use super::super::plan::{LookAt, Plan};
 use super::*;
 
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % end
+/// A key and, for a range, its end.
+fn some_keys(random: &mut Random) -> (Bytes, Bytes) {
+    let (a, b) = (b'a' + random.below(8) as u8, b'a' + random.below(9) as u8);
+    match random.below(3) {
+        0 => (vec![a].into(), Bytes::new()),
+        _ => (vec![a.min(b)].into(), vec![a.max(b) + 1].into()),
     }
+}
 
-    /// A key and, for a range, its end.
-    fn keys(&mut self) -> (Bytes, Bytes) {
-        let (a, b) = (b'a' + self.below(8) as u8, b'a' + self.below(9) as u8);
-        match self.below(3) {
-            0 => (vec![a].into(), Bytes::new()),
-            _ => (vec![a.min(b)].into(), vec![a.max(b) + 1].into()),
-        }
-    }
+fn some_value(random: &mut Random) -> Bytes {
+    ["", "x", "x", "y"][random.below(4) as usize].into()
+}
 
-    fn value(&mut self) -> Bytes {
-        ["", "x", "x", "y"][self.below(4) as usize].into()
-    }
+fn some_compare(random: &mut Random) -> Compare {
+    let (key, range_end) = some_keys(random);
+    let (target, union) = match random.below(3) {
+        0 => (0, TargetUnion::Version(random.below(3) as i64)),
+        _ => (3, TargetUnion::Value(some_value(random))),
+    };
+    Compare { key, range_end, target, result: random.below(4) as i32, target_union: Some(union) }
+}
 
-    fn compare(&mut self) -> Compare {
-        let (key, range_end) = self.keys();
-        let (target, union) = match self.below(3) {
-            0 => (0, TargetUnion::Version(self.below(3) as i64)),
-            _ => (3, TargetUnion::Value(self.value())),
-        };
-        Compare { key, range_end, target, result: self.below(4) as i32, target_union: Some(union) }
-    }
+fn some_op(random: &mut Random, depth: u64) -> RequestOp {
+    let (key, range_end) = some_keys(random);
+    let op = match random.below(4 + depth) {
+        0 => Op::RequestPut(PutRequest { key, value: some_value(random), prev_kv: true, ..PutRequest::default() }),
+        1 => Op::RequestRange(RangeRequest { key, ..RangeRequest::default() }),
+        2 | 3 => Op::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: random.below(3) == 0 }),
+        _ => Op::RequestTxn(some_txn(random, depth - 1)),
+    };
+    RequestOp { request: Some(op) }
+}
 
-    fn op(&mut self, depth: u64) -> RequestOp {
-        let (key, range_end) = self.keys();
-        let op = match self.below(4 + depth) {
-            0 => Op::RequestPut(PutRequest { key, value: self.value(), prev_kv: true, ..PutRequest::default() }),
-            1 => Op::RequestRange(RangeRequest { key, ..RangeRequest::default() }),
-            2 | 3 => Op::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: self.below(3) == 0 }),
-            _ => Op::RequestTxn(self.txn(depth - 1)),
-        };
-        RequestOp { request: Some(op) }
-    }
-
-    fn txn(&mut self, depth: u64) -> TxnRequest {
-        let compare = (0..self.below(3)).map(|_| self.compare()).collect();
-        let [success, failure] = [(); 2].map(|()| (0..=self.below(2)).map(|_| self.op(depth)).collect());
-        TxnRequest { compare, success, failure }
-    }
+fn some_txn(random: &mut Random, depth: u64) -> TxnRequest {
+    let compare = (0..random.below(3)).map(|_| some_compare(random)).collect();
+    let [success, failure] = [(); 2].map(|()| (0..=random.below(2)).map(|_| some_op(random, depth)).collect());
+    TxnRequest { compare, success, failure }
 }
 
 /// The complete state.
@@ -136,16 +124,16 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
 
 #[test]
 fn what_locks_answer_decides_a_transaction_as_the_whole_state_does() {
-    let mut random = Random(1);
+    let mut random = Random::new(1, 0);
     let mut taken = [0; 2];
     for _ in 0..20_000 {
         let mut kvs: Vec<KeyValue> = Vec::new();
         for key in b'a'..b'i' {
-            let (version, value) = (1 + random.below(2) as i64, random.value());
+            let (version, value) = (1 + random.below(2) as i64, some_value(&mut random));
             let kv = KeyValue { key: vec![key].into(), value, create_revision: 2, mod_revision: 3, version, lease: 0 };
             kvs.extend((random.below(3) > 0).then_some(kv));
         }
-        let txn = random.txn(2);
+        let txn = some_txn(&mut random, 2);
         let ranges = txn.compare.iter().any(|compare| compare.target == 3 && !compare.range_end.is_empty());
         let txn = Request::Txn(txn);
         let expected = evaluated(&txn, &Whole::of(&kvs));

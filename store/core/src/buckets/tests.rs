@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
+use braid_judges::Random;
+
 use super::*;
 
 /// Stores the keys themselves, like the owner of the counts.
@@ -64,12 +66,12 @@ impl Owner {
         count.unwrap()
     }
 
-    fn check(&mut self, random: &mut u64) {
+    fn check(&mut self, random: &mut Random) {
         assert_eq!(self.counts.total(), self.keys.len() as u64);
         let whole = KeyRange::default();
         assert_eq!(self.count(&whole), self.keys.len() as u64);
         for _ in 0..20 {
-            let (a, b) = (next(random) % 20_000, next(random) % 20_000);
+            let (a, b) = (random.below(20_000), random.below(20_000));
             for range in [
                 range(a, b),
                 KeyRange { start: key(a), end: Bytes::new() },
@@ -82,26 +84,19 @@ impl Owner {
     }
 }
 
-fn next(random: &mut u64) -> u64 {
-    *random ^= *random << 13;
-    *random ^= *random >> 7;
-    *random ^= *random << 17;
-    *random >> 11
-}
-
 #[test]
 fn counts_are_exact_whatever_comes_and_goes() {
-    let mut random = 0x5eed_b0c4;
+    let mut random = Random::new(0x5eed_b0c4, 0);
     let mut owner = Owner::default();
     owner.check(&mut random);
     for phase in 0..12 {
         for _ in 0..3_000 {
-            let number = next(&mut random) % 20_000;
+            let number = random.below(20_000);
             // Phases take turns: keys are added, removed, or both.
             match phase % 3 {
                 0 => owner.add(number),
                 1 => owner.remove(number),
-                _ if next(&mut random).is_multiple_of(2) => owner.add(number),
+                _ if random.below(2) == 0 => owner.add(number),
                 _ => owner.remove(number),
             }
         }
@@ -142,7 +137,7 @@ fn a_clone_keeps_its_moment() {
 
 #[test]
 fn splitting_off_gives_each_side_its_keys() {
-    let mut random = 0x0ddba11;
+    let mut random = Random::new(0x0ddba11, 0);
     for at in [0, 1, 340, 341, 2_000, 4_999, 5_000, 9_000] {
         let mut left = Owner::built(0..5_000);
         let keys = left.keys.clone();

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
     ResponseHeader, ResponseOp, TxnRequest, TxnResponse, compare, request_op, response_op,
@@ -20,24 +21,13 @@ use crate::view::model::Model;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
-struct Random(u64);
+fn some_key(random: &mut Random) -> Bytes {
+    Bytes::from(KEYS[random.below(4) as usize])
+}
 
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
-
-    fn key(&mut self) -> Bytes {
-        Bytes::from(KEYS[self.below(4) as usize])
-    }
-
-    /// A range of one key, or of all keys from one on.
-    fn end(&mut self) -> Bytes {
-        if self.below(3) == 0 { Bytes::from_static(b"\0") } else { Bytes::new() }
-    }
+/// A range of one key, or of all keys from one on.
+fn some_end(random: &mut Random) -> Bytes {
+    if random.below(3) == 0 { Bytes::from_static(b"\0") } else { Bytes::new() }
 }
 
 // ---------------------------------------------------------------- a naive etcd
@@ -178,11 +168,11 @@ fn request(random: &mut Random, near: i64) -> Request {
 
 fn put(random: &mut Random) -> PutRequest {
     let value = Bytes::from(random.below(4).to_string());
-    PutRequest { key: random.key(), value, prev_kv: random.below(2) == 0, ..Default::default() }
+    PutRequest { key: some_key(random), value, prev_kv: random.below(2) == 0, ..Default::default() }
 }
 
 fn delete(random: &mut Random) -> DeleteRangeRequest {
-    DeleteRangeRequest { key: random.key(), range_end: random.end(), prev_kv: random.below(2) == 0 }
+    DeleteRangeRequest { key: some_key(random), range_end: some_end(random), prev_kv: random.below(2) == 0 }
 }
 
 fn branch(random: &mut Random) -> Vec<RequestOp> {
@@ -208,7 +198,7 @@ fn branch(random: &mut Random) -> Vec<RequestOp> {
                 request_op::Request::RequestDeleteRange(delete)
             }
             _ => {
-                let range = RangeRequest { key: random.key(), range_end: random.end(), ..Default::default() };
+                let range = RangeRequest { key: some_key(random), range_end: some_end(random), ..Default::default() };
                 request_op::Request::RequestRange(range)
             }
         };
@@ -230,8 +220,8 @@ fn compare(random: &mut Random, near: i64) -> Compare {
     Compare {
         result: random.below(4) as i32,
         target: target.into(),
-        key: random.key(),
-        range_end: random.end(),
+        key: some_key(random),
+        range_end: some_end(random),
         target_union: Some(with),
     }
 }
@@ -286,7 +276,7 @@ impl World {
 #[test]
 fn any_program_answers_as_one_etcd_would() {
     for seed in 1..=400_u64 {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = Random::new(seed, 0);
         let mut pipeline = Pipeline::new(Region { id: 7, epoch: Some(EPOCH), ..Default::default() });
         pipeline.on_leader(Term(5), Vec::new(), Vec::new(), &mut Vec::new());
         let mut world = World {

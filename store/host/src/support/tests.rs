@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use braid_judges::Random;
+
 use super::*;
 
 const MS: u64 = 1_000_000;
@@ -285,17 +287,6 @@ fn unanswered_requests_are_bounded() {
     }
 }
 
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % bound
-    }
-}
-
 /// A machine's clock: offset and a rate of up to one per cent off.
 struct Clock {
     offset: u64,
@@ -330,7 +321,7 @@ fn table_of_any_patience(host: u64, incarnation: u64, random: &mut Random) -> Su
 
 /// Returns in how many steps support was held. Real time runs in steps of 5 ms.
 fn run(seed: u64) -> u64 {
-    let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+    let mut random = Random::new(seed, 0);
     let clocks = [Clock::draw(&mut random), Clock::draw(&mut random)];
     let mut lives = [1, 1];
     let mut tables = [0, 1].map(|host| table_of_any_patience(host, 1, &mut random));

@@ -11,11 +11,11 @@ use super::cluster::{Cluster, eventually, propose, region};
 use super::kv::assert_indexed;
 use crate::{ChangeRefused, Outcome, PeerChange};
 
-/// A small random number generator, repeatable by its seed.
-struct Dice(u64);
+/// A small random number generator. The tests have few seeds, and count on the changes that these draw.
+pub struct Dice(pub u64);
 
 impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
+    pub fn roll(&mut self, sides: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;

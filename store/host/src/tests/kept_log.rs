@@ -2,6 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
+use braid_judges::Random;
+
 use super::cluster::{Cluster, eventually};
 
 /// Together several times the log size from which on purges free space.
@@ -10,12 +12,7 @@ const VALUE_BYTES: usize = 64 << 10;
 
 /// Text that the log cannot compress.
 fn noise() -> String {
-    let mut state = 1_u64;
-    let letter = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        char::from(b'?' + (state >> 58) as u8)
-    };
-    std::iter::repeat_with(letter).take(VALUE_BYTES).collect()
+    Random::new(1, 0).bytes(VALUE_BYTES).into_iter().map(|byte| char::from(b'?' + byte % 64)).collect()
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use braid_judges::Random;
 use braid_proto::pb::{Peer, Region, SnapshotFile, SnapshotManifest};
 use rocksdb::{Options, SstFileWriter};
 
@@ -162,14 +163,11 @@ fn a_raft_snapshot_that_has_arrived_does_not_wait_behind_those_that_are_made() {
     cluster.snapshot_pace = 256 << 10;
     cluster.start(1);
     cluster.create(&[region(1, "", "h", &[1]), region(2, "h", "p", &[1]), region(3, "p", "", &[2])]);
-    let mut seed = 1_u64;
-    let mut random = || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        char::from(b' ' + (seed >> 58) as u8)
-    };
+    let mut random = Random::new(1, 0);
+    let mut letter = || char::from(b' ' + random.below(64) as u8);
     for n in 0..100 {
         for (region, prefix) in [(1, "a"), (2, "i"), (3, "q")] {
-            let value: String = (0..if region == 3 { 1 } else { 40 << 10 }).map(|_| random()).collect();
+            let value: String = (0..if region == 3 { 1 } else { 40 << 10 }).map(|_| letter()).collect();
             cluster.put(region, &format!("{prefix}{n}"), &value.replace('=', "-"));
         }
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_judges::Random;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Follow, RegionEpoch, RegionEvent, RegionEvents, RegionFrontier, StoreFrontier};
@@ -19,20 +20,8 @@ const STEPS: usize = 300;
 const STORES: u64 = 3;
 const KEYS: &[&str] = &["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 
-/// xorshift64*.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) % sides
-    }
-
-    fn index(&mut self, len: usize) -> usize {
-        usize::try_from(self.roll(len as u64)).expect("small")
-    }
+fn some_index(random: &mut Random, len: usize) -> usize {
+    random.below(len as u64) as usize
 }
 
 type Deed = Vec<(u32, &'static str)>;
@@ -130,7 +119,7 @@ struct Watch {
 }
 
 struct World {
-    dice: Dice,
+    random: Random,
     merge: Merge,
     /// Whether stores sometimes promise more than they know. Wrong promises from before a piece was followed again cannot be detected, so
     /// regions do not move then, and all watches start now.
@@ -152,7 +141,7 @@ struct World {
 
 impl World {
     fn new(seed: u64, lies: bool) -> Self {
-        let mut dice = Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+        let mut random = Random::new(seed, 0);
         let small = Limits {
             group_events: 6,
             total_bytes: 1_500,
@@ -162,7 +151,7 @@ impl World {
             at_once: 1,
             ..Limits::default()
         };
-        let limits = if dice.roll(2) == 0 && !lies { small } else { Limits::default() };
+        let limits = if random.below(2) == 0 && !lies { small } else { Limits::default() };
         let whole = Region {
             id: RegionId(1),
             version: 1,
@@ -173,7 +162,7 @@ impl World {
             applied: BTreeMap::new(),
         };
         let mut world = Self {
-            dice,
+            random,
             merge: Merge::new(limits),
             lies,
             found_out: 0,
@@ -197,8 +186,8 @@ impl World {
 
     fn step(&mut self) {
         self.pass_time(40);
-        let store = StoreId(1 + self.dice.roll(STORES));
-        match self.dice.roll(100) {
+        let store = StoreId(1 + self.random.below(STORES));
+        match self.random.below(100) {
             0..20 => self.commit(),
             20..40 => self.apply(),
             40..52 => self.obey(store),
@@ -216,7 +205,7 @@ impl World {
             96..97 => self.lose(store),
             97..98 => self.want(),
             98..99 => self.old_routes = self.regions.clone(),
-            _ if self.dice.roll(8) == 0 && !self.lies => self.compacted = self.compacted.max(self.safe() - 5),
+            _ if self.random.below(8) == 0 && !self.lies => self.compacted = self.compacted.max(self.safe() - 5),
             _ => {}
         }
         self.follow_up();
@@ -225,12 +214,12 @@ impl World {
 
     /// Advances the time, and delivers delayed events.
     fn pass_time(&mut self, ms_max: u64) {
-        self.time += Duration::from_millis(self.dice.roll(ms_max));
+        self.time += Duration::from_millis(self.random.below(ms_max));
         self.merge.at(self.time);
-        if self.dice.roll(4) == 0 {
+        if self.random.below(4) == 0 {
             self.merge.hand_over();
         }
-        if self.dice.roll(25) == 0 {
+        if self.random.below(25) == 0 {
             self.merge.look(self.newest);
         }
     }
@@ -243,14 +232,14 @@ impl World {
 
     fn commit(&mut self) {
         self.newest += 1;
-        let count = 1 + self.dice.index(3);
+        let count = 1 + some_index(&mut self.random, 3);
         let mut keys = BTreeSet::new();
         for _ in 0..count {
-            let index = self.dice.index(KEYS.len());
+            let index = some_index(&mut self.random, KEYS.len());
             keys.insert(KEYS[index]);
         }
         let mut deed: Deed = keys.into_iter().enumerate().map(|(sub, key)| (sub as u32, key)).collect();
-        if self.dice.roll(2) == 0 {
+        if self.random.below(2) == 0 {
             // Sub-revisions need not follow key order.
             let last = deed.len() as u32;
             deed.iter_mut().for_each(|(sub, _)| *sub = last - *sub);
@@ -267,12 +256,12 @@ impl World {
     }
 
     fn apply(&mut self) {
-        let index = self.dice.index(self.regions.len());
+        let index = some_index(&mut self.random, self.regions.len());
         let among = self.regions[index].in_flight.len();
         if among == 0 {
             return;
         }
-        let at = self.dice.index(among);
+        let at = some_index(&mut self.random, among);
         let region = &mut self.regions[index];
         let revision = *region.in_flight.keys().nth(at).expect("counted");
         let deed = region.in_flight.remove(&revision).expect("found");
@@ -314,7 +303,7 @@ impl World {
     }
 
     fn say_frontier(&mut self, id: StoreId) {
-        if self.lies && self.dice.roll(4) == 0 {
+        if self.lies && self.random.below(4) == 0 {
             let led = self.regions.iter_mut().filter(|region| region.leader == id);
             led.for_each(|region| region.promised = self.newest);
         }
@@ -374,12 +363,12 @@ impl World {
         if self.placing.is_empty() {
             return;
         }
-        let at = self.dice.index(self.placing.len());
+        let at = some_index(&mut self.random, self.placing.len());
         let (piece, range) = self.placing.swap_remove(at);
-        if self.dice.roll(10) == 0 {
+        if self.random.below(10) == 0 {
             return self.merge.not_placed(piece);
         }
-        let routes = if self.dice.roll(4) == 0 { &self.old_routes } else { &self.regions };
+        let routes = if self.random.below(4) == 0 { &self.old_routes } else { &self.regions };
         let tiles = routes.iter().filter(|region| region.range.overlaps(&range)).map(|region| Tile {
             range: region.range.intersect(&range),
             region: region.id,
@@ -393,15 +382,15 @@ impl World {
         if self.watches.len() > 8 {
             return;
         }
-        let range = match self.dice.roll(4) {
+        let range = match self.random.below(4) {
             0 => KeyRange::user(b"a", b"\0"),
             1 => KeyRange::user(b"c", b"h"),
             2 => KeyRange::user(b"b", b""),
             _ => KeyRange::user(b"e", b"\0"),
         };
-        let back = if self.dice.roll(2) == 0 || self.lies { 0 } else { self.dice.roll(30).cast_signed() };
+        let back = if self.random.below(2) == 0 || self.lies { 0 } else { self.random.below(30).cast_signed() };
         let start = (self.newest + 1 - back).max(1);
-        let room = if self.lies { usize::MAX } else { self.dice.index(20) };
+        let room = if self.lies { usize::MAX } else { some_index(&mut self.random, 20) };
         let client = Arc::new(Client { start, state: Mutex::new(Heard { room, ..Heard::default() }) });
         let id = SubscriptionId(self.next);
         self.next += 1;
@@ -413,7 +402,7 @@ impl World {
 
     fn any_watch(&mut self) -> Option<SubscriptionId> {
         let count = self.watches.len();
-        let at = (count > 0).then(|| self.dice.index(count))?;
+        let at = (count > 0).then(|| some_index(&mut self.random, count))?;
         self.watches.keys().nth(at).copied()
     }
 
@@ -427,7 +416,7 @@ impl World {
 
     fn make_room(&mut self) {
         let Some(id) = self.any_watch() else { return };
-        let room = 1 + self.dice.index(6);
+        let room = 1 + some_index(&mut self.random, 6);
         self.give_room(id, room);
     }
 
@@ -460,20 +449,20 @@ impl World {
     }
 
     fn move_leader(&mut self) {
-        let index = self.dice.index(self.regions.len());
-        let leader = StoreId(1 + self.dice.roll(STORES));
+        let index = some_index(&mut self.random, self.regions.len());
+        let leader = StoreId(1 + self.random.below(STORES));
         let region = self.regions[index].id;
         self.regions[index].leader = leader;
         self.leave(region);
     }
 
     fn split(&mut self) {
-        let at = user_key(KEYS[1 + self.dice.index(KEYS.len() - 1)].as_bytes());
+        let at = user_key(KEYS[1 + some_index(&mut self.random, KEYS.len() - 1)].as_bytes());
         let Some(index) = self.regions.iter().position(|region| region.range.contains(&at) && region.range.start != at)
         else {
             return;
         };
-        let leader = StoreId(1 + self.dice.roll(STORES));
+        let leader = StoreId(1 + self.random.below(STORES));
         let id = RegionId(self.next);
         self.next += 1;
         let parent = &mut self.regions[index];

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{
@@ -17,18 +18,12 @@ use crate::overlay::Overlay;
 use crate::view::View;
 use crate::view::model::Model;
 
-struct Random(u64);
+trait Draw {
+    fn one_in(&mut self, n: u64) -> bool;
+    fn pick<T: Copy>(&mut self, from: &[T]) -> T;
+}
 
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % end
-    }
-
+impl Draw for Random {
     fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
@@ -88,7 +83,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> Self {
         Self {
-            random: Random(seed),
+            random: Random::new(seed, 0),
             naive: Naive::default(),
             base: Model::default(),
             overlay: Overlay::default(),

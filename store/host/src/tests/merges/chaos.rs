@@ -4,17 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % sides
-    }
-}
+use crate::tests::chaos::Dice;
 
 #[derive(Default)]
 struct Counts {
