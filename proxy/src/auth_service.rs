@@ -22,6 +22,9 @@ use tonic::{Code, Request, Response, Status};
 use crate::auth::{Caller, RightsAge, too_old};
 use crate::shared::Shared;
 
+/// Logs show this, and filters select by it.
+const LOG_TARGET: &str = "braid_proxy::auth::service";
+
 /// The Auth service of one proxy.
 pub struct AuthService {
     shared: Arc<Shared>,
@@ -45,7 +48,7 @@ impl AuthService {
             ClientError::Refused(status) if status.code() == Code::Unimplemented => too_old(),
             ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
             error => {
-                tracing::debug!(%error, "cannot change users and roles");
+                tracing::debug!(target: LOG_TARGET, %error, "cannot change users and roles");
                 bound::unconfirmed(&error, patience).into()
             }
         })?;
@@ -141,7 +144,7 @@ impl EtcdAuth for AuthService {
             return Err(error::NO_PASSWORD_USER.into());
         }
         auth.passwords().check(&name, password, &hash).await.inspect_err(|why| {
-            tracing::info!(user = name, why = why.message(), "a login was refused");
+            tracing::info!(target: LOG_TARGET, user = name, why = why.message(), "a login was refused");
         })?;
         // If the password has changed in the meantime, the token belongs to the old password and is void.
         let token = auth.issue(&name, revision)?;

@@ -41,8 +41,7 @@ use tonic::{Request, Status};
 
 use crate::auth::{AllowedRequest, Caller, Credentials, RightsAge};
 use crate::kv::{range, txn};
-use crate::lease;
-use crate::lease::grant;
+use crate::lease::{self, grant};
 use crate::shared::Shared;
 use crate::watch::{Source, SubscriptionId, Wanted};
 use follow::Follow;

@@ -29,6 +29,8 @@ use super::keep_alive::given_up;
 use crate::auth::{Credentials, RightsAge};
 use crate::shared::Shared;
 
+/// Logs show this, and filters select by it.
+const LOG_TARGET: &str = "braid_proxy::auth::keep_alive";
 /// Maximum number of parallel checks. Those at lost regions take as long as a request may.
 const LOOKS_MAX: usize = 1_024;
 /// Maximum number of leases with known results. Beyond it, everything is forgotten except checks in progress.
@@ -127,7 +129,7 @@ impl<R> Allowed<R> {
             Err(Refusal::Final(why)) => Err(why),
             Err(Refusal::Open(why)) => {
                 given_up(waited.into());
-                tracing::debug!(lease = id, %why, "cannot check whether a lease may be kept alive");
+                tracing::debug!(target: LOG_TARGET, lease = id, %why, "cannot check whether a lease may be kept alive");
                 let harms_nobody = self.looks.is_empty() && self.leases.values().all(|known| known.allowed.is_none());
                 if harms_nobody { Err(why) } else { Ok(()) }
             }
