@@ -59,7 +59,8 @@ macro_rules! forward {
 
 braid_proto::admin_calls!(forward);
 
-fn refusal(error: ClientError) -> Status {
+/// The error for an administrator if placement has refused or not responded.
+pub fn refusal(error: ClientError) -> Status {
     match error {
         ClientError::Refused(status) => status,
         unreachable @ ClientError::Unreachable { .. } => Status::unavailable(format!("braid: {unreachable}")),

@@ -13,7 +13,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_placement_client::ClientError;
 use braid_proto::error;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
@@ -33,6 +32,7 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::admin::refusal;
 use crate::hash_kv::FANOUT;
 use crate::shared::Shared;
 
@@ -68,16 +68,9 @@ pub async fn check(
 /// The key range of a region, according to placement.
 async fn range_of(shared: &Shared, region: RegionId, patience: Patience) -> Result<Option<KeyRange>, Status> {
     let request = RegionListRequest { region_id: region.0, ..RegionListRequest::default() };
-    let list = shared.placement.region_list(request, patience.deadline).await.map_err(unsaid)?;
+    let list = shared.placement.region_list(request, patience.deadline).await.map_err(refusal)?;
     let mut regions = list.regions.into_iter().filter_map(|state| state.report?.region);
     Ok(regions.find(|found| found.id == region.0).map(|found| found.range()))
-}
-
-fn unsaid(error: ClientError) -> Status {
-    match error {
-        ClientError::Refused(status) => status,
-        unreachable @ ClientError::Unreachable { .. } => Status::unavailable(format!("braid: {unreachable}")),
-    }
 }
 
 /// Loads placement's knowledge of the regions and stores in `span`. Newer information from stores is kept.
@@ -85,7 +78,7 @@ async fn learn(shared: &Shared, span: &KeyRange, patience: Patience) -> Result<(
     let mut key = span.start.clone();
     loop {
         let request = RouteRequest { key: key.clone(), limit: ROUTES_PAGE };
-        let answer = shared.placement.get_routes(request, patience.deadline).await.map_err(unsaid)?;
+        let answer = shared.placement.get_routes(request, patience.deadline).await.map_err(refusal)?;
         shared.regions.learn_stores(&answer.stores);
         let regions: Vec<Region> = answer.routes.into_iter().filter_map(|route| route.region).collect();
         let end = regions.last().map(|region| region.end.clone()).unwrap_or_default();
