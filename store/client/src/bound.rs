@@ -5,6 +5,7 @@ use braid_placement_client::{ClientError, NumberError, Numbers};
 use braid_proto::error::{self, EtcdStatus};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
+use tonic::Status;
 
 use crate::deadline::Patience;
 use crate::retry;
@@ -19,7 +20,8 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// The revision to read at, for a request that wants `asked` (0 or less: none in particular).
+    /// The revision to read at, for a request that wants `asked` (0 or less: none in particular). Serializable reads ask this too, with
+    /// the frontier of their replicas as the bound.
     ///
     /// # Errors
     /// If `asked` has not happened yet, or its history is gone.
@@ -27,10 +29,15 @@ impl Bound {
         match asked {
             ..=0 => Ok(self.revision),
             _ if asked > self.revision => Err(error::FUTURE_REVISION),
-            _ if asked < self.compacted => Err(error::COMPACTED),
+            _ if is_compacted(asked, self.compacted) => Err(error::COMPACTED),
             _ => Ok(asked),
         }
     }
+}
+
+/// Whether a read that wants `asked` names a revision below `compacted`. That revision itself can still be read.
+pub fn is_compacted(asked: i64, compacted: i64) -> bool {
+    asked > 0 && asked < compacted
 }
 
 /// Sends one request for a bound before this returns, so the bound covers everything that was acknowledged before (rule Q1).
@@ -72,6 +79,14 @@ pub fn no_leader(patience: Patience) -> EtcdStatus {
     if patience.require_leader || patience.leader_by.is_some() { error::NO_LEADER } else { error::TIMEOUT }
 }
 
+/// The error if placement has not responded.
+pub fn unheard(error: ClientError, patience: Patience) -> Status {
+    match error {
+        ClientError::Refused(status) => status,
+        ClientError::Unreachable { .. } => no_leader(patience).into(),
+    }
+}
+
 /// The error for a change that placement has not confirmed. "No leader" would tell the client that nothing has happened, so it is only for
 /// changes that no member has taken.
 pub fn unconfirmed(why: &ClientError, patience: Patience) -> EtcdStatus {
@@ -95,8 +110,6 @@ async fn ask(numbers: &Numbers, patience: Patience) -> Option<Bound> {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use tonic::Status;
 
     use super::*;
 

@@ -25,10 +25,12 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use tonic::{Code, Status};
 
-use super::{Credentials, RightsAge, lease_rights};
-use crate::lease::keep_alive::given_up;
+use super::keep_alive::given_up;
+use crate::auth::{Credentials, RightsAge};
 use crate::shared::Shared;
 
+/// Logs show this, and filters select by it.
+const LOG_TARGET: &str = "braid_proxy::auth::keep_alive";
 /// Maximum number of parallel checks. Those at lost regions take as long as a request may.
 const LOOKS_MAX: usize = 1_024;
 /// Maximum number of leases with known results. Beyond it, everything is forgotten except checks in progress.
@@ -127,7 +129,7 @@ impl<R> Allowed<R> {
             Err(Refusal::Final(why)) => Err(why),
             Err(Refusal::Open(why)) => {
                 given_up(waited.into());
-                tracing::debug!(lease = id, %why, "cannot check whether a lease may be kept alive");
+                tracing::debug!(target: LOG_TARGET, lease = id, %why, "cannot check whether a lease may be kept alive");
                 let harms_nobody = self.looks.is_empty() && self.leases.values().all(|known| known.allowed.is_none());
                 if harms_nobody { Err(why) } else { Ok(()) }
             }
@@ -149,7 +151,7 @@ async fn look(shared: Arc<Shared>, credentials: Credentials, id: i64) -> Looked 
     let patience = Patience::within(shared.config.request_timeout);
     let version = shared.auth.version();
     let found = match shared.auth.caller(&credentials, RightsAge::Newest, patience).await {
-        Ok(caller) => lease_rights::may_all(&shared, &caller, Access::Write, &[id], patience).await.map_err(|why| {
+        Ok(caller) => super::rights::may_all(&shared, &caller, Access::Write, &[id], patience).await.map_err(|why| {
             let is_no = why.code() == Code::PermissionDenied;
             if is_no { Refusal::Final(why) } else { Refusal::Open(why) }
         }),
