@@ -55,6 +55,8 @@ pub struct Book {
     pub healed: Rc<RefCell<bool>>,
     /// Servers of the cluster.
     pub servers: u64,
+    /// The process that has only a proxy, if there is one.
+    pub separate_proxy: Option<Address>,
     /// The server that most clients use; `None`: they spread.
     pub favourite: Option<Address>,
     /// Whether entries may be applied so late that leaders do not answer in time.
@@ -77,8 +79,14 @@ impl Book {
         self.untrue.borrow_mut().push(Violation { property, text });
     }
 
+    /// Draws one of the processes that serve clients.
+    fn any_proxy(&self, random: &mut Random) -> Address {
+        let drawn = 1 + random.below(self.servers + u64::from(self.separate_proxy.is_some()));
+        self.separate_proxy.filter(|_| drawn > self.servers).unwrap_or(drawn)
+    }
+
     fn connect(&self, random: &mut Random) -> Channel {
-        let any = 1 + random.below(self.servers);
+        let any = self.any_proxy(random);
         connect_to(&name(self.favourite.filter(|_| random.below(4) > 0).unwrap_or(any)))
     }
 
@@ -149,7 +157,7 @@ impl Book {
             let key =
                 |random: &mut Random| [&areas[random.below(areas.len() as u64) as usize][..], b"00"].concat().into();
             let create = watches::draw(&mut random, &areas, key, newest, compacted);
-            let server = name(1 + random.below(self.servers));
+            let server = name(self.any_proxy(&mut random));
             let channel = connect_to(&server);
             let length = Duration::from_millis(200 + random.below(4_000));
             let watch = self.record.borrow_mut().watches(&server, create.clone());

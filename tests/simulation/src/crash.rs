@@ -15,11 +15,17 @@ use crate::computers;
 use crate::net::{self, Address};
 use crate::server::name;
 
+/// Counters that a host increments when it begins work that its next start has to finish: installing a raft snapshot, destroying a peer.
+/// The work takes only a few writes, so a crash at a random write almost never interrupts it.
+pub const CUES: [&str; 2] = ["braid_raft_snapshots_received_total", "braid_raft_peers_destroyed_total"];
+
 /// Which write is a process's last one.
 #[derive(Clone, Copy, Debug)]
 pub struct Last {
     /// Which of the folder's disks writes it.
     pub disk: usize,
+    /// One of [`CUES`]: writes count only after the process has incremented it. `None`: they count at once.
+    pub after: Option<&'static str>,
     /// How many writes from now on.
     pub writes: u64,
     /// Whether only writes count that are synced.
@@ -79,6 +85,15 @@ pub fn arm(computer: Address, disks: &[MemoryDisk; 2], last: Last) {
     ARMED.with_borrow_mut(|armed| _ = armed.insert(computer, Armed { disks: disks.clone(), last }));
 }
 
+/// Notes that the current computer has incremented `counter`.
+pub fn cue(counter: &str) {
+    ARMED.with_borrow_mut(|armed| {
+        if let Some(armed) = computers::current().and_then(|computer| armed.get_mut(&computer)) {
+            armed.last.after.take_if(|cue| *cue == counter);
+        }
+    });
+}
+
 /// Nobody is ended any more.
 pub fn disarm() {
     ARMED.take();
@@ -95,7 +110,7 @@ fn written(computer: Address, disk: usize, synced: bool) {
         return;
     }
     let is_last = |armed: &mut Armed| {
-        if armed.last.disk == disk && (synced || !armed.last.synced) {
+        if armed.last.after.is_none() && armed.last.disk == disk && (synced || !armed.last.synced) {
             armed.last.writes = armed.last.writes.saturating_sub(1);
         }
         armed.last.writes == 0

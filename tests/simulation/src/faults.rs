@@ -9,7 +9,7 @@ use braid_judges::Random;
 
 use crate::client::Book;
 use crate::computers::Computers;
-use crate::crash::{self, Last};
+use crate::crash::{self, CUES, Last};
 use crate::machine;
 use crate::net::{self, Address, Way};
 use crate::server::{Folder, Machine, PLACEMENT_PORT, STORE_PORT, name};
@@ -86,6 +86,8 @@ pub enum Kind {
     Freeze,
     /// Its process ends, or its power, between two writes.
     Midway,
+    /// Its process ends, or it loses power, while its store installs a raft snapshot or destroys a peer.
+    Interrupt,
     /// It is stopped as `braid server` is by a signal: it hands over what it leads. Only where there are no other faults.
     Stop,
 }
@@ -164,6 +166,7 @@ impl Faults {
         if kinds.is_empty() {
             kinds.extend(ALWAYS);
         }
+        kinds.extend(setup.interrupts.then_some(Kind::Interrupt));
         if let Some(only) = setup.only {
             kinds = vec![only];
         }
@@ -274,7 +277,13 @@ impl Faults {
             Kind::Stop => Some(on.stop(server)),
             Kind::Midway => {
                 let (disk, writes, synced) = (random.below(2) as usize, 1 + random.below(30), random.below(2) == 0);
-                crash::arm(server, &on.folder(server).disks, Last { disk, writes, synced, kept });
+                crash::arm(server, &on.folder(server).disks, Last { disk, after: None, writes, synced, kept });
+                self.dealt += 1;
+                None
+            }
+            Kind::Interrupt => {
+                let (after, writes) = (Some(CUES[random.below(CUES.len() as u64) as usize]), 1 + random.below(4));
+                crash::arm(server, &on.folder(server).disks, Last { disk: 1, after, writes, synced: false, kept });
                 self.dealt += 1;
                 None
             }

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use braid_judges::Violation;
 use metrics::{Counter, CounterFn, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
+use crate::crash;
+
 const COUNTER: &str = "braid_revision_holes_total";
 
 /// What the servers of a simulation have counted, all causes together.
@@ -42,6 +44,8 @@ impl Recorder for Holes {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        // The servers look a counter up each time they increment it.
+        crash::cue(key.name());
         match key.name() {
             COUNTER => Counter::from_arc(Arc::clone(&self.0)),
             _ => Counter::noop(),

@@ -35,6 +35,7 @@ pub mod server;
 pub mod setup;
 mod shrink;
 pub mod situations;
+mod slow_disk;
 mod truth;
 mod work;
 

@@ -147,7 +147,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let look = |computers: &Computers<'_>| leases.look(computers, &machines);
     let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), look);
     let (lasted, dealt) = (computers.elapsed(), faults.dealt);
-    let kept = memory::judge(setup.servers);
+    let kept = memory::judge(setup.processes());
     drop(computers);
     let (truth, has_ended) = (book.scene.truth(), book.scene.has_ended());
     unmount_all();
@@ -184,6 +184,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             cuts: setup.cuts.iter().map(|key| user_key(key.as_bytes())).collect(),
             folder: Mutex::new(Folder::new(dir.join(name(number)))),
             clock: setup.drift.then(|| machine::rate(setup.seed, number)),
+            slow_disk: setup.slow_disk.filter(|(slow, _)| *slow == number).map(|(_, write)| write),
             bug: setup.bug,
             is_refused: AtomicBool::default(),
             stop: Mutex::default(),
@@ -191,7 +192,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             leases: Mutex::default(),
         })
     };
-    let machines: Vec<Arc<Machine>> = (1..=setup.servers).map(server).collect();
+    let machines: Vec<Arc<Machine>> = (1..=setup.processes()).map(server).collect();
     for machine in &machines {
         let machine = Arc::clone(machine);
         computers.add(move || Arc::clone(&machine).run());
@@ -217,9 +218,10 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         begun: Rc::default(),
         healed: Rc::default(),
         servers: setup.servers,
+        separate_proxy: setup.separate.then(|| setup.processes()),
         favourite: setup.favourite,
         applies_late: setup.threads > Duration::from_millis(100),
-        scene: Rc::new(Scene::new(setup.late.map(|late| late.to))),
+        scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disk.map(|(slow, _)| slow)))),
         untrue: Rc::default(),
         doubtful: Rc::default(),
     };

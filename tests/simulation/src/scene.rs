@@ -75,7 +75,14 @@ impl Scene {
     /// A server has got into trouble, though its process runs.
     pub fn troubles(&self, server: Address) {
         self.troubled.set(Some(server));
-        self.behind.set(Some(server));
+        // Clients that are sent there need a proxy, and the administrator needs a store.
+        if self.is_member(server) {
+            self.behind.set(Some(server));
+        }
+    }
+
+    fn is_member(&self, server: Address) -> bool {
+        self.machines.borrow()[server as usize - 1].has_member()
     }
 
     /// The server that most probably knows less than the others: the last one in trouble, or one that always hears late.
@@ -115,7 +122,8 @@ impl Scene {
         let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
         let truth = self.truth();
         let mut lost = truth.without_quorum(is_gone).map(Region::range);
-        self.gone.borrow().len() * 2 < self.machines.borrow().len()
+        let members = self.machines.borrow().iter().filter(|machine| machine.has_member()).count();
+        self.gone.borrow().keys().filter(|server| self.is_member(**server)).count() * 2 < members
             && !lost.any(|lost| keys.iter().any(|keys| keys.overlaps(&lost)))
     }
 

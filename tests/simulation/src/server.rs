@@ -1,6 +1,7 @@
 //! One server of a simulated cluster: the parts that `braid server` puts together, on simulated ports and disks.
 
 use std::error::Error;
+use std::future::pending;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,7 +35,7 @@ use crate::computers::Outcome;
 use crate::machine;
 use crate::net::{Address, Incoming};
 use crate::planted::{self, Bug};
-use crate::work;
+use crate::{slow_disk, work};
 
 /// Where placement's members listen.
 pub const PLACEMENT_PORT: u16 = 2380;
@@ -58,6 +59,8 @@ pub struct Machine {
     pub folder: Mutex<Folder>,
     /// How many microseconds its clock counts in a second, if it is wrong.
     pub clock: Option<u64>,
+    /// The longest time that a write of its store's raft log takes, if its disk is slow.
+    pub slow_disk: Option<Duration>,
     /// What is wrong with it.
     pub bug: Option<Bug>,
     /// Its store was removed, and has to go.
@@ -109,6 +112,10 @@ pub fn number(name: &str) -> Option<Address> {
     name.strip_prefix('n')?.parse().ok()
 }
 
+fn member_address(number: Address) -> String {
+    format!("{}:{PLACEMENT_PORT}", name(number))
+}
+
 impl Machine {
     /// Runs the server until somebody ends it.
     ///
@@ -122,11 +129,10 @@ impl Machine {
         if let Some(rate) = self.clock {
             machine::has_clock(self.number, rate);
         }
-        let (own, others) = (self.number, (1..=self.servers).filter(|number| *number != self.number));
-        let address = |number| format!("{}:{PLACEMENT_PORT}", name(number));
+        let own = self.number;
         let (registry, book) = (LocalRegistry::default(), AddressBook::default());
         for number in 1..=self.servers {
-            book.set(Domain::Placement, number, &address(number));
+            book.set(Domain::Placement, number, &member_address(number));
         }
         let unlimited = TransportConfig { snapshot_bytes_per_second: 0 };
         let transport = GrpcTransport::new(Handle::current(), CLUSTER, book.clone(), registry.clone(), unlimited);
@@ -136,59 +142,37 @@ impl Machine {
         let folder = self.folder.lock().clone();
         let dirs = ["placement", &folder.store].map(|part| folder.dir.join(part));
         folder.disks.iter().zip(&dirs).for_each(|(disk, dir)| disk.mount(dir));
-        let member = |id| MemberConfig { id, name: name(id), peer_addr: address(id) };
-        let config = PlacementConfig {
-            dir: dirs[0].clone(),
-            cluster_id: CLUSTER,
-            member_id: own,
-            members: (1..=self.servers).map(member).collect(),
-            added: false,
-            replicas_max: 3,
-            new: true,
-            replicas: self.servers.min(3) as usize,
-            split_keys: self.cuts.clone(),
-            auto_compaction: AutoCompaction::Off,
-        };
-        let placement = Placement::open(config, transport.clone(), book.clone()).await?;
-        registry.register(Domain::Placement, own, placement.inbound());
-        serve(Incoming::at(own, PLACEMENT_PORT), placement.add_to(Routes::new(raft.clone().into_server())));
-
-        let endpoints = std::iter::once(own).chain(others).map(address).collect();
-        let client = Arc::new(PlacementClient::new(endpoints));
-        let registered = self.register(&client).await?;
-        let drawn = NumbersConfig::new(world::draw().max(1), CLUSTER.0);
-        let sequencer = self.sequencer(placement.number_service());
-        let numbers = Numbers::start(drawn, Arc::clone(&client), Some(sequencer));
-        let regions = RegionClient::connect(CLUSTER, Arc::clone(&client));
-        let store = Store::open(
-            store_config(dirs[1].clone(), registered),
-            Arc::clone(&client),
-            Arc::clone(&numbers),
-            Arc::clone(&regions),
-            transport,
-            book,
-        )
-        .await?;
-        *self.leases.lock() = Some(Box::new(store.leases()));
-        // A process that is killed takes its memory with it; here the parts would keep each other.
-        let _leaves = Leaves(Arc::clone(&regions), store.store_id());
-        let mut local = store.local();
-        if let Some(bug) = self.bug {
-            local = Arc::new(planted::Regions { real: local, bug, known: Arc::default() });
+        let mut placement = None;
+        if self.has_member() {
+            let opened = Placement::open(self.member_config(dirs[0].clone()), transport.clone(), book.clone()).await?;
+            registry.register(Domain::Placement, own, opened.inbound());
+            serve(Incoming::at(own, PLACEMENT_PORT), opened.add_to(Routes::new(raft.clone().into_server())));
+            placement = Some(opened);
         }
-        regions.add_local(store.store_id(), Arc::new(work::Regions(local)));
-        registry.register(Domain::Store, store.store_id().0, store.inbound());
-        let routes = Routes::new(raft.into_server())
-            .add_service(RegionStoreServer::new(store.service()))
-            .add_service(RegionWatchServer::new(store.watch_service()));
-        serve(Incoming::at(own, STORE_PORT), routes);
 
-        // Few clients are to find what many would.
+        let others = (1..=self.servers).filter(|number| *number != own);
+        let endpoints = self.has_member().then_some(own).into_iter().chain(others).map(member_address).collect();
+        let client = Arc::new(PlacementClient::new(endpoints));
+        let registered = if self.has_store() { Some(self.register(&client).await?) } else { None };
+        let drawn = NumbersConfig::new(world::draw().max(1), CLUSTER.0);
+        let sequencer = placement.as_ref().map(|placement| self.sequencer(placement.number_service()));
+        let numbers = Numbers::start(drawn, Arc::clone(&client), sequencer);
+        let regions = RegionClient::connect(CLUSTER, Arc::clone(&client));
+        let mut store = None;
+        if let Some(registered) = registered {
+            let config = store_config(dirs[1].clone(), registered);
+            let (client, numbers, regions) = (Arc::clone(&client), Arc::clone(&numbers), Arc::clone(&regions));
+            store = Some(Store::open(config, client, numbers, regions, transport, book).await?);
+        }
+        let _leaves = store.as_ref().map(|store| self.serve_store(store, &regions, &registry, raft));
+
+        // With `beside_from: 1`, a few clients take the paths that otherwise need many.
         let auth = AuthConfig { bcrypt_cost: BCRYPT_COST, ..AuthConfig::default() };
         let config = ProxyConfig { beside_from: 1, auth, ..ProxyConfig::new(CLUSTER, own, name(own)) };
-        let proxy = Proxy::start(config, client, Arc::clone(&numbers), regions);
-        let mut clients = Incoming::at(own, CLIENT_PORT);
+        let proxy = self.has_proxy().then(|| Proxy::start(config, client, Arc::clone(&numbers), regions));
         let serving = async {
+            let Some(proxy) = &proxy else { return pending().await };
+            let mut clients = Incoming::at(own, CLIENT_PORT);
             while let Some(connection) = clients.try_next().await? {
                 tokio::spawn(proxy.converse(connection));
             }
@@ -198,18 +182,85 @@ impl Machine {
             biased;
             served = serving => served?,
             () = stop.notified() => {}
-            why = store.refused() => {
-                tracing::warn!(why, "the store of this server is refused");
-                self.is_refused.store(true, Ordering::Relaxed);
-                std::future::pending::<()>().await;
-            }
+            () = self.note_refusal(store.as_ref()) => {}
         }
-        proxy.stop();
-        store.shutdown().await;
+        if let Some(proxy) = &proxy {
+            proxy.stop();
+        }
+        if let Some(store) = store {
+            store.shutdown().await;
+        }
         numbers.stop();
-        placement.shutdown().await;
+        if let Some(placement) = placement {
+            placement.shutdown().await;
+        }
         self.has_stopped.store(true, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Whether it is a whole server, with a member of placement's group. The separate store and proxy have the numbers after these.
+    pub fn has_member(&self) -> bool {
+        self.number <= self.servers
+    }
+
+    fn has_store(&self) -> bool {
+        self.number <= self.servers + 1
+    }
+
+    fn has_proxy(&self) -> bool {
+        self.number != self.servers + 1
+    }
+
+    fn member_config(&self, dir: PathBuf) -> PlacementConfig {
+        let member = |id| MemberConfig { id, name: name(id), peer_addr: member_address(id) };
+        PlacementConfig {
+            dir,
+            cluster_id: CLUSTER,
+            member_id: self.number,
+            members: (1..=self.servers).map(member).collect(),
+            added: false,
+            replicas_max: 3,
+            new: true,
+            replicas: self.servers.min(3) as usize,
+            split_keys: self.cuts.clone(),
+            auto_compaction: AutoCompaction::Off,
+        }
+    }
+
+    /// Makes `store` reachable from this process and from others.
+    fn serve_store(
+        &self,
+        store: &Store,
+        regions: &Arc<RegionClient>,
+        registry: &LocalRegistry,
+        raft: RaftService,
+    ) -> Leaves {
+        *self.leases.lock() = Some(Box::new(store.leases()));
+        let mut local = store.local();
+        if let Some(bug) = self.bug {
+            local = Arc::new(planted::Regions { real: local, bug, known: Arc::default() });
+        }
+        regions.add_local(store.store_id(), Arc::new(work::Regions(local)));
+        let inbound = match self.slow_disk {
+            Some(write) => slow_disk::before(store.inbound(), write),
+            None => store.inbound(),
+        };
+        registry.register(Domain::Store, store.store_id().0, inbound);
+        let routes = Routes::new(raft.into_server())
+            .add_service(RegionStoreServer::new(store.service()))
+            .add_service(RegionWatchServer::new(store.watch_service()));
+        serve(Incoming::at(self.number, STORE_PORT), routes);
+        Leaves(Arc::clone(regions), store.store_id())
+    }
+
+    /// Sets [`Self::is_refused`] when placement refuses `store`. Never returns: the faults replace such a process.
+    async fn note_refusal(&self, store: Option<&Store>) {
+        if let Some(store) = store {
+            let why = store.refused().await;
+            tracing::warn!(why, "the store of this server is refused");
+            self.is_refused.store(true, Ordering::Relaxed);
+        }
+        pending().await
     }
 
     fn sequencer(&self, real: Arc<dyn NumberService>) -> Arc<dyn NumberService> {
@@ -242,7 +293,8 @@ impl Machine {
     }
 }
 
-/// Takes a store out of its process's way to all regions.
+/// Removes a store from its process's region client when dropped. A killed process frees all its memory, but here the two would keep each
+/// other alive.
 struct Leaves(Arc<RegionClient>, StoreId);
 
 impl Drop for Leaves {

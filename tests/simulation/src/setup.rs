@@ -76,6 +76,12 @@ pub struct Setup {
     pub minute: Duration,
     /// Whether nobody does anything but to change a user's rights, and to see whether they hold.
     pub rights: bool,
+    /// Whether processes crash while they install a raft snapshot or destroy a peer.
+    pub interrupts: bool,
+    /// A server whose store has a slow disk, and the longest time that a write of its raft log takes.
+    pub slow_disk: Option<(Address, Duration)>,
+    /// Whether there are two more processes: one with only a store, and one with only a proxy.
+    pub separate: bool,
     /// What is wrong with the servers, on purpose.
     pub bug: Option<Bug>,
     /// The rule of `docs/protocol.md` that they break, on purpose.
@@ -86,6 +92,8 @@ pub struct Setup {
 pub const MINUTE: Duration = Duration::from_secs(60);
 /// A short one: longer than an election.
 pub const SHORT_MINUTE: Duration = Duration::from_secs(3);
+/// Tests depend on what happens with the seeds up to this one, so these keep the defaults of `Setup::draw_more`.
+const PINNED_SEEDS: u64 = 60;
 
 impl Setup {
     /// What `seed` decides.
@@ -131,6 +139,9 @@ impl Setup {
             favourite: None,
             minute: if random.below(2) == 0 { SHORT_MINUTE } else { MINUTE },
             rights: false,
+            interrupts: false,
+            slow_disk: None,
+            separate: false,
             bug: None,
             broken: None,
         };
@@ -158,7 +169,24 @@ impl Setup {
             1..3 => Some(ALWAYS[random.below(ALWAYS.len() as u64) as usize]),
             _ => None,
         };
+        if seed > PINNED_SEEDS {
+            setup.draw_more();
+        }
         setup
+    }
+
+    /// Draws the choices that pinned seeds do not have, from a stream of their own.
+    fn draw_more(&mut self) {
+        let mut random = Random::new(self.seed, 17_000);
+        self.interrupts = random.below(3) == 0;
+        let slow = (1 + random.below(self.servers), Duration::from_millis([60, 300][random.below(2) as usize]));
+        self.slow_disk = (random.below(5) == 0).then_some(slow);
+        self.separate = random.below(5) == 0;
+    }
+
+    /// The number of processes, including the separate store and proxy.
+    pub fn processes(&self) -> u64 {
+        self.servers + if self.separate { 2 } else { 0 }
     }
 
     /// A calm cluster with a bug, which `seed` has in its own way.
@@ -167,7 +195,7 @@ impl Setup {
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
-        Self { minute: MINUTE, bug: Some(bug), ..calm }
+        Self { minute: MINUTE, slow_disk: None, separate: false, bug: Some(bug), ..calm }
     }
 
     /// Prefixes of the keys that clients use.

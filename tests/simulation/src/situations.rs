@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::Setup;
-use crate::faults::{Kind, Outage};
+use crate::faults::{Away, Kind, Outage};
 use crate::net::Late;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
 use crate::setup::SHORT_MINUTE;
@@ -12,6 +12,7 @@ use crate::setup::SHORT_MINUTE;
 fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
     let calm = Setup { lists: false, small: false, threads: Duration::ZERO, late: None, favourite: None, ..calm };
+    let calm = Setup { slow_disk: None, separate: false, ..calm };
     Setup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
 }
 
@@ -135,4 +136,37 @@ pub fn power_cuts(setup: Setup) -> Setup {
 /// Servers are stopped and started again, one at a time.
 pub fn restarts(setup: Setup) -> Setup {
     Setup { faults: Some(Duration::from_millis(1_500)), only: Some(Kind::Stop), ..busy(setup) }
+}
+
+/// Replicas move between four stores all the time.
+fn moves(setup: Setup) -> Setup {
+    Setup { servers: 4, orders: Some(Duration::from_millis(100)), rest: Duration::from_millis(100), ..busy(setup) }
+}
+
+/// Stores crash while they install raft snapshots and destroy peers.
+pub fn interrupted(setup: Setup) -> Setup {
+    Setup { faults: Some(Duration::from_millis(400)), only: Some(Kind::Interrupt), ..moves(setup) }
+}
+
+/// A store with a slow disk receives raft snapshots of regions that are being written to.
+pub fn slow_snapshots(setup: Setup) -> Setup {
+    Setup { slow_disk: Some((4, Duration::from_millis(300))), ..moves(setup) }
+}
+
+/// A single client sends few requests over about twenty seconds.
+fn unhurried(setup: Setup) -> Setup {
+    let quiet = Setup { clients: 1, watchers: 0, races: false, relays: false, leases: false, ..busy(setup) };
+    Setup { servers: 4, rest: Duration::from_millis(700), minute: SHORT_MINUTE, ..quiet }
+}
+
+/// One of four servers is down for so long that its store is removed.
+pub fn lost_server(setup: Setup) -> Setup {
+    let outage = Some(Outage { left: 3, from: Duration::from_secs(1), length: Duration::from_secs(30) });
+    Setup { outage, orders: Some(Duration::from_secs(2)), ..unhurried(setup) }
+}
+
+/// One of four servers runs with an empty folder for so long that a new store replaces its old one.
+pub fn lost_folder(setup: Setup) -> Setup {
+    let away = vec![Away { server: 1 + setup.seed % 4, from: Duration::from_secs(1), to: Duration::from_secs(14) }];
+    Setup { away, orders: Some(Duration::from_secs(2)), ..unhurried(setup) }
 }

@@ -107,6 +107,9 @@ impl Book {
         let listed = AdminClient::new(channel).store_list(StoreListRequest::default()).await;
         let (Ok(listed), now) = (listed, self.scene.truth()) else { return };
         for state in listed.into_inner().stores {
+            if state.state == "down" {
+                tracing::debug!(store = state.name, "placement lists a store as down");
+            }
             let Some(store) = state.store.filter(|_| state.drain.is_some_and(|drain| drain.replicas_left == 0)) else {
                 continue;
             };

@@ -35,7 +35,7 @@ impl Book {
         let mut random = Random::new(seed, 14_000);
         self.begins().await;
         while !*self.healed.borrow() {
-            let number = 1 + random.below(self.servers);
+            let number = self.any_proxy(&mut random);
             let (server, heard) = (name(number), Heard::default());
             let key = KEYS[random.below(KEYS.len() as u64) as usize];
             tokio::select! {
