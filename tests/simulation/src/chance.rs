@@ -1,5 +1,5 @@
-//! The chance that libraries take past everybody: the standard library's hash maps draw the order of their keys. Each
-//! simulation has a thread of its own, so that nothing is left of what an earlier one drew.
+//! Replaces the randomness that libraries take directly from the system, such as the order of keys in the standard library's hash maps.
+//! Each simulation has a thread of its own, so that nothing is left of what an earlier one drew.
 
 use std::cell::RefCell;
 use std::ffi::{c_long, c_uint, c_void};
@@ -15,16 +15,16 @@ pub fn follows(seed: u64) {
     DICE.set(Some(Random::new(seed, 8_000)));
 }
 
-/// The C library's, in front of its own.
+/// Overrides the C library's function.
 ///
 /// # Safety
-/// As there: `length` bytes from `to` on are writable.
+/// As in the C library: `length` bytes from `to` on are writable.
 #[allow(unsafe_code, reason = "the standard library asks the C library, and has no other way to be given numbers")]
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(to: *mut c_void, length: usize, flags: c_uint) -> isize {
     let drawn = DICE.with_borrow_mut(|dice| dice.as_mut().map(|dice| dice.bytes(length)));
     let Some(drawn) = drawn else {
-        // SAFETY: the same question with the same arguments.
+        // SAFETY: the same call with the same arguments.
         return unsafe { libc::syscall(libc::SYS_getrandom, to, length, c_long::from(flags)) as isize };
     };
     // SAFETY: the caller's promise, and `drawn` has as many bytes.

@@ -1,4 +1,4 @@
-//! Clients of a simulated cluster: they ask, watch and order, and everything is recorded.
+//! The clients of a simulated cluster. They read, write, watch and give orders, and everything is recorded.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -24,15 +24,15 @@ use crate::scene::Scene;
 use crate::server::{CLIENT_PORT, name};
 
 mod administrator;
-mod asker;
+mod auditor;
 mod compactor;
-mod governor;
-mod hearer;
-mod lessee;
+mod lease_holder;
 mod lister;
 mod liveness;
 mod messenger;
 mod racer;
+mod rights;
+mod watch_probe;
 mod witness;
 
 /// How long a client waits for an answer.
@@ -40,30 +40,30 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Pause after an error.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What clients share with each other and with who judges.
+/// What clients share with each other and with the judges.
 #[derive(Clone)]
 pub struct Book {
-    /// Everything that they asked and were told.
+    /// All requests and responses.
     pub record: Rc<RefCell<Recorder>>,
-    /// Clients that have not asked everything yet.
+    /// Clients that have not sent all their requests yet.
     pub busy: Rc<RefCell<u32>>,
-    /// Others who have not ended yet: they watch, have leases or compact.
+    /// Other clients that have not finished yet, such as those that watch, use leases or compact.
     pub beside: Rc<RefCell<u32>>,
-    /// The first request of all has been answered: from now on everything may happen.
+    /// The cluster has answered its first request, so faults may begin.
     pub begun: Rc<RefCell<bool>>,
-    /// The cluster is whole again, and stays so.
+    /// All faults have ended for good.
     pub healed: Rc<RefCell<bool>>,
     /// Servers of the cluster.
     pub servers: u64,
     /// The process that has only a proxy, if there is one.
     pub separate_proxy: Option<Address>,
-    /// The server that most clients use; `None`: they spread.
+    /// The server that most clients use; `None`: they are spread evenly.
     pub favourite: Option<Address>,
     /// Whether entries may be applied so late that leaders do not answer in time.
     pub applies_late: bool,
-    /// What the cluster is, whatever it says.
+    /// The real state of the cluster.
     pub scene: Rc<Scene>,
-    /// What was said of it and is not so, or was kept waiting without a reason.
+    /// Wrong reports, and requests that waited without a reason.
     pub untrue: Rc<RefCell<Vec<Violation>>>,
     /// Keys that requests without an answer may have locked, in regions that are lost or not.
     pub doubtful: Rc<RefCell<Vec<KeyRange>>>,
@@ -74,8 +74,8 @@ fn now() -> Moment {
 }
 
 impl Book {
-    /// Something is not as it must be.
-    fn finds(&self, property: &'static str, text: String) {
+    /// Records a violation.
+    fn violated(&self, property: &'static str, text: String) {
         self.untrue.borrow_mut().push(Violation { property, text });
     }
 
@@ -90,7 +90,7 @@ impl Book {
         connect_to(&name(self.favourite.filter(|_| random.below(4) > 0).unwrap_or(any)))
     }
 
-    /// Asks `requests` times, whatever comes, and rests in between.
+    /// Sends `requests` requests, whatever the responses are, and rests in between.
     pub async fn ask(self, keys: Keys, seed: u64, client: u32, (requests, rest): (u32, Duration)) -> Outcome {
         let mut random = Random::new(seed, 1_000 + u64::from(client));
         let mut generator = Generator::new(keys.clone(), seed, client, 1);
@@ -117,14 +117,14 @@ impl Book {
         Ok(())
     }
 
-    /// Waits for the first answer of all.
+    /// Waits for the cluster's first response.
     async fn begins(&self) {
         while !*self.begun.borrow() {
             sleep(PAUSE).await;
         }
     }
 
-    /// One request.
+    /// Sends one request, and records it.
     async fn one(&self, channel: &mut Channel, random: &mut Random, client: u32, request: Request) -> Answer {
         let took_the_present = match &request {
             Request::Range(range) => range.revision == 0,
@@ -139,7 +139,7 @@ impl Book {
         };
         self.record.borrow_mut().answered(asked, now(), answer.clone());
         if took_the_present && answer == Answer::refused(&Status::from(error::COMPACTED)) {
-            self.finds("untrue words", "a request that names no revision is told that it is compacted".to_owned());
+            self.violated("untrue words", "a request that names no revision is told that it is compacted".to_owned());
         }
         self.judge_patience(keys, steady, &answer);
         if answer.revision().is_none() {
@@ -149,7 +149,7 @@ impl Book {
         answer
     }
 
-    /// Watches, one thing after the other, until the others have ended.
+    /// Runs one watch after another, until the main clients have finished.
     pub async fn watch(self, seed: u64, client: u32, areas: Vec<Bytes>) -> Outcome {
         let mut random = Random::new(seed, 2_000 + u64::from(client));
         while *self.busy.borrow() > 0 {

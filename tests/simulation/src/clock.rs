@@ -1,5 +1,5 @@
-//! The clock that libraries read past everybody. HTTP/2 forgets streams that were reset some time ago: by the machine's
-//! clock a simulation would go another way on a machine that is busy with something else.
+//! Replaces the clock that libraries read directly from the system. HTTP/2 forgets reset streams after some time, so with the real clock a
+//! simulation would take another course on a busy machine.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_long};
@@ -9,20 +9,20 @@ thread_local! {
     static NOW: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// What all clocks of this thread say from now on; `None`: the machine's time.
+/// Sets all clocks of this thread; `None`: they show the real time.
 pub fn set(now: Option<Duration>) {
     NOW.set(now);
 }
 
-/// The C library's, in front of its own.
+/// Overrides the C library's function.
 ///
 /// # Safety
-/// As there: `to` is writable.
+/// As in the C library: `to` is writable.
 #[allow(unsafe_code, reason = "the standard library asks the C library, and has no other way to be told the time")]
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: c_int, to: *mut libc::timespec) -> c_int {
     let Some(now) = NOW.get() else {
-        // SAFETY: the same question with the same arguments.
+        // SAFETY: the same call with the same arguments.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, c_long::from(clock), to) as c_int };
     };
     let said = libc::timespec { tv_sec: now.as_secs() as libc::time_t, tv_nsec: c_long::from(now.subsec_nanos()) };

@@ -1,5 +1,5 @@
-//! The computers of a simulation and their clocks. Each has a runtime of its own, in which time goes on only when it has its
-//! turn: when something arrives for it, and every few milliseconds for its timers.
+//! The computers of a simulation and their clocks. Each has a runtime of its own, whose time advances only during its turns. It gets a turn
+//! when something arrives for it, and every few milliseconds for its timers.
 //!
 //! ```text
 //!   ┌► the next moment at which something arrives, or the next patrol
@@ -31,11 +31,11 @@ use crate::net::{self, Address};
 pub type Outcome = Result<(), Box<dyn Error>>;
 type Program = Pin<Box<dyn Future<Output = Outcome>>>;
 
-/// Milliseconds after which a computer has its turn though nothing has arrived. What its timers send meanwhile leaves then.
+/// A computer gets a turn after this many milliseconds even if nothing has arrived. What its timers send meanwhile leaves then.
 const PATROL: u64 = 5;
 
 thread_local! {
-    /// Whose turn it is.
+    /// The computer whose turn it is.
     static HERE: Cell<Option<Here>> = const { Cell::new(None) };
     /// Milliseconds that the simulation has lasted.
     static NOW: Cell<u64> = const { Cell::new(0) };
@@ -54,7 +54,7 @@ pub fn current() -> Option<Address> {
     HERE.get().map(|here| here.computer)
 }
 
-/// How long the simulation has lasted, for who asks.
+/// How long the simulation has lasted, as the calling computer sees it.
 pub fn elapsed() -> Duration {
     HERE.get().map_or(Duration::from_millis(NOW.get()), |here| here.begun + here.origin.elapsed())
 }
@@ -69,20 +69,20 @@ pub struct Computers<'a> {
 struct Computer<'a> {
     start: Box<dyn Fn() -> Program + 'a>,
     running: Option<Running>,
-    /// Its processor does nothing, and its clock goes on.
+    /// It runs no tasks, but its clock continues.
     frozen: bool,
 }
 
 impl<'a> Computers<'a> {
-    /// None yet; `seed` decides who comes first when several have something to do.
+    /// Starts without computers. `seed` decides their order when several have work.
     pub fn new(seed: u64) -> Self {
         NOW.set(0);
         Self { computers: Vec::new(), random: Random::new(seed, 10_000), patrol: 0 }
     }
 
-    /// One more computer, which runs what `start` gives whenever it is started.
+    /// Adds a computer. Each time it is started, it runs the future that `start` returns.
     pub fn add<F: Future<Output = Outcome> + 'static>(&mut self, start: impl Fn() -> F + 'a) {
-        // A panic was heard already, see `panics`.
+        // `panics` has already recorded a panic.
         let program = move || AssertUnwindSafe(start()).catch_unwind().map(|ended| ended.unwrap_or(Ok(())));
         self.computers.push(Computer { start: Box::new(move || Box::pin(program())), running: None, frozen: false });
         self.start(self.computers.len() as Address - 1);
@@ -105,12 +105,12 @@ impl<'a> Computers<'a> {
         }
     }
 
-    /// A computer stands still from now on, as a process does that is stopped or a virtual machine that is moved.
+    /// Freezes a computer, like a process that is suspended or a virtual machine that is moved.
     pub fn freeze(&mut self, computer: Address) {
         self.computers[computer as usize].frozen = true;
     }
 
-    /// A computer that stood still goes on, if it runs. For its tasks the time between is one moment.
+    /// Resumes a frozen computer, if it runs. For its tasks, the clock jumps.
     pub fn thaw(&mut self, computer: Address) {
         let computer = &mut self.computers[computer as usize];
         if std::mem::take(&mut computer.frozen)
@@ -120,7 +120,7 @@ impl<'a> Computers<'a> {
         }
     }
 
-    /// What `look` sees on a computer, by its own clock; `None`: it is down or stands still.
+    /// Calls `look` on a computer, with that computer's clock; `None`: it is down or frozen.
     pub fn see<T>(&self, computer: Address, look: impl FnOnce() -> T) -> Option<T> {
         let Computer { running, frozen, .. } = &self.computers[computer as usize];
         let running = running.as_ref().filter(|_| !frozen)?;
@@ -136,7 +136,7 @@ impl<'a> Computers<'a> {
         Duration::from_millis(NOW.get())
     }
 
-    /// Goes to the next moment at which somebody has something to do. Returns whether the clients have ended.
+    /// Advances to the next moment at which a computer has work. Returns whether the clients have finished.
     ///
     /// # Errors
     /// A computer's program has failed.
@@ -178,7 +178,7 @@ struct Running {
     /// `None`: it has ended.
     program: Option<Program>,
     rest: Arc<Rest>,
-    /// It stood still: its clock goes on at once.
+    /// It was frozen, so its clock jumps at its next turn.
     jumps: bool,
 }
 
@@ -191,7 +191,7 @@ struct Rest {
 }
 
 impl Rest {
-    /// The runtime would let time go on now.
+    /// Called when the runtime is about to advance its time.
     fn comes(&self) {
         if self.wanted.load(Ordering::Relaxed) {
             self.is_there.store(true, Ordering::Relaxed);
@@ -246,7 +246,7 @@ impl Running {
             }
         }));
         rest.wanted.store(false, Ordering::Relaxed);
-        // What a process that has ended in the middle says last is heard by nobody.
+        // The result of a process that has crashed during this turn is ignored.
         let is_heard = !net::is_silent();
         HERE.set(None);
         if is_heard { outcome } else { Ok(()) }

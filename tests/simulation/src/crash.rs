@@ -1,7 +1,7 @@
-//! Processes that end between two writes of their disks, in the middle of whatever they were doing.
+//! Crashes processes between two disk writes, in the middle of whatever they are doing.
 //!
-//! The disk ends them: once it has done the write that was chosen it lets nobody write any more, the network falls silent, and
-//! whoever has written unwinds. What other tasks do until the computer's turn is over goes nowhere.
+//! The disk triggers the crash. After the chosen write it ignores all further ones, the process's network goes silent, and the writing task
+//! unwinds. What other tasks do until the computer's turn ends has no effect.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,15 +22,15 @@ pub const CUES: [&str; 2] = ["braid_raft_snapshots_received_total", "braid_raft_
 /// Which write is a process's last one.
 #[derive(Clone, Copy, Debug)]
 pub struct Last {
-    /// Which of the folder's disks writes it.
+    /// The index of the folder's disk that makes the write.
     pub disk: usize,
     /// One of [`CUES`]: writes count only after the process has incremented it. `None`: they count at once.
     pub after: Option<&'static str>,
     /// How many writes from now on.
     pub writes: u64,
-    /// Whether only writes count that are synced.
+    /// Whether only synced writes count.
     pub synced: bool,
-    /// How much is left of what was not synced, in thousandths; a process that ends loses nothing.
+    /// The share of unsynced writes that survive, in thousandths. All do if only the process ends.
     pub kept: u64,
 }
 
@@ -46,19 +46,19 @@ thread_local! {
     static FORGOTTEN: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Forgets everything of an earlier simulation.
+/// Clears the state of an earlier simulation.
 pub fn begin() {
     ARMED.take();
     ENDED.take();
     FORGOTTEN.take();
 }
 
-/// What a disk has forgotten that it must not.
+/// Compaction boundaries that a disk has lost, although it must not.
 pub fn forgotten() -> Vec<String> {
     FORGOTTEN.take()
 }
 
-/// The process of `computer` ends, or its power does. Of so many writes of a disk that were not synced `kept` stay.
+/// Ends the process of `computer`, or cuts its power. `kept` gets the number of a disk's unsynced writes, and returns how many survive.
 pub fn end(computer: Address, disks: &[MemoryDisk; 2], kept: &mut dyn FnMut(usize) -> usize) {
     let before = compacted(&disks[1]);
     disks.iter().for_each(|disk| disk.end(kept));
@@ -70,14 +70,14 @@ pub fn end(computer: Address, disks: &[MemoryDisk; 2], kept: &mut dyn FnMut(usiz
     }
 }
 
-/// The revision below which a store may have dropped history, by its disk (rule C1); 0: none.
+/// The revision below which a store may have dropped history, according to its disk (rule C1); 0: none.
 fn compacted(store: &MemoryDisk) -> i64 {
     let row = StoredKey::Boundary.encode();
     let found = store.rows(EVENTS).into_iter().find(|(key, _)| **key == *row);
     found.and_then(|(_, floor)| Some(i64::from_be_bytes(*floor.first_chunk()?))).unwrap_or_default()
 }
 
-/// The process of `computer`, whose disks these are, ends with its `last` write.
+/// Makes the process of `computer`, which has these disks, crash after its `last` write.
 pub fn arm(computer: Address, disks: &[MemoryDisk; 2], last: Last) {
     for (number, disk) in disks.iter().enumerate() {
         disk.watch(Arc::new(move |synced| written(computer, number, synced)));
@@ -94,12 +94,12 @@ pub fn cue(counter: &str) {
     });
 }
 
-/// Nobody is ended any more.
+/// Cancels all planned crashes.
 pub fn disarm() {
     ARMED.take();
 }
 
-/// Whose process has ended since the last call.
+/// The computers whose process has crashed since the last call.
 pub fn ended() -> Vec<Address> {
     ENDED.take()
 }
@@ -123,7 +123,7 @@ fn written(computer: Address, disk: usize, synced: bool) {
         end(computer, &disks, &mut |unsynced| (unsynced as u64 * last.kept).div_ceil(1_000) as usize);
         net::silence(computer);
         ENDED.with_borrow_mut(|ended| ended.push(computer));
-        // Nothing has gone wrong, so the hook for panics has nothing to say.
+        // This is not a failure, so the panic hook is skipped.
         panic::resume_unwind(Box::new("the process has ended"));
     }
 }

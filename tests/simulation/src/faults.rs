@@ -1,5 +1,5 @@
-//! What befalls the servers of a simulated cluster. One server is down at a time, but for outages, which take most of them.
-//! Nothing is left broken when the faults end: then progress is demanded.
+//! Injects faults into a simulated cluster. One server is down at a time, except in outages, which take down most of them. When the faults
+//! end, everything is repaired, and the cluster must make progress.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use crate::net::{self, Address, Way};
 use crate::server::{Folder, Machine, PLACEMENT_PORT, STORE_PORT, name};
 use crate::setup::Setup;
 
-/// A fault that lasts, and when it ends.
+/// A fault that lasts for a while.
 enum Trouble {
     /// The server is down.
     Down(Address),
@@ -25,9 +25,9 @@ enum Trouble {
     Slow(Address, Address),
     /// Connections between the two break again and again.
     Flaps(Address, Address),
-    /// The server runs with an empty folder. This is the right one.
+    /// The server runs with an empty folder. This is its real one.
     Without(Address, Folder),
-    /// The server stands still.
+    /// The server is frozen.
     Frozen(Address),
     /// The server's disk takes no rows.
     Stuck(Address),
@@ -36,7 +36,7 @@ enum Trouble {
 }
 
 impl Trouble {
-    /// The server whose process it concerns.
+    /// The server whose process it affects.
     fn server(&self) -> Option<Address> {
         match self {
             Self::Down(server)
@@ -48,65 +48,65 @@ impl Trouble {
         }
     }
 
-    /// Whether it concerns this server's process.
-    fn befalls(&self, server: Address) -> bool {
+    /// Whether it affects this server's process.
+    fn affects(&self, server: Address) -> bool {
         self.server() == Some(server)
     }
 
-    /// Whether a server is away for it.
+    /// Whether it makes a server unavailable.
     fn takes_one(&self) -> bool {
         matches!(self, Self::Down(_) | Self::Frozen(_) | Self::Stopping(_))
     }
 }
 
-/// What may befall a server.
+/// The kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Nothing gets from it to another one.
+    /// Nothing that it sends reaches one other server.
     Cut,
-    /// It reaches at most one other server, and is reached by that alone.
+    /// It is cut off from all other servers, except at most one.
     Isolate,
     /// Its store is cut off from the other stores, or its member from the rest of placement.
     Port,
-    /// Its store hears nothing of the other stores, which hear it.
+    /// Its store receives nothing from the other stores, but they receive its messages.
     Deaf,
     /// Its disk takes no rows, though its raft log goes on.
     Stuck,
-    /// What it sends to another one takes long by some connections, and not by others.
+    /// Some of its connections to another server are slow, and others are not.
     Slow,
     /// Its connections to another one break again and again.
     Reset,
-    /// Its process ends, at rest.
+    /// Its process is killed while it is idle.
     End,
-    /// It loses its power, at rest.
+    /// It loses power while it is idle.
     Power,
     /// It starts with an empty folder.
     Folder,
-    /// It stands still.
+    /// It freezes.
     Freeze,
-    /// Its process ends, or its power, between two writes.
+    /// Its process ends, or it loses power, between two writes.
     Midway,
     /// Its process ends, or it loses power, while its store installs a raft snapshot or destroys a peer.
     Interrupt,
-    /// It is stopped as `braid server` is by a signal: it hands over what it leads. Only where there are no other faults.
+    /// It is stopped like `braid server` by a signal, and hands over what it leads. Never combined with other faults.
     Stop,
 }
 
-/// Faults that no seed leaves out.
+/// Faults that every setup allows.
 pub const ALWAYS: [Kind; 9] =
     [Kind::Cut, Kind::Isolate, Kind::Port, Kind::Deaf, Kind::Stuck, Kind::Slow, Kind::Reset, Kind::End, Kind::Power];
 
-/// One moment in so many breaks the connections that flap.
+/// Flapping connections break in one of this many steps.
 const FLAPS: u64 = 40;
 
 /// Several servers are down at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outage {
-    /// How many stay.
+    /// How many servers stay up.
     pub left: u64,
-    /// From when on, after the first request of all was answered.
+    /// When it begins, counted from the cluster's first response.
     pub from: Duration,
-    /// How long the longest lasts.
+    /// The longest time that a server is down.
     pub length: Duration,
 }
 
@@ -115,53 +115,53 @@ pub struct Outage {
 pub struct Away {
     /// Its number.
     pub server: Address,
-    /// From when on, after the first request of all was answered.
+    /// When it begins, counted from the cluster's first response.
     pub from: Duration,
-    /// Until when.
+    /// When it ends.
     pub to: Duration,
 }
 
-/// Deals faults as the seed says.
+/// Injects faults as the seed decides.
 pub struct Faults {
     random: Random,
-    /// Mean time between two; `None`: only those that are planned.
+    /// Mean time between two faults; `None`: there are only planned ones.
     pause: Option<Duration>,
     next: Duration,
-    /// Folders that will be away, by when.
+    /// Planned losses of folders.
     planned: Vec<Away>,
-    /// Servers that start once more as they are, by when.
+    /// Planned restarts: when, and which server.
     restarts: Vec<(Duration, Address)>,
-    /// When the first of all could have been.
+    /// The time from which faults are possible.
     began: Option<Duration>,
     troubles: Vec<(Duration, Trouble)>,
-    /// What is dealt.
+    /// The kinds that this run draws from.
     kinds: Vec<Kind>,
     /// The server that most of them hit.
     favourite: Option<Address>,
     outage: Option<Outage>,
-    /// When the last server is back that an outage has taken.
+    /// When the last server is back from an outage.
     outage_ends: Duration,
-    /// How many there were.
+    /// The number of faults so far.
     pub dealt: u32,
 }
 
-/// What faults are about.
+/// What faults act on.
 pub struct Struck<'a, 'b> {
     /// All computers.
     pub computers: &'a mut Computers<'b>,
     /// The servers.
     pub machines: &'a [Arc<Machine>],
-    /// Where it is written down.
+    /// Where faults are recorded.
     pub book: &'a Book,
 }
 
 impl Faults {
-    /// Those of `setup`.
+    /// The faults of `setup`.
     pub fn new(setup: &Setup) -> Self {
         let kinds = [(Kind::Folder, setup.lost_folders), (Kind::Freeze, setup.freezes), (Kind::Midway, setup.crashes)];
         let kinds = kinds.into_iter().filter(|(_, wanted)| *wanted).map(|(kind, _)| kind);
         let mut random = Random::new(setup.seed, 4_000);
-        // Few kinds at a time come further than all of them together.
+        // A run with a few kinds reaches deeper states than one with all of them.
         let mut kinds: Vec<Kind> = ALWAYS.into_iter().chain(kinds).filter(|_| random.below(2) == 0).collect();
         if kinds.is_empty() {
             kinds.extend(ALWAYS);
@@ -187,7 +187,7 @@ impl Faults {
         }
     }
 
-    /// Ends what has lasted long enough and, unless it is over, deals what is due.
+    /// Ends the faults that have lasted long enough. Unless faults are `over`, injects those that are due.
     pub fn strike(&mut self, mut on: Struck<'_, '_>, over: bool) {
         let now = on.computers.elapsed();
         let began = *self.began.get_or_insert(now);
@@ -197,7 +197,7 @@ impl Faults {
         for server in crash::ended() {
             on.bury(server);
             let until = now + Duration::from_millis(self.random.below(2_000));
-            self.suffer(until, Trouble::Down(server));
+            self.add(until, Trouble::Down(server));
         }
         for (_, trouble) in &mut self.troubles {
             if let Trouble::Stopping(server) = *trouble
@@ -206,8 +206,8 @@ impl Faults {
                 *trouble = Trouble::Down(server);
             }
         }
-        let befallen = |server| self.troubles.iter().any(|(_, trouble)| trouble.befalls(server));
-        on.replace_refused(befallen);
+        let is_affected = |server| self.troubles.iter().any(|(_, trouble)| trouble.affects(server));
+        on.replace_refused(is_affected);
         let has_ended = |(until, _): &(Duration, Trouble)| *until <= now || over;
         let (ended, lasting) = std::mem::take(&mut self.troubles).into_iter().partition(has_ended);
         self.troubles = lasting;
@@ -220,7 +220,7 @@ impl Faults {
         for Away { server, to, .. } in due {
             on.kill(server, |writes| writes);
             let trouble = on.lose_folder(server, self.dealt);
-            self.suffer(began + to, trouble);
+            self.add(began + to, trouble);
         }
         for (_, server) in self.restarts.extract_if(.., |(at, _)| began + *at <= now) {
             on.kill(server, |writes| writes);
@@ -242,22 +242,22 @@ impl Faults {
             let server = self.favourite.filter(|_| self.random.below(3) > 0).unwrap_or(any);
             let lasts = 50 + self.random.below(3_000);
             if let Some(trouble) = self.draw(&mut on, server) {
-                // Others lead a part of a region only some time after it was split.
+                // It takes a while after a split until another store leads one of the parts.
                 let lasts = if matches!(trouble, Trouble::Stuck(_)) { 2 * lasts } else { lasts };
-                self.suffer(now + Duration::from_millis(lasts), trouble);
+                self.add(now + Duration::from_millis(lasts), trouble);
             }
         }
     }
 
-    fn suffer(&mut self, until: Duration, trouble: Trouble) {
+    fn add(&mut self, until: Duration, trouble: Trouble) {
         self.dealt += 1;
         self.troubles.push((until, trouble));
     }
 
-    /// One that befalls `server`, unless enough is broken.
+    /// Draws a fault for `server`, unless enough is broken already.
     fn draw(&mut self, on: &mut Struck<'_, '_>, server: Address) -> Option<Trouble> {
         let down = self.troubles.iter().any(|(_, trouble)| trouble.takes_one());
-        let struck = self.troubles.iter().any(|(_, trouble)| trouble.befalls(server));
+        let struck = self.troubles.iter().any(|(_, trouble)| trouble.affects(server));
         let kind = self.kinds[self.random.below(self.kinds.len() as u64) as usize];
         if matches!(kind, Kind::Cut | Kind::Isolate | Kind::Port | Kind::Deaf | Kind::Slow | Kind::Reset) {
             self.disconnect(on, server, kind);
@@ -270,7 +270,7 @@ impl Faults {
             return Some(on.stick(server));
         }
         let random = &mut self.random;
-        // A process that ends loses nothing; a machine may lose what was not synced.
+        // A crashed process loses no writes; a machine without power may lose those that were not synced.
         let kept = if random.below(2) == 0 { 1_000 } else { random.below(1_001) };
         match kind {
             Kind::Freeze => Some(on.freeze(server)),
@@ -295,26 +295,26 @@ impl Faults {
         }
     }
 
-    /// A fault between `server` and others. There may be any number of them.
+    /// Injects a network fault between `server` and others. There may be any number of these at once.
     fn disconnect(&mut self, on: &mut Struck<'_, '_>, server: Address, kind: Kind) {
         let servers = on.machines.len() as u64;
         let other = 1 + (server + self.random.below(servers - 1)) % servers;
         let spared = 1 + self.random.below(servers);
-        // Others lead after some two seconds.
+        // Other servers take over after about two seconds.
         let least = if matches!(kind, Kind::Port | Kind::Deaf) { 1_500 } else { 100 };
         let until = on.computers.elapsed() + Duration::from_millis(least + self.random.below(3_000));
         let others = (1..=servers).filter(|other| *other != server);
         let ways: Vec<Way> = match kind {
             Kind::Reset => {
-                on.hinder(server, other);
-                return self.suffer(until, Trouble::Flaps(server, other));
+                on.disturb(server, other);
+                return self.add(until, Trouble::Flaps(server, other));
             }
             Kind::Slow => {
                 let by = 50 + self.random.below(500);
                 let is_slow = |known: &Trouble| matches!(known, Trouble::Slow(a, b) if (*a, *b) == (server, other));
                 if !self.troubles.iter().any(|(_, known)| is_slow(known)) {
                     let trouble = on.slow_down(server, other, by);
-                    self.suffer(until, trouble);
+                    self.add(until, trouble);
                 }
                 return;
             }
@@ -333,19 +333,19 @@ impl Faults {
         for way in ways {
             if !self.troubles.iter().any(|(_, known)| matches!(known, Trouble::Cut(known) if *known == way)) {
                 let trouble = on.cut(way);
-                self.suffer(until, trouble);
+                self.add(until, trouble);
             }
         }
     }
 
-    /// Ends all servers but some, which start once more meanwhile. The others come back one by one.
+    /// Kills all servers. A few restart at once; the others come back one by one.
     fn deal_outage(&mut self, on: &mut Struck<'_, '_>, outage: Outage) {
         let now = on.computers.elapsed();
         let servers = on.machines.len() as u64;
         let first = self.random.below(servers);
         for place in 0..servers {
             let server = 1 + (first + place) % servers;
-            if self.troubles.iter().any(|(_, trouble)| trouble.befalls(server)) {
+            if self.troubles.iter().any(|(_, trouble)| trouble.affects(server)) {
                 continue;
             }
             on.kill(server, |writes| writes);
@@ -354,11 +354,11 @@ impl Faults {
                 false => outage.length.mul_f64(0.5 + self.random.below(500) as f64 / 1_000.0),
             };
             self.outage_ends = self.outage_ends.max(now + length);
-            self.suffer(now + length, Trouble::Down(server));
+            self.add(now + length, Trouble::Down(server));
         }
     }
 
-    /// Whether an outage is still to come, or lasts.
+    /// Whether an outage is planned or in progress.
     pub fn has_outage(&self, now: Duration) -> bool {
         self.outage.is_some() || now < self.outage_ends
     }
@@ -366,19 +366,19 @@ impl Faults {
 
 impl Struck<'_, '_> {
     fn cut(&mut self, way: Way) -> Trouble {
-        self.hinder(way.from, way.to);
+        self.disturb(way.from, way.to);
         net::cut(way);
         Trouble::Cut(way)
     }
 
     fn slow_down(&mut self, from: Address, to: Address, by: u64) -> Trouble {
-        self.hinder(from, to);
+        self.disturb(from, to);
         net::slow_down(from, to, by);
         Trouble::Slow(from, to)
     }
 
-    /// Something happens to what these two send each other.
-    fn hinder(&self, one: Address, other: Address) {
+    /// Records that the traffic between these two is disturbed.
+    fn disturb(&self, one: Address, other: Address) {
         [one, other].iter().for_each(|server| self.book.record.borrow_mut().struck(&name(*server)));
         self.book.scene.falls_silent(true, self.computers.elapsed());
     }
@@ -395,7 +395,7 @@ impl Struck<'_, '_> {
     }
 
     fn stick(&mut self, server: Address) -> Trouble {
-        self.hinder(server, server);
+        self.disturb(server, server);
         self.book.scene.troubles(server);
         machine::gets_stuck(server, true);
         Trouble::Stuck(server)
@@ -408,7 +408,7 @@ impl Struck<'_, '_> {
         Trouble::Stopping(server)
     }
 
-    /// Clears away what is left of a server if it has stopped as it was asked to. Returns whether it has.
+    /// Cleans up after a server if it has stopped as requested. Returns whether it has.
     fn bury_stopped(&mut self, server: Address) -> bool {
         let has_stopped = self.machines[server as usize - 1].has_stopped.swap(false, Ordering::Relaxed);
         if has_stopped {
@@ -418,7 +418,7 @@ impl Struck<'_, '_> {
         has_stopped
     }
 
-    /// Clears away what is left of a process that has ended.
+    /// Cleans up after a process that has ended.
     fn bury(&mut self, server: Address) {
         self.book.scene.ends();
         self.is_away(server);
@@ -436,13 +436,13 @@ impl Struck<'_, '_> {
         self.computers.start(server);
     }
 
-    /// Ends a server. Of so many writes that were not synced `kept` stay.
+    /// Kills a server. `kept` gets the number of writes that were not synced, and returns how many survive.
     fn kill(&mut self, server: Address, mut kept: impl FnMut(usize) -> usize) {
         crash::end(server, &self.folder(server).disks, &mut kept);
         self.bury(server);
     }
 
-    /// Starts a server that has ended with an empty folder: the one of this `number`.
+    /// Starts a server that is down with an empty folder, whose name ends in `number`.
     fn lose_folder(&mut self, server: Address, number: u32) -> Trouble {
         let mut folder = self.machines[server as usize - 1].folder.lock();
         let empty = Folder::new(folder.dir.with_extension(number.to_string()));
@@ -452,13 +452,13 @@ impl Struck<'_, '_> {
         Trouble::Without(server, right)
     }
 
-    /// Servers whose stores were removed begin anew with empty ones. Nothing may be left there that anybody needs. Those that are busy with a
-    /// fault have to wait.
+    /// Restarts servers whose stores were removed, with empty stores. No region may depend on the old ones. Servers with another fault in
+    /// progress have to wait.
     fn replace_refused(&mut self, is_busy: impl Fn(Address) -> bool) {
         let refused = |machine: &&Arc<Machine>| machine.is_refused.load(Ordering::Relaxed) && !is_busy(machine.number);
         for machine in self.machines.iter().filter(refused) {
             let Some(registered) = machine.folder.lock().registered else { continue };
-            self.book.hear_refusal(registered.store_id);
+            self.book.check_refusal(registered.store_id);
             self.kill(machine.number, |writes| writes);
             let mut folder = machine.folder.lock();
             folder.lose_store(registered.store_id);

@@ -1,4 +1,4 @@
-//! Revisions that nothing took: whoever leaves one behind counts it (rule R3).
+//! Checks that servers count every revision that they leave unused (rule R3).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ pub struct Holes(Arc<Sum>);
 struct Sum(AtomicU64);
 
 impl Holes {
-    /// What is wrong if there were so many.
+    /// A violation if more holes were `found` than counted.
     pub fn uncounted(&self, found: usize) -> Option<Violation> {
         let counted = self.0.0.load(Ordering::Relaxed);
         let text = || format!("{found} revisions belong to nothing, and the servers have counted {counted}");

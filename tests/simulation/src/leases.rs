@@ -1,4 +1,4 @@
-//! Leader leases: at no moment do two stores have one for the same key (rules O7, O8, S2). Clients hardly ever notice if they do.
+//! Checks that two stores never have leader leases for the same key at once (rules O7, O8, S2). Clients would hardly ever notice it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::computers::Computers;
 use crate::net::Address;
 use crate::server::{Machine, name};
 
-/// Time between two looks.
+/// Time between two checks.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Looks at the leases of all stores from time to time, until two are found that must not be.
+/// Checks the leases of all stores from time to time, until two of them overlap.
 #[derive(Default)]
 pub struct Leases {
     next: Duration,
@@ -21,7 +21,7 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Looks if it is time to.
+    /// Checks, if a check is due.
     pub fn look(&mut self, computers: &Computers<'_>, machines: &[Arc<Machine>]) {
         let now = computers.elapsed();
         if now < self.next || self.found.is_some() {
@@ -36,7 +36,7 @@ impl Leases {
         self.found = twice(held).map(|text| format!("after {now:?} {text}"));
     }
 
-    /// What was wrong.
+    /// The violation, if there was one.
     pub fn found(self) -> Option<String> {
         self.found
     }

@@ -1,5 +1,5 @@
-//! A whole cluster in one thread, by one seed: real servers, each with its placement member, its store and its proxy,
-//! on simulated clocks, networks and disks.
+//! Runs a whole cluster in one thread, from one seed: real servers, each with its placement member, store and proxy, on simulated clocks,
+//! networks and disks.
 //!
 //! ```text
 //!   seed ──► [`Setup`] ──► servers ([`server`]) on machines ([`machine`]) ◄── [`faults`]
@@ -7,11 +7,11 @@
 //!                          clients ([`client`]) ──► record ──► judges
 //! ```
 //!
-//! What runs is what ships, down to the gRPC calls. Only the machine beneath it is another one (`braid_proto::world`):
-//! one clock that moves when nobody has anything to do, connections that are slow, cut or broken, rows and logs in
-//! memory that forget what was not synced, and host threads whose steps come in any order.
+//! The production code runs, including the gRPC calls. Only the machine beneath it is replaced (`braid_proto::world`): one clock that
+//! advances when no task has work, connections that are slow, cut or broken, rows and logs in memory that lose what was not synced, and
+//! host threads whose steps run in any order.
 //!
-//! Everything that chance decides follows from the seed, so that a failure can be looked at as often as one likes.
+//! Every random choice follows from the seed, so a failure can be repeated at will.
 
 mod chance;
 pub mod client;

@@ -1,5 +1,4 @@
-//! The machines of a simulation: their clock, their chance and their connections, as [`braid_proto::world`] asks for
-//! them.
+//! Implements [`braid_proto::world`] for simulated machines: their clock, randomness and connections.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,16 +22,16 @@ use crate::net::{Address, Connection};
 use crate::server;
 use crate::setup::{MINUTE, Setup};
 
-/// What clocks say when a simulation begins: leases of earlier starts have long ended.
+/// The time at which a simulation begins: leases of earlier starts have long ended.
 const BEGIN_NANOS: u64 = 1_000_000_000_000;
 
 /// How many microseconds in a second a clock may be wrong. Leader leases allow for it.
 const DRIFT_PPM: u64 = 10_000;
 
-/// How long work mostly waits for another thread, at most.
+/// The longest time that work usually waits for another thread.
 const USUAL_DELAY_MS: u64 = 8;
 
-/// The largest of the small bounds.
+/// The maximum of a small limit.
 const SMALL_MAX: u64 = 8;
 
 struct Machines {
@@ -52,22 +51,22 @@ thread_local! {
     static STUCK: RefCell<BTreeSet<Address>> = RefCell::default();
 }
 
-/// How many microseconds the clock of a machine counts in a second, where clocks do not go alike.
+/// How many microseconds the clock of a machine counts in a second, if clocks drift.
 pub fn rate(seed: u64, machine: u64) -> u64 {
     1_000_000 - DRIFT_PPM + Random::new(seed, 7_000 + machine).below(2 * DRIFT_PPM + 1)
 }
 
-/// From now on this computer has a clock that counts so many microseconds in a second.
+/// From now on, this computer's clock counts `rate` microseconds in a second.
 pub fn has_clock(computer: Address, rate: u64) {
     RATES.with_borrow_mut(|rates| _ = rates.insert(computer, rate));
 }
 
-/// The disk of this computer takes no rows from now on, or does again.
+/// Makes the disk of this computer stop taking rows, or take them again.
 pub fn gets_stuck(computer: Address, stuck: bool) {
     STUCK.with_borrow_mut(|all| if stuck { all.insert(computer) } else { all.remove(&computer) });
 }
 
-/// Lets this thread live in the simulation that `setup` describes until the guard is dropped.
+/// Runs this thread in the simulation that `setup` describes, until the guard is dropped.
 pub fn enter(setup: &Setup) -> Guard {
     let Setup { seed, threads, small, lists, minute, broken, .. } = *setup;
     let dice = RefCell::new(SmallRng::seed_from_u64(seed));
@@ -78,7 +77,7 @@ pub fn enter(setup: &Setup) -> Guard {
     Guard
 }
 
-/// Tells libraries what time it is, in a simulation that has lasted so long.
+/// Sets the time that libraries see, in a simulation that has lasted for `elapsed`.
 pub fn turn(elapsed: Duration) {
     clock::set(Some(Duration::from_nanos(BEGIN_NANOS) + elapsed));
 }
@@ -112,7 +111,7 @@ impl Simulated for Machines {
         endpoint.connect_with_connector_lazy(service_fn(dial))
     }
 
-    /// Half of the time a thread is free; now and then none is for long.
+    /// Half of the time a thread is free at once. Occasionally the wait is long.
     fn delay(&self) -> Duration {
         if self.threads.is_zero() {
             return Duration::ZERO;
@@ -130,7 +129,7 @@ impl Simulated for Machines {
         computers::current().is_some_and(|computer| STUCK.with_borrow(|stuck| stuck.contains(&computer)))
     }
 
-    /// Each place has its own bound, the same all the time: half of them the usual one, unless there are many keys.
+    /// Each call site has its own limit, for the whole run. Half of them keep the usual one, unless a client has many keys.
     fn limit(&self, usual: usize, place: &Location<'_>) -> usize {
         if !self.small {
             return usual;

@@ -1,4 +1,4 @@
-//! Runs simulated clusters, as many seeds as one likes.
+//! Runs simulated clusters, for any number of seeds.
 //!
 //! ```text
 //! cargo run --profile quick -p braid-simulation -- 1 100000     seeds 1 to 100,000, on all cores
@@ -27,7 +27,7 @@ use tracing_subscriber::EnvFilter;
 const USAGE: &str =
     "usage: braid-simulation [--shrink | --planted | --twice | --seen | --programs] FIRST-SEED [LAST-SEED]
        braid-simulation --broken | --kept FIRST-SEED LAST-SEED [RULE...]";
-/// Seeds after which it says how far it is.
+/// Progress is printed once in this many seeds.
 const NEWS: u64 = 1_000;
 /// Requests of a seed's programs.
 const REQUESTS: u64 = 1_000;
@@ -75,7 +75,7 @@ fn refuse() -> ! {
     std::process::exit(2);
 }
 
-/// So many seeds have found something.
+/// Exits with an error if any seeds have `failed`.
 fn end(failed: u64) -> ! {
     std::process::exit(i32::from(failed > 0))
 }
@@ -85,8 +85,7 @@ fn run_seed(seed: u64) -> (bool, Report) {
     (report.is_well(), report)
 }
 
-/// Runs all these seeds and says what they find. `run` tells whether all is well, and what came of the seed. Returns how many found
-/// something.
+/// Runs these seeds and prints what they find. `run` returns whether a seed has passed, and its report. Returns how many have failed.
 fn look_for_trouble<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (bool, R) + Sync) -> u64 {
     let (begun, next, failed) = (Instant::now(), AtomicU64::new(first), AtomicU64::new(0));
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64;
@@ -108,7 +107,7 @@ fn look_for_trouble<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (boo
     failed
 }
 
-/// Says which seeds find each planted bug, and by what.
+/// Prints which seeds find each planted bug, and by which symptoms.
 fn show_planted(first: u64, last: u64) {
     for bug in Bug::ALL {
         let reports = (first..=last).map(|seed| run(Setup::with(bug, seed)));
@@ -133,7 +132,7 @@ fn for_rules(wanted: &[String], show: impl Fn(&Rule) + Sync) {
     thread::scope(|scope| (0..cores).for_each(|_| _ = scope.spawn(work)));
 }
 
-/// Says what the servers' code could have said, and no seed has heard.
+/// Prints the log statements of the servers that no seed has reached.
 fn show_unseen(first: u64, last: u64) {
     let seen = Seen::listen();
     look_for_trouble(first, last, run_seed);
@@ -147,7 +146,7 @@ fn show_unseen(first: u64, last: u64) {
     }
 }
 
-/// Says whether `seed` does the same again.
+/// Prints whether `seed` takes the same course twice.
 fn run_twice(seed: u64) {
     let [one, other] = [run(Setup::of(seed)), run(Setup::of(seed))];
     match one.trace == other.trace {

@@ -1,5 +1,5 @@
-//! What the servers of a simulation keep in memory. They live in one process, so each block says in front of itself which computer had
-//! its turn when it was allocated.
+//! Counts the memory of simulated servers. They share one process, so each block has a header with the computer whose turn it was when the
+//! block was allocated.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
@@ -10,13 +10,13 @@ use mimalloc::MiMalloc;
 use crate::computers;
 use crate::net::Address;
 
-/// Computers of a simulation; 0 is the clients', and everybody's outside of it.
+/// The most computers in a simulation. 0 is the clients' computer, and also stands for everything outside the simulation.
 const COMPUTERS_MAX: usize = 16;
-/// The most that a server may ever hold, with its disks: it begins with one or two MiB, and few keys come.
+/// The most that a server may ever hold, including its disks. It starts with one or two MiB, and gets few keys.
 const MOST_BYTES: i64 = 32 << 20;
-/// What it may hold when all is over.
+/// The most that it may hold at the end.
 const LEFT_BYTES: i64 = 8 << 20;
-/// Bytes in front of a block: who has allocated it, and what keeps the block aligned.
+/// The size of a block's header: the computer that allocated it, and padding for alignment.
 const HEAD: usize = 16;
 
 /// Bytes, by computer.
@@ -29,8 +29,8 @@ thread_local! {
     static MOST: Counts = const { [const { Cell::new(0) }; COMPUTERS_MAX] };
 }
 
-/// What so many servers hold too much of, now that nobody asks them for anything. What one has given to others counts as its own
-/// until they let it go.
+/// Describes the servers that hold too much now that the load is over, or did before. A block that a server has passed to others counts as
+/// its own until they free it.
 pub fn judge(servers: u64) -> Vec<String> {
     let name = crate::server::name;
     let read = |all: &'static LocalKey<Counts>, server: Address| all.with(|all| all[server as usize].get());
@@ -50,20 +50,20 @@ fn count(computer: usize, bytes: i64) {
     }
 }
 
-/// The machine's allocator, which counts.
+/// Wraps the real allocator, and counts.
 struct Counting;
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// What is asked of the machine for `layout`, and how far behind its beginning the block lies.
+/// The layout with a header, and the block's offset in it.
 fn with_head(layout: Layout) -> Option<(Layout, usize)> {
     let head = HEAD.max(layout.align());
     Some((Layout::from_size_align(layout.size().checked_add(head)?, head).ok()?, head))
 }
 
 #[allow(unsafe_code, reason = "only an allocator sees what is allocated")]
-// SAFETY: blocks are those of `MiMalloc`, which are larger by a head that keeps their alignment and that nobody else writes to.
+// SAFETY: blocks are those of `MiMalloc`, which are larger by a head that keeps their alignment and that no other code writes to.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some((whole, head)) = with_head(layout) else { return std::ptr::null_mut() };

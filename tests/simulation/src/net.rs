@@ -1,13 +1,13 @@
-//! The network between simulated computers, as tonic takes it: bytes arrive late but in order, one way can be cut for a
-//! while, and a computer that is killed hangs up.
+//! The network between simulated computers, in the form that tonic needs. Bytes arrive late but in order, one direction can be cut for a
+//! while, and the connections of a killed computer are closed.
 //!
 //! ```text
 //!   Connection ──bytes──► Wire ──sent, not there yet──► arrived ──► Connection of the other computer
 //!                           ▲ [`arrive`], when the simulation has come to that moment
 //! ```
 //!
-//! What a cut way holds up arrives when it is whole again, because TCP sends it again; some connections do not live that long. A way can
-//! also be slow for half of its connections, or lose all of them at once, with everything in transit.
+//! Traffic that a cut holds up arrives when the cut ends, because TCP resends it; some connections do not live that long. A link can also
+//! be slow for half of its connections, or lose all of them at once, with everything in transit.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -56,12 +56,12 @@ impl Way {
     }
 }
 
-/// What takes longer than everything else, all the time: one server hears late from others by the connections to one port of either.
+/// Traffic that is always slower than the rest: what one server receives on connections to one port, at either end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Late {
-    /// Who hears late.
+    /// The receiver.
     pub to: Address,
-    /// From whom; `None`: from everybody.
+    /// The sender; `None`: all others.
     pub from: Option<Address>,
     /// The port.
     pub port: u16,
@@ -76,23 +76,23 @@ impl Late {
     }
 }
 
-/// Bytes that are sent and not read yet, at most: then a writer waits.
+/// The most bytes that are sent but not read yet. Beyond that, the writer waits.
 const WINDOW: usize = 1 << 18;
 
 thread_local! {
     static NET: RefCell<Net> = RefCell::new(Net::new(0, 0, 1));
 }
 
-/// All that is on its way between the computers of this thread.
+/// Everything in transit between the computers of this thread.
 struct Net {
     /// Milliseconds since the simulation began.
     now: u64,
-    /// Times at which something arrives are multiples of so many milliseconds.
+    /// Arrival times are multiples of this many milliseconds.
     step: u64,
-    /// Longest way, in milliseconds.
+    /// The highest latency, in milliseconds.
     latency: u64,
     random: Random,
-    /// By when they arrive, and how many were sent before.
+    /// By arrival time, and then by the order of sending.
     coming: BTreeMap<(u64, u64), Arrival>,
     sent: u64,
     /// Ways that are cut, and what they hold up.
@@ -111,7 +111,7 @@ struct Net {
 enum Arrival {
     /// Bytes, or the end.
     Bytes(Arc<Wire>),
-    /// Somebody wants a connection.
+    /// A request for a connection.
     Knock(u16, Connection),
 }
 
@@ -151,7 +151,7 @@ struct State {
     hung_up: Option<u64>,
     /// That has arrived.
     ended: bool,
-    /// The reader has hung up, and since then something has arrived, which the writer hears.
+    /// The reader has hung up and more bytes have arrived since, which the writer notices.
     unheard: bool,
     refused: bool,
     reader: Option<Waker>,
@@ -179,7 +179,7 @@ impl Net {
 
     /// When something arrives that is sent now.
     fn arrival(&mut self, wire: &Wire) -> u64 {
-        // Most ways are short, few are long.
+        // Most latencies are short, a few are long.
         let spread = self.latency + 1;
         let way = 1 + self.random.below(spread) * self.random.below(spread) / spread;
         let slow = self.slow.get(&wire.way).filter(|_| wire.connection.is_multiple_of(2)).copied().unwrap_or_default();
@@ -214,8 +214,8 @@ impl Net {
     }
 }
 
-/// Begins a network in this thread, whose chance follows from `seed`. Something is on its way for `latency` milliseconds
-/// at most, and arrives at a multiple of `step`.
+/// Starts a network in this thread, whose random choices follow from `seed`. Traffic takes at most `latency` milliseconds, and arrives at
+/// multiples of `step`.
 pub fn begin(seed: u64, latency: u64, step: u64) {
     NET.set(Net::new(seed, latency, step));
 }
@@ -230,7 +230,7 @@ pub fn next_arrival(awake: impl Fn(Address) -> bool) -> Option<u64> {
     NET.with_borrow(|net| net.coming.iter().find(|(_, what)| awake(what.to())).map(|((at, _), _)| *at))
 }
 
-/// It is so many milliseconds after the beginning. Returns the computers at which something arrives.
+/// Sets the time, in milliseconds since the start. Returns the computers at which something arrives.
 pub fn turn(now: u64) -> BTreeSet<Address> {
     NET.with_borrow_mut(|net| {
         net.now = now;
@@ -256,7 +256,7 @@ pub fn arrive(computer: Address) {
     for what in arrived {
         match what {
             Arrival::Bytes(wire) => wire.arrive(now),
-            // Where nobody listens it is dropped, which the other side hears.
+            // If nothing listens there, the connection is dropped, which the other side notices.
             Arrival::Knock(port, theirs) => {
                 let listener = NET.with_borrow(|net| net.listeners.get(&(computer, port)).cloned());
                 if let Some(listener) = listener {
@@ -275,7 +275,7 @@ pub fn cut(way: Way) {
     NET.with_borrow_mut(|net| _ = net.cuts.entry(way).or_default());
 }
 
-/// This takes longer until the simulation ends.
+/// Slows this traffic down until the simulation ends.
 pub fn comes_late(late: Option<Late>) {
     NET.with_borrow_mut(|net| net.late = late);
 }
@@ -294,7 +294,7 @@ pub fn reset(one: Address, other: Address) {
     ends.iter().for_each(|end| end.to.lose());
 }
 
-/// The way is whole again.
+/// Ends a cut.
 pub fn mend(way: Way) {
     let (mut broken, mut ends) = (Vec::new(), Vec::new());
     NET.with_borrow_mut(|net| {
@@ -390,7 +390,7 @@ impl Wire {
         }
     }
 
-    /// Something is on its way, and `write` notes when it arrives: after all that was sent before.
+    /// Sends something. `write` records when it arrives, which is after everything sent before.
     fn leaves(self: &Arc<Self>, write: impl FnOnce(&mut State, u64)) {
         NET.with_borrow_mut(|net| {
             if net.silent.contains(&self.way.0) {
@@ -409,7 +409,7 @@ impl Wire {
     }
 }
 
-/// What one computer has of a connection.
+/// One computer's end of a connection.
 #[derive(Clone)]
 struct End {
     from: Arc<Wire>,
@@ -433,7 +433,7 @@ impl Connection {
     /// Connects computer `from` with a port of another one.
     ///
     /// # Errors
-    /// Nobody listens there.
+    /// Nothing listens there.
     pub async fn to(from: Address, to: Address, port: u16) -> io::Result<Self> {
         if NET.with_borrow(|net| net.silent.contains(&from)) {
             return Err(io::ErrorKind::ConnectionRefused.into());
@@ -518,7 +518,7 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Who has knocked at a port.
+/// Connections to a port that have not been accepted yet.
 #[derive(Default)]
 struct Waiting {
     connections: VecDeque<Connection>,

@@ -1,4 +1,4 @@
-//! Panics of simulated servers. tokio keeps them from everybody but who awaits the task; here none goes unheard.
+//! Records the panics of simulated servers. tokio reports a panic only to code that awaits the task; here none is missed.
 
 use std::cell::RefCell;
 use std::panic;
@@ -9,30 +9,30 @@ use braid_proto::world;
 use crate::net;
 
 thread_local! {
-    static HEARD: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    static MESSAGES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Notes the panics of this thread from now on.
+/// Records the panics of this thread from now on.
 pub fn listen() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let usual = panic::take_hook();
         panic::set_hook(Box::new(move |info| match world::is_simulated() {
-            // Tasks of a process that has ended meet a disk that is not theirs any more.
+            // Tasks of a crashed process find that their disk ignores them.
             true if net::is_silent() => {}
-            true => HEARD.with_borrow_mut(|heard| heard.push(info.to_string())),
+            true => MESSAGES.with_borrow_mut(|messages| messages.push(info.to_string())),
             false => usual(info),
         }));
     });
-    HEARD.take();
+    MESSAGES.take();
 }
 
-/// Whether one was heard.
-pub fn are_heard() -> bool {
-    HEARD.with_borrow(|heard| !heard.is_empty())
+/// Whether there was a panic.
+pub fn any() -> bool {
+    MESSAGES.with_borrow(|messages| !messages.is_empty())
 }
 
-/// What was heard.
-pub fn heard() -> Vec<String> {
-    HEARD.take()
+/// The messages of all panics.
+pub fn messages() -> Vec<String> {
+    MESSAGES.take()
 }

@@ -1,5 +1,5 @@
-//! Bugs that a simulated cluster can be given, to see that the judges find them. They lie at the seams between the
-//! parts, where a real one would show: nothing of the product knows of them.
+//! Bugs that can be planted in a simulated cluster, to test that the judges find them. They are wrappers at the interfaces between
+//! components, where a real bug would show, so the product knows nothing of them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use prost::Message;
 
 use crate::Report;
 
-/// One time in so many a bug shows.
+/// A bug shows once in this many calls.
 const SELDOM: u64 = 6;
 
-/// What a store keeps of a request that keeps all.
+/// The bytes that a leaking store keeps for each request.
 const HOARDED_BYTES: usize = 256 << 10;
 
 /// What is wrong with the servers of a cluster.
@@ -30,23 +30,23 @@ pub enum Bug {
     NumbersAhead,
     /// It answers a question for the newest revision with an older one (rule N3).
     OldBound,
-    /// A read is answered by what it was answered before (rule Q2).
+    /// A read gets the response to an earlier one (rule Q2).
     OldRead,
-    /// A put is acknowledged that nobody has done.
+    /// A put is acknowledged without being done.
     Unwritten,
     /// A put is done, and refused as if it were not: it is done again (rule O1).
     DoneTwice,
-    /// A transaction changes nothing and says that it did.
+    /// A transaction reports success without changing anything.
     HollowTxn,
-    /// An event is not told to watches (rule F5).
+    /// An event is not sent to watches (rule F5).
     LostEvent,
-    /// A store promises more than it has told (rule F1).
+    /// A store announces a frontier before it has sent the events below it (rule F1).
     HastyPromise,
     /// A range lacks its last key.
     ShortRange,
     /// A region's lock is given to two transactions: the second is told that it has what the first one got (rule M5).
     LockTwice,
-    /// A store keeps everything that it was asked.
+    /// A store leaks memory for every request.
     Hoards,
 }
 
@@ -84,7 +84,7 @@ impl Bug {
     }
 }
 
-/// What is wrong in a report: the properties that were broken, and whether clients wait for ever.
+/// The symptoms in a report: the violated properties, and whether clients wait for ever.
 pub fn found(report: &Report) -> BTreeSet<&'static str> {
     let broken = report.violations.iter().map(|violation| violation.property);
     broken.chain(report.stuck.is_some().then_some("no progress")).collect()
@@ -129,12 +129,12 @@ pub struct Regions {
     pub real: Arc<dyn RegionService>,
     /// What is wrong with them.
     pub bug: Bug,
-    /// Answers of before, by what was asked.
+    /// Earlier responses, by their requests' labels.
     pub known: Arc<Mutex<HashMap<Vec<u8>, RegionResponse>>>,
 }
 
 impl Regions {
-    /// What of an operation a wrong answer is remembered by; `None`: this bug has nothing to do with it.
+    /// The key under which the response to `op` is remembered; `None`: this bug does not affect it.
     fn label(&self, op: &region_request::Op) -> Option<Vec<u8>> {
         match (self.bug, op) {
             (Bug::OldRead, region_request::Op::Read(read)) => Some(read.range.as_ref()?.encode_to_vec()),

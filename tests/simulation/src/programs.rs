@@ -1,6 +1,5 @@
-//! Random programs asked of a whole cluster, one request after the other: every field of every answer must be what a model of
-//! etcd says ([`braid_judges::differential`]), however many regions there are, and also while an administrator cuts, merges
-//! and moves them.
+//! Runs random programs on a whole cluster, one request after another. Every field of every response must match a model of etcd
+//! ([`braid_judges::differential`]), with any number of regions, and also while an administrator splits, merges and moves them.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -31,7 +30,7 @@ use crate::setup::MINUTE;
 use crate::{chance, machine, net, panics};
 
 const SERVERS: u64 = 3;
-/// Where the key space is cut when the cluster begins: into one, three and sixteen regions.
+/// The keys at which the first regions are split: into one, three and sixteen regions.
 const CUTS: [&[&[u8]]; 3] = [
     &[],
     &[b"a0", b"d"],
@@ -41,21 +40,21 @@ const CUTS: [&[&[u8]]; 3] = [
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long a request may take.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Longer than a simulation lasts in its own time.
+/// Longer than a run lasts in simulated time.
 const LEASE_SECONDS: i64 = 1_000_000;
-/// How long a simulation takes on the machine's clock, by far.
+/// Far more real time than a run takes.
 const ENDLESS: Duration = Duration::from_secs(600);
 
-/// What is asked of which cluster.
+/// The cluster and its programs.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// What it follows from: the programs, and what happens to the cluster.
+    /// Decides the programs, and what happens to the cluster.
     pub seed: u64,
-    /// Keys at which the key space is cut when the cluster begins.
+    /// Keys at which the first regions are split.
     pub cuts: &'static [&'static [u8]],
-    /// Whether somebody changes the regions meanwhile.
+    /// Whether an administrator changes the regions meanwhile.
     pub changes: bool,
-    /// Programs are run until so many requests are answered.
+    /// Programs are run until this many requests are answered.
     pub requests: u64,
     /// The rule of `docs/protocol.md` that the servers break, on purpose.
     pub broken: Option<&'static str>,
@@ -68,12 +67,12 @@ impl Setup {
     }
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// What was asked.
+    /// Its setup.
     pub setup: Setup,
-    /// Or the first answer that is not etcd's, or why there was none.
+    /// On failure, the first response that differs from etcd's, or why there was none.
     pub outcome: Result<Agreement, String>,
 }
 
@@ -144,12 +143,12 @@ fn run_here(setup: Setup) -> Report {
     drop(computers);
     memory::unmount_all();
     let found = Rc::into_inner(found).expect("all clients have gone").into_inner();
-    let panics = panics::heard();
+    let panics = panics::messages();
     let trouble = ended.err().or_else(|| (!panics.is_empty()).then(|| panics.join("\n")));
     Report { setup, outcome: trouble.map_or(found, Err) }
 }
 
-/// Machines whose bounds are small for some seeds: what is much for one entry, one lock or one page then goes in parts.
+/// Some seeds have small limits, so that work is split over several entries, locks or pages.
 fn world_of(seed: u64) -> crate::Setup {
     crate::Setup { threads: Duration::ZERO, minute: MINUTE, ..crate::Setup::of(seed) }
 }
@@ -200,7 +199,7 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
     futures::try_join!(asker, administrator).map(|((), ())| ())
 }
 
-/// The whole cluster as what programs run against: each request goes to the next server.
+/// The cluster as a target for programs: each request goes to the next server.
 struct Cluster {
     servers: Vec<Channel>,
     next: usize,

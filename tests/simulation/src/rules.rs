@@ -2,12 +2,12 @@
 
 use crate::planted::Bug;
 use crate::situations::{
-    broken_connections, crowded, cut_locks, cut_off, deposed, ended, governed, hasty, late_leases, late_numbers,
+    broken_connections, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hasty, late_leases, late_numbers,
     late_rows, late_shares, leases, long_reads, no_room, one_way, outage, overtaken, power_cuts, restarts, stuck,
 };
 use crate::{Setup, programs, run};
 
-/// Requests that a seed's programs ask.
+/// The number of requests in a seed's programs.
 const REQUESTS: u64 = 300;
 
 /// One rule.
@@ -17,7 +17,7 @@ pub struct Rule {
     pub name: &'static str,
     /// How it is broken.
     pub breach: Breach,
-    /// Makes the situation frequent in which that matters. `None`: it is frequent anyway.
+    /// Makes the situation frequent in which the breach matters. `None`: it is frequent anyway.
     situation: Option<fn(Setup) -> Setup>,
     /// The seed with which the search for it begins.
     first: u64,
@@ -102,7 +102,7 @@ pub const RULES: [Rule; 56] = [
     rare("C1", power_cuts),
     line("C2"),
     line("C3"),
-    rare("A1", governed).since(5),
+    rare("A1", changing_rights).since(5),
 ];
 
 impl Rule {

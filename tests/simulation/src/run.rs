@@ -1,4 +1,4 @@
-//! One run of a simulated cluster, from its first start to the judges' word.
+//! One run of a simulated cluster, from its first start to the judges' verdict.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -29,27 +29,27 @@ use crate::server::{Folder, Machine, name};
 use crate::setup::{MINUTE, Setup};
 use crate::{chance, crash, machine, memory, net, panics, work};
 
-/// A cluster without faults has ended all requests by then.
+/// A cluster without faults has finished all requests by then.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long one moment of a simulation takes on the machine's clock, by far, also if that has much else to do.
+/// Far more real time than one step of a simulation takes, even on a busy machine.
 const ENDLESS: Duration = Duration::from_secs(60);
-/// Faults end after so long, whatever clients have done by then.
+/// Faults end after this time, even if clients have not finished.
 const TROUBLES: Duration = Duration::from_secs(15);
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// What it was.
+    /// Its setup.
     pub setup: Setup,
     /// What must not have happened.
     pub violations: Vec<Violation>,
-    /// Why it did not come to its end.
+    /// Why it did not finish.
     pub stuck: Option<String>,
-    /// How long it took in its own time.
+    /// Its length in simulated time.
     pub lasted: Duration,
-    /// Faults that were dealt.
+    /// The number of injected faults.
     pub faults: u32,
-    /// A sum over everything that clients saw, and when: equal seeds have equal ones.
+    /// A hash of everything that clients saw, and when. Equal seeds have equal hashes.
     pub trace: u64,
 }
 
@@ -110,7 +110,7 @@ pub fn run(setup: Setup) -> Report {
     }
 }
 
-/// Runs all of `setups` on all cores. Returns the reports of those that have found something.
+/// Runs all of `setups` on all cores. Returns the reports of those that failed.
 pub fn run_all(setups: impl Iterator<Item = Setup> + Send) -> impl Iterator<Item = Report> {
     let (next, unwell) = (Mutex::new(setups), Mutex::new(Vec::new()));
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -126,7 +126,7 @@ pub fn run_all(setups: impl Iterator<Item = Setup> + Send) -> impl Iterator<Item
     unwell.into_inner().into_iter()
 }
 
-/// `turns` counts how often time has gone on.
+/// `turns` counts the steps of simulated time.
 fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     chance::follows(setup.seed);
     let _machines = machine::enter(&setup);
@@ -154,7 +154,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let record = Rc::into_inner(book.record).expect("all clients have gone").into_inner();
     let trace = trace(&record);
     let mut violations = book.untrue.take();
-    violations.extend(panics::heard().into_iter().map(|text| Violation { property: "panic", text }));
+    violations.extend(panics::messages().into_iter().map(|text| Violation { property: "panic", text }));
     violations.extend(kept.into_iter().map(|text| Violation { property: "memory", text }));
     violations.extend(work::found().into_iter().map(|text| Violation { property: "held up", text }));
     violations.extend(leases.found().map(|text| Violation { property: "two leases", text }));
@@ -167,7 +167,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
         match record.judge() {
             Ok(verdict) => {
                 report.violations.extend(verdict.violations);
-                // What a process had in hand when it ended nobody can count.
+                // A process that is killed cannot count the revisions that it was about to use.
                 report.violations.extend(holes.uncounted(verdict.holes).filter(|_| !has_ended));
             }
             Err(error) => report.stuck = Some(format!("it cannot be judged: {error}")),
@@ -200,7 +200,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
     machines
 }
 
-/// Everybody who speaks to the servers, and a witness who reads at the end what the judges need.
+/// Starts all clients, and a witness that reads at the end what the judges need.
 fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     let (seed, prefixes) = (setup.seed, Setup::prefixes().map(str::to_owned));
     let keys = Keys::new(&prefixes, 3).expect("prefixes that differ");
@@ -213,7 +213,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     let book = Book {
         record: Rc::new(RefCell::new(record)),
         busy: Rc::new(RefCell::new(setup.clients)),
-        // Two are there always.
+        // The auditor and the watch probe always run.
         beside: Rc::new(RefCell::new(2 + setup.watchers + beside)),
         begun: Rc::default(),
         healed: Rc::default(),
@@ -227,7 +227,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     };
     let clients = FuturesUnordered::<LocalBoxFuture<'static, Outcome>>::new();
     if setup.rights {
-        clients.push(Box::pin(book.clone().govern(seed)));
+        clients.push(Box::pin(book.clone().change_rights(seed)));
         start(computers, clients);
         return book;
     }
@@ -259,8 +259,8 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     if setup.relays {
         clients.push(Box::pin(book.clone().relay(seed)));
     }
-    clients.push(Box::pin(book.clone().inquire(seed)));
-    clients.push(Box::pin(book.clone().hearken(seed)));
+    clients.push(Box::pin(book.clone().audit(seed)));
+    clients.push(Box::pin(book.clone().probe_watches(seed)));
     clients.push(Box::pin(book.clone().witness()));
     start(computers, clients);
     book
@@ -271,7 +271,7 @@ fn start(computers: &mut Computers<'_>, clients: FuturesUnordered<LocalBoxFuture
     computers.add(move || clients.take().expect("clients are started once").try_collect::<()>());
 }
 
-/// Steps until all clients have ended, and calls `look` after each step. An error says why they do not.
+/// Advances until all clients have finished, and calls `look` after each step. An error says why they do not finish.
 fn go_on(
     (computers, turns): (&mut Computers<'_>, &AtomicU64),
     machines: &[Arc<Machine>],
@@ -283,7 +283,7 @@ fn go_on(
     while !computers.turn()? {
         turns.fetch_add(1, Ordering::Relaxed);
         look(computers);
-        if panics::are_heard() {
+        if panics::any() {
             return Err("a server has panicked".to_owned());
         }
         if computers.elapsed() > PATIENCE + troubles {

@@ -1,4 +1,4 @@
-//! What those who judge words know of a simulated cluster: its machines, and who is away.
+//! What the checks of reports know about a simulated cluster: its machines, and which of them are unavailable.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,67 +12,67 @@ use crate::net::Address;
 use crate::server::Machine;
 use crate::truth::Truth;
 
-/// Replicas ask a leader again by then that did not answer.
+/// After this time, replicas ask a leader again that did not answer.
 const CALMED: Duration = Duration::from_secs(3);
-/// Within this everybody who is left has found new leaders.
+/// Within this time, the remaining servers have found new leaders.
 const SETTLED: Duration = Duration::from_secs(10);
 
-/// See the module's text.
+/// The real state of a cluster.
 #[derive(Default)]
 pub struct Scene {
     machines: RefCell<Vec<Arc<Machine>>>,
     gone: RefCell<BTreeMap<Address, Duration>>,
-    /// Ways that are cut, and servers that stand still: who asks there waits.
+    /// The number of cut links and frozen servers. Requests to them hang.
     silent: Cell<i64>,
-    /// When something befell a server or a way last.
+    /// When a fault of a server or a link last began or ended.
     changed: Cell<Duration>,
-    /// A process has ended, with all that it had in hand.
+    /// Whether a process was killed, and its work in progress lost.
     ended: Cell<bool>,
-    /// A server that got into trouble, until somebody takes care of it.
+    /// A server with a new fault, until the administrator reacts.
     troubled: Cell<Option<Address>>,
-    /// The server that most probably knows less than the others.
+    /// The server that is most likely to be behind the others.
     behind: Cell<Option<Address>>,
 }
 
-/// Since when nothing has changed in a cluster, whoever is away.
+/// The time since which nothing has changed in a cluster. Servers may be down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Steady(Duration);
 
 impl Scene {
-    /// A cluster in which this server always hears later than the others: whoever needs it waits.
+    /// A cluster in which the server `behind` always gets messages late, so requests that need it wait.
     pub fn new(behind: Option<Address>) -> Self {
         Self { behind: Cell::new(behind), silent: Cell::new(behind.is_some().into()), ..Self::default() }
     }
 
-    /// These are the servers.
+    /// Sets the servers.
     pub fn set(&self, machines: Vec<Arc<Machine>>) {
         self.machines.replace(machines);
     }
 
-    /// A server is away from now on.
+    /// Notes that a server is unavailable from now on.
     pub fn leaves(&self, server: Address, now: Duration) {
         self.gone.borrow_mut().entry(server).or_insert(now);
         self.changed.set(now);
     }
 
-    /// It is back.
+    /// Notes that it is back.
     pub fn returns(&self, server: Address, now: Duration) {
         self.gone.borrow_mut().remove(&server);
         self.changed.set(now);
     }
 
-    /// A way or a server takes requests and answers none from now on; false: it answers again.
+    /// Notes that a link or a server accepts requests without answering them; false: it answers again.
     pub fn falls_silent(&self, silent: bool, now: Duration) {
         self.silent.set(self.silent.get() + if silent { 1 } else { -1 });
         self.changed.set(now);
     }
 
-    /// Whether everybody answers in time, and has done so since shortly before `now`.
+    /// Whether all servers answer in time, and have done so since shortly before `now`.
     pub fn is_calm(&self, now: Duration) -> bool {
         self.silent.get() == 0 && self.changed.get() + CALMED <= now
     }
 
-    /// A server has got into trouble, though its process runs.
+    /// Notes that a server has a fault, although its process runs.
     pub fn troubles(&self, server: Address) {
         self.troubled.set(Some(server));
         // Clients that are sent there need a proxy, and the administrator needs a store.
@@ -85,12 +85,12 @@ impl Scene {
         self.machines.borrow()[server as usize - 1].has_member()
     }
 
-    /// The server that most probably knows less than the others: the last one in trouble, or one that always hears late.
+    /// The server that is most likely to be behind the others: the last one with a fault, or one that always gets messages late.
     pub fn behind(&self) -> Option<Address> {
         self.behind.get()
     }
 
-    /// The store of the server that has got into trouble last, for the first who asks.
+    /// The store of the last server with a fault. Only the first caller gets it.
     pub fn take_troubled(&self) -> Option<u64> {
         self.store_of(self.troubled.take()?)
     }
@@ -100,23 +100,23 @@ impl Scene {
         self.servers_by_store().into_iter().find(|(_, other)| *other == server).map(|(store, _)| store)
     }
 
-    /// A process has ended.
+    /// Notes that a process was killed.
     pub fn ends(&self) {
         self.ended.set(true);
     }
 
-    /// Whether one has.
+    /// Whether any process was killed.
     pub fn has_ended(&self) -> bool {
         self.ended.get()
     }
 
-    /// Whether nothing has changed for long, and whoever is there answers.
+    /// Whether nothing has changed for a long time, and all running servers answer.
     pub fn steady(&self, now: Duration) -> Option<Steady> {
         let steady = self.silent.get() == 0 && self.changed.get() + SETTLED <= now;
         steady.then(|| Steady(self.changed.get()))
     }
 
-    /// Whether everything is there that requests for `keys` need: placement's majority, and that of each region.
+    /// Whether requests for `keys` have what they need: a majority of placement's group, and of each of their regions.
     pub fn serves(&self, keys: &[KeyRange]) -> bool {
         let servers = self.servers_by_store();
         let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
@@ -144,7 +144,7 @@ impl Scene {
         self.machines.borrow().iter().filter_map(store).collect()
     }
 
-    /// What the stores' disks say now.
+    /// What is on the stores' disks now.
     pub fn truth(&self) -> Truth {
         let disks =
             self.machines.borrow().iter().map(|machine| machine.folder.lock().disks[1].clone()).collect::<Vec<_>>();

@@ -1,6 +1,6 @@
-//! Which situations simulations have come to: the places in the servers' code that say something in the log.
+//! Records which situations simulations have reached, by the log statements in the servers' code that have run.
 //!
-//! A place that no seed reaches is code that is not tested here, whatever the seeds find elsewhere.
+//! A statement that no seed reaches marks code that the simulation does not test, whatever seeds find elsewhere.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -16,47 +16,47 @@ use tracing::{Event, Metadata};
 
 /// Folders whose code the servers of a simulation run.
 const SIMULATED: [&str; 3] = ["placement", "proxy", "store"];
-/// What a line of the log begins with in the code.
+/// How a log statement begins.
 const MACROS: [&str; 4] = ["error!(", "warn!(", "info!(", "debug!("];
-/// Lines of code within which its text follows.
+/// A statement's message is within this many lines.
 const TEXT_WITHIN: usize = 12;
 
 /// File and line.
 type Place = (String, u32);
 
-/// What was said so far, by place: the text, and how often. Clones are the same.
+/// The message and the count of each statement that has run. Clones share them.
 #[derive(Clone, Default)]
 pub struct Seen(Arc<Mutex<BTreeMap<Place, (String, u64)>>>);
 
 impl Seen {
-    /// Notes what all threads of this process say from now on. Nothing else hears them.
+    /// Records what all threads of this process log from now on. No other subscriber gets it.
     ///
     /// # Panics
-    /// Somebody listens already.
+    /// There is a global subscriber already.
     pub fn listen() -> Self {
         let seen = Self::default();
         tracing::subscriber::set_global_default(Listener(seen.clone())).expect("nobody listens yet");
         seen
     }
 
-    /// Whether some place has said this.
+    /// Whether some statement has logged `text`.
     pub fn has(&self, text: &str) -> bool {
         self.0.lock().values().any(|(said, _)| said == text)
     }
 
-    /// How many places have said something.
+    /// How many statements have run.
     pub fn places(&self) -> usize {
         self.0.lock().len()
     }
 
-    /// How often each text was said.
+    /// How often each message was logged.
     pub fn texts(&self) -> BTreeMap<String, u64> {
         let mut texts = BTreeMap::new();
         self.0.lock().values().for_each(|(text, count)| *texts.entry(text.clone()).or_default() += count);
         texts
     }
 
-    /// The places that have said nothing, with what they would say.
+    /// The statements that have never run, with their messages.
     ///
     /// # Errors
     /// The code is not where this program was built.
@@ -91,11 +91,11 @@ fn sources(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The places in a file that say something: line, and text.
+/// The log statements of a file: line and message.
 fn said_in(code: &str) -> impl Iterator<Item = (u32, String)> {
     let lines: Vec<&str> = code.lines().take_while(|line| !line.starts_with("mod tests {")).collect();
     let text = |from: &[&str]| {
-        // Fields may have texts too; the last literal before the end is what is said.
+        // Fields may be strings too; the message is the last literal.
         let end = from.iter().position(|line| line.trim_end().ends_with(");")).map_or(from.len(), |end| end + 1);
         let call = from[..end].join(" ");
         call.rsplit('"').nth(1).unwrap_or_default().to_owned()

@@ -43,7 +43,7 @@ pub const PLACEMENT_PORT: u16 = 2380;
 pub const STORE_PORT: u16 = 2381;
 /// Where clients are served.
 pub const CLIENT_PORT: u16 = 2379;
-/// The least that there is.
+/// The lowest cost that bcrypt allows.
 const BCRYPT_COST: u32 = 4;
 const CLUSTER: ClusterId = ClusterId(0xb4a1d);
 
@@ -51,19 +51,19 @@ const CLUSTER: ClusterId = ClusterId(0xb4a1d);
 pub struct Machine {
     /// Its number, from 1 on.
     pub number: u64,
-    /// Servers of the cluster.
+    /// The number of whole servers in the cluster.
     pub servers: u64,
-    /// Internal keys at which the key space is cut when the cluster begins.
+    /// Internal keys at which the first regions are split.
     pub cuts: Vec<Bytes>,
-    /// What it has at the moment.
+    /// Its current folder.
     pub folder: Mutex<Folder>,
     /// How many microseconds its clock counts in a second, if it is wrong.
     pub clock: Option<u64>,
     /// The longest time that a write of its store's raft log takes, if its disk is slow.
     pub slow_disk: Option<Duration>,
-    /// What is wrong with it.
+    /// Its planted bug.
     pub bug: Option<Bug>,
-    /// Its store was removed, and has to go.
+    /// Its store was removed, and must stop.
     pub is_refused: AtomicBool,
     /// Asks its process to stop.
     pub stop: Mutex<Arc<Notify>>,
@@ -83,7 +83,7 @@ pub struct Folder {
     pub dir: PathBuf,
     /// Data of its placement member and of its store.
     pub disks: [MemoryDisk; 2],
-    /// As what its store is known to placement.
+    /// Its store's registration with placement.
     pub registered: Option<Registered>,
     /// The name of its store's part of the folder.
     store: String,
@@ -95,7 +95,7 @@ impl Folder {
         Self { dir, disks: [MemoryDisk::default(), MemoryDisk::default()], registered: None, store: "store".to_owned() }
     }
 
-    /// The store has nothing any more, and is unknown to placement. It was `before`.
+    /// Replaces the store `before` with an empty one that placement does not know.
     pub fn lose_store(&mut self, before: StoreId) {
         (self.disks[1], self.registered) = (MemoryDisk::default(), None);
         self.store = format!("store-after-{before}");
@@ -117,7 +117,7 @@ fn member_address(number: Address) -> String {
 }
 
 impl Machine {
-    /// Runs the server until somebody ends it.
+    /// Runs the server until it is stopped or killed.
     ///
     /// # Errors
     /// It does not start.
@@ -320,7 +320,7 @@ fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
     }
 }
 
-/// Serves `routes` from now on, as `braid server` does: a server that stood still finds many requests that were cancelled meanwhile.
+/// Serves `routes` with the limits of `braid server`: a server that was frozen finds many requests that were cancelled meanwhile.
 fn serve(incoming: Incoming, routes: Routes) {
     let serving = GrpcServer::builder()
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_MAX))

@@ -1,5 +1,5 @@
-//! What a seed decides before anything begins. Rates of faults differ widely between seeds, and some have none: under
-//! constant faults a cluster never gets to do much.
+//! What a seed decides before the run begins. Fault rates differ widely between seeds, and some seeds have no faults, because a cluster
+//! under constant faults gets little done.
 
 use std::time::Duration;
 
@@ -13,68 +13,68 @@ use crate::server::{PLACEMENT_PORT, STORE_PORT};
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
 
-/// A cluster, its clients and its troubles.
+/// A cluster, its clients and its faults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setup {
-    /// What it follows from.
+    /// The seed.
     pub seed: u64,
-    /// Servers; three replicas of each region.
+    /// The number of servers. Each region has three replicas.
     pub servers: u64,
-    /// Keys at which the key space is cut when the cluster begins.
+    /// Keys at which the first regions are split.
     pub cuts: Vec<&'static str>,
-    /// Clients that ask everything of few keys.
+    /// Clients that send all kinds of requests for a few keys.
     pub clients: u32,
-    /// Requests of each.
+    /// Requests per client.
     pub requests: u32,
     /// Longest time that a client rests between two requests.
     pub rest: Duration,
     /// Clients that watch.
     pub watchers: u32,
-    /// Longest time that a message is on its way.
+    /// Longest time that a message is in transit.
     pub latency: Duration,
-    /// How long a server works on what has come before it looks for more.
+    /// How long a server works on its input before it looks for more.
     pub step: Duration,
     /// Mean time between two faults; `None`: there are none.
     pub faults: Option<Duration>,
     /// The only kind of fault; `None`: several.
     pub only: Option<Kind>,
-    /// Mean time between two changes of the regions that an administrator orders; `None`: nobody does.
+    /// Mean time between two changes of the regions that an administrator orders; `None`: there are none.
     pub orders: Option<Duration>,
-    /// Whether somebody lives by leases.
+    /// Whether a client uses leases.
     pub leases: bool,
     /// Mean time between two compactions; `None`: there are none.
     pub compactions: Option<Duration>,
-    /// Whether the servers' clocks go at different speeds.
+    /// Whether the servers' clocks run at different speeds.
     pub drift: bool,
-    /// Whether servers start without their folder at times, and have it back later.
+    /// Whether servers sometimes start without their folder, and get it back later.
     pub lost_folders: bool,
-    /// Folders that are away besides.
+    /// Planned losses of folders, in addition to those.
     pub away: Vec<Away>,
-    /// Servers that start once more as they are, by when.
+    /// Planned restarts: when, and which server.
     pub restarts: Vec<(Duration, Address)>,
-    /// Whether servers stand still at times.
+    /// Whether servers sometimes freeze.
     pub freezes: bool,
-    /// Whether processes end between two writes at times.
+    /// Whether processes sometimes crash between two writes.
     pub crashes: bool,
     /// Most servers are down at once for a while.
     pub outage: Option<Outage>,
     /// Longest time that work waits for another thread.
     pub threads: Duration,
-    /// Whether bounds are small that are thousands on machines.
+    /// Whether limits that are in the thousands on real machines are small.
     pub small: bool,
-    /// Whether somebody has hundreds of keys, and asks for few of them.
+    /// Whether a client has hundreds of keys, and reads a few of them at a time.
     pub lists: bool,
     /// Whether several clients ask for the same key at the same moment.
     pub races: bool,
-    /// Whether somebody reads at one server what was just written at another one.
+    /// Whether a client reads at one server what it has just written at another.
     pub relays: bool,
-    /// What takes longer than everything else.
+    /// Traffic that is always slower than the rest.
     pub late: Option<Late>,
-    /// The server that most clients use, and that most faults hit; `None`: they spread.
+    /// The server that most clients use, and that most faults hit; `None`: both are spread evenly.
     pub favourite: Option<Address>,
-    /// What a minute is, where somebody waits for so long before something is given up or repaired.
+    /// The length of a minute in the timeouts after which something is given up or repaired.
     pub minute: Duration,
-    /// Whether nobody does anything but to change a user's rights, and to see whether they hold.
+    /// Whether the only client changes a user's rights and checks that they apply.
     pub rights: bool,
     /// Whether processes crash while they install a raft snapshot or destroy a peer.
     pub interrupts: bool,
@@ -82,15 +82,15 @@ pub struct Setup {
     pub slow_disk: Option<(Address, Duration)>,
     /// Whether there are two more processes: one with only a store, and one with only a proxy.
     pub separate: bool,
-    /// What is wrong with the servers, on purpose.
+    /// The bug that is planted in the servers.
     pub bug: Option<Bug>,
     /// The rule of `docs/protocol.md` that they break, on purpose.
     pub broken: Option<&'static str>,
 }
 
-/// What a minute is on machines.
+/// The length of a minute on real machines.
 pub const MINUTE: Duration = Duration::from_secs(60);
-/// A short one: longer than an election.
+/// A short minute, which is still longer than an election.
 pub const SHORT_MINUTE: Duration = Duration::from_secs(3);
 /// Tests depend on what happens with the seeds up to this one, so these keep the defaults of `Setup::draw_more`.
 const PINNED_SEEDS: u64 = 60;
@@ -110,7 +110,7 @@ impl Setup {
             cuts: PREFIXES[1..].iter().filter(|_| random.below(2) == 0).copied().collect(),
             clients: 1 + random.below(6) as u32,
             rest: Duration::from_millis([0, 0, 20, 100][random.below(4) as usize]),
-            // Most are short, so that there are more of them.
+            // Most runs are short, so that more seeds can be run.
             requests: match random.below(4) {
                 0 => 20 + random.below(60) as u32,
                 _ => 5 + random.below(20) as u32,
@@ -189,7 +189,7 @@ impl Setup {
         self.servers + if self.separate { 2 } else { 0 }
     }
 
-    /// A calm cluster with a bug, which `seed` has in its own way.
+    /// A cluster with a planted bug and no faults. `seed` decides the rest.
     pub fn with(bug: Bug, seed: u64) -> Self {
         let calm = Self { clients: 4, requests: 60, watchers: 2, latency: Duration::from_millis(3), ..Self::of(seed) };
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };

@@ -1,9 +1,9 @@
-//! Finds out how little a failure needs: whoever looks into it wants as few clients, faults and orders as possible.
+//! Reduces a failing setup to as few clients, faults and orders as possible, which makes it easier to debug.
 
 use crate::run::{Report, run};
 use crate::setup::Setup;
 
-/// The smallest cluster, with the least to do, that still finds something by the seed of `failing`; and what that is.
+/// The report of the smallest setup that still fails with the seed of `failing`.
 pub fn shrink(failing: Setup) -> Report {
     let mut least = run(failing);
     'smaller: loop {
@@ -18,7 +18,7 @@ pub fn shrink(failing: Setup) -> Report {
     }
 }
 
-/// The same with a little less, the greatest steps first.
+/// Setups that are a little smaller, the largest reductions first.
 fn smaller(setup: &Setup) -> Vec<Setup> {
     let with = |change: &dyn Fn(&mut Setup)| {
         let mut changed = setup.clone();

@@ -1,4 +1,4 @@
-//! Clusters in which a situation is frequent that is rare otherwise. Ordinary seeds may draw the same settings.
+//! Setups that make a rare situation frequent. Ordinary seeds may draw the same settings.
 
 use std::time::Duration;
 
@@ -21,21 +21,21 @@ pub fn no_room(setup: Setup) -> Setup {
     Setup { small: true, lists: true, races: true, ..busy(setup) }
 }
 
-/// One server hears late from the next one, or from all others, by connections to this port.
+/// On connections to this port, one server gets messages late: from the next server, or from all others.
 fn late(port: u16, from_next: bool, setup: Setup) -> Setup {
     let to = 1 + setup.seed % 3;
     let late = Some(Late { to, from: from_next.then_some(1 + to % 3), port, by: 300 });
     Setup { late, races: true, relays: true, ..busy(setup) }
 }
 
-/// Leaders hear late that others have taken over, and others have not asked them for anything since they lead.
+/// Leaders learn late that they were replaced, and their successors have not asked them for anything yet.
 pub fn deposed(setup: Setup) -> Setup {
     let quiet = Setup { clients: 1, rest: Duration::from_millis(100), ..late(STORE_PORT, false, setup) };
     let cuts = Setup::prefixes()[1..].to_vec();
     Setup { orders: Some(Duration::from_millis(100)), races: false, leases: false, cuts, ..quiet }
 }
 
-/// The rows of leaders are stuck while their regions are split.
+/// The disks of leaders are stuck while their regions are split.
 pub fn stuck(setup: Setup) -> Setup {
     let quiet = Setup { clients: 1, rest: Duration::from_millis(100), ..busy(setup) };
     let faults = Some(Duration::from_millis(1_500));
@@ -48,7 +48,7 @@ pub fn cut_off(setup: Setup) -> Setup {
     Setup { faults, only: Some(Kind::Port), relays: true, races: true, ..busy(setup) }
 }
 
-/// One server hears late of new revisions.
+/// One server learns late of new revisions.
 pub fn late_numbers(setup: Setup) -> Setup {
     Setup { watchers: 2, ..late(PLACEMENT_PORT, false, setup) }
 }
@@ -63,12 +63,12 @@ pub fn late_rows(setup: Setup) -> Setup {
     Setup { threads: Duration::from_millis(400), races: true, relays: true, ..busy(setup) }
 }
 
-/// Leaders end in the middle of transactions.
+/// Leaders crash in the middle of transactions.
 pub fn ended(setup: Setup) -> Setup {
     Setup { faults: Some(Duration::from_millis(1_500)), only: Some(Kind::End), races: true, ..busy(setup) }
 }
 
-/// A region hears late of its share of a transaction, and watches hear of later changes first.
+/// A region gets its share of a transaction late, and watches get later changes first.
 pub fn late_shares(setup: Setup) -> Setup {
     Setup { watchers: 2, ..late(STORE_PORT, false, setup) }
 }
@@ -78,18 +78,18 @@ pub fn cut_locks(setup: Setup) -> Setup {
     Setup { orders: Some(Duration::from_millis(100)), cuts: vec!["b/"], ..late(STORE_PORT, false, setup) }
 }
 
-/// Leases end while a region that is about to use them hears late.
+/// Leases end while messages to a region that is about to use them are late.
 pub fn late_leases(setup: Setup) -> Setup {
     Setup { leases: true, ..late(STORE_PORT, false, setup) }
 }
 
-/// One server hears later from one than from the other.
+/// One server gets messages from one neighbour later than from the other.
 pub fn one_way(setup: Setup) -> Setup {
     late(STORE_PORT, true, setup)
 }
 
 /// Proxies are cut off from placement while a user's rights change.
-pub fn governed(setup: Setup) -> Setup {
+pub fn changing_rights(setup: Setup) -> Setup {
     Setup { rights: true, ..cut_off(setup) }
 }
 
@@ -105,7 +105,7 @@ pub fn long_reads(setup: Setup) -> Setup {
     Setup { small: true, lists: true, threads, orders, ..busy(setup) }
 }
 
-/// Compactions at the newest revision, beside reads over regions that hear of them on their way.
+/// Compactions at the newest revision overtake reads over several regions.
 pub fn overtaken(setup: Setup) -> Setup {
     Setup { compactions: Some(Duration::from_millis(300)), ..late(STORE_PORT, false, setup) }
 }
@@ -121,12 +121,12 @@ pub fn outage(setup: Setup) -> Setup {
     Setup { servers: 5, outage, minute: SHORT_MINUTE, orders: None, ..busy(setup) }
 }
 
-/// Somebody lives by leases for long.
+/// A client uses leases for a long time.
 pub fn leases(setup: Setup) -> Setup {
     Setup { leases: true, rest: Duration::from_millis(100), ..busy(setup) }
 }
 
-/// Power fails often, where history is dropped soon.
+/// Power fails often, and compacted history is dropped soon.
 pub fn power_cuts(setup: Setup) -> Setup {
     let often = Some(Duration::from_millis(400));
     let slow = Setup { rest: Duration::from_millis(100), minute: SHORT_MINUTE, ..busy(setup) };

@@ -1,5 +1,5 @@
-//! What is on the disks of a simulated cluster, whatever anybody says: the newest configuration of each region, and which
-//! replicas were destroyed. Pure, but for [`Truth::of`].
+//! What is really on the disks of a simulated cluster, whatever servers report: the newest configuration of each region, and which replicas
+//! were destroyed. Pure, except for [`Truth::of`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use braid_host::memory::{MemoryDisk, Replica};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Region;
 
-/// Regions by what their newest peer has applied; those that others have taken in are left out.
+/// Each region as its most advanced peer has applied it. Regions that were merged into others are left out.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Truth {
     /// By their ids.
@@ -17,12 +17,12 @@ pub struct Truth {
 }
 
 impl Truth {
-    /// What these disks say.
+    /// Reads these disks.
     pub fn of<'a>(disks: impl Iterator<Item = &'a MemoryDisk>) -> Self {
         Self::from(disks.flat_map(MemoryDisk::replicas).collect::<Vec<_>>())
     }
 
-    /// Those that count on a store.
+    /// The regions that have a peer on `store`.
     pub fn count_on(&self, store: u64) -> impl Iterator<Item = &Region> {
         self.regions.values().filter(move |region| region.peers.iter().any(|peer| peer.store_id == store))
     }
@@ -35,7 +35,7 @@ impl Truth {
         })
     }
 
-    /// Destroyed replicas on which their regions still count, in words.
+    /// Describes the destroyed replicas that their regions still depend on.
     pub fn wrongly_destroyed(&self) -> Vec<String> {
         let counts = |(peer, region): (&u64, &u64)| {
             let now = self.regions.get(region)?;

@@ -1,5 +1,5 @@
-//! How much a request does before it lets others go on. The thread that serves it has connections of many clients. Work takes no
-//! time in a simulation, so it is counted: by the rows that are looked at.
+//! Checks how much a request does before it yields, because its thread serves the connections of many clients. Work takes no time in a
+//! simulation, so it is measured in rows that are read.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -20,7 +20,7 @@ use futures::stream::BoxStream;
 
 /// Rows that are looked at for each record that a quick read may look at: it may have a history.
 const ROWS_A_LOOK: usize = 20;
-/// Rows that a read looks at besides.
+/// Rows that a read may look at in addition.
 const ROWS_BESIDE: usize = 60;
 /// The same for one that counts its keys, too: those of two buckets are counted one by one.
 const ROWS_COUNTED: usize = 1_100;
@@ -31,17 +31,17 @@ thread_local! {
     static FOUND: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Forgets everything of an earlier simulation.
+/// Clears the state of an earlier simulation.
 pub fn begin() {
     FOUND.take();
 }
 
-/// What took too much at once.
+/// The requests that did too much without yielding.
 pub fn found() -> Vec<String> {
     FOUND.take()
 }
 
-/// Does what is done in one go for a request, which may look at so many rows.
+/// Runs one uninterrupted step of a request, which may look at `most` rows.
 fn at_once<T>(most: usize, asked: &dyn Fn() -> String, work: impl FnOnce() -> T) -> T {
     let before = looks();
     let done = work();
@@ -66,7 +66,7 @@ fn for_request(request: &RegionRequest) -> usize {
     }
 }
 
-/// A store's regions, of which each request is watched.
+/// Wraps a store's regions, and measures each request.
 pub struct Regions(pub Arc<dyn RegionService>);
 
 /// A request under way.
@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    /// Looks at so many rows before others may go on, and at as many afterwards.
+    /// Looks at this many rows before it yields, and at as many afterwards.
     struct Looks(usize);
 
     impl RegionService for Looks {

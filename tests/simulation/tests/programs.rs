@@ -1,4 +1,4 @@
-//! Random programs asked of whole clusters.
+//! Runs random programs on whole clusters.
 
 use std::thread;
 

@@ -1,4 +1,4 @@
-//! Whole clusters by seed, and the faults by which some once found something.
+//! Runs whole clusters by seed, and with the faults that once revealed bugs.
 
 use std::thread;
 use std::time::Duration;
@@ -45,7 +45,7 @@ fn three_folders_that_are_lost_one_after_the_other_begin_no_second_group() {
     let setups: Vec<(u64, u64)> = (1..=2).flat_map(|seed| [300, 900, 2_000].map(|pause| (seed, pause))).collect();
     on_all_cores(&setups, |(seed, pause)| {
         let away = [1, 2, 3].map(|server| (server, server * pause, 7_000 + server * 300));
-        // The first two look for the group once more when nobody has it any longer.
+        // The first two servers look for the group again when no server has it any more.
         let restarts = [1, 2].map(|server| (Duration::from_millis(3 * pause + 100), server)).to_vec();
         let report = run(Setup { restarts, ..without_folders(seed, &away) });
         assert!(report.is_well(), "{report}");
@@ -61,7 +61,7 @@ fn an_old_folder_that_is_back_in_time_keeps_its_vote() {
     });
 }
 
-/// Whatever was in hand is done or handed over: a revision that no server counts as skipped belongs to a transaction.
+/// All work in progress is finished or handed over: every revision belongs to a transaction, or a server counts it as skipped.
 #[test]
 fn servers_that_are_stopped_one_after_the_other_lose_nothing_and_leave_no_hole() {
     on_all_cores(&[1, 2, 3, 4], |seed| {
@@ -82,8 +82,8 @@ fn two_of_five_servers_that_are_away_hold_up_only_who_needs_them() {
     });
 }
 
-/// tokio wakes the waiters of one `watch` channel in an order that differs between two runs in one process. These seeds come to nothing
-/// where that matters.
+/// tokio wakes the waiters of one `watch` channel in an order that differs between two runs in one process. That makes no difference for
+/// these seeds.
 #[test]
 fn equal_seeds_have_equal_traces() {
     on_all_cores(&[6, 11], |seed| {

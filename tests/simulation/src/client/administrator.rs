@@ -1,4 +1,4 @@
-//! Somebody who changes the cluster all the time: regions are cut, merged, moved and led elsewhere, stores are emptied.
+//! An administrator that changes the cluster all the time: splits, merges and moves regions, transfers their leadership, and drains stores.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use tonic::transport::Channel;
 use super::{Book, PATIENCE};
 use crate::computers::Outcome;
 
-/// How often somebody looks for servers in trouble.
+/// How often the administrator looks for servers with faults.
 const LOOK: Duration = Duration::from_millis(20);
 
 impl Book {
-    /// Gives an order every `pause` or so, until the others have ended. `keys` are where regions may be cut; `hurried`: replicas
-    /// of silent stores are to be replaced soon.
+    /// Gives an order about every `pause`, until the main clients have finished. Regions may be split at `keys`. `hurried`: replicas of
+    /// silent stores are to be replaced soon.
     pub async fn order(self, seed: u64, pause: Duration, keys: Vec<String>, hurried: bool) -> Outcome {
         let mut random = Random::new(seed, 3_000);
         self.begins().await;
@@ -46,7 +46,7 @@ impl Book {
         Ok(())
     }
 
-    /// Waits until a server gets into trouble. Returns its store.
+    /// Waits until a server has a fault. Returns its store.
     async fn trouble(&self) -> u64 {
         loop {
             if let Some(store) = self.scene.take_troubled() {
@@ -57,7 +57,7 @@ impl Book {
     }
 }
 
-/// Has another store lead a region that `store` leads, or cuts it. If it leads none, it gets one.
+/// Splits a region that `store` leads, or transfers its leadership. If the store leads none, it is given one.
 async fn relieve(
     mut admin: AdminClient<Channel>,
     store: u64,
@@ -91,14 +91,14 @@ async fn relieve(
     Ok(())
 }
 
-/// Replicas are rebuilt as soon as that can be set.
+/// The settings with which replicas are rebuilt soonest.
 fn hurry() -> SchedulerSetRequest {
     let settings = [("store-down-seconds-max", "5"), ("store-proven-seconds-min", "3")];
     let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     SchedulerSetRequest { settings, ..SchedulerSetRequest::default() }
 }
 
-/// One order. Many are refused: the cluster is busy, or what it says of itself is old.
+/// Gives one order. Many are refused, because the cluster is busy or its lists are out of date.
 async fn order(mut admin: AdminClient<Channel>, random: &mut Random, keys: &[String]) -> Result<(), Status> {
     let listed = admin.region_list(RegionListRequest::default()).await?.into_inner().regions;
     let regions: Vec<Region> = listed.into_iter().filter_map(|state| state.report?.region).collect();

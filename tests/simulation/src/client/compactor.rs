@@ -1,4 +1,4 @@
-//! Somebody who gives up history.
+//! A client that compacts.
 
 use std::time::Duration;
 
@@ -9,16 +9,15 @@ use tokio::time::sleep;
 use super::Book;
 use crate::computers::Outcome;
 
-/// Its requests in the record.
+/// Its client id in the record.
 const CLIENT: u32 = 200;
-/// Reads under way.
+/// The most reads in progress at once.
 const AT_ONCE: usize = 64;
 /// How far behind the newest revision it compacts, at most.
 const BEHIND: u64 = 30;
 
 impl Book {
-    /// Compacts every `pause` or so, until the others have ended. What the judges may want to know of the time before is
-    /// read first.
+    /// Compacts about every `pause`, until the main clients have finished. First reads the older revisions that the judges may need.
     pub async fn compact(self, seed: u64, pause: Duration) -> Outcome {
         let mut random = Random::new(seed, 6_000);
         let mut channel = self.connect(&mut random);
@@ -31,7 +30,7 @@ impl Book {
             if revision <= self.record.borrow().compacted().max(1) {
                 continue;
             }
-            // After a change of the sequencer a thousand are left out.
+            // A new sequencer skips a thousand revisions.
             let unclaimed = self.record.borrow().unclaimed(revision);
             let read = |revision| {
                 let (book, mut random, mut channel) = (&self, random.clone(), channel.clone());

@@ -1,4 +1,5 @@
-//! Somebody who has hundreds of keys and asks for few of them: the first ones, those of before, in any order. It knows what they are.
+//! A client that has hundreds of keys and reads a few of them at a time, with limits, at old revisions and in any order. It knows the right
+//! answers.
 
 use std::time::Duration;
 
@@ -15,26 +16,26 @@ use tokio::time::{sleep, timeout};
 use super::{Book, PATIENCE};
 use crate::computers::Outcome;
 
-/// Its requests in the record.
+/// Its client id in the record.
 const CLIENT: u32 = 400;
 /// Its keys.
 const KEYS: u32 = 400;
-/// Keys that it puts at once: no more than etcd takes.
+/// Keys that it puts in one transaction, within etcd's limit.
 const AT_ONCE: u32 = 100;
-/// Its keys lie behind those that come and go, before the accounts.
+/// Its keys sort after those that other clients put and delete, and before the accounts.
 const PREFIX: &str = "h/";
 const END: &str = "h0";
 /// A key that is put when others are deleted.
 const BESIDE: &str = "a/wiped";
 
 impl Book {
-    /// Puts its keys and asks for some of them, until the others have ended.
+    /// Puts its keys and reads some of them, until the main clients have finished.
     pub async fn list(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 13_000);
         let mut channel = self.connect(&mut random);
         self.begins().await;
         let before = self.record.borrow().newest();
-        // Nobody else changes its keys, so all of them are there if each of its writes was answered.
+        // No other client changes its keys, so all of them exist if each of its writes was answered.
         let (mut round, mut are_there) = (0, true);
         for first in (0..KEYS).step_by(AT_ONCE as usize) {
             are_there &= self.one(&mut channel, &mut random, CLIENT, puts(first, round)).await.revision().is_some();
@@ -64,7 +65,7 @@ impl Book {
                 Ok(Ok(answer)) if are_there && !is_right(&range, from, before, answer.get_ref()) => {
                     let RangeResponse { count, more, kvs, .. } = answer.into_inner();
                     let keys: Vec<Bytes> = kvs.into_iter().map(|kv| kv.key).collect();
-                    self.finds("wrong list", format!("{range:?} got {keys:?} of {count}, more: {more}"));
+                    self.violated("wrong list", format!("{range:?} got {keys:?} of {count}, more: {more}"));
                 }
                 Ok(Ok(_)) => {}
                 _ => channel = self.connect(&mut random),
@@ -100,7 +101,7 @@ fn key(number: u32) -> String {
     format!("{PREFIX}{number:03}")
 }
 
-/// Asks for some of the keys `from` one on: as they are, were at some revision up to the `newest`, or were not yet there `before`.
+/// Draws a read of keys starting at `from`: at the current revision, at any up to `newest`, or at `before`, when none of them existed.
 fn draw(random: &mut Random, from: u32, before: i64, newest: i64) -> RangeRequest {
     let old = 1 + random.below(newest.max(1).cast_unsigned()).cast_signed();
     RangeRequest {
@@ -117,8 +118,8 @@ fn draw(random: &mut Random, from: u32, before: i64, newest: i64) -> RangeReques
     }
 }
 
-/// Whether this is the answer if all keys are there now, and none was `before`. Of other revisions, and of replicas that may be behind,
-/// anything is right.
+/// Whether `answer` is right, given that all keys exist now and none did at `before`. Answers for other revisions, and from replicas that
+/// may be behind, are always accepted.
 fn is_right(range: &RangeRequest, from: u32, before: i64, answer: &RangeResponse) -> bool {
     if range.serializable || range.revision > before {
         return true;

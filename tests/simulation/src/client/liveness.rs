@@ -1,4 +1,4 @@
-//! Who may be kept waiting: only whoever needs something that is lost, slow or without a leader.
+//! Checks that a request waits only if it needs something that is lost, slow or without a leader.
 
 use std::ops::ControlFlow;
 
@@ -31,25 +31,25 @@ pub fn keys(request: &Request) -> Vec<KeyRange> {
 }
 
 impl Book {
-    /// Whether whoever asks for `keys` now, or has done so since everything was `steady`, has no reason to wait.
-    pub(super) fn owes(&self, keys: &[KeyRange], steady: Option<Steady>) -> bool {
+    /// Whether a request for `keys` has no reason to wait, now or at any time since the cluster became `steady`.
+    pub(super) fn must_answer(&self, keys: &[KeyRange], steady: Option<Steady>) -> bool {
         let is_doubtful = |doubtful: &KeyRange| keys.iter().any(|keys| keys.overlaps(doubtful));
         let calm = steady.is_some() && self.scene.steady(computers::elapsed()) == steady;
         calm && !self.doubtful.borrow().iter().any(is_doubtful) && self.scene.serves(keys)
     }
 
-    /// A request for `keys` was answered, or given up. `steady`: nothing had changed for long when it was asked.
+    /// Judges a request for `keys` that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
     pub(super) fn judge_patience(&self, keys: Vec<KeyRange>, steady: Option<Steady>, answer: &Answer) {
         let Answer::Refused { code, message } = answer else { return };
         if *code != Code::DeadlineExceeded && !message.contains("timed out") {
             return;
         }
-        if self.owes(&keys, steady) {
+        if self.must_answer(&keys, steady) {
             let text =
                 format!("everything is there that {keys:?} need, and a request for them was not answered: {message}");
-            self.finds("kept waiting", text);
+            self.violated("kept waiting", text);
         }
-        // A transaction that nobody decides may hold them for as long as a region is lost.
+        // An undecided transaction may keep them locked for as long as a region is lost.
         self.doubtful.borrow_mut().extend(keys);
     }
 }

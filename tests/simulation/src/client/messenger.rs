@@ -1,5 +1,5 @@
-//! Somebody who reads at one server what was just written at another one: who was told of a write finds it everywhere (rules R5, Q1, Q2).
-//! Most reads go where news comes last.
+//! A client that reads at one server what it has just written at another: an acknowledged write is visible everywhere (rules R5, Q1, Q2).
+//! Most reads go to the server that is most likely to be behind.
 
 use std::time::Duration;
 
@@ -12,15 +12,15 @@ use super::{Book, connect_to};
 use crate::computers::Outcome;
 use crate::server::name;
 
-/// Its requests in the record.
+/// Its client id in the record.
 const CLIENT: u32 = 600;
-/// They lie among the keys that come and go.
+/// Its keys are among those that other clients put and delete.
 const KEYS: [&str; 4] = ["a/told", "b/told", "c/told", "d/told"];
-/// Behind all of them.
+/// A key after all of them.
 const END: &str = "d/told0";
 
 impl Book {
-    /// Writes and reads in turn, until the others have ended.
+    /// Writes and reads in turn, until the main clients have finished.
     pub async fn relay(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 16_000);
         let servers: Vec<Channel> = (1..=self.servers).map(|server| connect_to(&name(server))).collect();
@@ -49,7 +49,7 @@ impl Book {
     }
 }
 
-/// Reads what lies in several regions, if the keys do.
+/// Reads a range, which spans several regions if the keys do.
 fn from(key: &str) -> Request {
     Request::Range(RangeRequest { key: key.to_owned().into(), range_end: END.into(), ..RangeRequest::default() })
 }

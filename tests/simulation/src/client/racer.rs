@@ -14,15 +14,15 @@ use super::{Book, connect_to};
 use crate::computers::Outcome;
 use crate::server::name;
 
-/// Their requests in the record begin with this client.
+/// The first of their client ids in the record.
 const CLIENT: u32 = 500;
-/// They lie among the keys that come and go.
+/// Their keys are among those that other clients put and delete.
 const KEYS: [&str; 4] = ["a/raced", "b/raced", "c/raced", "d/raced"];
 /// Clients.
 const RACERS: u32 = 4;
 
 impl Book {
-    /// Sends some requests at once, again and again, until the others have ended.
+    /// Repeatedly sends several requests at once, until the main clients have finished.
     pub async fn race(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 15_000);
         let mut racers: Vec<(u32, Random, Channel)> = (0..RACERS)
@@ -63,7 +63,7 @@ fn draw(random: &mut Random, (key, other): (&str, &str), newest: i64, label: &st
     };
     let op = |request| RequestOp { request: Some(request) };
     let get = |key: &str| RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-    let compare = vec![foresee(random, key, newest)];
+    let compare = vec![near_future(random, key, newest)];
     let success = vec![op(Op::RequestPut(put(key, 0)))];
     match random.below(8) {
         0 | 1 => Request::Put(put(key, 0)),
@@ -79,7 +79,7 @@ fn draw(random: &mut Random, (key, other): (&str, &str), newest: i64, label: &st
     }
 }
 
-/// Nobody has written the key after this revision: that holds for the first of those who ask at once.
+/// Compares that the key was not written after `newest`. This holds only for the first of several simultaneous writes.
 fn unchanged(key: &str, newest: i64) -> Compare {
     Compare {
         result: CompareResult::Less.into(),
@@ -91,7 +91,7 @@ fn unchanged(key: &str, newest: i64) -> Compare {
 }
 
 /// Compares the key with a revision that one of the others is about to get.
-fn foresee(random: &mut Random, key: &str, newest: i64) -> Compare {
+fn near_future(random: &mut Random, key: &str, newest: i64) -> Compare {
     let result = [CompareResult::Equal, CompareResult::Greater, CompareResult::Less][random.below(3) as usize];
     Compare {
         result: result.into(),

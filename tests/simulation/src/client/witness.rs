@@ -1,4 +1,4 @@
-//! Who looks at the end whether everything is there, and reads what the judges need to know.
+//! A client that checks at the end that everything is available, and reads what the judges need.
 
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ use tonic::transport::Channel;
 use super::{Book, PATIENCE, PAUSE, now};
 use crate::computers::Outcome;
 
-/// Its requests in the record.
+/// Its client id in the record.
 const CLIENT: u32 = 100;
-/// Leases that nobody keeps alive any more have ended by then.
+/// Leases without keep-alives have ended by then.
 const LEASES_END: Duration = Duration::from_secs(20);
 
 impl Book {
-    /// Waits until everybody has ended and the cluster is whole, and reads.
+    /// Waits until all other clients have finished and the faults have ended, and then reads.
     pub async fn witness(self) -> Outcome {
-        // A watch may be the first to tell of a write that nobody was told of.
+        // A watch may be the first to report a write that was never acknowledged.
         while *self.busy.borrow() > 0 || *self.beside.borrow() > 0 || !*self.healed.borrow() {
             sleep(Duration::from_millis(20)).await;
         }
@@ -49,7 +49,7 @@ impl Book {
         }
     }
 
-    /// Each region takes a put.
+    /// Checks that each region accepts a put.
     async fn put_everywhere(&self, channel: &mut Channel, random: &mut Random) {
         let starts = loop {
             match timeout(PATIENCE, starts(channel.clone())).await {
@@ -65,7 +65,7 @@ impl Book {
         }
     }
 
-    /// All replicas of a region have the same data.
+    /// Checks that all replicas of a region have the same data.
     async fn compare_replicas(&self, random: &mut Random) {
         let checked = loop {
             let request = RegionCheckRequest::default();
@@ -76,7 +76,7 @@ impl Book {
             sleep(PAUSE).await;
         };
         for differs in checked.regions.into_iter().filter(|checked| checked.verdict() == Verdict::Different) {
-            self.finds("unequal replicas", format!("the replicas of a region have different data: {differs:?}"));
+            self.violated("unequal replicas", format!("the replicas of a region have different data: {differs:?}"));
         }
     }
 

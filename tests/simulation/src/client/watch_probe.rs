@@ -1,4 +1,4 @@
-//! Somebody who watches a key that others write to, and has to hear of each write soon: whatever is lost elsewhere.
+//! A client that writes to a key and watches it. The watch must get each write soon, whatever is lost elsewhere in the cluster.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -17,31 +17,31 @@ use super::{Book, PAUSE, connect_to};
 use crate::computers::{self, Outcome};
 use crate::server::name;
 
-/// Its requests in the record.
+/// Its client id in the record.
 const CLIENT: u32 = 102;
-/// Its keys lie among those that come and go.
+/// Its keys are among those that other clients put and delete.
 const KEYS: [&str; 4] = ["a/heard", "b/heard", "c/heard", "e/heard"];
-/// By then a watch that lacks nothing has begun, or has heard of a write.
+/// Within this time a watch starts, or gets a write, if nothing that it needs is lost.
 const SOON: Duration = Duration::from_secs(5);
 /// Writes for one watch.
 const WRITES: u64 = 8;
 
-/// What a watch has heard so far: `None`: it has not begun.
-type Heard = Cell<Option<i64>>;
+/// The newest revision that a watch has received; `None`: it has not started.
+type Received = Cell<Option<i64>>;
 
 impl Book {
-    /// Has one watch after the other, until the cluster is whole.
-    pub async fn hearken(self, seed: u64) -> Outcome {
+    /// Runs one watch after another, until the faults have ended.
+    pub async fn probe_watches(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 14_000);
         self.begins().await;
         while !*self.healed.borrow() {
             let number = self.any_proxy(&mut random);
-            let (server, heard) = (name(number), Heard::default());
+            let (server, received) = (name(number), Received::default());
             let key = KEYS[random.below(KEYS.len() as u64) as usize];
             tokio::select! {
                 biased;
-                broken = hear(&server, key, &heard) => tracing::debug!(?broken, server, "a watch has ended"),
-                () = self.expect(number, key, &heard, &mut random) => {}
+                broken = watch_key(&server, key, &received) => tracing::debug!(?broken, server, "a watch has ended"),
+                () = self.expect(number, key, &received, &mut random) => {}
             }
             sleep(PAUSE).await;
         }
@@ -49,12 +49,12 @@ impl Book {
         Ok(())
     }
 
-    /// Writes, and looks whether the watch at `server` hears of it.
-    async fn expect(&self, server: u64, key: &'static str, heard: &Heard, random: &mut Random) {
+    /// Writes, and checks that the watch at `server` gets each write.
+    async fn expect(&self, server: u64, key: &'static str, received: &Received, random: &mut Random) {
         let mut channel = self.connect(random);
         let mut wanted = 0;
         for number in 0..=WRITES {
-            if !self.is_heard(server, key, heard, wanted).await {
+            if !self.receives(server, key, received, wanted).await {
                 return;
             }
             let put = Request::put(key, format!("{CLIENT}.{}.{number}", random.below(1_000_000)));
@@ -63,17 +63,17 @@ impl Book {
         }
     }
 
-    /// Waits until the watch has heard of this revision. False: it has not soon.
-    async fn is_heard(&self, server: u64, key: &'static str, heard: &Heard, wanted: i64) -> bool {
+    /// Waits until the watch has received revision `wanted`. Returns false if that takes too long.
+    async fn receives(&self, server: u64, key: &'static str, received: &Received, wanted: i64) -> bool {
         let (begun, steady) = (computers::elapsed(), self.scene.steady(computers::elapsed()));
-        while heard.get().is_none_or(|heard| heard < wanted) {
+        while received.get().is_none_or(|received| received < wanted) {
             if computers::elapsed() > begun + SOON {
                 let is_there = self.scene.gone_since(server).is_none();
-                if is_there && self.owes(&[KeyRange::user(key.as_bytes(), b"")], steady) {
-                    let (server, heard) = (name(server), heard.get());
+                if is_there && self.must_answer(&[KeyRange::user(key.as_bytes(), b"")], steady) {
+                    let (server, received) = (name(server), received.get());
                     let text =
-                        format!("a watch of {key} at {server} was to hear of @{wanted}, and has come to {heard:?}");
-                    self.finds("kept waiting", text);
+                        format!("a watch of {key} at {server} should have got @{wanted}, and has reached {received:?}");
+                    self.violated("kept waiting", text);
                 }
                 return false;
             }
@@ -84,7 +84,7 @@ impl Book {
 }
 
 /// Watches `key` at a server, until the watch ends.
-async fn hear(server: &str, key: &'static str, heard: &Heard) -> Result<(), Status> {
+async fn watch_key(server: &str, key: &'static str, received: &Received) -> Result<(), Status> {
     let create = WatchCreateRequest { key: key.into(), ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = once(std::future::ready(request)).chain(pending());
@@ -94,7 +94,7 @@ async fn hear(server: &str, key: &'static str, heard: &Heard) -> Result<(), Stat
             return Err(Status::cancelled(response.cancel_reason));
         }
         let newest = response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max();
-        heard.set(heard.get().max(newest).or(Some(0)));
+        received.set(received.get().max(newest).or(Some(0)));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A user whose rights come and go: what a change says holds at every server as soon as it is answered (rule A1).
+//! Grants and revokes a user's role, and checks that each change applies at every server as soon as it is answered (rule A1).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,11 +20,11 @@ use tonic::{Code, Request, Status};
 use super::{Book, PATIENCE, PAUSE};
 use crate::computers::Outcome;
 
-/// Who changes the rights.
+/// The user that changes the rights.
 const ROOT: &str = "root";
-/// Whose rights change.
+/// The user whose rights change.
 const USER: &str = "ann";
-/// The role that comes and goes.
+/// The role that is granted and revoked.
 const ROLE: &str = "writers";
 /// Changes of a run.
 const CHANGES: u32 = 12;
@@ -39,8 +39,8 @@ struct Right {
 }
 
 impl Book {
-    /// Gives the user a role and takes it again, while she writes at all servers.
-    pub async fn govern(self, seed: u64) -> Outcome {
+    /// Grants and revokes the user's role, while she writes at all servers.
+    pub async fn change_rights(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 13_000);
         let root = self.set_up(&mut random).await;
         *self.begun.borrow_mut() = true;
@@ -75,13 +75,13 @@ impl Book {
         self.sign_in(random, ROOT).await
     }
 
-    /// Repeats a call until it is done, now or before.
+    /// Repeats a call until it succeeds, or turns out to have succeeded before.
     async fn until_done(&self, random: &mut Random, call: impl AsyncFn(AuthClient<Channel>) -> Result<(), Status>) {
         loop {
             match timeout(PATIENCE, call(AuthClient::new(self.connect(random)))).await {
                 Ok(Ok(())) => return,
-                // Authentication is on already where a call needs somebody.
-                Ok(Err(status)) if status.message().contains("already exists") || is_nobody(&status) => return,
+                // If a call needs a user, authentication is on already.
+                Ok(Err(status)) if status.message().contains("already exists") || lacks_user(&status) => return,
                 failed => tracing::debug!(?failed, "users are not set up yet"),
             }
             sleep(PAUSE).await;
@@ -101,7 +101,7 @@ impl Book {
         }
     }
 
-    /// Gives the role, or takes it. Without an answer nobody knows which of both holds, until the next one comes.
+    /// Grants or revokes the role. Without a response, the user's rights are unknown until the next change is answered.
     async fn change(&self, random: &mut Random, token: &str, right: &RefCell<Right>, gives: bool) {
         let changes = right.borrow().changes + 1;
         *right.borrow_mut() = Right { may: None, changes };
@@ -121,7 +121,7 @@ impl Book {
         }
     }
 
-    /// Writes at one server after the other, and looks that each does as the user's rights say.
+    /// Writes at one server after another, and checks that each enforces the user's rights.
     async fn write(&self, seed: u64, right: &RefCell<Right>) {
         let mut random = Random::new(seed, 14_000);
         let mut token = self.sign_in(&mut random, USER).await;
@@ -144,7 +144,10 @@ impl Book {
                 && before == *right.borrow()
             {
                 let [may, done] = [may, done].map(|yes| if yes { "may" } else { "may not" });
-                self.finds("rights", format!("{USER} {may} write, as was answered before, and a server says: {done}"));
+                self.violated(
+                    "rights",
+                    format!("{USER} {may} write, as was answered before, and a server says: {done}"),
+                );
             }
             sleep(Duration::from_millis(random.below(60))).await;
         }
@@ -152,7 +155,7 @@ impl Book {
 }
 
 /// Whether a call was refused because it names no user.
-fn is_nobody(status: &Status) -> bool {
+fn lacks_user(status: &Status) -> bool {
     status.message() == error::USER_EMPTY.message
 }
 

@@ -1,4 +1,4 @@
-//! A client that lives by leases: it puts keys with one, keeps it for a while, and revokes it or lets it go.
+//! A client that uses leases: it puts keys with one, keeps it alive for a while, and then revokes it or lets it expire.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use tonic::transport::Channel;
 use super::{Book, PATIENCE, PAUSE, now};
 use crate::computers::Outcome;
 
-/// Keys under each prefix: one more than others use, which is this client's alone.
+/// Keys under each prefix. Only this client uses the last one.
 const KEYS: u64 = 4;
 
 impl Book {
-    /// Has one lease after the other, until the others have ended.
+    /// Uses one lease after another, until the main clients have finished.
     pub async fn lease(self, seed: u64, client: u32, prefixes: Vec<String>) -> Outcome {
         let mut random = Random::new(seed, 5_000);
         let mut channel = self.connect(&mut random);
@@ -24,7 +24,7 @@ impl Book {
         self.begins().await;
         while *self.busy.borrow() > 0 {
             let seconds = 1 + random.below(4);
-            // An id of its own choice, or of the server's.
+            // Either the client or the server chooses the id.
             let id = if random.below(2) == 0 { 0 } else { (random.draw() >> 1).cast_signed() };
             let Ok(id) = self.grant(channel.clone(), id, seconds).await else {
                 sleep(PAUSE).await;
@@ -34,13 +34,13 @@ impl Book {
             for _ in 0..=random.below(4) {
                 self.put(&mut channel, &mut random, client, (&prefixes, &mut puts), id).await;
             }
-            // Few are kept for long, so that there are more of them.
+            // Few leases are kept for long, so that a run has more of them.
             for _ in 0..random.below(3) * random.below(3) {
                 sleep(Duration::from_secs(seconds) / 3).await;
                 if self.keep(channel.clone(), id).await.is_err() {
                     channel = self.connect(&mut random);
                 }
-                // Its regions may be others by now.
+                // The regions of its keys may have changed by now.
                 if random.below(2) == 0 {
                     self.put(&mut channel, &mut random, client, (&prefixes, &mut puts), id).await;
                 }
@@ -51,7 +51,7 @@ impl Book {
                 let revoked = timeout(PATIENCE, { revoked }.lease_revoke(LeaseRevokeRequest { id })).await;
                 tracing::debug!(?revoked, id, "revoked");
                 if random.below(2) == 0 {
-                    // Nothing can be put with it any more.
+                    // A put with a revoked lease must fail.
                     self.put(&mut channel, &mut random, client, (&prefixes, &mut puts), id).await;
                 }
             } else if random.below(2) == 0 {
@@ -62,7 +62,7 @@ impl Book {
         Ok(())
     }
 
-    /// Asks for more time when there is none left, or was none until just now.
+    /// Sends a keep-alive when the lease expires, or just after that.
     async fn keep_too_late(&self, channel: Channel, id: i64, random: &mut Random) {
         let over = self.record.borrow().history().leases.get(&id).map_or(Duration::ZERO, |term| term.over.after(now()));
         sleep(over + Duration::from_millis(random.below(20))).await;
@@ -100,7 +100,7 @@ impl Book {
         let request = futures::stream::once(std::future::ready(LeaseKeepAliveRequest { id }));
         let mut answers = in_time(LeaseClient::new(channel).lease_keep_alive(request)).await?;
         let answer = timeout(PATIENCE, answers.message()).await.map_err(|_| late())??;
-        // Without time it has ended.
+        // A TTL of zero means that the lease has ended.
         if let Some(answer) = answer.filter(|answer| answer.ttl > 0) {
             let ttl = Duration::from_secs(answer.ttl.unsigned_abs());
             self.record.borrow_mut().leased(id, sent, now(), ttl);

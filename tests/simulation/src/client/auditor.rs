@@ -1,4 +1,4 @@
-//! Somebody who asks all the time how the cluster is, and compares what is said with what the disks and processes are.
+//! A client that keeps asking for the cluster's state, and compares the reports with the real disks and processes.
 
 use std::time::Duration;
 
@@ -17,23 +17,23 @@ use tonic::transport::Channel;
 use super::{Book, PATIENCE, PAUSE};
 use crate::computers::{self, Outcome};
 
-/// Its requests in the record.
+/// Its client id in the record.
 const CLIENT: u32 = 101;
-/// Nobody gets that far.
+/// No run reaches this many revisions.
 const FAR: i64 = 1 << 40;
-/// A key that nobody else changes: behind those that come and go, before the accounts.
+/// A key that no other client changes. It sorts after the keys that are put and deleted, and before the accounts.
 const OWN: &str = "e/own";
-/// How long a region may be without a quorum before `health` has to know: heartbeats stay out, and placement may need another
-/// leader for that.
+/// How long a region may be without a quorum before `health` must report it. Placement has to miss heartbeats, and may need a new leader
+/// first.
 const NOTICED: Duration = Duration::from_secs(12);
 /// Changes of regions have reached placement by then.
 const REPORTED: Duration = Duration::from_secs(3);
-/// How long a cluster that is whole may need until nothing is said to be at risk.
+/// How long a repaired cluster may take until `health` reports no errors.
 const RECOVERED: Duration = Duration::from_secs(90);
 
 impl Book {
-    /// Asks every now and then, until the others have ended.
-    pub async fn inquire(self, seed: u64) -> Outcome {
+    /// Asks from time to time, until the main clients have finished.
+    pub async fn audit(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 12_000);
         let mut may_remove = self.servers > 3;
         self.begins().await;
@@ -41,11 +41,11 @@ impl Book {
             sleep(Duration::from_millis(200 + random.below(1_500))).await;
             let channel = self.connect(&mut random);
             match random.below(7) {
-                0 => self.hear_health(channel).await,
-                1 => self.hear_stores(channel).await,
-                2 => self.hear_balance(channel).await,
+                0 => self.check_health(channel).await,
+                1 => self.check_stores(channel).await,
+                2 => self.check_balance(channel).await,
                 3 if may_remove => may_remove = !self.remove_store(AdminClient::new(channel)).await,
-                4 => self.read_what_is_to_come(channel, random.below(2) == 0).await,
+                4 => self.read_future_revision(channel, random.below(2) == 0).await,
                 _ => self.read_own_write(channel, &mut random).await,
             }
         }
@@ -53,7 +53,7 @@ impl Book {
         Ok(())
     }
 
-    /// Who was told of a write finds it at the same process, also by a read that needs no quorum (rule Q4).
+    /// Checks that an acknowledged write is visible at the same process, even to a serializable read (rule Q4).
     async fn read_own_write(&self, mut channel: Channel, random: &mut Random) {
         let asked = computers::elapsed();
         let put = Request::put(OWN, format!("{CLIENT}.{}.0", random.below(1_000_000)));
@@ -70,22 +70,22 @@ impl Book {
         if lacks != is_old || lacks && !may_be_old {
             let text =
                 format!("what was written at @{written} is missing at the same server: @{found}, header @{header}");
-            self.finds("stale read", text);
+            self.violated("stale read", text);
         }
     }
 
-    /// Nobody knows anything of a revision that was never given out.
-    async fn read_what_is_to_come(&self, channel: Channel, serializable: bool) {
+    /// Checks that a read at a revision that was never assigned fails.
+    async fn read_future_revision(&self, channel: Channel, serializable: bool) {
         let revision = self.record.borrow().newest() + FAR;
         let range = RangeRequest { key: OWN.into(), revision, serializable, ..RangeRequest::default() };
         if let Ok(Ok(read)) = timeout(PATIENCE, KvClient::new(channel).range(range)).await {
             let header = read.into_inner().header;
-            self.finds("untrue words", format!("a read at @{revision}, which nobody has reached, got {header:?}"));
+            self.violated("untrue words", format!("a read at @{revision}, which nobody has reached, got {header:?}"));
         }
     }
 
-    /// "Nothing is at risk": then no region has been without a quorum for long.
-    async fn hear_health(&self, channel: Channel) {
+    /// If `health` reports no errors, no region may have been without a quorum for long.
+    async fn check_health(&self, channel: Channel) {
         let asked = computers::elapsed();
         let Ok(health) = health(channel).await else { return };
         if risks(&health).next().is_some() {
@@ -94,15 +94,15 @@ impl Book {
         let truth = self.scene.truth();
         for region in truth.without_quorum(|store| self.scene.has_lost(store, asked.saturating_sub(NOTICED))) {
             let region = RegionId(region.id);
-            self.finds(
+            self.violated(
                 "untrue words",
                 format!("nothing is at risk, says `health`, and {region} has had no quorum for {NOTICED:?}"),
             );
         }
     }
 
-    /// "Nothing is left there": then no region counts on the store.
-    async fn hear_stores(&self, channel: Channel) {
+    /// If a store is reported as empty, no region may depend on it.
+    async fn check_stores(&self, channel: Channel) {
         let before = self.scene.truth();
         let listed = AdminClient::new(channel).store_list(StoreListRequest::default()).await;
         let (Ok(listed), now) = (listed, self.scene.truth()) else { return };
@@ -116,13 +116,13 @@ impl Book {
             let still = now.count_on(store.id).filter(|region| before.regions.get(&region.id) == Some(region));
             for region in still {
                 let (store, region) = (&state.name, RegionId(region.id));
-                self.finds("untrue words", format!("{store} is said to be empty, and {region} counts on it"));
+                self.violated("untrue words", format!("{store} is said to be empty, and {region} counts on it"));
             }
         }
     }
 
-    /// Removes a store that is empty or away, if there is one. "It is removed": then each region has a quorum without it. Returns
-    /// whether it was.
+    /// Removes a store that is empty or unavailable, if there is one. If that succeeds, each region must have a quorum without it. Returns
+    /// whether it was removed.
     async fn remove_store(&self, mut admin: AdminClient<Channel>) -> bool {
         let Ok(listed) = admin.store_list(StoreListRequest::default()).await else { return false };
         let is_over = |state: &StoreState| {
@@ -140,21 +140,21 @@ impl Book {
         let is_away = |other| other == store || self.scene.has_lost(other, asked.saturating_sub(NOTICED));
         for region in now.without_quorum(is_away).filter(|region| before.regions.get(&region.id) == Some(region)) {
             let (store, region) = (StoreId(store), RegionId(region.id));
-            self.finds("untrue words", format!("{store} was removed, and {region} has no quorum without it"));
+            self.violated("untrue words", format!("{store} was removed, and {region} has no quorum without it"));
         }
         true
     }
 
-    /// A store is told to go: then no region counts on it.
-    pub fn hear_refusal(&self, store: StoreId) {
+    /// If a store is told to stop, no region may depend on it.
+    pub fn check_refusal(&self, store: StoreId) {
         for region in self.scene.truth().count_on(store.0) {
             let region = RegionId(region.id);
-            self.finds("untrue words", format!("{store} was removed and has to go, and {region} counts on it"));
+            self.violated("untrue words", format!("{store} was removed and has to go, and {region} counts on it"));
         }
     }
 
-    /// "It is balanced": then each region has all its replicas, and nobody is away who has one.
-    async fn hear_balance(&self, channel: Channel) {
+    /// If the cluster is reported as balanced, each region must have all its replicas, on available stores.
+    async fn check_balance(&self, channel: Channel) {
         let before = self.scene.truth();
         // What has just changed may be on its way to placement.
         sleep(REPORTED).await;
@@ -172,12 +172,12 @@ impl Book {
             if voters != replicas || region.peers.len() != replicas || away.is_some() {
                 let region = RegionId(region.id);
                 let text = format!("`rebalance` says balanced, and {region} has {voters} voters; away: {away:?}");
-                self.finds("untrue words", text);
+                self.violated("untrue words", text);
             }
         }
     }
 
-    /// Waits until a cluster that is whole is said to be so.
+    /// Waits until `health` reports no errors for a cluster whose faults have ended.
     pub(super) async fn see_health(&self, random: &mut Random) {
         let begun = computers::elapsed();
         loop {
@@ -189,7 +189,7 @@ impl Book {
                 return;
             }
             if computers::elapsed() > begun + RECOVERED {
-                return self.finds("untrue words", format!("everything is there, and `health` still says: {said}"));
+                return self.violated("untrue words", format!("everything is there, and `health` still says: {said}"));
             }
             sleep(PAUSE * 10).await;
         }
