@@ -9,6 +9,7 @@
 //! cargo run -p braid-simulation -- --kept 1 60 [O7 S2]          what the same clusters find if the rules are kept
 //! cargo run -p braid-simulation -- --twice 1 20                 whether each seed does the same again
 //! cargo run --profile quick -p braid-simulation -- --seen 1 300 which lines of the servers' log no seed reaches
+//! cargo run --profile quick -p braid-simulation -- --rare 1 100 setups that make rare situations frequent, and how often they do
 //! cargo run --profile quick -p braid-simulation -- --programs 1 1000    random programs, whose answers a model foretells
 //! ```
 
@@ -21,11 +22,12 @@ use std::time::Instant;
 use braid_simulation::planted::{self, Bug};
 use braid_simulation::rules::{RULES, Rule};
 use braid_simulation::seen::Seen;
+use braid_simulation::situations::RARE;
 use braid_simulation::{Report, Setup, programs, run, shrink};
 use tracing_subscriber::EnvFilter;
 
 const USAGE: &str =
-    "usage: braid-simulation [--shrink | --planted | --twice | --seen | --programs] FIRST-SEED [LAST-SEED]
+    "usage: braid-simulation [--shrink | --planted | --twice | --seen | --rare | --programs] FIRST-SEED [LAST-SEED]
        braid-simulation --broken | --kept FIRST-SEED LAST-SEED [RULE...]";
 /// Progress is printed once in this many seeds.
 const NEWS: u64 = 1_000;
@@ -48,6 +50,9 @@ fn main() {
     };
     if option == "--seen" {
         return show_unseen(first, last);
+    }
+    if option == "--rare" {
+        end(show_rare(first, last));
     }
     tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).with_writer(std::io::stderr).init();
     match option {
@@ -144,6 +149,21 @@ fn show_unseen(first: u64, last: u64) {
         }
         Err(error) => eprintln!("the servers' code is not to be read: {error}"),
     }
+}
+
+/// Runs these seeds in each setup of [`RARE`], and prints how often its situations were reached. Returns how many runs have failed.
+fn show_rare(first: u64, last: u64) -> u64 {
+    let (seen, mut failed) = (Seen::listen(), 0);
+    let count = |text: &str| seen.texts().get(text).copied().unwrap_or(0);
+    for (situation, texts) in RARE {
+        let before: Vec<u64> = texts.iter().map(|text| count(text)).collect();
+        failed += look_for_trouble(first, last, |seed| {
+            let report = run(situation(Setup::of(seed)));
+            (report.is_well(), report)
+        });
+        texts.iter().zip(before).for_each(|(text, before)| println!("{} times: {text}", count(text) - before));
+    }
+    failed
 }
 
 /// Prints whether `seed` takes the same course twice.

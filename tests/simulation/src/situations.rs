@@ -8,6 +8,23 @@ use crate::net::Late;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
 use crate::setup::SHORT_MINUTE;
 
+/// Turns a seed's setup into one in which a situation is frequent.
+pub type Situation = fn(Setup) -> Setup;
+
+/// Situations that a hundred ordinary seeds may miss, with the log messages that show that they were reached.
+pub const RARE: [(Situation, &[&str]); 4] = [
+    (interrupted, &["finished the installation of a raft snapshot", "finished the destruction of a peer"]),
+    (slow_snapshots, &["entries have waited behind a raft snapshot"]),
+    (lost_server, &["placement lists a store as down", "a store is removed for good", "placement refuses this store"]),
+    (
+        lost_folder,
+        &[
+            "a store with an empty folder replaces a silent one of the same name",
+            "a silent store is replaced at once, because another one has its name",
+        ],
+    ),
+];
+
 /// A cluster with several regions and much to do, in which nothing fails.
 fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
@@ -144,12 +161,12 @@ fn moves(setup: Setup) -> Setup {
 }
 
 /// Stores crash while they install raft snapshots and destroy peers.
-pub fn interrupted(setup: Setup) -> Setup {
+fn interrupted(setup: Setup) -> Setup {
     Setup { faults: Some(Duration::from_millis(400)), only: Some(Kind::Interrupt), ..moves(setup) }
 }
 
 /// A store with a slow disk receives raft snapshots of regions that are being written to.
-pub fn slow_snapshots(setup: Setup) -> Setup {
+fn slow_snapshots(setup: Setup) -> Setup {
     Setup { slow_disk: Some((4, Duration::from_millis(300))), ..moves(setup) }
 }
 
@@ -160,13 +177,13 @@ fn unhurried(setup: Setup) -> Setup {
 }
 
 /// One of four servers is down for so long that its store is removed.
-pub fn lost_server(setup: Setup) -> Setup {
+fn lost_server(setup: Setup) -> Setup {
     let outage = Some(Outage { left: 3, from: Duration::from_secs(1), length: Duration::from_secs(30) });
     Setup { outage, orders: Some(Duration::from_secs(2)), ..unhurried(setup) }
 }
 
 /// One of four servers runs with an empty folder for so long that a new store replaces its old one.
-pub fn lost_folder(setup: Setup) -> Setup {
+fn lost_folder(setup: Setup) -> Setup {
     let away = vec![Away { server: 1 + setup.seed % 4, from: Duration::from_secs(1), to: Duration::from_secs(14) }];
     Setup { away, orders: Some(Duration::from_secs(2)), ..unhurried(setup) }
 }
