@@ -22,7 +22,7 @@ use crate::admin::table::columns;
 use crate::admin::{answer, connect};
 use crate::args::top::TopArgs;
 use crate::logging::{say, with_causes};
-use feed::{Seen, Wish, look};
+use feed::{Seen, Wish, figures, health};
 use known::Known;
 
 mod feed;
@@ -42,7 +42,7 @@ const REGIONS_ONCE: u32 = 20;
 pub async fn run(args: TopArgs) -> Result<ExitCode> {
     let begun = async {
         let mut connection = connect(&args.way).await?;
-        match look(&mut connection, &Wish::Overview).await {
+        match health(&mut connection).await {
             Seen::Nobody(why) => anyhow::bail!(why),
             seen => Ok((connection, seen)),
         }
@@ -64,8 +64,13 @@ pub async fn run(args: TopArgs) -> Result<ExitCode> {
 
 /// Prints both screens, one below the other. Has the exit codes of `braid admin health`.
 async fn once(mut connection: Connection, mut known: Known) -> Result<ExitCode> {
-    let wish = Wish::Places { from: Default::default(), limit: REGIONS_ONCE };
-    known.take(look(&mut connection, &wish).await, Instant::now());
+    for wish in [Wish::Overview, Wish::Places { from: Default::default(), limit: REGIONS_ONCE }] {
+        known.take(figures(&mut connection, &wish).await, Instant::now());
+        // Without a leader, the second query would wait for the same timeout again.
+        if known.missing.is_some() {
+            break;
+        }
+    }
     let room = columns(io::stdout()).unwrap_or(usize::MAX);
     answer::write(&view::both(&known, Instant::now(), room))?;
     Ok(ExitCode::from(known.code()))

@@ -37,12 +37,9 @@ pub enum Seen {
     /// No endpoint answers, for this reason.
     Nobody(String),
     /// An endpoint answers.
-    Somebody {
-        health: Health,
-        members: MemberList,
-        /// The figures, or why there are none.
-        figures: Result<Figures, String>,
-    },
+    Health(Health, MemberList),
+    /// The figures, or why there are none.
+    Figures(Result<Figures, String>),
 }
 
 /// As requested.
@@ -76,37 +73,43 @@ pub async fn run(
     tells: mpsc::Sender<Seen>,
 ) -> Infallible {
     loop {
+        let mut seen = health(&mut connection).await;
+        if matches!(seen, Seen::Nobody(_)) {
+            seen = match connection.reopen().await {
+                Ok(()) => health(&mut connection).await,
+                Err(error) => Seen::Nobody(format!("{error:#}")),
+            };
+        }
+        let answers = !matches!(seen, Seen::Nobody(_));
+        // Without a quorum the figures fail only after a timeout, and the health must not wait for that.
+        // The receiver also polls this function, so it still exists.
+        _ = tells.send(seen).await;
+        let wish = wishes.borrow_and_update().clone();
+        if answers {
+            _ = tells.send(figures(&mut connection, &wish).await).await;
+        }
         sleep(PAUSE_MIN).await;
         tokio::select! {
             () = sleep(PAUSE - PAUSE_MIN) => {}
             Ok(()) = wishes.changed() => {}
         }
-        let wish = wishes.borrow_and_update().clone();
-        let mut seen = look(&mut connection, &wish).await;
-        if matches!(seen, Seen::Nobody(_)) {
-            seen = match connection.reopen().await {
-                Ok(()) => look(&mut connection, &wish).await,
-                Err(error) => Seen::Nobody(format!("{error:#}")),
-            };
-        }
-        // The receiver also polls this function, so it still exists.
-        _ = tells.send(seen).await;
     }
 }
 
-/// Queries the cluster once.
-pub async fn look(connection: &mut Connection, wish: &Wish) -> Seen {
+/// Asks for the cluster's health.
+pub async fn health(connection: &mut Connection) -> Seen {
     match connection.ask(HealthRequest {}).await {
         Err(error) => Seen::Nobody(format!("{error:#}")),
-        Ok(answer) => Seen::Somebody {
-            health: Health::new(answer.findings),
-            members: MemberList::from(answer.members),
-            figures: figures(connection, wish).await.map_err(|error| format!("{error:#}")),
-        },
+        Ok(answer) => Seen::Health(Health::new(answer.findings), MemberList::from(answer.members)),
     }
 }
 
-async fn figures(connection: &mut Connection, wish: &Wish) -> Result<Figures> {
+/// Asks for the figures that `wish` names.
+pub async fn figures(connection: &mut Connection, wish: &Wish) -> Seen {
+    Seen::Figures(ask_figures(connection, wish).await.map_err(|error| format!("{error:#}")))
+}
+
+async fn ask_figures(connection: &mut Connection, wish: &Wish) -> Result<Figures> {
     let stores = connection.ask(StoreListRequest {}).await?.stores.into_iter().map(StoreView::from);
     let stores = stores.filter(|store| !store.is_removed()).collect();
     Ok(match wish {

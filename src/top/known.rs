@@ -32,17 +32,20 @@ pub struct Known {
 impl Known {
     /// Updates the state with `seen`, received at `now`.
     pub fn take(&mut self, seen: Seen, now: Instant) {
-        let (health, members, figures) = match seen {
-            Seen::Nobody(why) => return self.silence = Some(why),
-            Seen::Somebody { health, members, figures } => (health, members, figures),
-        };
-        self.silence = None;
-        self.health = Some(Dated { at: now, what: (health, members) });
-        self.missing = None;
-        match figures {
-            Ok(Figures::Overview(what)) => self.overview = Some(Dated { at: now, what }),
-            Ok(Figures::Places(what)) => self.places = Some(Dated { at: now, what }),
-            Err(why) => self.missing = Some(why),
+        match seen {
+            Seen::Nobody(why) => self.silence = Some(why),
+            Seen::Health(health, members) => {
+                self.silence = None;
+                self.health = Some(Dated { at: now, what: (health, members) });
+            }
+            Seen::Figures(Err(why)) => self.missing = Some(why),
+            Seen::Figures(Ok(figures)) => {
+                self.missing = None;
+                match figures {
+                    Figures::Overview(what) => self.overview = Some(Dated { at: now, what }),
+                    Figures::Places(what) => self.places = Some(Dated { at: now, what }),
+                }
+            }
         }
     }
 
@@ -77,7 +80,7 @@ pub mod tests {
     use super::*;
 
     /// An endpoint answers with these findings and figures.
-    pub fn somebody(findings: &[(&str, &str)], figures: Result<Figures, String>) -> Seen {
+    pub fn somebody(findings: &[(&str, &str)], figures: Result<Figures, String>) -> [Seen; 2] {
         let finding = |(severity, text): &(&str, &str)| HealthFinding {
             severity: (*severity).to_owned(),
             text: (*text).to_owned(),
@@ -90,10 +93,14 @@ pub mod tests {
             votes: true,
             ..MemberState::default()
         };
-        Seen::Somebody {
-            health: Health::new(findings.iter().map(finding).collect()),
-            members: MemberList::from([1, 2, 3].map(member).to_vec()),
-            figures,
+        let health = Health::new(findings.iter().map(finding).collect());
+        [Seen::Health(health, MemberList::from([1, 2, 3].map(member).to_vec())), Seen::Figures(figures)]
+    }
+
+    impl Known {
+        /// Takes the health and then the figures.
+        pub fn take_all(&mut self, seen: [Seen; 2], now: Instant) {
+            seen.into_iter().for_each(|seen| self.take(seen, now));
         }
     }
 
@@ -106,7 +113,7 @@ pub mod tests {
         let (mut known, begun) = (Known::default(), Instant::now());
         let at = |seconds| begun + Duration::from_secs(seconds);
         assert_eq!(known.code(), 2, "nothing is known");
-        known.take(somebody(&[], Ok(overview())), at(0));
+        known.take_all(somebody(&[], Ok(overview())), at(0));
         let age = |known: &Known, seconds| known.age(known.overview.as_ref().map(|known| known.at), at(seconds));
         assert_eq!((known.code(), age(&known, 4)), (0, None));
         let slow = "These figures are from 9 s ago: waiting for an answer";
@@ -116,11 +123,11 @@ pub mod tests {
         assert_eq!(age(&known, 12).as_deref(), Some("These figures are from 12 s ago: no endpoint answers"));
         assert_eq!(known.code(), 2);
 
-        known.take(somebody(&[("error", "x")], Err("placement has no leader".to_owned())), at(20));
+        known.take_all(somebody(&[("error", "x")], Err("placement has no leader".to_owned())), at(20));
         assert_eq!(age(&known, 130).as_deref(), Some("These figures are from 2 min ago: placement has no leader"));
         assert_eq!(known.age(None, at(20)).as_deref(), Some("There are no figures yet: placement has no leader"));
 
-        known.take(somebody(&[("warning", "x")], Ok(overview())), at(30));
+        known.take_all(somebody(&[("warning", "x")], Ok(overview())), at(30));
         assert_eq!((known.code(), age(&known, 31)), (1, None));
     }
 }

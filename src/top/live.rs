@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
@@ -25,6 +26,9 @@ pub async fn run(connection: Connection, mut known: Known) -> Result<ExitCode> {
     let mut hangup = watched(SignalKind::hangup())?;
     let mut interrupt = watched(SignalKind::interrupt())?;
     let mut terminate = watched(SignalKind::terminate())?;
+    let mut quit = watched(SignalKind::quit())?;
+    let mut suspend = watched(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
+    let mut continued = watched(SignalKind::from_raw(Signal::CONT.as_raw()))?;
     let mut resized = watched(SignalKind::window_change())?;
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -54,7 +58,10 @@ pub async fn run(connection: Connection, mut known: Known) -> Result<ExitCode> {
             }
             _ = hangup.recv() => return Ok(ExitCode::from(129)),
             _ = interrupt.recv() => return Ok(ExitCode::from(130)),
+            _ = quit.recv() => return Ok(ExitCode::from(131)),
             _ = terminate.recv() => return Ok(ExitCode::from(143)),
+            _ = suspend.recv() => terminal.suspend()?,
+            _ = continued.recv() => terminal.take_again()?,
             _ = resized.recv() => {}
             _ = ticks.tick() => {}
         }

@@ -84,6 +84,24 @@ pub fn lines(sections: &[Section], mut skip: usize) -> Vec<Line> {
     lines
 }
 
+/// How many rows after the first `skip` fit completely into `room` lines, with their titles.
+pub fn rows_within(sections: &[Section], mut skip: usize, room: usize) -> usize {
+    let (mut used, mut count) = (0, 0);
+    for section in sections {
+        let gone = skip.min(section.rows.len());
+        skip -= gone;
+        for (at, row) in section.rows[gone..].iter().enumerate() {
+            let above = if at == 0 { usize::from(used > 0) + section.head.len() } else { 0 };
+            used += above + row.len();
+            if used > room {
+                return count;
+            }
+            count += 1;
+        }
+    }
+    count
+}
+
 /// The total number of rows in `sections`.
 pub fn rows(sections: &[Section]) -> usize {
     sections.iter().map(|section| section.rows.len()).sum()

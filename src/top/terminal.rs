@@ -1,5 +1,5 @@
 //! Takes over the terminal: switches to the alternate screen, without echo, cursor and automatic line breaks. The terminal is restored
-//! however the program ends, except by SIGKILL.
+//! when the program ends, panics or is suspended. [`super::live`] handles the signals that ask for that.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::panic;
@@ -13,6 +13,7 @@ use crossterm::terminal::{
     enable_raw_mode,
 };
 use crossterm::{execute, queue};
+use rustix::process::{Signal, getpid, kill_process};
 
 use super::picture::{Line, Tone};
 use crate::admin::table::size_of;
@@ -43,15 +44,29 @@ impl Terminal {
             give_back();
             before(panic);
         }));
-        let taken = || -> io::Result<Self> {
-            enable_raw_mode()?;
+        let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        let mut terminal = Self { shown: Vec::new(), size: (0, 0), colours };
+        terminal.take_again()?;
+        Ok(terminal)
+    }
+
+    /// Sets the terminal up from scratch, and has the next call of [`Self::draw`] send everything. While the process was stopped, a shell
+    /// may have changed the terminal's settings and written to it.
+    pub fn take_again(&mut self) -> Result<()> {
+        give_back();
+        self.size = (0, 0);
+        let taken = enable_raw_mode().and_then(|()| {
             OURS.store(true, Ordering::SeqCst);
-            let colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-            let terminal = Self { shown: Vec::new(), size: (0, 0), colours };
-            execute!(io::stdout(), EnterAlternateScreen, DisableLineWrap, Hide)?;
-            Ok(terminal)
-        };
-        taken().context("cannot use the terminal; --once works without one")
+            execute!(io::stdout(), EnterAlternateScreen, DisableLineWrap, Hide)
+        });
+        taken.context("cannot use the terminal; --once works without one")
+    }
+
+    /// Restores the terminal and stops the process. Returns when it continues.
+    pub fn suspend(&mut self) -> Result<()> {
+        give_back();
+        kill_process(getpid(), Signal::STOP).context("cannot suspend the process")?;
+        self.take_again()
     }
 
     /// The number of columns and rows.

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use super::feed::Wish;
 use super::keys::Key;
 use super::known::Known;
-use super::picture::{Line, Section, Tone, lines, rows};
+use super::picture::{Line, Section, Tone, lines, rows, rows_within};
 use super::{REGIONS_ONCE, health_screen, regions_screen};
+use crate::admin::table::plain;
 
 /// Maximum lines for the message about old figures.
 const AGE_LINES_MAX: usize = 2;
@@ -70,9 +71,9 @@ impl View {
                 self.screen = if self.screen == Screen::Health { Screen::Places } else { Screen::Health };
             }
             Key::Letter('j') | Key::Down => self.down(known, size, 1),
-            Key::Letter('k') | Key::Up => self.up(known, size, 1),
-            Key::Letter(' ') | Key::PageDown => self.down(known, size, size.1.saturating_sub(2)),
-            Key::Letter('b') | Key::PageUp => self.up(known, size, size.1.saturating_sub(2)),
+            Key::Letter('k') | Key::Up => _ = self.up(known, size, 1),
+            Key::Letter(' ') | Key::PageDown => self.down(known, size, self.page(known, size)),
+            Key::Letter('b') | Key::PageUp => self.page_up(known, size),
             Key::Letter('g') | Key::Home => {
                 self.skipped[self.screen as usize] = 0;
                 if self.screen == Screen::Places {
@@ -168,11 +169,30 @@ impl View {
         }
     }
 
-    fn up(&mut self, known: &Known, (width, _): (usize, usize), count: usize) {
+    /// The number of rows that are certainly on the screen in full, but at least one. A row may have several lines.
+    fn page(&self, known: &Known, (width, height): (usize, usize)) -> usize {
+        let sections = self.sections(known, width);
+        // The other two lines are the bar and "more below".
+        rows_within(&sections, self.skipped(&sections), height.saturating_sub(AGE_LINES_MAX + 2)).max(1)
+    }
+
+    /// Scrolls up by a screen, without passing a row that is not shown.
+    fn page_up(&mut self, known: &Known, size: (usize, usize)) {
+        let mut moved = self.up(known, size, self.page(known, size));
+        // The rows above may be taller than those that were on the screen.
+        while moved > self.page(known, size) {
+            self.down(known, size, 1);
+            moved -= 1;
+        }
+    }
+
+    /// Scrolls up by at most `count` rows. Returns by how many.
+    fn up(&mut self, known: &Known, (width, _): (usize, usize), count: usize) -> usize {
         let skipped = self.skipped(&self.sections(known, width));
         let regions = if self.screen == Screen::Places { count.min(self.passed.len()) } else { 0 };
         self.passed.truncate(self.passed.len() - regions);
         self.skipped[self.screen as usize] = skipped.saturating_sub(count - regions);
+        count.min(regions + skipped)
     }
 }
 
@@ -186,7 +206,7 @@ pub fn both(known: &Known, now: Instant, room: usize) -> String {
         text.push_str("`braid admin region list` shows all regions.\n");
     }
     if let Some(age) = known.age(known.places.as_ref().map(|places| places.at), now) {
-        text.push_str(&format!("\n{age}\n"));
+        text.push_str(&format!("\n{}\n", plain(&age)));
     }
     text
 }

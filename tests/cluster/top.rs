@@ -109,6 +109,19 @@ fn a_healthy_cluster_and_then_a_killed_server_are_named() {
     assert_eq!(Terminal::start(&cluster).ended(|terminal, _| terminal.press("q")), "0");
     let killed = |_: &mut Terminal, pid| kill_process(pid, Signal::TERM).expect("it can be signalled");
     assert_eq!(Terminal::start(&cluster).ended(killed), "143");
+    let quit = |_: &mut Terminal, pid| kill_process(pid, Signal::QUIT).expect("it can be signalled");
+    assert_eq!(Terminal::start(&cluster).ended(quit), "131");
+    let suspended = |terminal: &mut Terminal, pid: Pid| {
+        kill_process(pid, Signal::TSTP).expect("it can be signalled");
+        terminal.until(LEFT);
+        let is_stopped = |status: String| status.contains("T (stopped)").then_some(());
+        let status = format!("/proc/{}/status", pid.as_raw_nonzero());
+        wait_for("top to stop", || std::fs::read_to_string(&status).ok().and_then(is_stopped));
+        kill_process(pid, Signal::CONT).expect("it can be signalled");
+        terminal.until("Moving");
+        terminal.press("q");
+    };
+    assert_eq!(Terminal::start(&cluster).ended(suspended), "0");
 
     cluster.process("n3").kill().expect("it can be killed");
     // Until others lead its regions, that is the reason.
@@ -118,4 +131,9 @@ fn a_healthy_cluster_and_then_a_killed_server_are_named() {
         let is_named = reason.starts_with("Something ") && reason.contains("n3") && text.contains("2 of 3");
         (code != Some(0) && is_named).then_some(())
     });
+
+    // Without a quorum the figures fail only after a timeout. The verdict does not wait for them.
+    cluster.process("n2").kill().expect("it can be killed");
+    let before = Terminal::start(&cluster).until("Something ");
+    assert!(!before.contains("no figures"), "{before:?}");
 }

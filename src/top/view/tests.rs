@@ -79,9 +79,9 @@ struct Looker {
 }
 
 impl Looker {
-    fn at(seen: Seen) -> Self {
+    fn at(seen: [Seen; 2]) -> Self {
         let mut known = Known::default();
-        known.take(seen, Instant::now());
+        known.take_all(seen, Instant::now());
         Self { view: View::default(), known, size: SIZE }
     }
 
@@ -90,7 +90,7 @@ impl Looker {
         for key in keys {
             assert!(!self.view.press(*key, &self.known, self.size), "{key:?} ends it");
             if let wish @ Wish::Places { .. } = self.view.wish(self.size) {
-                self.known.take(somebody(&[], Ok(places(&wish, regions))), Instant::now());
+                self.known.take_all(somebody(&[], Ok(places(&wish, regions))), Instant::now());
             }
         }
     }
@@ -221,7 +221,7 @@ fn ten_thousand_regions_are_passed_a_screen_at_a_time() {
     let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
     looker.press(&[Key::Letter('2')], REGIONS);
     let top = looker.lines();
-    looker.press(&[Key::PageDown; 100], REGIONS);
+    looker.press(&[Key::PageDown; 120], REGIONS);
     let Wish::Places { from, limit } = looker.view.wish(looker.size) else { panic!("the second screen is shown") };
     assert!(from > start(2_000) && limit == 120, "{from:?} {limit}");
     let below = looker.lines();
@@ -229,7 +229,7 @@ fn ten_thousand_regions_are_passed_a_screen_at_a_time() {
 
     looker.press(&[Key::Down, Key::Up], REGIONS);
     assert_eq!(looker.lines(), below);
-    looker.press(&[Key::PageUp; 101], REGIONS);
+    looker.press(&[Key::PageUp; 130], REGIONS);
     assert_eq!(looker.lines(), top);
 
     looker.press(&[Key::PageDown; 600], REGIONS);
@@ -237,6 +237,25 @@ fn ten_thousand_regions_are_passed_a_screen_at_a_time() {
     assert!(last.last().is_some_and(|line| line.starts_with("r10000 ")), "{last:#?}");
     looker.press(&[Key::Home], REGIONS);
     assert_eq!(looker.lines(), top);
+}
+
+#[test]
+fn paging_passes_no_region_without_showing_it() {
+    // In the narrow terminal each region takes several lines.
+    for size in [SIZE, (44, 24), (80, 8)] {
+        let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
+        looker.size = size;
+        looker.press(&[Key::Letter('2')], 60);
+        for key in [Key::PageDown, Key::PageUp] {
+            let mut missing: Vec<String> = (1..=60).map(|id| format!("r{id} ")).collect();
+            for _ in 0..70 {
+                let picture = looker.view.picture(&looker.known, Instant::now(), size);
+                missing.retain(|id| !picture.iter().any(|line| line.text.starts_with(id)));
+                looker.press(&[key], 60);
+            }
+            assert!(missing.is_empty(), "{key:?} at {size:?} never shows {missing:?}");
+        }
+    }
 }
 
 #[test]
@@ -289,16 +308,20 @@ fn keys_end_it_or_help() {
 fn one_picture_has_both_screens() {
     let mut known = Known::default();
     let now = Instant::now();
-    known.take(somebody(&[], Ok(overview(&[]))), now);
+    known.take_all(somebody(&[], Ok(overview(&[]))), now);
     let wish = Wish::Places { from: Bytes::new(), limit: REGIONS_ONCE };
-    known.take(somebody(&[], Ok(places(&wish, REGIONS))), now);
+    known.take_all(somebody(&[], Ok(places(&wish, REGIONS))), now);
     let text = both(&known, now, usize::MAX);
     let titles =
         ["All is well\n", "\nStores\n", "\nRegions\n", "\nr20 ", "`braid admin region list` shows all regions.\n"];
     let at: Vec<Option<usize>> = titles.iter().map(|title| text.find(title)).collect();
     assert!(at.is_sorted() && at[0] == Some(0), "{at:?}\n{text}");
 
-    known.take(somebody(&[("error", "placement has no leader")], Err("no leader".to_owned())), now);
+    known.take_all(somebody(&[("error", "placement has no leader")], Err("no leader".to_owned())), now);
     let text = both(&known, now, usize::MAX);
     assert!(text.ends_with("\nThese figures are from 0 s ago: no leader\n"), "{text}");
+
+    known.take_all(somebody(&[], Err("n2\x1b[2J leads".to_owned())), now);
+    let text = both(&known, now, usize::MAX);
+    assert!(text.ends_with(": n2\\x1b[2J leads\n"), "{text:?}");
 }
