@@ -184,7 +184,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             cuts: setup.cuts.iter().map(|key| user_key(key.as_bytes())).collect(),
             folder: Mutex::new(Folder::new(dir.join(name(number)))),
             clock: setup.drift.then(|| machine::rate(setup.seed, number)),
-            slow_disk: setup.slow_disk.filter(|(slow, _)| *slow == number).map(|(_, write)| write),
+            slow_disk: setup.slow_disks.iter().find(|(slow, _)| *slow == number).map(|(_, write)| *write),
             bug: setup.bug,
             is_refused: AtomicBool::default(),
             stop: Mutex::default(),
@@ -221,7 +221,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         separate_proxy: setup.separate.then(|| setup.processes()),
         favourite: setup.favourite,
         applies_late: setup.threads > Duration::from_millis(100),
-        scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disk.map(|(slow, _)| slow)))),
+        scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disks.first().map(|(slow, _)| *slow)))),
         untrue: Rc::default(),
         doubtful: Rc::default(),
     };

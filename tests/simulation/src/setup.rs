@@ -78,8 +78,8 @@ pub struct Setup {
     pub rights: bool,
     /// Whether processes crash while they install a raft snapshot or destroy a peer.
     pub interrupts: bool,
-    /// A server whose store has a slow disk, and the longest time that a write of its raft log takes.
-    pub slow_disk: Option<(Address, Duration)>,
+    /// Servers whose stores have slow disks, and the longest time that a write of the raft log takes there.
+    pub slow_disks: Vec<(Address, Duration)>,
     /// Whether there are two more processes: one with only a store, and one with only a proxy.
     pub separate: bool,
     /// The bug that is planted in the servers.
@@ -140,7 +140,7 @@ impl Setup {
             minute: if random.below(2) == 0 { SHORT_MINUTE } else { MINUTE },
             rights: false,
             interrupts: false,
-            slow_disk: None,
+            slow_disks: Vec::new(),
             separate: false,
             bug: None,
             broken: None,
@@ -180,7 +180,7 @@ impl Setup {
         let mut random = Random::new(self.seed, 17_000);
         self.interrupts = random.below(3) == 0;
         let slow = (1 + random.below(self.servers), Duration::from_millis([60, 300][random.below(2) as usize]));
-        self.slow_disk = (random.below(5) == 0).then_some(slow);
+        self.slow_disks.extend((random.below(5) == 0).then_some(slow));
         self.separate = random.below(5) == 0;
     }
 
@@ -195,7 +195,7 @@ impl Setup {
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
-        Self { minute: MINUTE, slow_disk: None, separate: false, bug: Some(bug), ..calm }
+        Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, bug: Some(bug), ..calm }
     }
 
     /// Prefixes of the keys that clients use.

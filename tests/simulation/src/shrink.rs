@@ -32,7 +32,7 @@ fn smaller(setup: &Setup) -> Vec<Setup> {
         with(&|setup| setup.leases = false),
         with(&|setup| (setup.lists, setup.races, setup.relays) = (false, false, false)),
         with(&|setup| setup.late = None),
-        with(&|setup| setup.slow_disk = None),
+        with(&|setup| setup.slow_disks.clear()),
         with(&|setup| setup.separate = false),
         with(&|setup| setup.interrupts = false),
         with(&|setup| setup.lost_folders = false),
