@@ -1,10 +1,12 @@
-//! Revisions that nothing took: whoever leaves one behind counts it (rule R3).
+//! Checks that servers count every revision that they leave unused (rule R3).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_judges::Violation;
 use metrics::{Counter, CounterFn, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+
+use crate::crash;
 
 const COUNTER: &str = "braid_revision_holes_total";
 
@@ -16,7 +18,7 @@ pub struct Holes(Arc<Sum>);
 struct Sum(AtomicU64);
 
 impl Holes {
-    /// What is wrong if there were so many.
+    /// A violation if more holes were `found` than counted.
     pub fn uncounted(&self, found: usize) -> Option<Violation> {
         let counted = self.0.0.load(Ordering::Relaxed);
         let text = || format!("{found} revisions belong to nothing, and the servers have counted {counted}");
@@ -42,6 +44,8 @@ impl Recorder for Holes {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        // The servers look a counter up each time they increment it.
+        crash::cue(key.name());
         match key.name() {
             COUNTER => Counter::from_arc(Arc::clone(&self.0)),
             _ => Counter::noop(),

@@ -1,4 +1,4 @@
-//! Runs simulated clusters, as many seeds as one likes.
+//! Runs simulated clusters, for any number of seeds.
 //!
 //! ```text
 //! cargo run --profile quick -p braid-simulation -- 1 100000     seeds 1 to 100,000, on all cores
@@ -9,6 +9,7 @@
 //! cargo run -p braid-simulation -- --kept 1 60 [O7 S2]          what the same clusters find if the rules are kept
 //! cargo run -p braid-simulation -- --twice 1 20                 whether each seed does the same again
 //! cargo run --profile quick -p braid-simulation -- --seen 1 300 which lines of the servers' log no seed reaches
+//! cargo run --profile quick -p braid-simulation -- --rare 1 100 setups that make rare situations frequent, and how often they do
 //! cargo run --profile quick -p braid-simulation -- --programs 1 1000    random programs, whose answers a model foretells
 //! ```
 
@@ -21,13 +22,14 @@ use std::time::Instant;
 use braid_simulation::planted::{self, Bug};
 use braid_simulation::rules::{RULES, Rule};
 use braid_simulation::seen::Seen;
+use braid_simulation::situations::RARE;
 use braid_simulation::{Report, Setup, programs, run, shrink};
 use tracing_subscriber::EnvFilter;
 
 const USAGE: &str =
-    "usage: braid-simulation [--shrink | --planted | --twice | --seen | --programs] FIRST-SEED [LAST-SEED]
+    "usage: braid-simulation [--shrink | --planted | --twice | --seen | --rare | --programs] FIRST-SEED [LAST-SEED]
        braid-simulation --broken | --kept FIRST-SEED LAST-SEED [RULE...]";
-/// Seeds after which it says how far it is.
+/// Progress is printed once in this many seeds.
 const NEWS: u64 = 1_000;
 /// Requests of a seed's programs.
 const REQUESTS: u64 = 1_000;
@@ -48,6 +50,9 @@ fn main() {
     };
     if option == "--seen" {
         return show_unseen(first, last);
+    }
+    if option == "--rare" {
+        end(show_rare(first, last));
     }
     tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).with_writer(std::io::stderr).init();
     match option {
@@ -75,7 +80,7 @@ fn refuse() -> ! {
     std::process::exit(2);
 }
 
-/// So many seeds have found something.
+/// Exits with an error if any seeds have `failed`.
 fn end(failed: u64) -> ! {
     std::process::exit(i32::from(failed > 0))
 }
@@ -85,8 +90,7 @@ fn run_seed(seed: u64) -> (bool, Report) {
     (report.is_well(), report)
 }
 
-/// Runs all these seeds and says what they find. `run` tells whether all is well, and what came of the seed. Returns how many found
-/// something.
+/// Runs these seeds and prints what they find. `run` returns whether a seed has passed, and its report. Returns how many have failed.
 fn look_for_trouble<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (bool, R) + Sync) -> u64 {
     let (begun, next, failed) = (Instant::now(), AtomicU64::new(first), AtomicU64::new(0));
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64;
@@ -108,7 +112,7 @@ fn look_for_trouble<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (boo
     failed
 }
 
-/// Says which seeds find each planted bug, and by what.
+/// Prints which seeds find each planted bug, and by which symptoms.
 fn show_planted(first: u64, last: u64) {
     for bug in Bug::ALL {
         let reports = (first..=last).map(|seed| run(Setup::with(bug, seed)));
@@ -133,7 +137,7 @@ fn for_rules(wanted: &[String], show: impl Fn(&Rule) + Sync) {
     thread::scope(|scope| (0..cores).for_each(|_| _ = scope.spawn(work)));
 }
 
-/// Says what the servers' code could have said, and no seed has heard.
+/// Prints the log statements of the servers that no seed has reached.
 fn show_unseen(first: u64, last: u64) {
     let seen = Seen::listen();
     look_for_trouble(first, last, run_seed);
@@ -147,7 +151,22 @@ fn show_unseen(first: u64, last: u64) {
     }
 }
 
-/// Says whether `seed` does the same again.
+/// Runs these seeds in each setup of [`RARE`], and prints how often its situations were reached. Returns how many runs have failed.
+fn show_rare(first: u64, last: u64) -> u64 {
+    let (seen, mut failed) = (Seen::listen(), 0);
+    let count = |text: &str| seen.texts().get(text).copied().unwrap_or(0);
+    for (situation, texts) in RARE {
+        let before: Vec<u64> = texts.iter().map(|text| count(text)).collect();
+        failed += look_for_trouble(first, last, |seed| {
+            let report = run(situation(Setup::of(seed)));
+            (report.is_well(), report)
+        });
+        texts.iter().zip(before).for_each(|(text, before)| println!("{} times: {text}", count(text) - before));
+    }
+    failed
+}
+
+/// Prints whether `seed` takes the same course twice.
 fn run_twice(seed: u64) {
     let [one, other] = [run(Setup::of(seed)), run(Setup::of(seed))];
     match one.trace == other.trace {

@@ -1,14 +1,14 @@
-//! Seeds that no earlier commit has run, and the situations that seeds must come to.
+//! Runs seeds that no earlier commit has run, and checks that seeds reach a list of situations.
 
 use braid_judges::fresh;
 use braid_simulation::seen::Seen;
-use braid_simulation::{Setup, run_all};
+use braid_simulation::situations::RARE;
+use braid_simulation::{Setup, run, run_all};
 
 /// Seeds that a commit adds to those that every run goes through.
 const NEW_SEEDS: u64 = 100;
 
-/// What servers say in situations that so many seeds reach many times over. One that is missing here is code that the simulation does
-/// not test any more.
+/// Log messages of situations that this many seeds reach many times. If one is missing, the simulation no longer tests that code.
 const SITUATIONS: [&str; 13] = [
     "a store has fallen silent: requests go to others",
     "a transaction over regions",
@@ -25,6 +25,9 @@ const SITUATIONS: [&str; 13] = [
     "this peer was removed",
 ];
 
+/// The most seeds that are tried for a rare situation. The search stops at the first that reaches it, usually one of the first three.
+const TRIES: u64 = 60;
+
 #[test]
 fn new_seeds_find_nothing_and_come_to_all_known_situations() {
     let (seen, first) = (Seen::listen(), fresh::seed());
@@ -32,6 +35,13 @@ fn new_seeds_find_nothing_and_come_to_all_known_situations() {
     let unwell: Vec<String> =
         run_all((first..first + NEW_SEEDS).map(Setup::of)).map(|report| report.to_string()).collect();
     assert!(unwell.is_empty(), "{}", unwell.concat());
-    let missing: Vec<&str> = SITUATIONS.into_iter().filter(|text| !seen.has(text)).collect();
+    for (situation, texts) in RARE {
+        for seed in (1..=TRIES).take_while(|_| !texts.iter().all(|text| seen.has(text))) {
+            let report = run(situation(Setup::of(seed)));
+            assert!(report.is_well(), "{report}");
+        }
+    }
+    let all = SITUATIONS.into_iter().chain(RARE.into_iter().flat_map(|(_, texts)| texts.iter().copied()));
+    let missing: Vec<&str> = all.filter(|text| !seen.has(text)).collect();
     assert!(missing.is_empty(), "no seed came to: {missing:#?}");
 }
