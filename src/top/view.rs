@@ -178,8 +178,8 @@ impl View {
 
     /// Scrolls up by a screen, without passing a row that is not shown.
     fn page_up(&mut self, known: &Known, size: (usize, usize)) {
-        let mut moved = self.up(known, size, self.page(known, size));
-        // The rows above may be taller than those that were on the screen.
+        let mut moved = self.up(known, size, size.1.saturating_sub(AGE_LINES_MAX + 2).max(1));
+        // That is too far if there are titles, or rows with several lines.
         while moved > self.page(known, size) {
             self.down(known, size, 1);
             moved -= 1;
