@@ -14,7 +14,7 @@ pub type Situation = fn(Setup) -> Setup;
 /// Situations that a hundred ordinary seeds may miss, with the log messages that show that they were reached.
 pub const RARE: [(Situation, &[&str]); 4] = [
     (interrupted, &["finished the installation of a raft snapshot", "finished the destruction of a peer"]),
-    (slow_snapshots, &[]),
+    (slow_snapshots, &["entries have waited behind a raft snapshot"]),
     (lost_server, &["placement lists a store as down", "a store is removed for good", "placement refuses this store"]),
     (
         lost_folder,

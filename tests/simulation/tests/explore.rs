@@ -25,8 +25,8 @@ const SITUATIONS: [&str; 13] = [
     "this peer was removed",
 ];
 
-/// The most seeds that are tried for a rare situation. The search stops at the first that reaches it, usually one of the first three.
-const TRIES: u64 = 60;
+/// The most seeds that are tried for a rare situation. The search stops at the first that reaches it, usually one of the first five.
+const TRIES: u64 = 100;
 
 #[test]
 fn new_seeds_find_nothing_and_come_to_all_known_situations() {
