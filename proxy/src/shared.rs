@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_placement_client::{Numbers, PlacementClient};
+use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
@@ -128,6 +129,10 @@ impl Shared {
     /// # Errors
     /// The same as etcd's, or placement has not responded since this process started.
     pub async fn may_change(&self, puts: impl FnOnce() -> bool, patience: Patience) -> Result<Changing, Status> {
+        if self.presence.status().alarms.contains(&UNFINISHED_RESTORE) {
+            // Another server may have completed the restore since this one's last heartbeat, and has told its client so.
+            Box::pin(self.presence.news()).await;
+        }
         // Subscribes before it looks at the alarms. Otherwise an alarm could miss this change.
         let changing = Changing { _listens: self.changing.subscribe() };
         let mut status = self.presence.status();

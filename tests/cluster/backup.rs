@@ -240,6 +240,28 @@ fn a_restarted_cluster_whose_restore_was_interrupted_is_not_used() {
     assert!(!refused.status.success() && why.contains("a backup is being restored"), "{why}");
 }
 
+/// The other servers hear of its end only with their next heartbeats.
+#[test]
+fn every_server_accepts_writes_as_soon_as_a_restore_is_complete() {
+    let cluster = Cluster::servers(&[]);
+    let (runtime, endpoint) = (tokio::runtime::Runtime::new().expect("a runtime"), cluster.endpoints[0].clone());
+    let (parts, sent) = futures::channel::mpsc::unbounded();
+    parts.unbounded_send(one_key()).expect("it is open");
+    let restored = runtime.spawn(async move {
+        RestorationClient::connect(endpoint).await.expect("a connection").restore(sent).await.expect("it is complete")
+    });
+    for endpoint in &cluster.endpoints {
+        wait_for("the server to hear of the restore", || {
+            http_get(endpoint, "/health").into_iter().find(|(status, _)| *status == 503)
+        });
+    }
+    let end = RestorePart { end: Some(RestoreEnd { revision: 5, compacted: 0 }), ..RestorePart::default() };
+    parts.unbounded_send(end).expect("it is open");
+    drop(parts);
+    runtime.block_on(restored).expect("it has not failed");
+    cluster.endpoints.iter().rev().for_each(|endpoint| Etcdctl::at(endpoint).put("b", "1"));
+}
+
 /// Reads do not show them, and they would appear among the keys of the next backup.
 #[test]
 fn keys_that_an_earlier_restore_has_left_keep_the_next_one_out() {
