@@ -340,10 +340,16 @@ impl Changes {
         Ok(made)
     }
 
-    /// The same for the changes since the last backup.
+    /// Whether only a hash can tell later runs that the cluster still has this history: the newest revision is a hole.
+    pub fn needs_hash(&self) -> bool {
+        self.last.is_none()
+    }
+
+    /// Makes a backup of the changes since the last one.
     pub async fn put_recent(&mut self, work: &Work) -> Result<(Name, Manifest)> {
+        let with_hash = self.needs_hash();
         let recent = self.recent.as_mut().unwrap_or(&mut self.all);
-        let made = recent.put(work, self.cluster, self.written.0, self.last, false).await?;
+        let made = recent.put(work, self.cluster, self.written.0, self.last, with_hash).await?;
         self.recent = Some(Log::after(made.0.revision)?);
         Ok(made)
     }

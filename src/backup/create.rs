@@ -92,7 +92,7 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
         if let Some(&(last, ref manifest)) = newest.filter(|_| !full) {
             // A backup that this run has just made needs no comparison.
             let known = links.iter().rfind(|(name, _)| !name.is_without_keys()).filter(|_| !is_new);
-            let mut since = match last.revision >= now.revision {
+            let mut since = match last.revision > now.revision || last.revision == now.revision && is_new {
                 true => Since::Nothing,
                 false => changes::since(work, last, known.map(|(_, known)| known), with_hash).await?,
             };
@@ -119,6 +119,8 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
                 }
                 None
             }
+            // Its parts may be from the other history.
+            _ if gap == Some(Gap::OtherHistory) => None,
             unfinished => unfinished,
         };
         if let Some((gap, last)) = gap.zip(last) {

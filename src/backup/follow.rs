@@ -208,7 +208,8 @@ async fn put(work: &Work, changes: &mut Changes, written: &mut Written) -> Resul
 
 /// Replaces the parts by one backup of all changes.
 async fn join(work: &Work, changes: &mut Changes, written: &mut Written) -> Result<()> {
-    let whole = changes.put(work, false).await?;
+    let with_hash = changes.needs_hash();
+    let whole = changes.put(work, with_hash).await?;
     for (name, manifest) in std::mem::replace(&mut written.parts, vec![whole]) {
         if let Err(error) = work.place.take_back(name, &manifest).await {
             say(format_args!("{error:#}; this backup is no longer needed"));

@@ -523,6 +523,21 @@ fn a_cluster_that_has_gone_back_and_caught_up_is_backed_up_anew() {
 }
 
 #[test]
+fn another_history_up_to_the_same_revision_is_not_taken_for_backed_up() {
+    simulated(1, |dice: Dice| async move {
+        let world = World::new();
+        let copied = world.cluster.newest();
+        world.create(world.place(&dice), false).await.expect("it is there");
+        world.cluster.change("k1", Some("lost".into()));
+        world.create(world.place(&dice), false).await.expect("it is there");
+        world.cluster.go_back_to(copied);
+        world.cluster.change("k2", Some("other".into()));
+        world.create(world.place(&dice), false).await.expect("it is there");
+        world.restore(world.place(&dice), Target::Newest, world.cluster.newest()).await.expect("it is whole");
+    });
+}
+
+#[test]
 fn somebody_who_follows_a_cluster_that_goes_back_begins_anew() {
     simulated(1, |dice: Dice| async move {
         let world = World::new();
