@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use crate::client::Book;
 use crate::computers::{Computers, Outcome};
 use crate::faults::{Faults, Struck};
-use crate::holes::Holes;
+use crate::holes::{self, Holes};
 use crate::leases::Leases;
 use crate::scene::Scene;
 use crate::server::{Folder, Machine, name};
@@ -164,11 +164,12 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     violations.extend(destroyed.map(|text| Violation { property: "destroyed replica", text }));
     let mut report = Report { setup, violations, stuck: ended.err(), lasted, faults: dealt, trace };
     if report.stuck.is_none() {
+        let hidden = holes::hidden(record.history());
         match record.judge() {
             Ok(verdict) => {
                 report.violations.extend(verdict.violations);
                 // A process that is killed cannot count the revisions that it was about to use.
-                report.violations.extend(holes.uncounted(verdict.holes).filter(|_| !has_ended));
+                report.violations.extend(holes.uncounted(verdict.holes.saturating_sub(hidden)).filter(|_| !has_ended));
             }
             Err(error) => report.stuck = Some(format!("it cannot be judged: {error}")),
         }

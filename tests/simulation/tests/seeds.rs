@@ -33,6 +33,13 @@ fn no_seed_finds_anything() {
     });
 }
 
+/// A put and a delete of one key lose their answers and take neighbouring revisions, which no client reads.
+#[test]
+fn a_key_that_nobody_has_seen_is_no_hole() {
+    let report = run(Setup::of(5_200_077));
+    assert!(report.is_well(), "{report}");
+}
+
 /// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its folder.
 fn without_folders(seed: u64, away: &[(u64, u64, u64)]) -> Setup {
     let millis = Duration::from_millis;
