@@ -33,11 +33,13 @@ fn no_seed_finds_anything() {
     });
 }
 
-/// A put and a delete of one key lose their answers and take neighbouring revisions, which no client reads.
+/// A put and a delete of one key lose their answers, and no client reads the key in between. In the second seed, a watch sees the delete.
 #[test]
-fn a_key_that_nobody_has_seen_is_no_hole() {
-    let report = run(Setup::of(5_200_077));
-    assert!(report.is_well(), "{report}");
+fn a_key_that_came_and_went_unseen_is_no_fault() {
+    on_all_cores(&[5_200_077, 5_200_392], |seed| {
+        let report = run(Setup::of(seed));
+        assert!(report.is_well(), "{report}");
+    });
 }
 
 /// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its folder.

@@ -110,6 +110,9 @@ fn run(history: &History, before: i64, last: i64, points: &BTreeSet<i64>, missin
         let right = (at, &history.snapshots[&at]);
         if left.1 != right.1 && right.0 > left.0 + 1 {
             missing.insert(left.0 + (right.0 - left.0) / 2);
+        } else if right.0 > left.0 + 1 && history.watched.contains_key(&right.0) {
+            // A watch has seen a change there, so it must have undone one that nobody has seen.
+            missing.insert(right.0 - 1);
         }
         left = right;
     }
