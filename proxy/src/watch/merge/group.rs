@@ -1,6 +1,6 @@
 //! A watched range: the pieces that tile it, the events that wait for its frontier, and the members that receive them.
 //!
-//! - Each piece has its own frontier ([`super::tiling`]). The group's frontier is the lowest of them, and never decreases (R6).
+//! - Each piece has its own frontier (`tiling`). The group's frontier is the lowest of them, and never decreases (R6).
 //! - Events wait, by revision, until the frontier reaches them (H18). They are identified by (revision, sub-revision, key), so events that
 //!   a piece receives again after it was followed again are dropped (F4).
 //! - Events that members have not accepted yet are in the backlog, as long as that is small.
@@ -136,7 +136,7 @@ impl Group {
         }
     }
 
-    /// How far its pieces are, without paused ones if `running`. See [`Tiling::reckon`].
+    /// How far its pieces are, without paused ones if `running`. See `Tiling::reckon`.
     pub fn reckon(&mut self, streams: &FxHashMap<StoreId, Stream>, running: bool) -> i64 {
         self.tiling.reckon(streams, running, self.frontier)
     }
