@@ -6,7 +6,7 @@ use std::time::Duration;
 use braid_host::{Host, PeerHandle};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AllocateIds, MemberResponse, PlacementHeader, Region, Store};
+use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};
@@ -344,6 +344,18 @@ impl Shared {
     /// See [`CommitError`].
     pub async fn commit(&self, term: Term, op: Op) -> Result<Applied, CommitError> {
         judged(self.replica.propose(term, op).await?)
+    }
+
+    /// Binds the id of a store to its folder, before the store saves the id or gets a peer. From then on, a store that returns with an empty
+    /// folder gets a new one.
+    ///
+    /// # Errors
+    /// See [`CommitError`].
+    pub async fn bind_id(&self, term: Term, id: StoreId) -> Result<(), CommitError> {
+        if self.replica.read(|state| state.store(id).is_some_and(|record| record.held_peers)) {
+            return Ok(());
+        }
+        self.commit(term, Op::HoldPeers(HoldPeers { store_id: id.0 })).await.map(drop)
     }
 }
 

@@ -17,7 +17,7 @@ use super::member::{self, Begin, Member, discovery};
 use super::process::Process;
 use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart, registration};
-use super::waiting::{copied, refused, registered};
+use super::waiting::{copied, refused};
 use crate::args::roles::ServerArgs;
 use crate::args::types::Url;
 use crate::cluster::{Listed, Membership};
@@ -96,16 +96,17 @@ impl Server {
         let me = &self.membership.me().url;
         let (known, cluster) = (store_part::known(&self.folder), self.membership.cluster_id);
         let request = registration(&self.args.member.name, me, &self.args.labels.labels, Some(cluster), known);
+        let claim = |registered| claim(&self.args, &self.membership, registered);
         let admitted = match known {
             // Its regions need not wait for placement's leader.
             Some(known) => known,
             None => tokio::select! {
-                registered = registered(&placement, request.clone()) => registered?,
+                registered = store_part::join(&placement, request.clone(), &mut self.folder, claim) => registered?,
                 () = self.process.stop.wanted() => return Ok(ExitCode::SUCCESS),
                 error = peers.failed() => return Err(error),
             },
         };
-        self.folder.claim(claim(&self.args, &self.membership, admitted))?;
+        self.folder.claim(claim(admitted))?;
         neighbours::recall(self.folder.path(), &self.fabric.addresses);
         let remember = neighbours::remember(Arc::from(self.folder.path()), self.fabric.addresses.clone());
         let remembering = tokio::spawn(remember);

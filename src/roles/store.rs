@@ -4,16 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
-use braid_placement_client::PlacementClient;
-use braid_proto::id::ClusterId;
-use braid_proto::pb::RegisterStoreRequest;
 use braid_store::Registered;
 
 use super::fabric::{DeferredStore, Fabric};
 use super::links::Links;
 use super::process::Process;
 use super::store_part::{self, StorePart, registration};
-use super::waiting::{cluster_of, placement_client, refused, registered};
+use super::waiting::{cluster_of, placement_client, refused};
 use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
 use crate::folder::Folder;
@@ -41,11 +38,15 @@ pub async fn run(args: StoreArgs) -> Result<()> {
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
     let known = store_part::known(&folder);
     let request = |cluster| registration(&args.name, &peer, &args.labels.labels, cluster, known);
+    let join = async |folder: &mut Folder| {
+        let request = request(Some(cluster_of(&placement).await?));
+        store_part::join(&placement, request, folder, |registered| claim(&args, Some(registered))).await
+    };
     let registered = match known {
         // Its regions need not wait for placement's leader.
         Some(known) => known,
         None => tokio::select! {
-            registered = first_registered(&placement, request) => registered?,
+            registered = join(&mut folder) => registered?,
             () = process.stop.wanted() => return Ok(()),
         },
     };
@@ -70,15 +71,6 @@ pub async fn run(args: StoreArgs) -> Result<()> {
     remembering.abort();
     peers.stop().await;
     result
-}
-
-/// Registers a store without a folder with the cluster of its placement.
-async fn first_registered(
-    placement: &PlacementClient,
-    request: impl Fn(Option<ClusterId>) -> RegisterStoreRequest,
-) -> Result<Registered> {
-    let cluster = cluster_of(placement).await?;
-    registered(placement, request(Some(cluster))).await
 }
 
 fn claim(args: &StoreArgs, registered: Option<Registered>) -> Claim {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RegisterStoreRequest};
 use braid_store::{Condition, Registered, SpaceLimits, Store, StoreConfig};
@@ -11,10 +12,12 @@ use tracing::info;
 
 use super::fabric::{DeferredStore, Fabric};
 use super::links::Links;
+use super::waiting::registered;
 use crate::VERSION;
 use crate::args::groups::StorageArgs;
 use crate::args::types::{Label, Url};
 use crate::folder::Folder;
+use crate::folder::identity::Claim;
 
 /// Folder of the store inside a data folder.
 pub const FOLDER: &str = "store";
@@ -23,11 +26,30 @@ const LOG_PURGE_BYTES: u64 = 64 << 20;
 /// Raft workers of a store.
 const RAFT_WORKERS: usize = 1;
 
-/// The identity with which the store in `folder` continues; `None` at its first start, and if nothing is left of it. Then placement
-/// decides: a store that never had a replica gets the same id again, at the same address. Any other gets a new one, which the folder
-/// refuses. So a store that has forgotten its votes does not start.
+/// The identity with which the store in `folder` continues; `None` at its first start, and if nothing is left of it. In the second case it
+/// gets a new id from placement, which the folder refuses. So a store that has forgotten its votes does not start.
 pub fn known(folder: &Folder) -> Option<Registered> {
     folder.registered().filter(|_| braid_host::is_used(&folder.path().join(FOLDER)))
+}
+
+/// Gets an id for the store in `folder`, which has none that is [`known`], and saves it. No other folder ever has that id: placement gives
+/// it away for good before it is saved. After a crash in between, the next start gets another one.
+pub async fn join(
+    placement: &PlacementClient,
+    request: RegisterStoreRequest,
+    folder: &mut Folder,
+    claim: impl Fn(Registered) -> Claim,
+) -> Result<Registered> {
+    let offered = registered(placement, request.clone()).await?;
+    // A folder that refuses the id, or cannot be written to, must not use up one with every start.
+    folder.admit(claim(offered))?;
+    folder.claim(Claim { store_id: None, ..claim(offered) })?;
+    let dir = folder.part(FOLDER)?;
+    let kept = registered(placement, offered.keeping(request)).await?;
+    // Otherwise a crash after the next step would look like a store of which nothing is left.
+    braid_host::begin_use(&dir).with_context(|| format!("cannot write to {}", dir.display()))?;
+    folder.claim(claim(kept))?;
+    Ok(kept)
 }
 
 /// The registration of a store with placement. `known` is the identity in its folder; `None` at the first start. `cluster` is the cluster
@@ -130,7 +152,7 @@ mod tests {
     use braid_proto::id::StoreId;
 
     use super::*;
-    use crate::folder::identity::{Claim, Role};
+    use crate::folder::identity::Role;
 
     #[test]
     fn a_store_of_which_nothing_is_left_does_not_continue_under_its_id() {
@@ -143,7 +165,7 @@ mod tests {
         assert_eq!(known(&folder), None);
         let part = folder.part(FOLDER).expect("created");
         assert_eq!(known(&folder), None, "like a disk that is not mounted");
-        std::fs::create_dir(part.join("kv")).expect("created");
+        braid_host::begin_use(&part).expect("written");
         assert_eq!(known(&folder).map(|known| known.store_id), store_id);
     }
 }

@@ -81,6 +81,14 @@ pub struct Registered {
     pub store_id: StoreId,
 }
 
+impl Registered {
+    /// The second registration of a new store, by which it keeps the id that `first` has got it. Until placement has answered this one, it
+    /// gives the same id to the next empty folder with that name and address. So a store must not save the id before.
+    pub fn keeping(self, first: RegisterStoreRequest) -> RegisterStoreRequest {
+        RegisterStoreRequest { store_id: self.store_id.0, cluster_id: self.cluster_id.0, ..first }
+    }
+}
+
 /// The condition of a store, as clients see it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Condition {

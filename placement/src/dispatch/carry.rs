@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::change_peers_request::Change;
-use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::split_region_request::By as SplitBy;
 use braid_proto::pb::{
-    ChangePeersRequest, ChangeVoters, HoldPeers, MergeRegionRequest, Peer, Refusal, Region, SplitRegionRequest,
+    ChangePeersRequest, ChangeVoters, MergeRegionRequest, Peer, Refusal, Region, SplitRegionRequest,
     SplitRegionResponse, Store, TransferLeaderRequest,
 };
 use bytes::Bytes;
@@ -50,8 +49,8 @@ async fn give(shared: &Shared, term: Term, order: &Order) -> Answer {
     };
     let given = match &order.step {
         Step::AddLearner { store, peer } => {
-            if let Err(why) = mark(shared, term, *store).await {
-                return Answer::Later(why);
+            if let Err(why) = shared.bind_id(term, *store).await {
+                return Answer::Later(why.to_string());
             }
             change_peers(shared, &leader, order, Change::AddLearner(Peer::learner(peer.0, store.0))).await
         }
@@ -131,19 +130,5 @@ fn region(refusal: Option<Refusal>, region: Option<Region>, failed: String) -> A
         (Some(refusal), _) => Answer::Refused(refusal),
         (None, Some(region)) => Answer::Region(region),
         (None, None) => Answer::Later("the store's answer does not contain the region".to_owned()),
-    }
-}
-
-/// Records that a store gets its first peer. From then on its id cannot be used again, so a store that returns with an empty folder gets a
-/// new one.
-async fn mark(shared: &Shared, term: Term, id: StoreId) -> Result<(), String> {
-    let held = shared.replica.read(|state| state.store(id).map(|record| record.held_peers));
-    match held {
-        None => Err(format!("there is no store {id}")),
-        Some(true) => Ok(()),
-        Some(false) => {
-            let hold = Op::HoldPeers(HoldPeers { store_id: id.0 });
-            shared.commit(term, hold).await.map(|_| ()).map_err(|error| error.to_string())
-        }
     }
 }

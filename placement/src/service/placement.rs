@@ -36,6 +36,8 @@ const STILL_SPEAKS: Duration = Duration::from_millis(1_500);
 const NAMESAKE_LOOK: Duration = Duration::from_millis(200);
 /// Why a store has to register again, with another member.
 const LEADER_CHANGED: &str = "placement's leader has changed";
+/// Why a store has to register again, later.
+const NO_MAJORITY: &str = "placement's group has not responded in time; is a majority of its members up?";
 
 /// See the module's documentation.
 pub struct PlacementService {
@@ -64,6 +66,11 @@ impl PlacementService {
         let id = StoreId(request.store_id);
         if let Some(removed) = self.shared.record(id).filter(|record| record.removed.is_some()) {
             return self.take_back(term, &removed, request).map(|id| self.joined(term, id));
+        }
+        if self.shared.record(id).is_some() {
+            let bound = tokio::time::timeout(ADMIT_PATIENCE, self.shared.bind_id(term, id)).await;
+            let bound = bound.map_err(|_| RegisterFailure::Again(NO_MAJORITY.to_owned()))?;
+            bound.map_err(|error| RegisterFailure::Again(error.to_string()))?;
         }
         let admit = AdmitStore {
             store_id: request.store_id,
@@ -123,9 +130,7 @@ impl PlacementService {
         let decided = move |result| _ = sender.send((result, turn));
         self.shared.replica.propose_then(term, op, Box::new(decided));
         let Ok(received) = tokio::time::timeout(ADMIT_PATIENCE, receiver).await else {
-            return Err(RegisterFailure::Again(
-                "placement's group has not responded in time; is a majority of its members up?".to_owned(),
-            ));
+            return Err(RegisterFailure::Again(NO_MAJORITY.to_owned()));
         };
         let (decided, _turn) = received.unwrap_or((Err(ProposeError::Unknown), None));
         match decided {

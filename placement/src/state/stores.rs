@@ -15,8 +15,8 @@ pub struct StoreRecord {
     pub store: Store,
     /// The administrator's name for the process.
     pub name: String,
-    /// Placement has given it a peer at some time. If the store then loses its folder, its id cannot be used again, because other peers may
-    /// rely on what the lost ones had promised.
+    /// It may have had peers: a folder has its id, or placement has given it one. Then no empty folder gets the id again, because other
+    /// peers may rely on what the lost ones had promised, and because the first folder may come back.
     pub held_peers: bool,
     /// Labels set by an administrator. They override the store's own; an empty value hides one of those.
     pub set_labels: BTreeMap<String, String>,
@@ -122,8 +122,8 @@ impl State {
         self.admit_store(admit)
     }
 
-    /// The record of the store that sends `admit`. If it sends no id, that is the one with the same name and address that never had a peer:
-    /// it did not receive the answer with its id, or could not save it.
+    /// The record of the store that sends `admit`. If it sends no id, that is the one with the same name and address whose id is not
+    /// bound to a folder: it did not receive the answer with its id.
     fn identify(&self, admit: &AdmitStore) -> Option<&StoreRecord> {
         if admit.store_id != 0 {
             return self.stores.get(&StoreId(admit.store_id));

@@ -28,7 +28,7 @@ use crate::log::{EngineLog, LogOp, LogStore, LogWrite, Unopened};
 use crate::memory::MemoryDisk;
 use crate::merge::Frozen;
 use crate::meta::{ApplyState, CF_HOST, FORMAT, Ident, Key, PeerState, RaftState, RegionState};
-use crate::snapshot::{replace_data, write_normal};
+use crate::snapshot::{replace_data, sync_dir, write_normal};
 
 mod checks;
 
@@ -44,6 +44,15 @@ const MESSAGES_BYTES_MAX: usize = 16 << 20;
 /// again: others rely on votes and entries that it has forgotten. If the folder cannot be read, this returns true, and opening it says why.
 pub fn is_used(dir: &Path) -> bool {
     ["IDENT", "kv", "log"].iter().any(|part| dir.join(part).try_exists().unwrap_or(true))
+}
+
+/// Makes [`is_used`] true for `dir` before a host is first opened there, durably.
+///
+/// # Errors
+/// The folder cannot be written to.
+pub fn begin_use(dir: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(dir.join("log"))?;
+    sync_dir(dir)
 }
 
 /// The host's own folder, opened and repaired.

@@ -274,7 +274,7 @@ impl Machine {
         if let Some(known) = self.folder.lock().registered {
             return Ok(known);
         }
-        let request = RegisterStoreRequest {
+        let mut request = RegisterStoreRequest {
             cluster_id: CLUSTER.0,
             peer_addr: format!("{}:{STORE_PORT}", name(self.number)),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -283,6 +283,7 @@ impl Machine {
         };
         loop {
             match register(placement, request.clone(), Instant::now() + Duration::from_secs(10)).await {
+                Ok(offered) if request.store_id == 0 => request = offered.keeping(request),
                 Ok(registered) => {
                     self.folder.lock().registered = Some(registered);
                     return Ok(registered);

@@ -42,6 +42,13 @@ fn a_key_that_came_and_went_unseen_is_no_fault() {
     });
 }
 
+/// A store without replicas starts with an empty folder, gets replicas there, and returns to its first folder.
+#[test]
+fn two_folders_never_have_the_same_store_id() {
+    let report = run(Setup::of(3_425_548_293));
+    assert!(report.is_well(), "{report}");
+}
+
 /// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its folder.
 fn without_folders(seed: u64, away: &[(u64, u64, u64)]) -> Setup {
     let millis = Duration::from_millis;

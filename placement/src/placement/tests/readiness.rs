@@ -60,7 +60,13 @@ async fn a_server_is_ready_once_its_replicas_are_made_anew_and_the_others_all_th
     world.until_told("n1", Known::Ready).await;
     assert_eq!(world.schedule(&[], &["repair"], &[]).await, "");
     world.until_told("n3", Known::Ready).await;
-    assert!(world.group.stores.all_have(3));
+    let stores = &world.group.stores;
+    for region in stores.regions() {
+        let votes = region.peers.iter().filter(|peer| !peer.learner && !stores.is_down(peer.store_id));
+        assert_eq!(votes.count(), 3, "{region:?}");
+    }
+    // Readiness does not wait for the last step, which removes the lost peers.
+    world.until("the lost peers are removed", async |_| stores.all_have(3).then_some(())).await;
 
     // The replacement of the second one waits until the first has been in use for long enough, or until the old stores are removed.
     world.group.stores.take_down(world.ids[1]);

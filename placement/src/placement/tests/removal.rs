@@ -129,6 +129,20 @@ async fn a_store_that_lost_its_folder_takes_the_place_of_its_old_self_but_not_of
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_id_that_a_folder_has_kept_goes_to_no_other_folder_though_it_has_no_replicas() {
+    let mut world = World::start(1, 4, paused).await;
+    let first = world.ids[3];
+    assert_eq!(world.group.register(newcomer("n4")).await.store_id, first, "the answer may have been lost");
+    let keeping = RegisterStoreRequest { store_id: first, cluster_id: CLUSTER.0, ..newcomer("n4") };
+    assert_eq!(world.group.register(keeping.clone()).await.store_id, first);
+    assert_eq!(world.group.stores.held(first), 0);
+    world.group.stores.take_down(first);
+    assert!(world.join("n4").await > first);
+    assert_eq!(world.group.register(keeping).await.store_id, first, "the first folder comes back");
+    world.group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_is_told_of_a_removed_peer_it_never_asked_about() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;

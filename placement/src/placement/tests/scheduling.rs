@@ -52,8 +52,18 @@ impl World {
         world
     }
 
+    /// Registers a store with an empty folder. If that waits for the silence of a namesake, the other stores keep reporting.
     pub async fn join(&mut self, name: &str) -> u64 {
-        let joined = self.group.register(newcomer(name)).await;
+        let others_report = async {
+            loop {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                self.beat_all().await;
+            }
+        };
+        let joined = tokio::select! {
+            joined = self.group.register(newcomer(name)) => joined,
+            never = others_report => never,
+        };
         assert_eq!(joined.failed, "");
         self.ids.push(joined.store_id);
         joined.store_id

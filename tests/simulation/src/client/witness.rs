@@ -8,7 +8,7 @@ use braid_proto::key::strip_user;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::checked_region::Verdict;
 use braid_proto::pb::inspect_client::InspectClient;
-use braid_proto::pb::{RegionCheckRequest, RegionListRequest};
+use braid_proto::pb::{RegionCheckRequest, RegionCheckResponse, RegionListRequest};
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -21,6 +21,10 @@ use crate::computers::Outcome;
 const CLIENT: u32 = 100;
 /// Leases without keep-alives have ended by then.
 const LEASES_END: Duration = Duration::from_secs(20);
+/// A check waits for replicas that lag or are missing, and names them only afterwards.
+const CHECK_PATIENCE: Duration = Duration::from_secs(20);
+/// Replicas that were being moved or rebuilt when the faults ended are complete by then.
+const REPLICAS_END: Duration = Duration::from_secs(30);
 
 impl Book {
     /// Waits until all other clients have finished and the faults have ended, and then reads.
@@ -65,18 +69,27 @@ impl Book {
         }
     }
 
-    /// Checks that all replicas of a region have the same data.
+    /// Checks that all replicas of a region are there, and have the same data.
     async fn compare_replicas(&self, random: &mut Random) {
+        let begun = now();
         let checked = loop {
             let request = RegionCheckRequest::default();
-            match timeout(PATIENCE, InspectClient::new(self.connect(random)).region_check(request)).await {
-                Ok(Ok(checked)) => break checked.into_inner(),
+            match timeout(CHECK_PATIENCE, InspectClient::new(self.connect(random)).region_check(request)).await {
+                Ok(Ok(checked)) if is_final(checked.get_ref(), now().after(begun)) => break checked.into_inner(),
                 failed => tracing::debug!(?failed, "replicas are not compared yet"),
             }
             sleep(PAUSE).await;
         };
-        for differs in checked.regions.into_iter().filter(|checked| checked.verdict() == Verdict::Different) {
-            self.violated("unequal replicas", format!("the replicas of a region have different data: {differs:?}"));
+        for region in checked.regions {
+            match region.verdict() {
+                Verdict::Same => {}
+                Verdict::Different => {
+                    self.violated("unequal replicas", format!("a region's replicas have different data: {region:?}"));
+                }
+                Verdict::Incomplete => {
+                    self.violated("missing replica", format!("a replica has no hash for {REPLICAS_END:?}: {region:?}"));
+                }
+            }
         }
     }
 
@@ -105,6 +118,12 @@ impl Book {
             *channel = self.connect(random);
         }
     }
+}
+
+/// Whether there is no point in checking again, `after` the first check began.
+fn is_final(checked: &RegionCheckResponse, after: Duration) -> bool {
+    let any = |verdict| checked.regions.iter().any(|region| region.verdict() == verdict);
+    any(Verdict::Different) || !any(Verdict::Incomplete) || after > REPLICAS_END
 }
 
 /// The first key that clients may have in each region.
