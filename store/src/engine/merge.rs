@@ -82,6 +82,8 @@ impl RegionData {
             let theirs = source.written.lock().clone();
             self.written.lock().absorb(&theirs);
         }
+        let theirs = source.filter(|source| source.sound().is_ok());
+        let theirs = theirs.map(|source| Arc::clone(&source.inner.read().published));
         let mut inner = self.inner.write();
         inner.deltas = None;
         let published = Arc::make_mut(&mut inner.published);
@@ -89,7 +91,9 @@ impl RegionData {
         published.applied = published.applied.max(newest);
         published.sound_upto = i64::MAX;
         published.events_mark = published.events_mark.max(newest);
-        published.recent = Recent::new(newest);
+        // A merge ends all follows. Without these changes, each of them would continue with a walk over all versions of its keys.
+        published.recent =
+            theirs.map_or_else(|| Recent::new(newest), |theirs| published.recent.merged(&theirs.recent, &theirs.range));
         published.counts = None;
         Ok(())
     }

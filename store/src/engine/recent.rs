@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use braid_proto::key::KeyRange;
 use braid_proto::world;
 
 use super::changes::{Change, ChangeKind};
@@ -77,16 +78,29 @@ impl Recent {
     /// Visits the changes above `after`, in the order in which they were applied.
     pub fn visit_after(&self, after: i64, visit: &mut dyn FnMut(Change<'_>) -> ControlFlow<()>) -> ControlFlow<()> {
         for chunk in self.chunks.iter().filter(|chunk| chunk.newest > after) {
-            let mut key_start = 0;
-            for row in &chunk.rows {
-                let key = &chunk.keys[key_start..row.key_end as usize];
-                key_start = row.key_end as usize;
-                if row.revision > after {
-                    visit(Change { revision: row.revision, sub: row.sub, kind: row.kind, key })?;
-                }
-            }
+            chunk.changes().filter(|change| change.revision > after).try_for_each(&mut *visit)?;
         }
         ControlFlow::Continue(())
+    }
+
+    /// The changes of a merged region: `theirs` for the keys that came with `taken`, and these for all others. Each side may also have
+    /// changes of the other's keys, from before a split, but not all of them.
+    pub fn merged(&self, theirs: &Self, taken: &KeyRange) -> Self {
+        let mut merged = Self::new(self.complete_above.max(theirs.complete_above));
+        let mut ours = self.changes().filter(|change| !taken.contains(change.key)).peekable();
+        for change in theirs.changes().filter(|change| taken.contains(change.key)) {
+            // Roughly by revision, so that the oldest changes are dropped first.
+            while let Some(older) = ours.next_if(|ours| ours.revision <= change.revision) {
+                merged.push(older);
+            }
+            merged.push(change);
+        }
+        ours.for_each(|change| merged.push(change));
+        merged
+    }
+
+    fn changes(&self) -> impl Iterator<Item = Change<'_>> {
+        self.chunks.iter().flat_map(|chunk| chunk.changes())
     }
 
     /// Forgets everything, to save memory while nothing happens.
@@ -104,6 +118,15 @@ impl Recent {
 }
 
 impl Chunk {
+    fn changes(&self) -> impl Iterator<Item = Change<'_>> {
+        let mut key_start = 0;
+        self.rows.iter().map(move |row| {
+            let key_end = row.key_end as usize;
+            let key = &self.keys[std::mem::replace(&mut key_start, key_end)..key_end];
+            Change { revision: row.revision, sub: row.sub, kind: row.kind, key }
+        })
+    }
+
     fn is_full(&self) -> bool {
         self.rows.len() >= world::limit(CHUNK_ROWS) || self.keys.len() >= CHUNK_KEY_BYTES
     }
@@ -148,6 +171,22 @@ mod tests {
         let above = |at| after(&recent, at).into_iter().map(|(revision, _)| revision).collect::<Vec<_>>();
         assert_eq!(above(100), [101, 102]);
         assert_eq!(above(98), [100, 101, 99, 102]);
+    }
+
+    #[test]
+    fn after_a_merge_each_key_has_the_changes_of_the_side_that_had_it() {
+        let mut left = Recent::new(3);
+        left.push(change(4, b"z"));
+        let mut right = left.clone();
+        left.push(change(6, b"a"));
+        left.push(change(8, b"a"));
+        right.push(change(7, b"z"));
+        let taken = KeyRange { start: "m".into(), end: "".into() };
+        let merged = left.merged(&right, &taken);
+        let all = [(4, b"z"), (6, b"a"), (7, b"z"), (8, b"a")].map(|(revision, key)| (revision, key.to_vec()));
+        assert_eq!((merged.complete_above(), after(&merged, 3)), (3, all.to_vec()));
+        right.clear();
+        assert_eq!(left.merged(&right, &taken).complete_above(), 7);
     }
 
     #[test]

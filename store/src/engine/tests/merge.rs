@@ -149,6 +149,8 @@ fn a_watch_from_below_the_merge_sees_the_events_of_both_sides_and_one_from_above
     for seed in 0..4 {
         let Merged { _dir, db, data, region, mut history, mut random, before } = scene(seed, seed % 2 == 0, false);
         let other = if region.id == 7 { 8 } else { 7 };
+        let in_memory_above = data.snapshot().expect("readable").published().recent.complete_above();
+        assert_eq!(in_memory_above, 1, "watches continue without a walk over all versions");
         for _ in 0..40 {
             let txn = history.txn(&mut random, KEYS);
             data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
