@@ -3,6 +3,7 @@
 pub mod compact;
 pub mod delete_range;
 pub mod large;
+mod long_read;
 pub mod put;
 pub mod range;
 pub mod range_stream;
@@ -35,6 +36,7 @@ use crate::operations::{Count, Operations};
 use crate::proxy::GZIP;
 use crate::ready;
 use crate::shared::Shared;
+use long_read::LongRead;
 
 /// The gRPC service. Messages can have at most `bytes_max`.
 pub fn server(kv: Arc<KvService>, bytes_max: usize) -> KvServer<KvService> {
@@ -68,12 +70,19 @@ impl KvService {
     async fn serve_range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let patience = self.shared.patience(request.metadata());
         let asked = self.may_range(&request, patience).await?;
+        let long = LongRead::of_range(request.get_ref(), request.metadata(), patience);
         let request = request.into_inner();
         if ready::is_probe(&request) {
             Box::pin(ready::probe(&self.shared)).await?;
         }
         let keys = request.keys_only.then(|| request.clone());
-        let mut answer = range::range(&self.shared, request, patience).await?;
+        let mut answer = match long {
+            None => range::range(&self.shared, request, patience).await?,
+            // Boxed, so that other reads need no space for it.
+            Some(long) => {
+                Box::pin(long.run(&self.shared, range::range(&self.shared, request, long.patience()))).await?
+            }
+        };
         asked.still_may()?;
         if let Some(request) = keys {
             forget_leases(&request, &mut answer.kvs);
@@ -150,9 +159,14 @@ impl Kv for KvService {
     async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
         let patience = self.shared.patience(request.metadata());
         let asked = self.may_range(&request, patience).await?;
-        let shared = Arc::clone(&self.shared);
+        let long = LongRead::of_stream(request.get_ref(), request.metadata(), patience);
         // Boxed: it needs much space, also while it waits.
-        let stream = Box::pin(range_stream::range_stream(shared, request.into_inner(), patience)).await?;
+        let begin =
+            |patience| Box::pin(range_stream::range_stream(Arc::clone(&self.shared), request.into_inner(), patience));
+        let stream = match long {
+            None => begin(patience).await?,
+            Some(long) => long.run(&self.shared, begin(long.patience())).await?,
+        };
         self.operations.add(Count::RANGE);
         // Checked again before each chunk.
         Ok(Response::new(stream.map(move |chunk| asked.still_may().and(chunk)).boxed()))

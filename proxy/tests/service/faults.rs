@@ -6,6 +6,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{Busy, DiskFull, EpochMismatch, NotLeader, Peer, TimedOut, Unknown};
+use futures::FutureExt;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -206,6 +207,38 @@ async fn silence_ends_at_the_deadline() {
     let mut calls = cluster.world.take_calls();
     calls.sort();
     assert_eq!(calls, ["s1 r1 put", "s1 r1 read", "s1 r1 txn"]);
+}
+
+#[tokio::test]
+async fn a_page_outlasts_the_proxys_timeout_as_long_as_its_region_is_only_reading() {
+    let timeout = Duration::from_secs(2);
+    let cluster = Cluster::impatient(timeout).await;
+    let (world, mut client) = (&cluster.world, cluster.client().await);
+    client.put("k", "0").await.expect("served");
+    let (finish, finished) = tokio::sync::oneshot::channel();
+    world.script(1, Script::Hold(finished));
+    let (before, begin) = (world.reached_so_far(), Instant::now());
+    let reads_long = async {
+        // The read, and promises for longer than the timeout.
+        world.reached(before, 1 + 9).await;
+        finish.send(()).expect("the read still waits");
+    };
+    let page = client.range(RangeRequest { limit: 10, ..range("a", "z") });
+    let (page, ()) = tokio::try_join!(page, reads_long.map(Ok)).expect("served");
+    assert_eq!(page.count, 1);
+    assert!(begin.elapsed() > timeout);
+}
+
+#[tokio::test]
+async fn the_proxys_timeout_ends_a_page_of_a_silent_region_and_a_range_without_a_limit() {
+    let cluster = Cluster::impatient(Duration::from_millis(300)).await;
+    let mut client = cluster.client().await;
+    let begin = Instant::now();
+    cluster.world.script(1, Script::Hang);
+    fails_as(client.range(range("a", "z")).await, error::TIMEOUT);
+    cluster.world.freeze(1);
+    fails_as(client.range(RangeRequest { limit: 10, ..range("a", "z") }).await, error::TIMEOUT);
+    assert!(begin.elapsed() < client.timeout / 2, "the client's own timeout has ended one of them");
 }
 
 #[tokio::test]
