@@ -142,7 +142,9 @@ impl RegionPeer {
     fn take_numbers(&self, batch: BatchId, count: u32) {
         let me = self.weak();
         let done = Box::new(move |answer: Result<braid_placement_client::Block, NumberError>| {
-            let Some(region) = me.upgrade() else { return };
+            let Some(region) = me.upgrade() else {
+                return count_holes(answer.map_or(0, |block| u64::from(block.count)));
+            };
             region.with(|pipeline, effects| match answer {
                 Ok(block) => {
                     let given = Block { base: block.base, compacted: block.compacted };
