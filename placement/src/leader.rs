@@ -352,10 +352,14 @@ impl Shared {
     /// # Errors
     /// See [`CommitError`].
     pub async fn bind_id(&self, term: Term, id: StoreId) -> Result<(), CommitError> {
-        if self.replica.read(|state| state.store(id).is_some_and(|record| record.held_peers)) {
-            return Ok(());
-        }
-        self.commit(term, Op::HoldPeers(HoldPeers { store_id: id.0 })).await.map(drop)
+        let Some(binding) = self.binding(id) else { return Ok(()) };
+        self.commit(term, binding).await.map(drop)
+    }
+
+    /// The command that binds the id of a store; `None` if it is bound.
+    pub fn binding(&self, id: StoreId) -> Option<Op> {
+        let is_bound = self.replica.read(|state| state.store(id).is_some_and(|record| record.held_peers));
+        (!is_bound).then_some(Op::HoldPeers(HoldPeers { store_id: id.0 }))
     }
 }
 

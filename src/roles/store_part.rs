@@ -26,14 +26,15 @@ const LOG_PURGE_BYTES: u64 = 64 << 20;
 /// Raft workers of a store.
 const RAFT_WORKERS: usize = 1;
 
-/// The identity with which the store in `folder` continues; `None` at its first start, and if nothing is left of it. In the second case it
-/// gets a new id from placement, which the folder refuses. So a store that has forgotten its votes does not start.
+/// The identity with which the store in `folder` continues; `None` at its first start, and if nothing is left of it. In the second case
+/// placement offers a new id if the store may have had replicas, and the folder refuses it. So a store that has forgotten its votes does
+/// not start.
 pub fn known(folder: &Folder) -> Option<Registered> {
     folder.registered().filter(|_| braid_host::is_used(&folder.path().join(FOLDER)))
 }
 
-/// Gets an id for the store in `folder`, which has none that is [`known`], and saves it. No other folder ever has that id: placement gives
-/// it away for good before it is saved. After a crash in between, the next start gets another one.
+/// Gets an id for the store in `folder`, which has none that is [`known`], and saves it. Placement binds the id before it is
+/// saved, so no later empty folder gets it. After a crash in between, the next start gets another one.
 pub async fn join(
     placement: &PlacementClient,
     request: RegisterStoreRequest,
@@ -45,9 +46,9 @@ pub async fn join(
     folder.admit(claim(offered))?;
     folder.claim(Claim { store_id: None, ..claim(offered) })?;
     let dir = folder.part(FOLDER)?;
-    let kept = registered(placement, offered.keeping(request)).await?;
-    // Otherwise a crash after the next step would look like a store of which nothing is left.
+    // Without this, a crash just after the id is saved would look like a store of which nothing is left.
     braid_host::begin_use(&dir).with_context(|| format!("cannot write to {}", dir.display()))?;
+    let kept = registered(placement, offered.keeping(request)).await?;
     folder.claim(claim(kept))?;
     Ok(kept)
 }

@@ -72,6 +72,18 @@ fn two_of_three_servers_start_without_their_disks_and_no_key_is_lost() {
     }
 }
 
+/// With one id for both folders, the first one would come back without the replicas that the second one has got.
+#[test]
+fn a_store_without_replicas_joins_as_another_one_without_its_disk() {
+    let mut cluster = Cluster::split(1, 4, 1, &[], &[]);
+    let name = wait_for("one of four stores to have none of the three replicas", || {
+        let stores = cluster.admin(&["store", "list"])["stores"].as_array()?.clone();
+        let spare: Vec<&Value> = stores.iter().filter(|store| store["replicas"] == 0).collect();
+        (stores.len() == 4 && spare.len() == 1).then(|| spare[0]["name"].as_str().map(str::to_owned))?
+    });
+    start_without_disk(&mut cluster, &name);
+}
+
 /// Its flags name nobody but itself, as on the day when it was the whole cluster.
 #[test]
 fn the_first_server_of_a_cluster_that_has_grown_finds_it_again_without_its_folder() {

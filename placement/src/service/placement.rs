@@ -67,7 +67,7 @@ impl PlacementService {
         if let Some(removed) = self.shared.record(id).filter(|record| record.removed.is_some()) {
             return self.take_back(term, &removed, request).map(|id| self.joined(term, id));
         }
-        if self.shared.record(id).is_some() {
+        if self.is_member(id) {
             let bound = tokio::time::timeout(ADMIT_PATIENCE, self.shared.bind_id(term, id)).await;
             let bound = bound.map_err(|_| RegisterFailure::Again(NO_MAJORITY.to_owned()))?;
             bound.map_err(|error| RegisterFailure::Again(error.to_string()))?;
@@ -107,6 +107,11 @@ impl PlacementService {
             false => Op::AdmitStore(admit),
         };
         self.commit_admission(term, id, op, turn).await
+    }
+
+    /// Whether a store has joined, and is not removed.
+    fn is_member(&self, id: StoreId) -> bool {
+        self.shared.replica.read(|state| state.store(id).is_some_and(|record| record.removed.is_none()))
     }
 
     /// Whether a store of this cluster may have joined after the copy was made from which placement has continued.
@@ -381,6 +386,11 @@ impl Placement for PlacementService {
             let theirs = ClusterId(beat.cluster_id);
             answer.failed = format!("{id} of cluster {theirs} is no store of this cluster, {ours}");
             return Ok(Response::new(answer));
+        }
+        // A store has saved an unbound id if it, or the leader at that time, was of an older version. If this fails, the next heartbeat
+        // repeats it.
+        if let Some(binding) = self.shared.binding(id).filter(|_| self.is_member(id)) {
+            self.shared.replica.propose_then(term, binding, Box::new(drop));
         }
         self.hear(term, beat, &mut answer);
         answer.readiness = crate::readiness::of_store(&self.shared, term, id);
