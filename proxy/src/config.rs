@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::elections;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::ProxyMember;
 use braid_proto::service::BoxFuture;
+use braid_store_client::deadline::request_timeout;
 
 use crate::auth::config::AuthConfig;
 use crate::gateway::door::Door;
@@ -31,8 +31,6 @@ pub const MAX_RESTING: usize = 400_000;
 pub const MAX_RESTING_OF_CLIENT: usize = 20_000;
 /// For a single reader, asking the leader how far it is takes as long as asking it for the key. Several readers share one such request.
 pub const BESIDE_FROM: usize = 8;
-/// Time limit for a request with the default election timeout. As in etcd, it is 5 s plus two of these.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// etcd's default for `--watch-progress-notify-interval`.
 pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -124,7 +122,7 @@ impl ProxyConfig {
             max_resting: MAX_RESTING,
             max_resting_of_client: MAX_RESTING_OF_CLIENT,
             beside_from: BESIDE_FROM,
-            request_timeout: elections::outlast(REQUEST_TIMEOUT),
+            request_timeout: request_timeout(),
             watch_progress_interval: WATCH_PROGRESS_INTERVAL,
             members: Vec::new(),
             database: None,

@@ -3,7 +3,6 @@
 pub mod compact;
 pub mod delete_range;
 pub mod large;
-mod long_read;
 pub mod put;
 pub mod range;
 pub mod range_stream;
@@ -36,7 +35,6 @@ use crate::operations::{Count, Operations};
 use crate::proxy::GZIP;
 use crate::ready;
 use crate::shared::Shared;
-use long_read::LongRead;
 
 /// The gRPC service. Messages can have at most `bytes_max`.
 pub fn server(kv: Arc<KvService>, bytes_max: usize) -> KvServer<KvService> {
@@ -55,6 +53,12 @@ impl KvService {
         Self { shared, operations: Operations::default() }
     }
 
+    fn range_patience(&self, request: &Request<RangeRequest>) -> Patience {
+        let patience = self.shared.patience(request.metadata());
+        // A single key is no page, and most requests are for one.
+        if request.get_ref().range_end.is_empty() { patience } else { patience.reading(request.metadata()) }
+    }
+
     async fn may_range(&self, request: &Request<RangeRequest>, patience: Patience) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
@@ -68,21 +72,14 @@ impl KvService {
     }
 
     async fn serve_range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let patience = self.shared.patience(request.metadata());
+        let patience = self.range_patience(&request);
         let asked = self.may_range(&request, patience).await?;
-        let long = LongRead::of_range(request.get_ref(), request.metadata(), patience);
         let request = request.into_inner();
         if ready::is_probe(&request) {
             Box::pin(ready::probe(&self.shared)).await?;
         }
         let keys = request.keys_only.then(|| request.clone());
-        let mut answer = match long {
-            None => range::range(&self.shared, request, patience).await?,
-            // Boxed, so that other reads need no space for it.
-            Some(long) => {
-                Box::pin(long.run(&self.shared, range::range(&self.shared, request, long.patience()))).await?
-            }
-        };
+        let mut answer = range::range(&self.shared, request, patience).await?;
         asked.still_may()?;
         if let Some(request) = keys {
             forget_leases(&request, &mut answer.kvs);
@@ -157,16 +154,11 @@ impl Kv for KvService {
     }
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let patience = self.shared.patience(request.metadata());
+        let patience = self.range_patience(&request);
         let asked = self.may_range(&request, patience).await?;
-        let long = LongRead::of_stream(request.get_ref(), request.metadata(), patience);
+        let shared = Arc::clone(&self.shared);
         // Boxed: it needs much space, also while it waits.
-        let begin =
-            |patience| Box::pin(range_stream::range_stream(Arc::clone(&self.shared), request.into_inner(), patience));
-        let stream = match long {
-            None => begin(patience).await?,
-            Some(long) => long.run(&self.shared, begin(long.patience())).await?,
-        };
+        let stream = Box::pin(range_stream::range_stream(shared, request.into_inner(), patience)).await?;
         self.operations.add(Count::RANGE);
         // Checked again before each chunk.
         Ok(Response::new(stream.map(move |chunk| asked.still_may().and(chunk)).boxed()))

@@ -25,7 +25,7 @@ use braid_proto::pb::{ReadRequest, RegionEpoch, RegionResponse, region_request, 
 use braid_proto::range::{Fetch, fetch};
 use braid_proto::world;
 use braid_store_client::bound::Bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::{Patience, request_timeout};
 use braid_store_client::regions::Ask;
 use braid_store_core::pipeline::busy;
 use futures::FutureExt as _;
@@ -93,16 +93,26 @@ async fn linearizable(
 ) -> Result<RegionResponse, Unanswered> {
     let term = region.speaks_for(asked).map_err(refusal)?;
     let bound = match read_at {
-        0 => region.bound().await?,
+        0 => waited(timeout, region.bound()).await??,
         given => Bound { revision: given, compacted: 0 },
     };
     let compacted = if world::breaks("C2") { 0 } else { bound.compacted.max(region.data().boundary()) };
     let revision = Bound { compacted, ..bound }.read_at(range.revision).map_err(etcd_error)?;
-    let Some(wiped) = wait_for_earlier_writes(region, asked.keys, (revision, term), true).await else {
+    let Some(wiped) = waited(timeout, wait_for_earlier_writes(region, asked.keys, (revision, term), true)).await?
+    else {
         return Err(region.refuse_not_leader().into());
     };
     let answer = collect(region, range, asked, (revision, bound.revision), wiped, timeout).await?;
-    Ok(region.judged(term, asked.epoch, region_response::Result::Range(answer)).await)
+    waited(timeout, region.judged(term, asked.epoch, region_response::Result::Range(answer))).await
+}
+
+/// Waits for others on behalf of a read. A `timeout` above that of a request is for reading a page, and does not make waits longer.
+async fn waited<T>(timeout: Duration, wait: impl Future<Output = T>) -> Result<T, Unanswered> {
+    let most = request_timeout();
+    if timeout <= most {
+        return Ok(wait.await);
+    }
+    Box::pin(tokio::time::timeout(most, wait)).await.map_err(|_| etcd_error(error::TIMEOUT).into())
 }
 
 /// Called when this replica does not cover `floor`. Returns what the leader has read at `floor`, or `None` once the replica covers it or
@@ -197,6 +207,13 @@ async fn collect(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_page_waits_no_longer_for_others_than_any_request() {
+        let begin = tokio::time::Instant::now();
+        assert!(waited(Duration::from_secs(300), std::future::pending::<()>()).await.is_err());
+        assert_eq!(begin.elapsed(), request_timeout());
+    }
 
     /// Q5: otherwise a client would get "compacted" for a revision that it never asked for.
     #[test]

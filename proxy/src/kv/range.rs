@@ -37,7 +37,7 @@ use braid_store_client::retry;
 use braid_store_client::route::Route;
 
 /// Regions that one request asks in parallel.
-pub(super) const FANOUT: usize = 64;
+const FANOUT: usize = 64;
 
 /// A part of a range, with the region that has it.
 type Piece = (Arc<Route>, KeyRange);

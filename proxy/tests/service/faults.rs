@@ -6,7 +6,6 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest};
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{Busy, DiskFull, EpochMismatch, NotLeader, Peer, TimedOut, Unknown};
-use futures::FutureExt;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -210,35 +209,43 @@ async fn silence_ends_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_page_outlasts_the_proxys_timeout_as_long_as_its_region_is_only_reading() {
-    let timeout = Duration::from_secs(2);
-    let cluster = Cluster::impatient(timeout).await;
+async fn only_a_page_may_be_read_for_longer_than_the_proxys_timeout() {
+    let cluster = Cluster::impatient(Duration::from_secs(2)).await;
     let (world, mut client) = (&cluster.world, cluster.client().await);
     client.put("k", "0").await.expect("served");
+    let page = RangeRequest { limit: 10, ..range("a", "z") };
     let (finish, finished) = tokio::sync::oneshot::channel();
     world.script(1, Script::Hold(finished));
-    let (before, begin) = (world.reached_so_far(), Instant::now());
-    let reads_long = async {
-        // The read, and promises for longer than the timeout.
-        world.reached(before, 1 + 9).await;
-        finish.send(()).expect("the read still waits");
+    let before = world.reached_so_far();
+    let read = |request: RangeRequest| {
+        let mut client = client.clone();
+        tokio::spawn(async move { client.range(request).await })
     };
-    let page = client.range(RangeRequest { limit: 10, ..range("a", "z") });
-    let (page, ()) = tokio::try_join!(page, reads_long.map(Ok)).expect("served");
-    assert_eq!(page.count, 1);
-    assert!(begin.elapsed() > timeout);
+    let slow = read(page.clone());
+    world.reached(before, 1).await;
+
+    let begin = Instant::now();
+    let others = [
+        range("a", "z"),
+        RangeRequest { limit: 1 << 40, ..page.clone() },
+        RangeRequest { min_mod_revision: 1, ..page },
+    ];
+    others.iter().for_each(|_| world.script(1, Script::Hang));
+    for other in others.map(read) {
+        fails_as(other.await.expect("no panic"), error::TIMEOUT);
+    }
+    assert!(begin.elapsed() < client.timeout / 2, "the client's own timeout has ended them");
+    finish.send(()).expect("the page is still being read");
+    assert_eq!(slow.await.expect("no panic").expect("served").count, 1);
 }
 
 #[tokio::test]
-async fn the_proxys_timeout_ends_a_page_of_a_silent_region_and_a_range_without_a_limit() {
+async fn a_page_waits_no_longer_for_a_leader_than_any_request() {
     let cluster = Cluster::impatient(Duration::from_millis(300)).await;
-    let mut client = cluster.client().await;
-    let begin = Instant::now();
-    cluster.world.script(1, Script::Hang);
-    fails_as(client.range(range("a", "z")).await, error::TIMEOUT);
-    cluster.world.freeze(1);
+    let (mut client, begin) = (cluster.client().await, Instant::now());
+    cluster.world.lead(1, 0);
     fails_as(client.range(RangeRequest { limit: 10, ..range("a", "z") }).await, error::TIMEOUT);
-    assert!(begin.elapsed() < client.timeout / 2, "the client's own timeout has ended one of them");
+    assert!(begin.elapsed() < client.timeout / 2, "the client's own timeout has ended it");
 }
 
 #[tokio::test]

@@ -1,18 +1,48 @@
 //! How long a request is tried, according to its metadata.
+//!
+//! The timeout of a request is meant for waiting: for leaders, the sequencer and earlier writes. Reading can take longer than that. The first
+//! count of a region walks all its keys, and a page of a busy API server has tens of megabytes. If that were cut off, the client would
+//! repeat it, and the store would never catch up. So a [page](is_page) may take as long as its client allows, as in etcd. Proxy and store
+//! still limit their waits for it to [`request_timeout`].
 
 use std::time::Duration;
 
 use braid_proto::elections;
+use braid_proto::etcd::etcdserverpb::RangeRequest;
+use braid_proto::pb::{ReadRequest, region_request};
+use braid_proto::range::{Fetch, fetch};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
 /// A request is answered this long before its caller's own timeout, so that the caller gets the reason instead of its own "deadline
 /// exceeded". It is a twentieth of the timeout, but never more than this.
 const MARGIN_MAX: Duration = Duration::from_millis(100);
+/// See [`request_timeout`].
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+/// The longest time for a page, if its client has no deadline.
+const READING_MAX: Duration = Duration::from_secs(300);
+/// The highest limit of a page. That is ten times what API servers ask for.
+const PAGE_KEYS_MAX: usize = 100_000;
 /// See [`lost_after`].
 const LOST_AFTER: Duration = Duration::from_secs(5);
 /// See [`Patience::cut_off`].
 const LOOKED_FOR: Duration = Duration::from_millis(500);
+
+/// The time limit of a request. As in etcd, it is 5 s plus two election timeouts.
+pub fn request_timeout() -> Duration {
+    elections::outlast(REQUEST_TIMEOUT)
+}
+
+/// Whether `range` is a count, or reads only its first keys. Other ranges get no more time than any request, because they could outgrow the
+/// memory. Neither do serializable ones, which divide their time among the replicas that they try.
+pub fn is_page(range: &RangeRequest) -> bool {
+    let is_limited = || match fetch(range) {
+        Fetch::Nothing => true,
+        Fetch::First(keys) => keys <= PAGE_KEYS_MAX + 1,
+        Fetch::All => false,
+    };
+    !range.range_end.is_empty() && !range.serializable && is_limited()
+}
 
 /// A region that has not answered anyone for this long counts as lost, and requests stop waiting for it. Elections take less, even on a
 /// busy machine.
@@ -36,6 +66,8 @@ pub struct Patience {
     pub lost_after: Option<Duration>,
     /// See [`Self::cut_off`].
     pub leader_by: Option<Instant>,
+    /// See [`Self::reading`].
+    pub pages_by: Option<Instant>,
 }
 
 impl Patience {
@@ -44,13 +76,28 @@ impl Patience {
         let text = |key: &str| metadata.get(key).and_then(|value| value.to_str().ok());
         let client = text("grpc-timeout").and_then(grpc_timeout);
         let timeout = client.map_or(timeout_max, in_time_for);
-        let deadline = Instant::now() + timeout.min(timeout_max);
-        Self { deadline, require_leader: text("hasleader") == Some("true"), lost_after: None, leader_by: None }
+        Self { require_leader: text("hasleader") == Some("true"), ..Self::within(timeout.min(timeout_max)) }
     }
 
     /// For a request that comes from this process.
     pub fn within(timeout: Duration) -> Self {
-        Self { deadline: Instant::now() + timeout, require_leader: false, lost_after: None, leader_by: None }
+        let deadline = Instant::now() + timeout;
+        Self { deadline, require_leader: false, lost_after: None, leader_by: None, pages_by: None }
+    }
+
+    /// The same, but a store that reads a page may take as long as the client with this `metadata` waits.
+    pub fn reading(self, metadata: &MetadataMap) -> Self {
+        Self { pages_by: Some(Self::of(metadata, READING_MAX).deadline), ..self }
+    }
+
+    /// The same for a store's answer to `op`.
+    pub fn for_answer(self, op: &region_request::Op) -> Self {
+        match (self.pages_by, op) {
+            (Some(deadline), region_request::Op::Read(ReadRequest { range: Some(range), .. })) if is_page(range) => {
+                Self { deadline, ..self }
+            }
+            _ => self,
+        }
     }
 
     /// The same, but if the request needs a region that is lost, its client is told which one. This is for requests that may need several

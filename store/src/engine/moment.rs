@@ -33,7 +33,9 @@ impl<'a> Counting<'a> {
     /// Whether a count at `revision` is cheap: the counts are built, and the changes since `revision` are in memory.
     pub fn counts_soon(&self, revision: i64) -> bool {
         let published = self.snapshot.published();
-        published.counts.is_some() && (published.applied <= revision || published.recent.complete_above() <= revision)
+        let in_memory = published.applied <= revision || published.recent.complete_above() <= revision;
+        // What memory has from before a split or a merge is only for watches.
+        published.counts.is_some() && in_memory && published.events_mark <= revision
     }
 
     /// The moment to use for counts.

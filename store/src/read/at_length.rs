@@ -10,7 +10,7 @@ use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::RegionResponse;
 use braid_proto::world;
-use braid_store_client::deadline::in_time_for;
+use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -66,14 +66,15 @@ async fn in_a_place<T: Send + 'static>(
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, RegionResponse> {
     let done = async move {
-        let place = places.acquire().await;
+        // Pages have minutes for reading. If they could queue for as long, no other long read would get a place in time.
+        let place = timeout(request_timeout(), places.acquire()).await?;
         let work = move || {
             let _place = place;
             read()
         };
-        world::off_thread(work).await
+        Ok(world::off_thread(work).await)
     };
-    match timeout(in_time_for(waits), done).await {
+    match timeout(in_time_for(waits), done).await.and_then(|done| done) {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) => Err(refusal(timed_out(&format!("the read failed: {error}")))),
         Err(_) => Err(etcd_error(error::TIMEOUT)),

@@ -81,6 +81,7 @@ impl RegionClient {
         in_hand: &mut Option<InHand>,
         patience: Patience,
     ) -> Result<region_response::Result, NoAnswer> {
+        let patience = patience.for_answer(question.op);
         let Some(answering) = self.send(route, store, question.op, patience) else { return Ok(unknown_store()) };
         match answering.word(patience.deadline).await {
             Some(Word::Answer(answer)) => result_of(Some(answer)),
