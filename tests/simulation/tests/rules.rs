@@ -7,8 +7,9 @@ use std::thread;
 
 use braid_simulation::rules::RULES;
 
-/// Seeds within which a broken rule is noticed. Most take one.
-const SEEDS: u64 = 24;
+/// Seeds within which a broken rule is noticed. Most take one. But any change of the servers gives each seed another course, and only
+/// about one seed in fifty notices O4 or M8.
+const SEEDS: u64 = 300;
 
 #[test]
 fn a_broken_rule_is_noticed() {
