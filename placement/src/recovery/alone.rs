@@ -35,6 +35,8 @@ const DONE: &str = "done\n";
 const REVISIONS: i64 = 1_000_000_000;
 /// In this many election timeouts, a majority that is up would elect a leader.
 const LISTENS: u32 = 5;
+/// After so many attempts to lead, the member starts anyway, and campaigns by itself later.
+const CAMPAIGNS_MAX: u32 = 100;
 /// Pause between two checks, and between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -130,8 +132,20 @@ async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
         }
         tokio::time::sleep(PAUSE).await;
     }
-    handle.campaign();
+    campaign(handle).await;
     Ok(())
+}
+
+/// Campaigns until the member leads. The first attempt may come before raft has learned that the member is alone, and is dropped then.
+/// Without another one, the member would wait for half a minute.
+async fn campaign(handle: &PeerHandle) {
+    for _ in 0..CAMPAIGNS_MAX {
+        handle.campaign();
+        tokio::time::sleep(PAUSE).await;
+        if handle.leader().is_some() {
+            return;
+        }
+    }
 }
 
 /// The entries that change placement's state.
