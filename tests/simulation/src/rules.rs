@@ -91,7 +91,7 @@ pub const RULES: [Rule; 56] = [
     rare("F6", late_numbers).since(2),
     rare("S1", cut_locks).since(5),
     rare("S2", stuck),
-    rare("S3", cut_locks),
+    rare("S3", cut_locks).since(5),
     line("S4").since(3),
     line("K1").since(5),
     rare("K2", outage),

@@ -31,6 +31,8 @@ use crate::{chance, crash, machine, memory, net, panics, work};
 
 /// A cluster without faults has finished all requests by then.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// The same if messages to a server are late. A transaction over several regions then takes more than a second.
+const PATIENCE_LATE: Duration = Duration::from_secs(120);
 /// Far more real time than one step of a simulation takes, even on a busy machine.
 const ENDLESS: Duration = Duration::from_secs(60);
 /// Faults end after this time, even if clients have not finished.
@@ -145,7 +147,8 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let (mut faults, mut leases) = (Faults::new(&setup), Leases::default());
     let troubles = TROUBLES + setup.outage.map_or(Duration::ZERO, |outage| outage.length);
     let look = |computers: &Computers<'_>| leases.look(computers, &machines);
-    let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), look);
+    let patience = if setup.late.is_some() { PATIENCE_LATE } else { PATIENCE };
+    let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), patience, look);
     let (lasted, dealt) = (computers.elapsed(), faults.dealt);
     let kept = memory::judge(setup.processes());
     drop(computers);
@@ -278,6 +281,7 @@ fn go_on(
     machines: &[Arc<Machine>],
     book: &Book,
     (faults, troubles): (&mut Faults, Duration),
+    patience: Duration,
     mut look: impl FnMut(&Computers<'_>),
 ) -> Result<(), String> {
     let mut began = None;
@@ -287,7 +291,7 @@ fn go_on(
         if panics::any() {
             return Err("a server has panicked".to_owned());
         }
-        if computers.elapsed() > PATIENCE + troubles {
+        if computers.elapsed() > patience + troubles {
             return Err(format!("clients still wait after {:?}", computers.elapsed()));
         }
         began = began.or(book.begun.borrow().then(|| computers.elapsed()));
