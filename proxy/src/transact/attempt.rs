@@ -91,7 +91,7 @@ pub async fn run(
     let looked = begun.elapsed();
     let known = attach_leases(shared, request, &mut parts, patience).await?;
     let Locked { locks, taken, bound, outcome } =
-        with_locks(shared, request, plan, &parts, &known, taken_before, patience).await?;
+        Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, patience)).await?;
     match outcome {
         Ok(Evaluation::Write(changes, mut answer)) => {
             if let Err(status) = apart::past(shared, request, &mut answer, bound, patience).await {
