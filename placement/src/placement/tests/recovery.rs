@@ -63,12 +63,17 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
     .await;
     let away = (1..=3).find(|id| !group.members[id].leads()).expect("two do not lead");
     group.kill(away).await;
+    let span = |member: &Placement| member.host.log().span(REGION.0);
+    let had = group.members.values().filter_map(span).map(|(_, last)| last).max().expect("a log");
     for round in 0..200 {
         allocate(&group, 1).await;
         if round % 50 == 0 {
             group.register(newcomer(&format!("store-{round}"))).await;
         }
     }
+    // On both, because either may lead when the member is back.
+    let is_truncated = |member: &Placement| span(member).is_some_and(|(first, _)| first > had + 10);
+    eventually("truncated logs", async || group.members.values().all(is_truncated).then_some(())).await;
     group.open(away).await;
     same_state(&group, away).await;
     assert!(group.net.snapshots.load(Ordering::Acquire) > 0, "the log had been truncated");
