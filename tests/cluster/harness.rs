@@ -227,7 +227,20 @@ impl Cluster {
             cluster.endpoints.push(client);
         }
         cluster.wait_healthy();
+        cluster.wait_stores(stores);
         cluster
+    }
+
+    /// Waits until `count` stores have reported their figures, which they do only after their ids are saved. Proxies can
+    /// be healthy before that, and a store is listed as soon as it is offered an id.
+    fn wait_stores(&mut self, count: usize) {
+        wait_for(&format!("{count} stores to report"), || {
+            self.processes.iter_mut().for_each(must_run);
+            let listed = self.admin_output(&["store", "list", "--output", "json"]);
+            let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).ok()?;
+            let heard = listed["stores"].as_array()?.iter().filter(|store| store["capacity_bytes"].as_u64() > Some(0));
+            (heard.count() == count).then_some(())
+        });
     }
 
     fn spawn(&mut self, name: &str, args: Vec<String>) {
