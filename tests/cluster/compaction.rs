@@ -1,5 +1,7 @@
 //! Compaction by an unchanged etcdctl: one boundary for all regions, whoever is asked, restarts, fails or was away.
 
+use std::time::{Duration, Instant};
+
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, http_get, wait_for};
 use crate::kill::wait_whole;
@@ -182,8 +184,15 @@ fn history_older_than_the_window_goes_by_itself() {
     let cluster = Cluster::dev(&["--regions", "4", "--auto-compaction-retention", "2s"]);
     let etcdctl = Etcdctl::of(&cluster);
     let first = round(&etcdctl, "a");
+    let superseded = Instant::now();
     let second = round(&etcdctl, "b");
-    assert_eq!(etcdctl.lines(&["get", KEYS[0], &format!("--rev={first}")]), [KEYS[0], "a"], "younger than the window");
+    let read = etcdctl.output(&["get", KEYS[0], &format!("--rev={first}")], b"");
+    // On a slow disk, one round can take longer than the window.
+    let is_old = superseded.elapsed() >= Duration::from_secs(2);
+    if !(is_old && String::from_utf8_lossy(&read.stderr).contains(COMPACTED)) {
+        let found = String::from_utf8_lossy(&read.stdout);
+        assert_eq!(found, format!("{}\na\n", KEYS[0]), "younger than the window: {read:?}");
+    }
     wait_for("the first compaction", || {
         let output = etcdctl.output(&["get", KEYS[0], &format!("--rev={first}")], b"");
         String::from_utf8_lossy(&output.stderr).contains(COMPACTED).then_some(())

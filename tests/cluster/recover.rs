@@ -19,7 +19,7 @@ fn keys() -> Vec<(String, String)> {
     prefixes().iter().map(|prefix| (format!("{prefix}key"), format!("of {prefix}"))).collect()
 }
 
-/// Puts the keys, and waits until `endpoint` has them by itself.
+/// Puts the keys, and waits until `endpoint` and every replica have them.
 fn fill(cluster: &Cluster, endpoint: &str) {
     let (all, one) = (Etcdctl::of(cluster), Etcdctl::at(endpoint));
     keys().iter().for_each(|(key, value)| all.put(key, value));
@@ -29,6 +29,10 @@ fn fill(cluster: &Cluster, endpoint: &str) {
             (String::from_utf8_lossy(&got.stdout).trim_end() == value).then_some(())
         });
     }
+    // Any replica may have answered those reads, not only the one that will be left.
+    wait_for("every replica to have the keys", || {
+        cluster.admin_output(&["region", "check", "--command-timeout", "60"]).status.success().then_some(())
+    });
 }
 
 /// Every key that was acknowledged is there.

@@ -168,6 +168,8 @@ async fn a_watch_that_wants_a_leader_ends_when_its_region_has_none() {
         cluster.process(store).restart().expect("it starts again");
     }
     wait_whole(&cluster, 2);
+    // The list may still show the leader from before.
+    wait_for("the region to serve again", || ctl.output(&["get", "a"], b"").status.success().then_some(()));
     ctl.put("a", "2");
     assert_eq!(patient.until(3).len(), 2);
 }

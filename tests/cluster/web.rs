@@ -37,6 +37,8 @@ fn health_version_and_metrics_are_served() {
             assert!(value.parse::<f64>().is_ok(), "no number at the end of: {line}");
         }
     }
+    // A healthy server is ready only once placement has heard its store's report.
+    wait_for("the server to be ready", || http_get(endpoint, "/readyz").ok().filter(|(status, _)| *status == 200));
     // Probes ask where the metrics are.
     for page in ["/health", "/livez", "/readyz", "/readyz/data_corruption", "/livez/serializable_read"] {
         assert_eq!(http_get(&metrics, page).unwrap().0, 200, "{page}");

@@ -14,6 +14,8 @@ use crate::harness::{Cluster, PATIENCE};
 const RACED: i64 = 0x11;
 const REVOKED: i64 = 0x12;
 const EXPIRED: i64 = 0x13;
+/// Seconds of the lease that expires. Nobody renews it, so they must outlast eight puts on a disk that stalls.
+const TTL: i64 = 6;
 /// Clients that put while a lease is revoked.
 const WRITERS: usize = 10;
 /// Puts that are acknowledged before it is.
@@ -57,12 +59,12 @@ pub async fn an_expiry_is_one_revision_and_one_response(cluster: &Cluster) {
     let client = Client::at(&cluster.endpoints[0]);
     let events = Events::start(&client).await;
     let granted = Instant::now();
-    client.grant(EXPIRED, 2).await;
+    client.grant(EXPIRED, TTL).await;
     let keys = spread("expired");
     client.attach(&keys, EXPIRED).await;
     let (at, revision) = events.all_gone(&keys).await;
     let after = at.duration_since(granted);
-    assert!(after >= Duration::from_secs(2), "gone after {after:?}");
+    assert!(after >= Duration::from_secs(TTL.unsigned_abs()), "gone after {after:?}");
     assert!(!client.has(EXPIRED).await);
     let next = client.put("~last", 0).await.expect("a put");
     assert_eq!(next, revision + 1);
