@@ -69,6 +69,11 @@ impl Group {
         Self::start_with(members, |_, _| {}).await
     }
 
+    /// A running group whose election timeout outlasts a slow disk. For tests in which leaders change only by handover.
+    async fn start_steady(members: u64) -> Self {
+        Self::start_with(members, |_, tuning| tuning.timing.election_ticks = 150).await
+    }
+
     async fn start_with(members: u64, change: impl FnOnce(&mut PlacementConfig, &mut Tuning)) -> Self {
         let member = |id| MemberConfig { id, name: format!("n{id}"), peer_addr: format!("n{id}:1") };
         let mut config = PlacementConfig {
@@ -144,7 +149,9 @@ impl Group {
 
     async fn register(&self, request: RegisterStoreRequest) -> RegisterStoreResponse {
         self.ask(async |leader| {
-            let answer = leader.register(request.clone()).await;
+            let answer = leader.service().register_store(Request::new(request.clone())).await;
+            // An error tells a store to try again, for example because the leader has changed meanwhile.
+            let answer = answer.map(tonic::Response::into_inner).unwrap_or_default();
             (answer.header.clone(), answer)
         })
         .await

@@ -134,6 +134,8 @@ fn within(duration: Duration) -> Instant {
 }
 
 const LONG: Duration = Duration::from_secs(20);
+/// For calls that fail. It is just too short for a fourth pause, so the last attempt has time to get the answer that the error names.
+const SHORT: Duration = PAUSE.saturating_mul(1 + 2 + 4 + 8);
 
 /// An address where nobody listens.
 async fn nowhere() -> String {
@@ -220,7 +222,7 @@ async fn an_address_that_is_none_of_placement_is_named_and_passed_over() {
         Server::builder().add_service(AdminServer::new(other)).serve_with_incoming(TcpIncoming::from(listener));
     tokio::spawn(async move { serving.await.unwrap() });
     let client = PlacementClient::new(vec![wrong.clone()]);
-    let error = client.get_status(Default::default(), within(Duration::from_millis(400))).await.unwrap_err();
+    let error = client.get_status(Default::default(), within(SHORT)).await.unwrap_err();
     let named = format!("the process at {wrong} is not a placement member: use");
     assert!(matches!(error, ClientError::Unreachable { .. }) && error.to_string().contains(&named), "{error}");
     let client = PlacementClient::new(vec![wrong, right]);
@@ -250,7 +252,7 @@ async fn only_the_leader_decides_that_placement_does_not_know_users() {
 async fn at_the_deadline_the_error_says_who_was_asked_and_what_was_wrong() {
     let address = nowhere().await;
     let client = PlacementClient::new(vec![address.clone()]);
-    let error = client.get_status(Default::default(), within(Duration::from_millis(300))).await.unwrap_err();
+    let error = client.get_status(Default::default(), within(SHORT)).await.unwrap_err();
     let text = error.to_string();
     assert!(text.starts_with(&format!("no placement leader among {address} answered in time")), "{text}");
     assert!(text.contains("refused"), "{text}");
@@ -298,7 +300,7 @@ async fn a_leader_of_another_cluster_is_passed_over() {
     }
     let client = PlacementClient::new(vec![stranger.clone()]);
     client.belong_to(ClusterId(7));
-    let error = client.get_status(Default::default(), within(Duration::from_millis(300))).await.unwrap_err();
+    let error = client.get_status(Default::default(), within(SHORT)).await.unwrap_err();
     assert!(error.to_string().contains(&format!("{stranger} is of another cluster, 0000000000000008")), "{error}");
 }
 

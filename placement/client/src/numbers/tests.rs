@@ -215,11 +215,12 @@ async fn order_holds(numbers: Arc<Numbers>) {
 async fn a_leader_switch_in_the_middle_loses_and_repeats_nothing() {
     let (old, new) = (Counter::new(1, 0), Counter::new(2, 10_000));
     let new_address = Arc::new(Mutex::new(String::new()));
-    let (hint, asked) = (Arc::clone(&new_address), AtomicUsize::new(0));
-    // Answers fifty requests, processes one more but loses its answer, and then no longer leads.
-    let old_member = Member::start(move |request| match asked.fetch_add(1, Ordering::Relaxed) {
-        0..50 => Some(old.answer(request)),
-        50 => {
+    let (hint, lost) = (Arc::clone(&new_address), AtomicBool::new(false));
+    // Answers fifty requests, processes one more but loses its answer, and then no longer leads. It goes by `seq`, because a request
+    // is repeated if its answer is late.
+    let old_member = Member::start(move |request| match request.seq {
+        ..=50 => Some(old.answer(request)),
+        51 if !lost.swap(true, Ordering::Relaxed) => {
             old.answer(request);
             None
         }

@@ -126,9 +126,11 @@ async fn the_number_of_replicas_at_the_beginning_waits_for_the_change_before_it(
     let (shared, service) = (Arc::clone(&leader.shared), leader.service());
     let term = shared.leading().expect("the only member leads");
     // The change gets its turn after the last store is registered, and before the cluster starts.
+    let before = shared.turn().await.expect("nothing is changed");
     let mut last = service.register_store(Request::new(newcomer("n5")));
     let mut change = pin!(shared.turn());
     assert!(poll!(&mut last).is_pending() && poll!(&mut change).is_pending());
+    drop(before);
     ids.push(last.await.expect("answered").into_inner().store_id);
     let turn = change.await.expect("the store is registered");
     group.beat(group.stores.full_beat(ids[4])).await;

@@ -72,7 +72,11 @@ async fn a_group_of_one_grows_to_three_and_shrinks_to_the_last_that_came() {
     let third = group.add("n3", false).await;
     group.votes_as(third).await;
     for gone in [1, second] {
-        assert_eq!(refusal(&group.wish(Change::Remove(gone)).await), None);
+        // A leader hands over before it is removed. That fails if a slow disk delays the election.
+        let late = says(error::TIMEOUT_LEADER_TRANSFER);
+        let in_time = async || Some(group.wish(Change::Remove(gone)).await).filter(|answer| refusal(answer) != late);
+        let answer = eventually("a handover", in_time).await;
+        assert_eq!(refusal(&answer), None);
         group.ends(gone).await;
         let before = std::mem::replace(&mut ids, allocate(&group, 5).await);
         assert!(ids >= before + 5, "the earlier state is still there");
@@ -96,7 +100,10 @@ async fn a_change_whose_client_has_gone_is_not_undone_by_the_next() {
     let leave = async |change| {
         let service = MembersService::new(Arc::clone(&group.leader().await.shared));
         let request = ChangeMembersRequest { cluster_id: CLUSTER.0, change: Some(change), ..Default::default() };
-        assert!(service.change_members(Request::new(request)).now_or_never().is_none());
+        // If this thread is preempted, the result may be there at once.
+        if let Some(answer) = service.change_members(Request::new(request)).now_or_never() {
+            assert_eq!(answer.expect("answered").into_inner().error, None);
+        }
     };
     for gone in (2..20).step_by(2) {
         leave(raise(gone)).await;

@@ -177,7 +177,7 @@ async fn a_leader_that_is_cut_off_gives_out_nothing_once_another_one_does() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn planned_stops_leave_no_hole() {
-    let mut group = Group::start(3).await;
+    let mut group = Group::start_steady(3).await;
     group.leader().await;
     let load = Load::start(&group);
     load.progress(2_000).await;
@@ -196,7 +196,7 @@ async fn planned_stops_leave_no_hole() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_that_are_moved_on_purpose_leave_no_hole_whoever_takes_over() {
-    let mut group = Group::start(3).await;
+    let mut group = Group::start_steady(3).await;
     group.leader().await;
     let load = Load::start(&group);
     load.progress(2_000).await;

@@ -122,7 +122,7 @@ async fn a_silent_proxy_is_removed_and_nobody_else() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_chooses_who_leads() {
-    let mut group = Group::start(3).await;
+    let mut group = Group::start_steady(3).await;
     group.founded().await;
     for id in [1, 2, 3, 50] {
         group.proxy_beat(proxy(id)).await;

@@ -47,6 +47,11 @@ async fn a_removed_store_is_rebuilt_at_once_and_refused_for_ever() {
     assert_eq!(world.schedule(&[], &["repair"], &[]).await, "");
     let rebuilt = async |world: &World| (world.group.stores.held(store) == 0).then_some(());
     world.until("its replicas are elsewhere", rebuilt).await;
+    // Until placement has heard of that, it accepts a heartbeat of the store, and then lists the store for some seconds.
+    let shared = Arc::clone(&world.group.leader().await.shared);
+    let term = shared.leading().expect("the only member leads");
+    let spared = async |_: &World| (!shared.memory(term).dispatch.may_need(StoreId(store))).then_some(());
+    world.until("no region depends on it", spared).await;
 
     world.group.stores.bring_back(store);
     let failed = world.until_refused(store).await;

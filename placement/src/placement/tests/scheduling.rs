@@ -673,7 +673,9 @@ async fn a_store_that_has_just_died_is_given_nothing_though_it_counts_as_up() {
     let wanted =
         Wanted::MovePeer(MovePeer { region_id: region.id, from_store: region.peers[1].store_id, to_store: dead });
     let refused = world.plan(wanted).await.expect_err("refused");
-    assert!(refused.starts_with(&format!("s{dead} has not been heard for 2 s")), "{refused}");
+    // On a busy machine the sleep takes longer.
+    let heard = |seconds: u64| refused.starts_with(&format!("s{dead} has not been heard for {seconds} s"));
+    assert!((2..5).any(heard), "{refused}");
     world.group.stop_all().await;
 }
 

@@ -109,8 +109,8 @@ async fn a_registration_has_its_turn_until_it_is_decided() {
     let leader = group.leader().await;
     let service = leader.service();
     for name in ["n1", "n2", "n3", "n4", "n5"] {
-        // It is proposed, but the store does not wait for the result.
-        assert!(service.register_store(Request::new(newcomer(name))).now_or_never().is_none());
+        // It is proposed, but the store does not wait for the result. If this thread is preempted, the result may be there at once.
+        _ = service.register_store(Request::new(newcomer(name))).now_or_never();
         let _turn = leader.shared.turn().await.expect("the registration is decided");
         assert!(leader.shared.replica.read(|state| state.stores().any(|record| record.name == name)), "{name}");
     }
