@@ -27,6 +27,7 @@ use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::client::Client;
+use crate::clock;
 use crate::feeds;
 use crate::process::Process;
 use crate::world::World;
@@ -64,8 +65,9 @@ impl Cluster {
         cluster
     }
 
-    /// All stores in the proxy's process; requests are tried only for `patience`.
+    /// All stores in the proxy's process; requests are tried only for `patience`. Stalls of the machine do not count.
     pub async fn impatient(patience: Duration) -> Self {
+        clock::ignore_stalls();
         let configure = |config: &mut ProxyConfig| config.request_timeout = patience;
         Self::start(World::new(&[]), &[1, 2, 3], HashMap::new(), configure).await
     }

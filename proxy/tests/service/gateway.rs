@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
+use crate::clock;
 use crate::cluster::Cluster;
 use crate::world::World;
 
@@ -118,6 +119,7 @@ async fn a_stream_ends_with_the_reason() {
 
 #[tokio::test]
 async fn a_client_that_names_a_time_waits_no_longer() {
+    clock::ignore_stalls();
     let cluster = Cluster::local(&[]).await;
     let late = json!({"code": 4, "message": "context deadline exceeded"});
     let mut watch = Call::begin(&cluster, "/v3/watch", "grpc-timeout: 300m\r\n").await;

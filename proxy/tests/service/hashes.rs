@@ -14,6 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::client::{fails_as, revision};
+use crate::clock;
 use crate::cluster::Cluster;
 use crate::world::Script;
 
@@ -130,6 +131,7 @@ async fn every_replica_is_asked_and_the_one_that_differs_is_named() {
 
 #[tokio::test]
 async fn a_replica_without_a_hash_is_named_with_the_reason() {
+    clock::ignore_stalls();
     let (cluster, _) = filled().await;
     cluster.world.script(1, Script::Refuse(Reason::Busy(Busy { what: "scripted".into(), retry_after_ms: 0 })));
     cluster.world.script(3, Script::Refuse(Reason::TimedOut(TimedOut { what: "it lags".into() })));
