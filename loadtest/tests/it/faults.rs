@@ -16,7 +16,8 @@ fn plan(address: &Address) -> Plan {
         endpoints: vec![address.clone()],
         checks: vec![Check::Durability],
         faults: vec![Fault::Split, Fault::Pause],
-        duration: Duration::from_millis(900),
+        // Leaves room for both faults, even if the machine stalls during the first.
+        duration: Duration::from_secs(2),
         every: Duration::from_millis(200),
         clients: 8,
         watchers: 4,

@@ -175,7 +175,8 @@ async fn kubernetes(faults: Faults) -> (anyhow::Result<Report>, Memory) {
     let server = Memory::start(faults).await;
     let settings = Settings { compaction_seconds: 1, event_ttl_seconds: 600 };
     let mut plan = plan(Workload::Kubernetes(settings), &server.address);
-    plan.duration = Duration::from_millis(1_400);
+    // The compaction is due after a second, and counts only if it ends within the run.
+    plan.duration = Duration::from_millis(2_500);
     plan.keys.count = 1_200;
     Measure::Operations(plan.workload).fill(&plan).await.unwrap();
     let run = tokio::task::spawn_blocking(move || runner::run(&plan, &ProgressBar::hidden()));
@@ -217,12 +218,13 @@ async fn a_server_that_cannot_keep_up_is_said_to_be_so() {
     let slow = |put| if put >= 100 { Fault::Hangs } else { Fault::None };
     let change = |plan: &mut Plan| {
         plan.rate = Some(1_000.0);
-        plan.duration = Duration::from_millis(500);
+        // Even a busy machine must start the first 108 before the end, or they count as backlog.
+        plan.duration = Duration::from_secs(3);
     };
     let report = run_with(Workload::Put, slow, change).await.unwrap();
     assert_eq!(report.unfinished, 8);
-    // 500 were scheduled, plus 20 in the warm-up; 100 were done, and 8 were started.
-    assert_eq!(report.backlog, Some(412));
+    // 3,000 were scheduled, plus 20 in the warm-up; 100 were done, and 8 were started.
+    assert_eq!(report.backlog, Some(2_912));
     assert!(!report.kept_up());
     assert!(report.to_string().contains("CANNOT KEEP UP  1000 operations/s were scheduled"), "{report}");
 }

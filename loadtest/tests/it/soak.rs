@@ -81,7 +81,13 @@ async fn clients_move_on_from_an_endpoint_that_is_gone() {
 async fn a_load_that_stands_still_is_reported() {
     let server = Memory::start(|put| if put >= 100 { Fault::Hangs } else { Fault::None }).await;
     let mut writer = Writer::start(plan(vec![server.address.clone()])).await.unwrap();
-    writer.acked_more(50, LONG).await.unwrap();
+    // Counts from the start: there may not be 50 more puts by the time this thread runs.
+    let begun = async {
+        while writer.acked() < 50 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(LONG, begun).await.unwrap();
     let error = writer.acked_more(1_000, Duration::from_millis(200)).await.unwrap_err().to_string();
     assert!(error.contains("of 1000 puts were acknowledged"), "{error}");
 }
