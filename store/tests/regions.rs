@@ -273,14 +273,21 @@ impl Cluster {
         let put = || region_request::Op::Put(PutRequest { key: bytes(key), value: bytes("v"), ..Default::default() });
         let halves = RegionEpoch { conf_ver: 1, version: 2 };
         let half = if key < "m" { 1 } else { 2 };
-        for (region, epoch) in [(1, EPOCH), (half, halves)] {
-            match self.ask(region, epoch, put()).await {
-                region_response::Result::Put(put) => return put.header.expect("a header").revision,
-                region_response::Result::Refusal(Refusal { reason: Some(refusal::Reason::EpochMismatch(_)) }) => {}
-                other => panic!("{other:?}"),
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            for (region, epoch) in [(1, EPOCH), (half, halves)] {
+                match self.ask(region, epoch, put()).await {
+                    region_response::Result::Put(put) => return put.header.expect("a header").revision,
+                    // A store that has not applied the split yet knows neither half.
+                    region_response::Result::Refusal(Refusal {
+                        reason: Some(refusal::Reason::EpochMismatch(_) | refusal::Reason::RegionNotFound(_)),
+                    }) => {}
+                    other => panic!("{other:?}"),
+                }
             }
+            assert!(Instant::now() < deadline, "neither region accepts {key}");
+            sleep(Duration::from_millis(20)).await;
         }
-        panic!("neither region accepts {key}");
     }
 }
 

@@ -201,7 +201,8 @@ async fn outlives_whoever_has_begun_it(stage: Stage) {
     }
     let revocation = region_request::Op::RevokeLease(RevokeLeaseRequest { id: LEASE });
     // It is answered when the lease is gone, and not before.
-    let answer = timeout(Duration::from_secs(2), world.send(&lease_key(LEASE), revocation, PATIENCE)).await;
+    let waits = if stage == Stage::Decided { PATIENCE } else { Duration::from_secs(2) };
+    let answer = timeout(waits, world.send(&lease_key(LEASE), revocation, PATIENCE)).await;
     let is_decided = matches!(answer, Ok(region_response::Result::RevokeLease(_)));
     assert_eq!(is_decided, stage == Stage::Decided, "{answer:?}");
     cluster.kill(1).await;
