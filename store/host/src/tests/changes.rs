@@ -143,7 +143,8 @@ impl Leases {
 
 #[test]
 fn voters_are_replaced_under_load_and_nothing_is_lost() {
-    let cluster = four();
+    let cluster = Cluster::steady(4);
+    cluster.create(&[region(1, "", "", &[1, 2, 3])]);
     let stop = AtomicBool::new(false);
     let mut members = vec![(1, 11), (2, 12), (3, 13)];
     let mut spare = 4;

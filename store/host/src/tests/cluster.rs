@@ -110,6 +110,23 @@ impl Cluster {
         cluster
     }
 
+    /// Like [`Self::new`], for tests that count on one leader: its term, its lease and its transfers outlast a stall of some seconds.
+    /// Replacing a lost leader takes as long.
+    pub fn steady(hosts: u64) -> Self {
+        let mut cluster = Self::new(0);
+        cluster.timing.election_ticks *= 10;
+        cluster.timing.support.period *= 10;
+        (1..=hosts).for_each(|host| cluster.start(host));
+        cluster
+    }
+
+    /// Like [`Self::three`], with [`Self::steady`] hosts.
+    pub fn steady_three() -> Self {
+        let cluster = Self::steady(3);
+        cluster.create(&[region(1, "", "", &[1, 2, 3])]);
+        cluster
+    }
+
     pub fn create(&self, regions: &[Region]) {
         for (id, node) in &self.nodes {
             let own = regions.iter().filter(|region| region.peers.iter().any(|peer| peer.store_id == *id));

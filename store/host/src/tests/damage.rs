@@ -10,7 +10,7 @@ use braid_proto::pb::Peer;
 use prost::Message as _;
 use raft::eraftpb::MessageType;
 
-use super::changes::{ask, voters};
+use super::changes::voters;
 use super::cluster::{Cluster, eventually, region};
 use super::kv::CF;
 use super::net::is;
@@ -81,8 +81,7 @@ fn an_acknowledged_write_outlives_the_damage_of_its_record_on_one_of_two_logs() 
     cluster.await_value(3, "k", "acknowledged");
     eventually("the lost peer is not missed any more", || cluster.nodes[&3].host.missed().is_empty().then_some(()));
     eventually("the folder that was set aside is removed", || (!lost.exists()).then_some(()));
-    let (_, handle, term) = cluster.leader(1);
-    eventually("the new peer can vote", || ask(&handle, term, voters(&[3], &[])).ok());
+    cluster.change(1, &voters(&[3], &[]));
     cluster.stop(1);
     cluster.put_among(1, "k", "by both", &[2, 3]);
 }

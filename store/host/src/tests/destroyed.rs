@@ -12,7 +12,7 @@ use braid_proto::pb::{Peer, RegionEpoch};
 use prost::Message as _;
 use raft::eraftpb::MessageType;
 
-use super::changes::{ask, voters};
+use super::changes::voters;
 use super::cluster::{Cluster, eventually, propose, region};
 use super::kv::{Event, Kv, assert_indexed};
 use super::net::{dismisses, is};
@@ -179,8 +179,7 @@ fn a_later_peer_of_the_region_takes_the_place_of_one_that_was_not_told() {
     cluster.await_value(4, "after", "v");
     assert_eq!(cluster.get(4, "k").as_deref(), Some("new"));
     assert_indexed(&cluster.nodes[&4].host);
-    let (_, handle, term) = cluster.leader(1);
-    eventually("it can vote", || ask(&handle, term, voters(&[4], &[])).ok());
+    cluster.change(1, &voters(&[4], &[]));
     cluster.put(1, "after", "v");
     cluster.await_value(4, "after", "v");
 }

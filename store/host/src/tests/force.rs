@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
-use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
@@ -105,22 +104,21 @@ fn after_a_crash_it_is_in_the_log_or_is_asked_for_again() {
     // The last write is in the log of host 1, but cannot be applied there.
     let gate = kv.gate.lock();
     cluster.put_among(1, "last", "v", &[2, 3]);
-    eventually("it is in the log", || {
-        let (_, last) = cluster.nodes[&1].host.log().span(1)?;
-        (last > handle.applied_index()).then_some(())
-    });
-    let (sender, receiver) = mpsc::channel();
+    let last = cluster.leader_among(1, &[2, 3]).1.applied_index();
+    eventually("it is in the log", || (cluster.nodes[&1].host.log().span(1)?.1 >= last).then_some(()));
     for host in [2, 3] {
         cluster.net.detach(host);
     }
     copy(&cluster.folder(1), &before);
-    // A refused request is answered at once. The one that is written has to wait for the gate.
-    eventually("the entry is taken", || {
-        let sender = sender.clone();
+    // Only a refused request is answered. The one that is written has to wait for the gate.
+    let receiver = eventually("the entry is written", || {
+        let (sender, receiver) = mpsc::channel();
         handle.force(epoch, Vec::new(), Box::new(move |ended| _ = sender.send(ended)));
-        receiver.recv_timeout(Duration::from_millis(200)).is_err().then_some(())
+        let is_written = eventually("it is refused or written", || {
+            if term() > LEAP { Some(true) } else { receiver.try_recv().is_ok().then_some(false) }
+        });
+        is_written.then_some(receiver)
     });
-    eventually("the entry is written", || (term() > LEAP).then_some(()));
     copy(&cluster.folder(1), &between);
     assert_eq!(handle.region().region_epoch().conf_ver, 1, "and not applied");
     drop(gate);

@@ -20,6 +20,8 @@ fn a_host_that_was_away_gets_the_log_for_as_long_as_its_region_may_keep_it() {
     let mut cluster = Cluster::three();
     cluster.put(1, "before", "v");
     cluster.await_value(3, "before", "v");
+    // A leader elected before all hosts knew of the region may have sent a snapshot to the last host.
+    let sent = cluster.net.snapshots_sent.load(Ordering::Acquire);
     cluster.stop(3);
     let value = noise();
     (0..VALUES).for_each(|n| cluster.put(1, &format!("k{n}"), &value));
@@ -30,7 +32,7 @@ fn a_host_that_was_away_gets_the_log_for_as_long_as_its_region_may_keep_it() {
     });
     cluster.start(3);
     cluster.await_value(3, &format!("k{}", VALUES - 1), &value);
-    assert_eq!(cluster.net.snapshots_sent.load(Ordering::Acquire), 0, "the log has everything");
+    assert_eq!(cluster.net.snapshots_sent.load(Ordering::Acquire), sent, "the log has everything");
     for host in 1..=3 {
         let log = cluster.nodes[&host].host.log();
         eventually("entries that all hosts have are removed", || (log.used_bytes() < written / 2).then_some(()));

@@ -9,7 +9,7 @@ use braid_proto::pb::{Peer, Region, RegionEpoch};
 use raft::eraftpb::{Entry, MessageType};
 
 use super::changes::ask;
-use super::cluster::{Cluster, eventually, propose, region};
+use super::cluster::{Cluster, eventually, propose, region, timing};
 use super::kv::{Event, Kv, assert_indexed, merge_row};
 use super::net::is;
 use crate::log::{LogOp, LogWrite};
@@ -51,6 +51,13 @@ fn two() -> Cluster {
     cluster
 }
 
+/// The same on hosts that keep their leaders.
+fn steady_two() -> Cluster {
+    let cluster = Cluster::steady(3);
+    fill(&cluster);
+    cluster
+}
+
 fn fill(cluster: &Cluster) {
     cluster.create(&[region(1, "", "m", &[1, 2, 3]), region(2, "m", "", &[1, 2, 3])]);
     cluster.put(1, "a", "left");
@@ -72,6 +79,16 @@ impl Cluster {
         let frozen = Frozen { target: target.region_id(), epoch: target.region_epoch() };
         assert_eq!(handle.frozen(), Some(frozen));
         frozen
+    }
+
+    /// Waits until all hosts have the data of [`fill`], and returns the number of raft snapshots so far: a leader that was elected before
+    /// all hosts knew of its region may have sent one.
+    fn snapshots_of_filling(&self) -> usize {
+        for host in 1..=3 {
+            self.await_value(host, "a", "left");
+            self.await_value(host, "x", "right");
+        }
+        self.net.snapshots_sent.load(Ordering::Acquire)
     }
 
     fn await_frozen(&self, source: u64, frozen: Frozen, hosts: &[u64]) {
@@ -109,7 +126,7 @@ fn log_of(cluster: &Cluster, host: u64, region: u64) -> bool {
 #[test]
 fn either_neighbour_takes_in_the_other_one() {
     for (source, target, version) in [(2, 1, 3), (1, 2, 3)] {
-        let mut cluster = two();
+        let mut cluster = steady_two();
         let before = cluster.leader(target);
         eventually("the target's lease", || before.1.lease(before.2).then_some(()));
         let last = cluster.handle(1, source).unwrap();
@@ -131,6 +148,7 @@ fn either_neighbour_takes_in_the_other_one() {
                 .filter(|event| matches!(event, Event::Region(_) | Event::Merged(_) | Event::Frozen(_)))
                 .collect();
             assert_eq!(told, [Event::Region(version), Event::Merged(source)]);
+            eventually("the source is told", || events(source).contains(&Event::Destroyed).then_some(()));
             let ended =
                 events(source).into_iter().filter(|event| !matches!(event, Event::Leader(_) | Event::Follower(..)));
             assert_eq!(ended.collect::<Vec<_>>(), [Event::Region(2), Event::Frozen(Some(target)), Event::Destroyed]);
@@ -145,6 +163,8 @@ fn either_neighbour_takes_in_the_other_one() {
             cluster.stop(host);
             assert!(!log_of(&cluster, host, source));
         }
+        // Steady hosts would take long to elect a leader.
+        cluster.timing = timing();
         (1..=3).for_each(|host| cluster.start(host));
         cluster.put(target, "z", "restarted");
         for host in 1..=3 {
@@ -231,7 +251,7 @@ fn a_frozen_region_does_nothing_and_stays() {
 
 #[test]
 fn a_freeze_that_is_refused_or_has_ended_leaves_the_term_whole() {
-    let cluster = two();
+    let cluster = steady_two();
     let (_, handle, term) = cluster.leader(2);
     let target = cluster.leader(1).1.region();
     for n in 0..20 {
@@ -331,7 +351,7 @@ fn a_region_goes_on_once_what_it_was_to_go_into_is_part_of_another() {
 fn of_merge_and_bump_exactly_one_wins_everywhere() {
     let mut wins = [0, 0];
     for round in 0..6 {
-        let cluster = two();
+        let cluster = steady_two();
         let frozen = cluster.freeze(2, 1);
         cluster.await_frozen(2, frozen, &[1, 2, 3]);
         let source = cluster.leader(2).1.region();
@@ -409,6 +429,7 @@ fn feeds(message: &raft::eraftpb::Message, peer: u64) -> bool {
 #[test]
 fn entries_of_a_merge_reach_everybody_while_hosts_come_and_go() {
     let mut cluster = two();
+    let sent = cluster.snapshots_of_filling();
     for (source, target, key) in [(2, 1, "q"), (3, 1, "t")] {
         let (_, handle, term) = cluster.leader(target);
         if source == 3 {
@@ -435,5 +456,5 @@ fn entries_of_a_merge_reach_everybody_while_hosts_come_and_go() {
             cluster.nodes[&away].host.handles().iter().all(|handle| handle.region().peer_on(StoreId(away)).is_some())
         );
     }
-    assert_eq!(cluster.net.snapshots_sent.load(Ordering::Acquire), 0);
+    assert_eq!(cluster.net.snapshots_sent.load(Ordering::Acquire), sent);
 }

@@ -167,8 +167,9 @@ fn a_store_that_is_down_keeps_nobody_awake_and_is_told_what_it_missed() {
 #[test]
 fn long_sleep_makes_nobody_look_down() {
     let mut cluster = Cluster::new(0);
-    cluster.timing.support.period = Duration::from_secs(2);
-    cluster.timing.peer_down = Duration::from_secs(1);
+    // Both are longer than a stall of the disk, during which a follower really is silent.
+    cluster.timing.support.period = Duration::from_secs(4);
+    cluster.timing.peer_down = Duration::from_secs(4);
     (1..=3).for_each(|host| cluster.start(host));
     cluster.create(&[region(1, "", "", &[1, 2, 3])]);
     cluster.put(1, "k", "v");
@@ -176,7 +177,7 @@ fn long_sleep_makes_nobody_look_down() {
     all_asleep(&cluster, 1);
     let start = Now::monotonic();
     eventually("longer than a peer may be silent", || {
-        (Now::monotonic().since(start) > Duration::from_secs(2)).then_some(())
+        (Now::monotonic().since(start) > Duration::from_secs(5)).then_some(())
     });
     for n in 0..50 {
         assert_eq!(propose(&handle, term, "k", &n.to_string()).recv().unwrap(), Outcome::Applied);

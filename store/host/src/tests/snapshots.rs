@@ -10,7 +10,7 @@ use braid_judges::Random;
 use braid_proto::pb::{Peer, Region, SnapshotFile, SnapshotManifest};
 use rocksdb::{Options, SstFileWriter};
 
-use super::cluster::{Cluster, eventually, get, region, transfer};
+use super::cluster::{Cluster, eventually, get, region};
 use super::kv::{CF, Event, INDEX, Kv, assert_indexed};
 use crate::log::{LogOp, LogWrite};
 use crate::mail::SnapshotDir;
@@ -123,7 +123,7 @@ fn a_new_host_without_the_region_gets_it_by_snapshot() {
 fn a_leader_that_cannot_read_its_data_says_so_and_tries_less_and_less_often() {
     let mut cluster = Cluster::three();
     fall_behind(&mut cluster);
-    let (leader, handle, term) = cluster.leader(1);
+    let (leader, handle, _) = cluster.leader(1);
     {
         let db = cluster.nodes[&leader].host.db();
         let data = db.cf_handle(CF).unwrap();
@@ -148,7 +148,7 @@ fn a_leader_that_cannot_read_its_data_says_so_and_tries_less_and_less_often() {
     assert!(failed.len() == 1 && failed[0].peer_id == 13 && failed[0].why.contains("Corruption"), "{failed:?}");
     // The other host has undamaged data.
     let other = 3 - leader;
-    eventually("another one leads", || transfer(&handle, term, 10 + other).ok());
+    cluster.lead(other);
     cluster.await_value(3, "k299", "v");
     assert_eq!(handle.failed_snapshots(), []);
 }

@@ -26,7 +26,7 @@ fn split(handle: &PeerHandle, spec: SplitSpec) -> Outcome {
 
 #[test]
 fn both_halves_go_on_while_proposals_keep_coming() {
-    let cluster = Cluster::three();
+    let cluster = Cluster::steady_three();
     let (leader, handle, _) = cluster.leader(1);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -74,7 +74,7 @@ fn both_halves_go_on_while_proposals_keep_coming() {
 
 #[test]
 fn wrong_splits_are_refused_and_cost_no_lease() {
-    let cluster = Cluster::three();
+    let cluster = Cluster::steady_three();
     let (_, handle, term) = cluster.leader(1);
     eventually("the lease", || handle.lease(term).then_some(()));
     assert_eq!(split(&handle, SplitSpec { child_peer_ids: vec![1], ..spec("m", 2) }), Outcome::Dropped);
@@ -223,7 +223,7 @@ fn creation_and_messages_of_the_same_region_do_not_fight() {
 
 #[test]
 fn a_transfer_moves_leadership_and_refuses_what_cannot_work() {
-    let cluster = Cluster::three();
+    let cluster = Cluster::steady_three();
     cluster.put(1, "k", "v");
     let (leader, handle, term) = cluster.leader(1);
     let to = leader % 3 + 1;
@@ -240,7 +240,7 @@ fn a_transfer_moves_leadership_and_refuses_what_cannot_work() {
 
 #[test]
 fn a_lagging_target_is_refused() {
-    let cluster = Cluster::three();
+    let cluster = Cluster::steady_three();
     let (leader, handle, term) = cluster.leader(1);
     let behind = leader % 3 + 1;
     cluster.net.filter(Box::new(move |_, to, message| to != behind || !is(message, MessageType::MsgAppend)));
@@ -256,7 +256,7 @@ fn a_lagging_target_is_refused() {
 
 #[test]
 fn a_target_that_does_not_hear_the_word_is_told_again() {
-    let cluster = Cluster::three();
+    let cluster = Cluster::steady_three();
     cluster.put(1, "before", "v");
     let (leader, handle, term) = cluster.leader(1);
     let to = leader % 3 + 1;

@@ -8,7 +8,7 @@ use crate::merge::raised;
 use crate::meta::ApplyState;
 use crate::peer::Install;
 use crate::snapshot::{put_intent, replace_data, write_normal};
-use crate::tests::snapshots::received;
+use crate::tests::snapshots::{received, truncated};
 
 /// Like [`two`], with logs that are truncated early.
 fn short_logs() -> Cluster {
@@ -36,6 +36,7 @@ fn merge_without_one(cluster: &Cluster) -> u64 {
 #[test]
 fn a_target_that_lags_applies_the_merge_late() {
     let mut cluster = two();
+    let sent = cluster.snapshots_of_filling();
     let behind = merge_without_one(&cluster);
     let others: Vec<u64> = (1..=3).filter(|host| *host != behind).collect();
     cluster.put_among(1, "y", "after", &others);
@@ -54,7 +55,7 @@ fn a_target_that_lags_applies_the_merge_late() {
     cluster.await_value(behind, "y", "after");
     assert_eq!(cluster.get(behind, "x").as_deref(), Some("right"));
     assert_indexed(&cluster.nodes[&behind].host);
-    assert_eq!(cluster.net.snapshots_sent.load(Ordering::Acquire), 0);
+    assert_eq!(cluster.net.snapshots_sent.load(Ordering::Acquire), sent);
 }
 
 fn cut_the_log(cluster: &Cluster, id: u64, key: &str, behind: u64) {
@@ -68,7 +69,12 @@ fn cut_the_log(cluster: &Cluster, id: u64, key: &str, behind: u64) {
 fn a_target_that_lags_too_far_gets_a_snapshot_which_ends_the_source() {
     let mut cluster = short_logs();
     let behind = merge_without_one(&cluster);
+    // The merge is at this index or before it.
+    let merged_at = cluster.leader(1).1.applied_index();
     cut_the_log(&cluster, 1, "y", behind);
+    eventually("the merge has left the log", || {
+        (1..=3).filter(|host| *host != behind).all(|host| truncated(&cluster, host) >= merged_at).then_some(())
+    });
     cluster.put_among(1, "x", "new", &[1, 2, 3]);
     assert!(cluster.handle(behind, 2).is_some());
     cluster.net.heal();
