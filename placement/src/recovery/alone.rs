@@ -146,6 +146,7 @@ async fn campaign(handle: &PeerHandle) {
             return;
         }
     }
+    tracing::info!("this member does not lead its group yet; it campaigns again by itself within half a minute");
 }
 
 /// The entries that change placement's state.
