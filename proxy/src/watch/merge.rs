@@ -301,7 +301,7 @@ impl Merge {
                     }
                     group.waits.retain(|(waiting, _)| *waiting != id);
                 }
-                self.account(name, Group::trim_backlog);
+                self.account(name, Group::release_backlog);
                 self.remove_if_empty(name);
             }
             Some(Home::Parked(_)) => {}

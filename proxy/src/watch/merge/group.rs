@@ -29,6 +29,8 @@ const EVENT_BYTES: usize = 128;
 /// Maximum number of revisions, and approximate size, of a batch.
 const BATCH_REVISIONS: usize = 1_024;
 const BATCH_BYTES: usize = 1 << 20;
+/// The backlog is trimmed again when one in so many of the members that are behind have caught up or left.
+const TRIM_SHARE: usize = 16;
 
 /// A subscription in a group.
 pub struct Member {
@@ -67,6 +69,8 @@ struct Backlog {
     deliveries: VecDeque<Delivery>,
     events: usize,
     bytes: usize,
+    /// How many more members may catch up or leave before it is trimmed again. Always fewer than are behind.
+    leeway: usize,
 }
 
 /// A batch and its size.
@@ -316,14 +320,24 @@ impl Group {
             }
         }
         member.behind = false;
-        self.trim_backlog();
+        self.release_backlog();
         true
+    }
+
+    /// A member no longer needs the backlog. Trimming looks at all members, which would take quadratic time if it were done for each.
+    pub fn release_backlog(&mut self) {
+        match &mut self.backlog {
+            Some(backlog) if backlog.leeway > 0 => backlog.leeway -= 1,
+            _ => self.trim_backlog(),
+        }
     }
 
     /// Removes what no member needs any more.
     pub fn trim_backlog(&mut self) {
         let Some(backlog) = &mut self.backlog else { return };
-        let Some(next) = self.members.iter().filter(|member| member.behind).map(|member| member.next).min() else {
+        let behind = self.members.iter().filter(|member| member.behind);
+        backlog.leeway = behind.clone().count() / TRIM_SHARE;
+        let Some(next) = behind.map(|member| member.next).min() else {
             self.backlog = None;
             return;
         };
@@ -389,4 +403,44 @@ fn size(event: &Event) -> usize {
 
 fn kv_size(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Room(AtomicBool);
+
+    impl Receiver for Room {
+        fn take(&self, _: SubscriptionId, batch: &Batch, from: usize) -> usize {
+            if self.0.load(Ordering::Relaxed) { batch.len() } else { from }
+        }
+
+        fn end(&self, _: SubscriptionId, _: i64) -> bool {
+            unreachable!("nothing is compacted")
+        }
+    }
+
+    #[test]
+    fn many_members_catch_up_with_few_looks_at_all_of_them() {
+        const MEMBERS: usize = 10_000;
+        let (mut group, room) = (Group::new(KeyRange::default(), false, 0, 1), Arc::new(Room::default()));
+        for id in (0..MEMBERS as u64).map(SubscriptionId) {
+            let receiver = Arc::clone(&room) as Arc<dyn Receiver>;
+            group.members.push(Member { id, start: 1, next: 1, counted_on: 0, behind: false, receiver });
+        }
+        let batch = Arc::new(Batch::new(vec![Moment { revision: 1, events: vec![Event::default()] }]));
+        assert!(group.tell(Delivery { batch, events: 1, bytes: EVENT_BYTES }), "nobody has room");
+        room.0.store(true, Ordering::Relaxed);
+        let mut trims = 0;
+        for index in 0..MEMBERS {
+            trims += usize::from(group.backlog.as_ref().expect("somebody is behind").leeway == 0);
+            assert!(group.resume(index));
+        }
+        assert!(trims < 200, "{trims}");
+        assert!(group.backlog.is_none() && group.members.iter().all(|member| member.next == 2));
+    }
 }
