@@ -744,7 +744,13 @@ impl Merge {
 
     /// Ends waits, parks members that are too far behind, and moves those that have caught up to the shared group.
     fn after_delivery(&mut self, name: u64) {
-        if self.groups.get(&name).is_some_and(|group| group.backlog_overflows(&self.limits)) {
+        let overflows =
+            |merge: &Self| merge.groups.get(&name).is_some_and(|group| group.backlog_overflows(&merge.limits));
+        if overflows(self) {
+            // It may have events that nobody needs any more.
+            self.account(name, Group::trim_backlog);
+        }
+        if overflows(self) {
             self.park_behind(name);
         }
         self.shed_backlogs();

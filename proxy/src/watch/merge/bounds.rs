@@ -95,6 +95,7 @@ impl Merge {
             return;
         }
         for name in self.largest(Group::backlog_bytes) {
+            self.account(name, Group::trim_backlog);
             if self.totals.backlogs_bytes <= self.limits.backlogs_bytes / 4 * 3 {
                 break;
             }
