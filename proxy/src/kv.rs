@@ -22,7 +22,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::pb::region_response;
 use braid_proto::range::{asks_for_keys, forget_leases, forget_leases_in};
 use braid_proto::span::txn_writes;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::{Patience, is_page};
 use braid_store_core::eval;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -53,10 +53,10 @@ impl KvService {
         Self { shared, operations: Operations::default() }
     }
 
-    fn range_patience(&self, request: &Request<RangeRequest>) -> Patience {
+    /// It is the whole request that must be `in_pages`: the parts of a huge range, one for each region, would all be small enough.
+    fn range_patience(&self, request: &Request<RangeRequest>, in_pages: bool) -> Patience {
         let patience = self.shared.patience(request.metadata());
-        // A single key is no page, and most requests are for one.
-        if request.get_ref().range_end.is_empty() { patience } else { patience.reading(request.metadata()) }
+        if in_pages { patience.reading(request.metadata()) } else { patience }
     }
 
     async fn may_range(&self, request: &Request<RangeRequest>, patience: Patience) -> Result<AllowedRequest, Status> {
@@ -72,7 +72,7 @@ impl KvService {
     }
 
     async fn serve_range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let patience = self.range_patience(&request);
+        let patience = self.range_patience(&request, is_page(request.get_ref()));
         let asked = self.may_range(&request, patience).await?;
         let request = request.into_inner();
         if ready::is_probe(&request) {
@@ -154,7 +154,7 @@ impl Kv for KvService {
     }
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let patience = self.range_patience(&request);
+        let patience = self.range_patience(&request, !request.get_ref().serializable);
         let asked = self.may_range(&request, patience).await?;
         let shared = Arc::clone(&self.shared);
         // Boxed: it needs much space, also while it waits.

@@ -96,9 +96,9 @@ async fn at_a_bound(
 ) -> Result<RangeResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = bound::take(&shared.numbers, patience).await?;
+        let bound = bound::take(&shared.numbers, patience.renewed()).await?;
         match snapshot(shared, request, span, bound, patience).await {
-            Err(status) if overtaken(&status, request.revision) && !patience.is_over() => {
+            Err(status) if overtaken(&status, request.revision) && !patience.renewed().is_over() => {
                 tokio::time::sleep(retry::pause(attempt)).await;
                 attempt += 1;
             }

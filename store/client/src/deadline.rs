@@ -3,7 +3,7 @@
 //! The timeout of a request is meant for waiting: for leaders, the sequencer and earlier writes. Reading can take longer than that. The first
 //! count of a region walks all its keys, and a page of a busy API server has tens of megabytes. If that were cut off, the client would
 //! repeat it, and the store would never catch up. So a [page](is_page) may take as long as its client allows, as in etcd. Proxy and store
-//! still limit their waits for it to [`request_timeout`].
+//! still limit each wait for it to [`request_timeout`].
 
 use std::time::Duration;
 
@@ -68,6 +68,8 @@ pub struct Patience {
     pub leader_by: Option<Instant>,
     /// See [`Self::reading`].
     pub pages_by: Option<Instant>,
+    /// See [`Self::renewed`].
+    pub step_ms: u32,
 }
 
 impl Patience {
@@ -82,12 +84,25 @@ impl Patience {
     /// For a request that comes from this process.
     pub fn within(timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
-        Self { deadline, require_leader: false, lost_after: None, leader_by: None, pages_by: None }
+        Self { deadline, require_leader: false, lost_after: None, leader_by: None, pages_by: None, step_ms: 0 }
     }
 
     /// The same, but a store that reads a page may take as long as the client with this `metadata` waits.
     pub fn reading(self, metadata: &MetadataMap) -> Self {
-        Self { pages_by: Some(Self::of(metadata, READING_MAX).deadline), ..self }
+        Self { pages_by: Some(Self::of(metadata, READING_MAX).deadline), step_ms: self.left_ms(), ..self }
+    }
+
+    /// The same, but a request that reads pages has all its time for waiting again. The steps before may have used it up by reading.
+    pub fn renewed(self) -> Self {
+        match self.pages_by {
+            Some(by) => Self { deadline: by.min(Instant::now() + Duration::from_millis(self.step_ms.into())), ..self },
+            None => self,
+        }
+    }
+
+    /// The same after a store has worked on a page for so long and then refused it, for example after a split. That was no wait.
+    pub fn after_reading(self, took: Duration) -> Self {
+        self.pages_by.map_or(self, |by| Self { deadline: by.min(self.deadline + took), ..self })
     }
 
     /// The same for a store's answer to `op`.
@@ -113,9 +128,9 @@ impl Patience {
     }
 
     /// The same for the next step of the request. The steps before have found their leaders, so this one may look for its own as long as
-    /// they did.
+    /// they did. Otherwise see [`Self::renewed`].
     pub fn for_next_step(self) -> Self {
-        if self.leader_by.is_some() { self.cut_off() } else { self }
+        if self.leader_by.is_some() { self.cut_off() } else { self.renewed() }
     }
 
     /// Until when the request waits for leaders, and for placement.

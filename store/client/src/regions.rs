@@ -133,7 +133,7 @@ impl RegionClient {
         ask: Ask<'_, C>,
         patience: Patience,
     ) -> Result<region_response::Result, NoAnswer> {
-        let patience = patience.for_next_step();
+        let mut patience = patience.for_next_step();
         let mut attempts = Attempts::default();
         let Rule { kind, any_replica } = rule(ask.op);
         loop {
@@ -155,6 +155,9 @@ impl RegionClient {
                 Err(silence) => return Err(self.silent(&route, store, begun, kind, patience).unwrap_or(silence)),
             };
             tracing::trace!(region = %route.region, %store, attempt = attempts.count, ?refusal, "refused");
+            if !matches!(refusal.reason, Some(refusal::Reason::Unknown(_) | refusal::Reason::TimedOut(_))) {
+                patience = patience.after_reading(begun.elapsed());
+            }
             match retry::decide(kind, refusal, attempts.count) {
                 Step::TooLarge => return Err(NoAnswer::TooLarge),
                 Step::Fail(status) => return Err(NoAnswer::Failed(status.into())),
