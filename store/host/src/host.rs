@@ -434,6 +434,11 @@ impl Host {
         &*self.core.log
     }
 
+    /// The lowest and the highest index in the log of a region; `None` if it has no entries.
+    pub fn log_span(&self, region: RegionId) -> Option<(u64, u64)> {
+        self.core.log.span(region.0)
+    }
+
     /// Bytes on disk, of the log and the data.
     pub fn used_bytes(&self) -> u64 {
         self.data_bytes() + self.core.log.used_bytes()

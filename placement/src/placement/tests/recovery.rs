@@ -63,7 +63,7 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
     .await;
     let away = (1..=3).find(|id| !group.members[id].leads()).expect("two do not lead");
     group.kill(away).await;
-    let span = |member: &Placement| member.host.log().span(REGION.0);
+    let span = |member: &Placement| member.host.log_span(REGION);
     let had = group.members.values().filter_map(span).map(|(_, last)| last).max().expect("a log");
     for round in 0..200 {
         allocate(&group, 1).await;
