@@ -61,10 +61,10 @@ async fn a_member_that_was_away_for_long_catches_up_by_snapshot() {
         tuning.timing.purge = Duration::from_millis(100);
     })
     .await;
-    let away = (1..=3).find(|id| !group.members[id].leads()).expect("two do not lead");
+    let away = group.follower().await;
     group.kill(away).await;
     let span = |member: &Placement| member.host.log_span(REGION);
-    let had = group.members.values().filter_map(span).map(|(_, last)| last).max().expect("a log");
+    let (_, had) = span(group.leader().await).expect("a leader has an entry of its term");
     for round in 0..200 {
         allocate(&group, 1).await;
         if round % 50 == 0 {
