@@ -35,12 +35,17 @@ fn revoke_patience(elections: Elections) -> Duration {
 /// What a store's revocations share.
 pub struct Revocations {
     turns: Semaphore,
+    large: Semaphore,
     terms: LockTerms,
 }
 
 impl Default for Revocations {
     fn default() -> Self {
-        Self { turns: Semaphore::new(REVOCATIONS_MAX), terms: LockTerms::default() }
+        Self {
+            turns: Semaphore::new(REVOCATIONS_MAX),
+            large: Semaphore::new(revoke::LARGE_MAX),
+            terms: LockTerms::default(),
+        }
     }
 }
 
@@ -207,7 +212,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     let carried_out = async {
         let _turn = shared.turns.acquire().await;
         let patience = Patience::within(revoke_patience(elections::current())).naming_lost();
-        revoke::carry_out(&cluster, &shared.terms, id, &ranges, patience).await
+        revoke::carry_out(&cluster, &shared.terms, &shared.large, id, &ranges, patience).await
     };
     let ended = tokio::select! {
         biased;

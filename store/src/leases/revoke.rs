@@ -43,6 +43,7 @@ use braid_store_core::pipeline::lease_keys_at_once;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use thiserror::Error;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -54,6 +55,11 @@ const LISTED_KEYS_SUM_MAX: usize = 16_384;
 const LISTED_BYTES_MAX: usize = 4 << 20;
 /// Regions that are asked to close a lease at the same time.
 const CLOSED_AT_ONCE: usize = 64;
+/// A revocation of more keys than this is large.
+const SMALL_KEYS_MAX: i64 = 32;
+/// Large revocations of one store that lock keys at the same time. A region compares the keys of each lock with those of all others. With a
+/// hundred leases of Kubernetes' events, that takes longer than the locks last, and none is ever revoked.
+pub const LARGE_MAX: usize = 4;
 
 /// The revocation was not completed in time, or a region gave a wrong answer or none. Nothing is forgotten: the next attempt finds what is
 /// left.
@@ -84,6 +90,7 @@ enum Failed {
 struct Revocation<'a> {
     cluster: &'a Arc<RegionClient>,
     terms: &'a LockTerms,
+    large: &'a Semaphore,
     lease: i64,
     ranges: &'a [KeyRange],
     patience: Patience,
@@ -111,19 +118,21 @@ struct Closing {
 
 /// Deletes all keys of `lease` at one revision. They are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
 /// revision at which no key is left: the one at which they were deleted, if that is known. 0: there are no ranges, and no region was asked.
-/// The lease's record must say that it is being revoked. `terms`: what this store has heard so far.
+/// The lease's record must say that it is being revoked. `terms`: what this store has heard so far. `large`: its
+/// [`LARGE_MAX`] turns.
 ///
 /// # Errors
 /// See [`NotDone`].
 pub async fn carry_out(
     cluster: &Arc<RegionClient>,
     terms: &LockTerms,
+    large: &Semaphore,
     lease: i64,
     ranges: &[KeyRange],
     patience: Patience,
 ) -> Result<i64, NotDone> {
     let Some(first) = ranges.first() else { return Ok(0) };
-    let revocation = Revocation { cluster, terms, lease, ranges, patience };
+    let revocation = Revocation { cluster, terms, large, lease, ranges, patience };
     let not_done = |attempts, why| NotDone { lease, attempts, why };
     if let Some(revision) = revocation.detach(first).await.map_err(|why| not_done(1, why))? {
         return Ok(revision);
@@ -172,8 +181,19 @@ impl Revocation<'_> {
     /// One attempt. `wide`: no keys are listed.
     async fn attempt(&self, wide: bool) -> Result<i64, Failed> {
         let Closing { closed, lost } = self.close().await?;
-        let revision = self.delete(&closed, wide).await?;
+        let revision = match closed.iter().map(|closed| closed.keys.count).sum::<i64>() > SMALL_KEYS_MAX {
+            true => Box::pin(self.delete_in_turn(&closed, wide)).await?,
+            false => self.delete(&closed, wide).await?,
+        };
         lost.map_or(Ok(revision), |why| Err(Failed::Lost(why)))
+    }
+
+    /// Deletes the keys of a large revocation. Its wait for a turn does not count, or in a long queue none would have time left.
+    async fn delete_in_turn(&self, closed: &[Closed], wide: bool) -> Result<i64, Failed> {
+        let begun = Instant::now();
+        let _turn = self.large.acquire().await;
+        let patience = Patience { deadline: self.patience.deadline + begun.elapsed(), ..self.patience };
+        Revocation { patience, ..*self }.delete(closed, wide).await
     }
 
     /// Deletes the keys in the regions that have closed the lease.

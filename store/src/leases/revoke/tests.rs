@@ -26,7 +26,8 @@ fn too_large() -> region_response::Result {
 impl World {
     async fn revoke_within(&self, ranges: &[(&str, &str)], patience: Duration) -> Result<i64, NotDone> {
         let ranges: Vec<KeyRange> = ranges.iter().map(|(start, end)| world::range(start, end)).collect();
-        carry_out(&self.cluster, &self.terms, LEASE, &ranges, Patience::within(patience).naming_lost()).await
+        let large = Semaphore::new(LARGE_MAX);
+        carry_out(&self.cluster, &self.terms, &large, LEASE, &ranges, Patience::within(patience).naming_lost()).await
     }
 
     async fn revoke(&self, ranges: &[(&str, &str)]) -> i64 {
@@ -78,6 +79,23 @@ async fn keys_of_several_regions_go_at_one_revision() {
     assert_eq!(world.keys(), ["b", "o"]);
     assert_eq!(world.deleted(), ["a@101", "c@101", "n@101", "z@101"]);
     assert_eq!(world.locked(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
+    let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
+    let revoke = || carry_out(&world.cluster, &world.terms, &large, LEASE, &all, Patience::within(PATIENCE));
+    revoke().await.expect("two keys need no turn");
+    for number in 0..=SMALL_KEYS_MAX {
+        world.put(&format!("k{number}"), LEASE);
+    }
+    world.clear_log();
+    let mut many = Box::pin(revoke());
+    assert!(tokio::time::timeout(2 * PATIENCE, &mut many).await.is_err());
+    assert_eq!(world.log(), ["r1 keys", "r2 keys"], "nothing is locked");
+    large.add_permits(1);
+    many.await.expect("it has its turn");
+    assert_eq!(world.keys(), ["o"]);
 }
 
 #[tokio::test]
