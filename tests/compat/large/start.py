@@ -2,13 +2,14 @@
 """Times the start of a real API server on three braid servers that have the nodes and pods of a large cluster.
 
 The API server first creates one node and one pod. Their stored bytes are copied with other names, and the API server is started again.
-The objects are small, because an API server keeps all of them in its memory.
+The objects are small, because an API server keeps all of them in its memory. Needs openssl.
 """
 
 import argparse
 import base64
 import contextlib
 import json
+import os
 import socket
 import ssl
 import subprocess
@@ -59,7 +60,8 @@ def until(what, process, attempt):
         except OSError as error:
             if process.poll() is not None or time.monotonic() > deadline:
                 log = "".join(process.log.read_text(errors="replace").splitlines(keepends=True)[-10:])
-                raise SystemExit(f"not seen: {what}: {error}\n{log}") from error
+                state = {None: "still runs", -9: "was killed, perhaps for lack of memory"}.get(process.poll(), "has ended")
+                raise SystemExit(f"not seen: {what}: {error}; the process {state}\n{log}") from error
         time.sleep(0.5)
 
 
@@ -187,6 +189,8 @@ def main():
     args = parser.parse_args()
     if not 1 <= args.nodes <= 1_000_000:
         parser.error("--nodes must be between 1 and 1000000")
+    # Otherwise Go lets the API server's heap double before it collects garbage.
+    os.environ.setdefault("GOMEMLIMIT", str(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * 3 // 4))
     nodes, pods = args.nodes, args.nodes * PODS_PER_NODE
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
