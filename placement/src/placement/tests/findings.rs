@@ -103,3 +103,18 @@ async fn a_new_leader_does_not_call_silent_stores_empty() {
     assert!(!health.contains("holds no replicas"), "{health}");
     world.group.stop_all().await;
 }
+
+/// Exit code 1 would tell a script that availability is not at risk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_without_reports_does_not_stop_at_a_warning() {
+    let mut world = World::start(1, 3, paused).await;
+    world.until_ready().await;
+    world.ids.iter().for_each(|store| world.group.stores.take_down(*store));
+    world.group.stop(1).await;
+    world.group.open(1).await;
+    let answered = async |world: &World| Some(world.health().await).filter(|health| !health.is_empty());
+    let health = world.until("the new leader answers", answered).await;
+    // On a slow machine the stores count as silent by now, which is an error too.
+    assert!(health.starts_with("error: "), "{health}");
+    world.group.stop_all().await;
+}

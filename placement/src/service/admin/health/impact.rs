@@ -14,6 +14,8 @@ pub struct Impact {
     pub stops: bool,
     /// Other regions have no quorum. That is not due to these stores.
     pub others_stop: bool,
+    /// Placement's leader is new, and does not know yet whether all regions have a quorum.
+    pub is_unknown: bool,
     /// Stores with almost no space that hold other replicas of their regions, as shown to administrators.
     pub full: String,
     /// They have been silent for long.
@@ -35,6 +37,7 @@ impl Impact {
         Self {
             stops: !stopped.is_disjoint(&held) || regions::gaps(scene, |id| stopped.contains(&id)).is_some(),
             others_stop: !stopped.is_subset(&held),
+            is_unknown: regions::awaited(scene).is_some(),
             full: scene.names(map.stores().filter(shares).map(|store| store.id)),
             is_long: silent.iter().any(|store| matches!(store.state, StoreState::Down { .. })) && !held.is_empty(),
             since: since(scene, &silent, held.len()),
@@ -57,6 +60,7 @@ impl Impact {
             (true, full, _) => {
                 format!("Start it again, and free some space on {full}: some keys cannot be read or written until then")
             }
+            (false, "", _) if self.is_unknown => format!("Start it again; it is not known yet what {others} can serve"),
             (false, "", true) => format!("Start it again; {others} serve its keys until then"),
             (false, "", false) => format!("Start it again; {others} serve everything until then"),
             (false, full, _) => format!("Start it again, and free some space on {full}: puts may fail until then"),
@@ -105,6 +109,11 @@ mod tests {
                 Impact { others_stop: true, ..Impact::default() },
                 Rank::Warning,
                 "Start it again; the other 2 serve its keys until then",
+            ),
+            (
+                Impact { is_unknown: true, ..Impact::default() },
+                Rank::Warning,
+                "Start it again; it is not known yet what the other 2 can serve",
             ),
         ] {
             assert_eq!((impact.rank(), impact.cure("the other 2").as_str()), (rank, cure), "{impact:?}");

@@ -87,11 +87,17 @@ fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
 }
 
 /// Keys that no store that is up has reported for longer than a split, a merge or an election takes. Leaves out regions that are `known` to
-/// be ill. Before the leader is ready, it returns nothing, and `sequencer` reports that.
+/// be ill. Before the leader is ready, it returns nothing: see [`awaited`].
 pub fn gaps(scene: &Scene<'_>, known: impl Fn(RegionId) -> bool) -> Option<Gaps> {
     let dispatch = scene.dispatch();
     let is_long = dispatch.ready().is_ok() && dispatch.unknown_for() >= elections::outlast(GAP);
     scene.map().gaps(|id| !known(id)).filter(|_| is_long)
+}
+
+/// Keys whose leaders have not reported to a new leader of placement yet. It takes every store for up at first, so it cannot tell a report
+/// that is on its way from a region without a quorum.
+pub fn awaited(scene: &Scene<'_>) -> Option<Gaps> {
+    scene.map().gaps(|_| true).filter(|_| scene.dispatch().ready().is_err())
 }
 
 /// The regions that may have a problem, so that not all have to be checked.

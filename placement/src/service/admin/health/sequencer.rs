@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use braid_proto::elections;
 
-use super::{Findings, Scene};
+use super::{Findings, Scene, regions};
 
 /// A sequencer starts faster than this.
 const STALLED: Duration = Duration::from_secs(5);
@@ -20,6 +20,13 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     if !waiting_for.is_empty() {
         found.outage(format!("the cluster has not begun: {waiting_for}; start the stores that are missing"));
     } else if let Err(why) = scene.dispatch().ready() {
+        // A warning would tell scripts that availability is not at risk, which only the reports of all regions show (rule K2).
+        if let Some(gaps) = regions::awaited(scene) {
+            found.error(format!(
+                "it is not known yet whether all keys can be read and written: placement's leader is new, and has no \
+                 report on some ({gaps}); ask again in a few seconds"
+            ));
+        }
         found.warning(format!("nothing is scheduled yet: {why}"));
     }
 }
