@@ -11,8 +11,9 @@
 //! advances when no task has work, connections that are slow, cut or broken, rows and logs in memory that lose what was not synced, and
 //! host threads whose steps run in any order.
 //!
-//! Every random choice follows from the seed, so a failure can be repeated at will.
+//! Every random choice follows from the seed, so a failure can be repeated at will, in a process that runs nothing else ([`apart`]).
 
+pub mod apart;
 mod chance;
 pub mod client;
 mod clock;
@@ -39,6 +40,6 @@ mod slow_disk;
 mod truth;
 mod work;
 
-pub use run::{Report, run, run_all};
+pub use run::{Report, run};
 pub use setup::Setup;
 pub use shrink::shrink;

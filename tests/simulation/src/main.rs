@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Instant;
@@ -23,7 +24,7 @@ use braid_simulation::planted::{self, Bug};
 use braid_simulation::rules::{RULES, Rule};
 use braid_simulation::seen::Seen;
 use braid_simulation::situations::RARE;
-use braid_simulation::{Report, Setup, programs, run, shrink};
+use braid_simulation::{Report, Setup, apart, programs, run, shrink};
 use tracing_subscriber::EnvFilter;
 
 const USAGE: &str =
@@ -56,7 +57,8 @@ fn main() {
     }
     tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).with_writer(std::io::stderr).init();
     match option {
-        "" => end(look_for_trouble(first, last, run_seed)),
+        "" if first == last => end(look_for_trouble(first, last, run_seed)),
+        "" => end(look_for_trouble(first, last, run_apart)),
         "--programs" => end(look_for_trouble(first, last, |seed| {
             let report = programs::run(&programs::Setup::of(seed, REQUESTS));
             (report.outcome.is_ok(), report)
@@ -90,6 +92,17 @@ fn run_seed(seed: u64) -> (bool, Report) {
     (report.is_well(), report)
 }
 
+/// Runs `seed` in a process of its own, so that what it finds can be repeated with that seed alone.
+fn run_apart(seed: u64) -> (bool, String) {
+    let mut command = Command::new(apart::PROGRAM);
+    let output = command.arg(seed.to_string()).stderr(Stdio::inherit()).output().expect("this program starts again");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    match printed.rsplit_once("1 seeds in ") {
+        Some((report, _)) => (output.status.success(), report.to_owned()),
+        None => (false, format!("seed {seed} has ended without a report ({})\n", output.status)),
+    }
+}
+
 /// Runs these seeds and prints what they find. `run` returns whether a seed has passed, and its report. Returns how many have failed.
 fn look_for_trouble<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (bool, R) + Sync) -> u64 {
     let (begun, next, failed) = (Instant::now(), AtomicU64::new(first), AtomicU64::new(0));
@@ -101,7 +114,7 @@ fn look_for_trouble<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (boo
                 print!("{report}");
             }
             failed.fetch_add(u64::from(!is_well), Ordering::Relaxed);
-            if seed.is_multiple_of(NEWS) {
+            if first < last && seed.is_multiple_of(NEWS) {
                 println!("seed {seed} after {:?}", begun.elapsed());
             }
         }
@@ -168,8 +181,8 @@ fn show_rare(first: u64, last: u64) -> u64 {
 
 /// Prints whether `seed` takes the same course twice.
 fn run_twice(seed: u64) {
-    let [one, other] = [run(Setup::of(seed)), run(Setup::of(seed))];
-    match one.trace == other.trace {
+    let [one, other] = [run_apart(seed).1, run_apart(seed).1];
+    match one == other && one.contains("trace") {
         true => print!("the same twice: {one}"),
         false => print!("not the same: {one}{other}"),
     }

@@ -51,7 +51,7 @@ pub struct Report {
     pub lasted: Duration,
     /// The number of injected faults.
     pub faults: u32,
-    /// A hash of everything that clients saw, and when. Equal seeds have equal hashes.
+    /// A hash of everything that clients saw, and when. Equal seeds have equal hashes, each in a process of its own.
     pub trace: u64,
 }
 
@@ -110,22 +110,6 @@ pub fn run(setup: Setup) -> Report {
             trace: 0,
         },
     }
-}
-
-/// Runs all of `setups` on all cores. Returns the reports of those that failed.
-pub fn run_all(setups: impl Iterator<Item = Setup> + Send) -> impl Iterator<Item = Report> {
-    let (next, unwell) = (Mutex::new(setups), Mutex::new(Vec::new()));
-    let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let work = || {
-        while let Some(setup) = { next.lock().next() } {
-            let report = run(setup);
-            if !report.is_well() {
-                unwell.lock().push(report);
-            }
-        }
-    };
-    thread::scope(|scope| (0..cores).for_each(|_| _ = scope.spawn(work)));
-    unwell.into_inner().into_iter()
 }
 
 /// `turns` counts the steps of simulated time.

@@ -3,7 +3,7 @@
 use braid_judges::fresh;
 use braid_simulation::seen::Seen;
 use braid_simulation::situations::RARE;
-use braid_simulation::{Setup, run, run_all};
+use braid_simulation::{Setup, apart, run};
 
 /// Seeds that a commit adds to those that every run goes through.
 const NEW_SEEDS: u64 = 100;
@@ -32,16 +32,20 @@ const TRIES: u64 = 100;
 fn new_seeds_find_nothing_and_come_to_all_known_situations() {
     let (seen, first) = (Seen::listen(), fresh::seed());
     println!("seeds {first} to {}", first + NEW_SEEDS - 1);
-    let unwell: Vec<String> =
-        run_all((first..first + NEW_SEEDS).map(Setup::of)).map(|report| report.to_string()).collect();
-    assert!(unwell.is_empty(), "{}", unwell.concat());
+    let seeds: Vec<u64> = (first..first + NEW_SEEDS).collect();
+    let logged = apart::results(&seeds, |seed| {
+        let report = run(Setup::of(*seed));
+        assert!(report.is_well(), "{report}");
+        seen.texts().into_keys().collect::<Vec<_>>().join("\n")
+    });
+    let is_seen = |text: &str| seen.has(text) || logged.iter().any(|texts| texts.lines().any(|line| line == text));
     for (situation, texts) in RARE {
-        for seed in (1..=TRIES).take_while(|_| !texts.iter().all(|text| seen.has(text))) {
+        for seed in (1..=TRIES).take_while(|_| !texts.iter().all(|text| is_seen(text))) {
             let report = run(situation(Setup::of(seed)));
             assert!(report.is_well(), "{report}");
         }
     }
     let all = SITUATIONS.into_iter().chain(RARE.into_iter().flat_map(|(_, texts)| texts.iter().copied()));
-    let missing: Vec<&str> = all.filter(|text| !seen.has(text)).collect();
+    let missing: Vec<&str> = all.filter(|text| !is_seen(text)).collect();
     assert!(missing.is_empty(), "no seed came to: {missing:#?}");
 }

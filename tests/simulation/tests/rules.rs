@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
 
+use braid_simulation::apart;
 use braid_simulation::rules::RULES;
 
 /// Seeds within which a broken rule is noticed. Most take one. But any change of the servers gives each seed another course, and only
@@ -13,17 +12,12 @@ const SEEDS: u64 = 300;
 
 #[test]
 fn a_broken_rule_is_noticed() {
-    let next = AtomicUsize::new(0);
-    let work = || {
-        while let Some(rule) = RULES.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let found = rule.search(SEEDS);
-            assert!(found.is_some(), "nothing shows in {SEEDS} seeds that {} is broken", rule.name);
-            let fault = found.and_then(|(seed, _)| rule.kept(seed));
-            assert_eq!(fault, None, "found even if {} is kept", rule.name);
-        }
-    };
-    let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    thread::scope(|scope| (0..cores).for_each(|_| _ = scope.spawn(work)));
+    apart::each(&RULES.each_ref(), |rule| {
+        let found = rule.search(SEEDS);
+        assert!(found.is_some(), "nothing shows in {SEEDS} seeds that {} is broken", rule.name);
+        let fault = found.and_then(|(seed, _)| rule.kept(seed));
+        assert_eq!(fault, None, "found even if {} is kept", rule.name);
+    });
 }
 
 #[test]

@@ -1,33 +1,21 @@
 //! Runs whole clusters by seed, and with the faults that once revealed bugs.
 
-use std::thread;
 use std::time::Duration;
 
 use braid_simulation::faults::{Away, Outage};
 use braid_simulation::planted::{Bug, found};
 use braid_simulation::situations::restarts;
-use braid_simulation::{Setup, run};
+use braid_simulation::{Setup, apart, run};
 
 /// Seeds that every run of the tests goes through.
 const SEEDS: u64 = 60;
 /// Seeds within which a planted bug is found.
 const SEEDS_FOR_A_BUG: u64 = 12;
 
-/// Runs `work` for each of `items`, on all cores.
-fn on_all_cores<T: Copy + Send + Sync>(items: &[T], work: impl Fn(T) + Sync) {
-    let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    thread::scope(|scope| {
-        for first in 0..cores {
-            let work = &work;
-            scope.spawn(move || items.iter().skip(first).step_by(cores).for_each(|item| work(*item)));
-        }
-    });
-}
-
 #[test]
 fn no_seed_finds_anything() {
     let seeds: Vec<u64> = (1..=SEEDS).collect();
-    on_all_cores(&seeds, |seed| {
+    apart::each(&seeds, |seed| {
         let report = run(Setup::of(seed));
         assert!(report.is_well(), "{report}");
     });
@@ -36,7 +24,7 @@ fn no_seed_finds_anything() {
 /// A put and a delete of one key lose their answers, and no client reads the key in between. In the second seed, a watch sees the delete.
 #[test]
 fn a_key_that_came_and_went_unseen_is_no_fault() {
-    on_all_cores(&[5_200_077, 5_200_392], |seed| {
+    apart::each(&[5_200_077, 5_200_392], |seed| {
         let report = run(Setup::of(seed));
         assert!(report.is_well(), "{report}");
     });
@@ -45,8 +33,10 @@ fn a_key_that_came_and_went_unseen_is_no_fault() {
 /// A store without replicas starts with an empty folder, gets replicas there, and returns to its first folder.
 #[test]
 fn two_folders_never_have_the_same_store_id() {
-    let report = run(Setup::of(3_425_548_293));
-    assert!(report.is_well(), "{report}");
+    apart::each(&[3_425_548_293], |seed| {
+        let report = run(Setup::of(seed));
+        assert!(report.is_well(), "{report}");
+    });
 }
 
 /// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its folder.
@@ -59,7 +49,7 @@ fn without_folders(seed: u64, away: &[(u64, u64, u64)]) -> Setup {
 #[test]
 fn three_folders_that_are_lost_one_after_the_other_begin_no_second_group() {
     let setups: Vec<(u64, u64)> = (1..=2).flat_map(|seed| [300, 900, 2_000].map(|pause| (seed, pause))).collect();
-    on_all_cores(&setups, |(seed, pause)| {
+    apart::each(&setups, |(seed, pause)| {
         let away = [1, 2, 3].map(|server| (server, server * pause, 7_000 + server * 300));
         // The first two servers look for the group again when no server has it any more.
         let restarts = [1, 2].map(|server| (Duration::from_millis(3 * pause + 100), server)).to_vec();
@@ -71,7 +61,7 @@ fn three_folders_that_are_lost_one_after_the_other_begin_no_second_group() {
 #[test]
 fn an_old_folder_that_is_back_in_time_keeps_its_vote() {
     let setups: Vec<(u64, u64)> = (1..=2).flat_map(|seed| (1..=6).map(move |time| (seed, time * 500))).collect();
-    on_all_cores(&setups, |(seed, time)| {
+    apart::each(&setups, |(seed, time)| {
         let report = run(without_folders(seed, &[(1, 300, 300 + time), (2, 300 + time, 300 + 2 * time)]));
         assert!(report.is_well(), "{report}");
     });
@@ -80,7 +70,7 @@ fn an_old_folder_that_is_back_in_time_keeps_its_vote() {
 /// All work in progress is finished or handed over: every revision belongs to a transaction, or a server counts it as skipped.
 #[test]
 fn servers_that_are_stopped_one_after_the_other_lose_nothing_and_leave_no_hole() {
-    on_all_cores(&[1, 2, 3, 4], |seed| {
+    apart::each(&[1, 2, 3, 4], |seed| {
         let report = run(restarts(Setup::of(seed)));
         assert!(report.faults > 0 && report.is_well(), "{report}");
     });
@@ -90,7 +80,7 @@ fn servers_that_are_stopped_one_after_the_other_lose_nothing_and_leave_no_hole()
 #[test]
 fn two_of_five_servers_that_are_away_hold_up_only_who_needs_them() {
     let seeds: Vec<u64> = (1..=6).collect();
-    on_all_cores(&seeds, |seed| {
+    apart::each(&seeds, |seed| {
         let outage = Outage { left: 3, from: Duration::from_secs(1), length: Duration::from_secs(40) };
         let calm = Setup { servers: 5, faults: None, orders: None, away: Vec::new(), ..Setup::of(seed) };
         let report = run(Setup { clients: 4, outage: Some(outage), ..calm });
@@ -98,19 +88,16 @@ fn two_of_five_servers_that_are_away_hold_up_only_who_needs_them() {
     });
 }
 
-/// tokio wakes the waiters of one `watch` channel in an order that differs between two runs in one process. That makes no difference for
-/// these seeds.
 #[test]
 fn equal_seeds_have_equal_traces() {
-    on_all_cores(&[6, 11], |seed| {
-        let [one, other] = [run(Setup::of(seed)), run(Setup::of(seed))];
-        assert_eq!((one.trace, one.lasted), (other.trace, other.lasted), "{one}{other}");
-    });
+    let traces = apart::results(&[6, 11, 6, 11], |seed| run(Setup::of(*seed)).trace.to_string());
+    assert_eq!(traces[..2], traces[2..]);
+    assert_ne!(traces[0], traces[1]);
 }
 
 #[test]
 fn planted_bugs_are_found() {
-    on_all_cores(&Bug::ALL, |bug| {
+    apart::each(&Bug::ALL, |bug| {
         let is_found = |seed| found(&run(Setup::with(bug, seed))).contains(bug.symptom());
         assert!((1..=SEEDS_FOR_A_BUG).any(is_found), "{SEEDS_FOR_A_BUG} seeds show no {:?} of {bug:?}", bug.symptom());
     });
@@ -119,7 +106,7 @@ fn planted_bugs_are_found() {
 #[test]
 fn the_same_clusters_are_well_without_a_bug() {
     let seeds: Vec<u64> = (1..=SEEDS_FOR_A_BUG).collect();
-    on_all_cores(&seeds, |seed| {
+    apart::each(&seeds, |seed| {
         let report = run(Setup { bug: None, ..Setup::with(Bug::ALL[0], seed) });
         assert!(report.is_well(), "{report}");
     });
