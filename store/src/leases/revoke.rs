@@ -57,8 +57,8 @@ const LISTED_BYTES_MAX: usize = 4 << 20;
 const CLOSED_AT_ONCE: usize = 64;
 /// A revocation of more keys than this is large.
 const SMALL_KEYS_MAX: i64 = 32;
-/// Large revocations of one store that lock keys at the same time. A region compares the keys of each lock with those of all others. With a
-/// hundred leases of Kubernetes' events, that takes longer than the locks last, and none is ever revoked.
+/// Large revocations of one store that lock keys at the same time. Each writes its keys to the log several times. Without a limit,
+/// other writes would queue behind hundreds of them when the leases of Kubernetes' events expire together.
 pub const LARGE_MAX: usize = 4;
 
 /// The revocation was not completed in time, or a region gave a wrong answer or none. Nothing is forgotten: the next attempt finds what is

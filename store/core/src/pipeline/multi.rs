@@ -24,9 +24,11 @@ use crate::view::Damaged;
 
 mod deciding;
 mod denied;
+mod holders;
 mod lock;
 mod locks;
 mod taking;
+mod wants;
 mod wiping;
 
 pub use deciding::fill_row;

@@ -49,6 +49,9 @@ pub struct Lock {
     /// The keys that are locked, exclusively or shared. For a record, those that were locked until the transaction was decided.
     exclusive: KeySet,
     shared: KeySet,
+    /// The same as they were asked for (true: exclusively): single keys, and other ranges.
+    pub(super) named: Vec<(Bytes, bool)>,
+    pub(super) wide: Vec<(KeyRange, bool)>,
 }
 
 impl Lock {
@@ -58,6 +61,10 @@ impl Lock {
         let known = (row.revision > 0).then_some(row.revision);
         let locked = |exclusive| row.ranges.iter().filter(move |range| range.exclusive == exclusive).map(key_range);
         let (exclusive, shared) = (locked(true).collect(), locked(false).collect());
+        let ranges = row.ranges.iter().map(|range| (key_range(range), range.exclusive));
+        let named = ranges.clone().filter(|(range, _)| range.is_single());
+        let named = named.map(|(key, exclusive)| (key.start, exclusive)).collect();
+        let wide = ranges.filter(|(range, _)| !range.is_single()).collect();
         Self {
             row,
             made,
@@ -73,6 +80,8 @@ impl Lock {
             silent: 0,
             exclusive,
             shared,
+            named,
+            wide,
         }
     }
 
@@ -118,10 +127,16 @@ impl Lock {
 
     /// Whether it blocks a read, or a write, of `span`.
     pub fn hinders(&self, span: &KeyRange, writes: bool) -> bool {
-        self.stands() && self.has_locked(span, writes) && !world::breaks("M2")
+        self.blocks() && self.has_locked(span, writes)
     }
 
-    fn has_locked(&self, span: &KeyRange, writes: bool) -> bool {
+    /// Whether work on the keys that it has locked must wait.
+    pub fn blocks(&self) -> bool {
+        self.stands() && !world::breaks("M2")
+    }
+
+    /// Whether it has locked, or had locked, anything against a read, or a write, of `span`.
+    pub fn has_locked(&self, span: &KeyRange, writes: bool) -> bool {
         self.exclusive.overlaps(span) || (writes && self.shared.overlaps(span))
     }
 
@@ -137,14 +152,12 @@ impl Lock {
         self.row.ranges.iter().map(|range| (key_range(range), range.exclusive))
     }
 
-    /// Whether this is the record of a decided transaction that had locked any of `spans` (true: for work that writes) and may still hold
-    /// locks in other regions.
-    pub fn carries_for(&self, spans: &[(KeyRange, bool)]) -> bool {
-        let carries = match &self.next {
+    /// Whether this is the record of a decided transaction that may still hold locks in other regions.
+    pub fn carries(&self) -> bool {
+        match &self.next {
             Some((_, row)) if self.row.revision == 0 => !row.shares.is_empty(),
             _ => !self.to_carry.is_empty(),
-        };
-        carries && spans.iter().any(|(span, writes)| self.has_locked(span, *writes))
+        }
     }
 
     /// What a transaction that has happened at or below `revision` still has to wipe, if its lock hides nothing else. For a read at that

@@ -1,10 +1,15 @@
 //! The locks in a region, as its leader knows them: the replicated rows as they will be when everything in flight is applied, each with
 //! what only this leader knows.
 
+use std::cell::LazyCell;
+use std::collections::HashSet;
+
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LockRow, LockToken, StoredLock, TxnId};
 
+use super::holders::Holders;
 use super::lock::Lock;
+use super::wants::Wants;
 
 /// If the coordinator of an undecided transaction is silent for more ticks than this, the primary aborts the transaction.
 pub const SILENT_TICKS_MAX: u32 = 6;
@@ -12,17 +17,23 @@ pub const SILENT_TICKS_MAX: u32 = 6;
 pub const ASK_TICKS: u32 = 2;
 /// The maximum number of locks in one region. Beyond it, new ones are refused as busy.
 pub const LOCKS_MAX: usize = 4_096;
+/// So many of the oldest locks are compared with a request directly. Often there are no more, or one of them is in the way.
+const COMPARED_LOCKS: usize = 2;
 
 /// See the module documentation.
 #[derive(Debug, Default)]
 pub struct LockTable {
     locks: Vec<Lock>,
+    /// The single keys of all `locks`.
+    holders: Holders,
 }
 
 impl LockTable {
     /// Loads the rows that are applied when a reign starts.
     pub fn load(rows: Vec<StoredLock>) -> Self {
-        Self { locks: rows.into_iter().map(|row| Lock::new(row, 0)).collect() }
+        let mut table = Self::default();
+        rows.into_iter().for_each(|row| table.insert(Lock::new(row, 0)));
+        table
     }
 
     /// Whether there are none. Then this table costs nothing.
@@ -67,18 +78,48 @@ impl LockTable {
 
     /// Adds a lock.
     pub fn insert(&mut self, lock: Lock) {
+        self.holders.add(lock.token(), &lock.named);
         self.locks.push(lock);
+    }
+
+    /// Removes all locks for which `stays` is false.
+    fn retain(&mut self, mut stays: impl FnMut(&mut Lock) -> bool) {
+        for gone in self.locks.extract_if(.., |lock| !stays(lock)) {
+            self.holders.remove(gone.token(), &gone.named);
+        }
+    }
+
+    /// The locks that have locked, or had locked, anything against work on `spans` (true: writes). Single keys are looked up once, whatever
+    /// the number of locks. Only other ranges are compared lock by lock.
+    pub fn met_by<'a>(&'a self, spans: &'a [(KeyRange, bool)]) -> impl Iterator<Item = &'a Lock> {
+        let holders = LazyCell::new(move || {
+            let keys = spans.iter().filter(|(span, _)| span.is_single());
+            keys.flat_map(|(key, writes)| self.holders.against(key, *writes)).collect::<HashSet<LockToken>>()
+        });
+        let wide = LazyCell::new(move || spans.iter().filter(|(span, _)| !span.is_single()).collect::<Vec<_>>());
+        let wants = LazyCell::new(move || Wants::of(spans));
+        let is_met = move |(at, lock): &(usize, &Lock)| {
+            let has_locked = |(span, writes): &(KeyRange, bool)| lock.has_locked(span, *writes);
+            match *at < COMPARED_LOCKS || spans.len() <= lock.wide.len() {
+                true => spans.iter().any(has_locked),
+                false => {
+                    holders.contains(&lock.token())
+                        || wide.iter().copied().any(has_locked)
+                        || (!lock.wide.is_empty() && wants.meet(&lock.wide))
+                }
+            }
+        };
+        self.locks.iter().enumerate().filter(is_met).map(|(_, lock)| lock)
     }
 
     /// Whether work that touches `spans` (true: writes) has to wait.
     pub fn hinder(&self, spans: &[(KeyRange, bool)]) -> bool {
-        self.locks.iter().any(|lock| spans.iter().any(|(span, writes)| lock.hinders(span, *writes)))
+        self.met_by(spans).any(Lock::blocks)
     }
 
     /// Whether `passes` is true for all locks that block work on `spans` (true: writes).
     pub fn hinder_only(&self, spans: &[(KeyRange, bool)], passes: impl Fn(&Lock) -> bool) -> bool {
-        let hinders = |lock: &&Lock| spans.iter().any(|(span, writes)| lock.hinders(span, *writes));
-        self.locks.iter().filter(hinders).all(passes)
+        self.met_by(spans).filter(|lock| lock.blocks()).all(passes)
     }
 
     /// Whether a transaction may still attach `lease` to keys here.
@@ -119,7 +160,7 @@ impl LockTable {
     /// are decided now.
     pub fn applied(&mut self, seq: u64) -> Vec<LockToken> {
         let mut decided = Vec::new();
-        self.locks.retain_mut(|lock| match lock.next.take_if(|(by, _)| *by <= seq) {
+        self.retain(|lock| match lock.next.take_if(|(by, _)| *by <= seq) {
             Some((_, row)) => {
                 if lock.advance(row) {
                     decided.push(lock.token());
@@ -133,12 +174,62 @@ impl LockTable {
 
     /// Items from `first` on will certainly not happen.
     pub fn truncate(&mut self, first: u64) {
-        self.locks.retain(|lock| lock.made < first);
+        self.retain(|lock| lock.made < first);
         for lock in &mut self.locks {
             lock.ended.take_if(|ended| *ended >= first);
             lock.next.take_if(|(by, _)| *by >= first);
             // The lock's next step may have been among them. So it is queued again. If that is wrong, the step finds nothing to do.
             lock.stepping = false;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_judges::Random;
+    use braid_proto::pb::LockRange;
+    use bytes::Bytes;
+
+    use super::*;
+
+    /// Up to four keys or ranges, some of them empty or unbounded.
+    fn spans(random: &mut Random) -> Vec<(KeyRange, bool)> {
+        let keys = ["a", "a\0", "b", "c", "c\0", "d", "e", "f", "g", ""];
+        let span = |random: &mut Random| {
+            let (start, end) = (Bytes::from(random.choose(&keys[..9])), Bytes::from(random.choose(&keys)));
+            let span = if random.below(4) == 0 { KeyRange { start, end } } else { KeyRange::single(start) };
+            (span, random.below(2) == 0)
+        };
+        (0..=random.below(4)).map(|_| span(random)).collect()
+    }
+
+    fn lock(seq: u64, spans: Vec<(KeyRange, bool)>) -> Lock {
+        let range = |(KeyRange { start, end }, exclusive)| LockRange { start, end, exclusive };
+        let token = Some(LockToken { seq, ..LockToken::default() });
+        Lock::new(StoredLock { token, ranges: spans.into_iter().map(range).collect(), ..StoredLock::default() }, seq)
+    }
+
+    #[test]
+    fn the_index_finds_the_same_locks_as_a_comparison_with_each() {
+        for seed in 0..200 {
+            let (mut random, mut table) = (Random::new(seed, 0), LockTable::default());
+            for seq in 1..40 {
+                let some = random.below(seq) + 1;
+                match random.below(8) {
+                    0 => table.truncate(some),
+                    1 => _ = table.applied(some),
+                    2 | 3 => _ = table.end(seq, |lock| lock.made % 3 == some % 3),
+                    _ => table.insert(lock(seq, spans(&mut random))),
+                }
+                let asked = spans(&mut random);
+                let is_met = |lock: &&Lock| asked.iter().any(|(span, writes)| lock.has_locked(span, *writes));
+                let compared: Vec<u64> = table.iter().filter(is_met).map(|lock| lock.made).collect();
+                let found: Vec<u64> = table.met_by(&asked).map(|lock| lock.made).collect();
+                assert_eq!(found, compared, "seed {seed}: {asked:?} in {table:?}");
+            }
+            table.end(40, |_| true);
+            table.applied(40);
+            assert!(table.is_empty() && table.holders.is_empty(), "seed {seed}: {table:?}");
         }
     }
 }

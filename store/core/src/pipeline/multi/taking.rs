@@ -10,7 +10,6 @@ use std::ops::ControlFlow;
 
 use braid_proto::etcd::etcdserverpb::TxnRequest;
 use braid_proto::key::KeyRange;
-use braid_proto::key_set::KeySet;
 use braid_proto::pb::{
     LockRange, LockRead, LockRequest, LockResponse, LockRow, LockToken, LockedData, StoredLock, TxnId, region_response,
 };
@@ -19,6 +18,7 @@ use prost::Message as _;
 
 use super::lock::{Lock, key_range};
 use super::locks::LOCKS_MAX;
+use super::wants::Wants;
 use crate::eval::{self, Context, EFFECT_BYTES_MAX, Evaluated, Looks, Request, key_value};
 use crate::pipeline::Work;
 use crate::pipeline::answers::{busy, too_large};
@@ -173,7 +173,7 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// Transactions that had locked the same keys and were decided here. The response with this list comes after their decision in the log.
     fn decided_before(&self, wanted: &[(KeyRange, bool)]) -> Vec<TxnId> {
-        let before = self.reign.locks.iter().filter(|lock| lock.carries_for(wanted)).filter_map(|lock| lock.row.txn);
+        let before = self.reign.locks.met_by(wanted).filter(|lock| lock.carries()).filter_map(|lock| lock.row.txn);
         before.take(DECIDED_MAX).collect()
     }
 
@@ -259,25 +259,4 @@ enum Look {
 /// What `request` reads or, if the flag is set, may write.
 pub(super) fn wanted(request: &LockRequest) -> Vec<(KeyRange, bool)> {
     request.ranges.iter().map(|range| (key_range(range), range.exclusive)).collect()
-}
-
-/// What a request wants to lock, prepared for comparison with many others.
-struct Wants {
-    all: KeySet,
-    written: KeySet,
-}
-
-impl Wants {
-    fn of(wanted: &[(KeyRange, bool)]) -> Self {
-        let written = wanted.iter().filter(|(_, writes)| *writes);
-        Self {
-            written: written.map(|(span, _)| span.clone()).collect(),
-            all: wanted.iter().map(|(span, _)| span.clone()).collect(),
-        }
-    }
-
-    /// Whether this request and work that touches these spans (true: writes) are in each other's way.
-    fn meet(&self, theirs: &[(KeyRange, bool)]) -> bool {
-        theirs.iter().any(|(span, writes)| self.written.overlaps(span) || (*writes && self.all.overlaps(span)))
-    }
 }
