@@ -12,7 +12,7 @@ pub const ROLES: [&str; 6] = ["proxy and services", "raft", "log", "apply", "Roc
 pub fn role(group: &str) -> &'static str {
     match group {
         "tokio-rt-worker" => "proxy and services",
-        "raft" | "raft-helper" => "raft",
+        "raft" | "raft-helper" | "raft-snapshot" => "raft",
         "log-gc" | "re-metrics" | "re-purge" => "log",
         "apply" => "apply",
         "compaction" => "RocksDB",

@@ -4,7 +4,8 @@
 //! |-----------------|---------------------------------------------------------------------------------|
 //! | `raft-N`        | raft groups of the regions with id % workers = N, log writes                    |
 //! | `apply`         | committed entries of all regions                                                |
-//! | `raft-helper-N` | creates and installs raft snapshots                                             |
+//! | `raft-helper-N` | installs raft snapshots, deletes the data of destroyed peers                    |
+//! | `raft-snapshot` | creates one raft snapshot, with low priority                                    |
 //! | `log-gc`        | syncs RocksDB's WAL, truncates the log and purges its files, persists its marks |
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -34,7 +35,6 @@ use crate::gc::Keep;
 use crate::handle::{PeerHandle, Post};
 use crate::inbound::Door;
 use crate::log::LogStore;
-use crate::low_priority::lower_priority;
 use crate::mail::{Birth, MailBox, Note, Origin};
 use crate::meta::{ApplyState, Key, RegionState};
 use crate::pace::Pace;
@@ -56,7 +56,7 @@ const MAIL_MAX: usize = 16 << 10;
 const MAIL_MAX_SIMULATED: usize = 256;
 /// How long creating a region waits for a raft snapshot of that region that has arrived first.
 const INSTALL_PATIENCE: Duration = Duration::from_secs(30);
-/// Threads that create and install raft snapshots.
+/// Threads that install raft snapshots, and start those that create them.
 const HELPERS: usize = 2;
 
 /// What the threads of a host share.
@@ -632,10 +632,7 @@ fn start_threads(core: &Arc<Core>, queues: Queues) -> std::io::Result<Hands> {
     let mut helpers = Vec::new();
     for index in 0..HELPERS {
         let (core, tasks) = (Arc::clone(core), queues.helpers.clone());
-        helpers.push(spawn(format!("raft-helper-{index}"), "raft helper", move || {
-            lower_priority();
-            snapshot::run(&core, &tasks);
-        })?);
+        helpers.push(spawn(format!("raft-helper-{index}"), "raft helper", move || snapshot::run(&core, &tasks))?);
     }
     let garbage = Garbage::new(Arc::clone(core), queues.gc);
     let gc = spawn("log-gc".to_owned(), "log gc", move || garbage.run())?;

@@ -19,6 +19,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 
 use braid_proto::pb::{Region, SnapshotFile, SnapshotManifest};
 use braid_rows::{DB, Options, RawRows, ReadOptions, WriteBatch, WriteOptions};
@@ -30,7 +31,9 @@ use crate::absorb::Absorbed;
 use crate::apply::{ApplyTask, Delegate};
 use crate::change::conf_state;
 use crate::data_loss::{fatal_for_data, is_damage, is_damage_of};
+use crate::error::AbortOnPanic;
 use crate::host::Core;
+use crate::low_priority::lower_priority;
 use crate::mail::Note;
 use crate::merge::raised;
 use crate::meta::{ApplyState, CF_HOST, Key, PeerState, RegionState};
@@ -84,31 +87,35 @@ impl Drop for Permit {
     }
 }
 
-/// A helper thread's body. Creating a raft snapshot is slow on purpose. Meanwhile the thread also does tasks that must not wait that long:
-/// a peer whose snapshot has arrived does not respond until its data is in place.
+/// A helper thread's body. Creating a raft snapshot is slow on purpose, and only reads: it gets a thread of its own, with low priority.
+/// Permits limit their number. The other tasks keep the normal priority, because all writes of the store wait while RocksDB adds files,
+/// and a peer whose snapshot has arrived applies nothing until its data is in place.
 pub(crate) fn run(core: &Arc<Core>, tasks: &Receiver<HelperTask>) {
-    let mut meanwhile = || {
-        while let Ok(task) = tasks.try_recv() {
-            if matches!(task, HelperTask::Generate { .. } | HelperTask::Stop) {
-                // Left to another helper, or to this one for later.
-                return core.help(task);
+    thread::scope(|scope| {
+        for task in tasks.iter().take_while(|task| !matches!(task, HelperTask::Stop)) {
+            let HelperTask::Generate { region, peer, to, .. } = task else {
+                carry_out(core, task);
+                continue;
+            };
+            let begun = thread::Builder::new().name("raft-snapshot".to_owned()).spawn_scoped(scope, move || {
+                let _guard = AbortOnPanic("raft snapshot");
+                lower_priority();
+                carry_out(core, task);
+            });
+            if let Err(error) = begun {
+                let result = Err(format!("no thread can be started: {error}"));
+                core.note(region, Note::Generated { region, peer, to, result });
             }
-            carry_out(core, task, &mut || ());
         }
-    };
-    while let Ok(task) = tasks.recv() {
-        if !carry_out(core, task, &mut meanwhile) {
-            return;
-        }
-    }
+    });
 }
 
-/// Does one task. While it creates a raft snapshot, it calls `meanwhile` regularly. False: the thread has to stop.
-pub(crate) fn carry_out(core: &Arc<Core>, task: HelperTask, meanwhile: &mut dyn FnMut()) -> bool {
+/// Does one task.
+pub(crate) fn carry_out(core: &Arc<Core>, task: HelperTask) {
     match task {
-        HelperTask::Stop => return false,
+        HelperTask::Stop => {}
         HelperTask::Generate { region, peer, to, permit } => {
-            let result = generate(core, region, permit, meanwhile);
+            let result = generate(core, region, permit);
             if let Err(why) = &result
                 && is_damage_of(core.db.path(), why)
             {
@@ -120,15 +127,9 @@ pub(crate) fn carry_out(core: &Arc<Core>, task: HelperTask, meanwhile: &mut dyn 
         HelperTask::Clear { region } => crate::destroy::clear_away(core, &region),
         HelperTask::Forget { region } => core.miss_no_more(region),
     }
-    true
 }
 
-fn generate(
-    core: &Core,
-    region: u64,
-    permit: Permit,
-    meanwhile: &mut dyn FnMut(),
-) -> Result<(Box<Snapshot>, SnapshotFiles), String> {
+fn generate(core: &Core, region: u64, permit: Permit) -> Result<(Box<Snapshot>, SnapshotFiles), String> {
     let number = core.snapshot_number.fetch_add(1, Ordering::Relaxed);
     let dir = core.snap_dir.join(format!("out-r{region}-{number}"));
     fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
@@ -148,10 +149,7 @@ fn generate(
     let region = state.region.ok_or("the region state is empty")?;
     let mut manifest =
         SnapshotManifest { region: Some(region.clone()), absorbed: state.absorbed, ..Default::default() };
-    let mut turn = |bytes| {
-        meanwhile();
-        core.snapshot_pace.take_blocking(bytes)
-    };
+    let mut turn = |bytes| core.snapshot_pace.take_blocking(bytes);
     let ranges = core.machine.data_ranges(&region);
     // An estimate: data in memory is not included.
     let bytes: u64 = ranges.iter().map(|range| bytes_of(&core.db, range)).sum();

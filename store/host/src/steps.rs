@@ -81,7 +81,7 @@ impl Steps {
     fn help(&mut self) -> Duration {
         match self.helpers.try_recv() {
             Ok(task) => {
-                snapshot::carry_out(&self.core, task, &mut || ());
+                snapshot::carry_out(&self.core, task);
                 Duration::ZERO
             }
             Err(_) => Duration::MAX,

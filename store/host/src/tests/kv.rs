@@ -51,6 +51,11 @@ pub fn merge_row(source: &Region) -> String {
     format!("{}!{}", std::str::from_utf8(&source.start).unwrap(), source.id)
 }
 
+/// Of the calling thread.
+pub fn niceness() -> i32 {
+    rustix::process::getpriority_process(None).unwrap()
+}
+
 #[derive(Default)]
 pub struct Kv {
     pub regions: Arc<DashMap<u64, Arc<KvRegion>>>,
@@ -58,6 +63,9 @@ pub struct Kv {
     pub mark: AtomicI64,
     /// The marks of the raft snapshots that this host has installed.
     pub marks_taken: Mutex<Vec<i64>>,
+    /// The niceness of the thread that has last created a raft snapshot, and of the one that has last installed one.
+    pub created_at: Mutex<Option<i32>>,
+    pub installed_at: Mutex<Option<i32>>,
     /// Makes the next attempt to build the index for a raft snapshot's data fail.
     pub fail_to_index: AtomicBool,
 }
@@ -112,10 +120,12 @@ impl StateMachine for Kv {
     }
 
     fn snapshot_mark(&self) -> i64 {
+        *self.created_at.lock() = Some(niceness());
         self.mark.load(Ordering::Acquire)
     }
 
     fn on_snapshot_mark(&self, mark: i64) -> Result<(), String> {
+        *self.installed_at.lock() = Some(niceness());
         self.marks_taken.lock().push(mark);
         Ok(())
     }

@@ -11,7 +11,7 @@ use braid_proto::pb::{Peer, Region, SnapshotFile, SnapshotManifest};
 use rocksdb::{Options, SstFileWriter};
 
 use super::cluster::{Cluster, eventually, get, region};
-use super::kv::{CF, Event, INDEX, Kv, assert_indexed};
+use super::kv::{CF, Event, INDEX, Kv, assert_indexed, niceness};
 use crate::log::{LogOp, LogWrite};
 use crate::mail::SnapshotDir;
 use crate::meta::{ApplyState, RaftState};
@@ -92,6 +92,18 @@ fn a_host_too_far_behind_catches_up_by_snapshot() {
     cluster.start(3);
     cluster.put(1, "later", "v");
     cluster.await_value(3, "later", "v");
+}
+
+/// On a busy machine, an installation with low priority would keep all writes of its store waiting.
+#[test]
+fn only_the_creation_of_a_raft_snapshot_gives_way_to_other_threads() {
+    let mut cluster = Cluster::three();
+    fall_behind(&mut cluster);
+    cluster.start(3);
+    cluster.await_value(3, "k299", "v");
+    assert_eq!(*cluster.nodes[&3].kv.installed_at.lock(), Some(niceness()));
+    let created_at = [1, 2].map(|host| *cluster.nodes[&host].kv.created_at.lock());
+    assert!(created_at.iter().any(|at| *at >= Some(10)), "{created_at:?}");
 }
 
 #[test]
