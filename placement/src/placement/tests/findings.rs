@@ -115,6 +115,8 @@ async fn a_new_leader_without_reports_does_not_stop_at_a_warning() {
     let answered = async |world: &World| Some(world.health().await).filter(|health| !health.is_empty());
     let health = world.until("the new leader answers", answered).await;
     // On a slow machine the stores count as silent by now, which is an error too.
-    assert!(health.starts_with("error: "), "{health}");
+    let is_error =
+        |line: &str| line.starts_with("error: ") && (line.contains("not known yet") || line.contains(" is down"));
+    assert!(health.lines().any(is_error), "{health}");
     world.group.stop_all().await;
 }
