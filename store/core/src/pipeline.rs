@@ -210,8 +210,7 @@ impl<R, W> Pipeline<R, W> {
     /// Continues the work that was interrupted with [`Effect::Resume`].
     pub fn resume(&mut self, work: u64) {
         if let Some(reign) = self.state.reign_mut() {
-            let queued = reign.queue.take_aside(work);
-            reign.queue.put_first(queued.into_iter().collect());
+            reign.next_turn(work);
         }
     }
 

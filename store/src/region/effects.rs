@@ -109,10 +109,11 @@ impl RegionPeer {
         }
     }
 
-    /// Continues interrupted work when this thread has released the region.
+    /// Continues interrupted work when this thread has released the region, and the runtime has looked at its connections.
     fn resume(&self, work: u64) {
         let me = self.weak();
         self.shared.runtime.spawn(async move {
+            tokio::task::yield_now().await;
             if let Some(region) = me.upgrade() {
                 region.with(|pipeline, _| pipeline.resume(work));
             }

@@ -129,13 +129,6 @@ impl<R, W> Evaluator<'_, R, W> {
         self.reign.queue.set_aside(head, bound);
     }
 
-    /// Sets `head` aside, so that others get their turn. It continues soon.
-    pub fn pause(&mut self, head: Queued<R>) {
-        let work = self.lasting.next_id();
-        self.effects.push(Effect::Resume { work });
-        self.reign.queue.set_aside(head, work);
-    }
-
     /// The state on which requests are evaluated.
     pub fn view(&self) -> View<'_> {
         View { overlay: &self.reign.overlay, base: self.base }

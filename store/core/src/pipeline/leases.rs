@@ -30,6 +30,7 @@ mod lease;
 mod ranges;
 mod records;
 mod table;
+mod turns;
 mod until_gone;
 
 pub use attached::{Attached, Registered};
@@ -37,6 +38,9 @@ pub use keys::{Listing, lease_keys_at_once};
 pub use lease::Keep;
 use lease::Lease;
 pub use table::{CHECKPOINT_MS, EXPIRING_MAX, LeaseTable, extension_ms};
+#[cfg(test)]
+pub use turns::TURN_KEYS;
+pub use turns::Turns;
 pub use until_gone::UntilGone;
 
 /// Work on leases.
@@ -207,6 +211,11 @@ impl<R, W> Evaluator<'_, R, W> {
             LeaseWork::Register { id, range } => self.register(head.to, id, &range),
             LeaseWork::Revoke(id) if leases.get(id).is_none() => {
                 self.judge(head.to, region_response::Result::Error(error::LEASE_NOT_FOUND.into()));
+            }
+            LeaseWork::Revoke(_) | LeaseWork::Expire(_) | LeaseWork::Keys { .. } | LeaseWork::Detach(_)
+                if self.reign.turns.is_over() =>
+            {
+                self.await_turn(head);
             }
             LeaseWork::Revoke(id) => self.revoke(head, id)?,
             LeaseWork::Expire(id) => {

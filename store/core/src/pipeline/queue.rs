@@ -3,8 +3,8 @@
 //! It is evaluated in order of arrival. If a result depends on a write in flight, the head of the queue waits for that, and so does
 //! everything else (rule N1). If others passed it, each of their writes could make it wait again.
 //!
-//! Two kinds of work delay nobody. Work is set aside while it needs a bound, which it needs only once, or if it is so long that others get
-//! their turn in between. Work that meets a lock is parked. When the lock is released, the work that waited for it is evaluated again,
+//! Two kinds of work delay nobody. Work is set aside while it needs a bound, which it needs only once, or while it waits for its turn
+//! to read the keys of a lease. Work that meets a lock is parked. When the lock is released, the work that waited for it is evaluated again,
 //! before everything that came later (rule M2).
 
 use std::collections::{BTreeMap, VecDeque};

@@ -11,7 +11,7 @@ use braid_proto::world;
 use super::answers::{judge, refuse, unknown};
 use super::barrier::Barrier;
 use super::entries::Entries;
-use super::leases::{Attached, LeaseTable, UntilGone};
+use super::leases::{Attached, LeaseTable, Turns, UntilGone};
 use super::multi::{Denied, LockTable};
 use super::numbers::Numbers;
 use super::queue::Queue;
@@ -61,6 +61,8 @@ pub struct Reign<R, W> {
     pub attached: Attached<R>,
     /// What waits until a lease is gone.
     pub until_gone: UntilGone<R, W>,
+    /// When the keys of leases may be read.
+    pub turns: Turns,
     /// A look at all locks is queued ([`super::Work::Tidy`]).
     pub tidying: bool,
     /// A requested stop of evaluation.
@@ -111,6 +113,7 @@ impl<R, W> Reign<R, W> {
             leases: LeaseTable::load(leases, lasting.now),
             attached: Attached::new(),
             until_gone: UntilGone::new(),
+            turns: Turns::default(),
             tidying: false,
             barrier: None,
             restored: 0,

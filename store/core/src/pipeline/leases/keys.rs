@@ -72,9 +72,10 @@ impl<R, W> Evaluator<'_, R, W> {
             let Some(free) = self.park_if_locked(head, id, &Deletes::default()) else { return Ok(()) };
             head = free;
         }
-        let is_whole = self.readable(&mut head.to, self.list_more(id, &mut listing))?;
+        let listed = self.list_more(id, &mut listing);
+        let is_whole = self.readable(&mut head.to, listed)?;
         if !is_whole {
-            self.pause(Queued { listing: Some(listing), ..head });
+            self.interrupt(Queued { listing: Some(listing), ..head });
             return Ok(());
         }
         let found = AttachedKeysResponse { revision: BEFORE, ..listing.found };
@@ -92,7 +93,8 @@ impl<R, W> Evaluator<'_, R, W> {
     /// Deletes the keys that have the lease.
     pub fn detach(&mut self, mut head: Queued<R>, id: i64) -> Result<(), Damaged> {
         self.reign.attached.close(id);
-        let found = self.readable(&mut head.to, self.find_attached(id))?;
+        let found = self.find_attached(id);
+        let found = self.readable(&mut head.to, found)?;
         if found.too_large {
             self.refuse(head.to, too_large());
             return Ok(());
@@ -112,7 +114,7 @@ impl<R, W> Evaluator<'_, R, W> {
     }
 
     /// The deletes of all keys that have the lease.
-    pub fn find_attached(&self, id: i64) -> Result<Deletes, Damaged> {
+    pub fn find_attached(&mut self, id: i64) -> Result<Deletes, Damaged> {
         let (mut found, mut bytes) = (Deletes::default(), 0);
         self.view().attached(id, &self.lasting.region.range(), &mut |key, record| {
             found.too_large = is_wipe_full(found.changes.len(), bytes);
@@ -124,11 +126,12 @@ impl<R, W> Evaluator<'_, R, W> {
             found.changes.push(Change { key: key.clone(), supersedes, delete: true, ..Change::default() });
             ControlFlow::Continue(())
         })?;
+        self.reign.turns.count(found.changes.len());
         Ok(found)
     }
 
     /// Adds the next keys to the list, as many as one request may read while others wait. Returns whether there are no more.
-    fn list_more(&self, id: i64, listing: &mut Listing) -> Result<bool, Damaged> {
+    fn list_more(&mut self, id: i64, listing: &mut Listing) -> Result<bool, Damaged> {
         let mut range = self.lasting.region.range();
         if listing.found.count > 0 {
             range.start = KeyRange::single(listing.found.last.clone()).end;
@@ -143,6 +146,7 @@ impl<R, W> Evaluator<'_, R, W> {
             listing.add(key);
             ControlFlow::Continue(())
         })?;
+        self.reign.turns.count(looks_at_once() - left);
         Ok(is_whole)
     }
 

@@ -8,7 +8,7 @@ use braid_proto::pb::{
 
 use super::*;
 use crate::eval::LOOKS_MAX;
-use crate::pipeline::leases::{CHECKPOINT_MS, EXPIRING_MAX, Keep, extension_ms};
+use crate::pipeline::leases::{CHECKPOINT_MS, EXPIRING_MAX, Keep, TURN_KEYS, extension_ms, lease_keys_at_once};
 use crate::pipeline::{LeaseWork, Registered, Until};
 
 mod unreadable;
@@ -186,6 +186,34 @@ fn others_are_served_while_the_keys_of_a_lease_are_listed() {
     script.resume();
     script.go_on(11);
     assert_eq!(script.answer(2), listed(keys, 11));
+}
+
+/// Otherwise many leases that end together would silence their store, although each reads only a little.
+#[test]
+fn all_leases_share_what_may_be_read_in_one_turn() {
+    let (mut script, _) = with_many_keys();
+    let in_one_turn = TURN_KEYS.div_ceil(lease_keys_at_once());
+    (2..).take(2 * in_one_turn + 1).for_each(|id| script.work(id, LeaseWork::Detach(7).into()));
+    for answered in [in_one_turn, in_one_turn] {
+        let is_resume = |effect: &mut Effect<u32, u32>| matches!(effect, Effect::Resume { .. });
+        let resumes: Vec<_> = script.effects.extract_if(.., is_resume).collect();
+        assert_eq!((script.answers().len(), resumes.len()), (answered, 1));
+        script.effects.extend(resumes);
+        script.resume();
+    }
+    assert_eq!((script.answers().len(), script.effects.len()), (1, 0));
+}
+
+#[test]
+fn a_long_list_of_keys_lets_other_leases_go_first() {
+    let (mut script, _) = with_many_keys();
+    let record = Record { create_revision: 5, mod_revision: 5, version: 1, lease: 7, value: Bytes::new() };
+    script.applied.0.extend((0..LOOKS_MAX).map(|number| (user_key(format!("x{number}").as_bytes()), record.clone())));
+    script.work(2, LeaseWork::Keys { id: 7, close: true }.into());
+    script.work(3, LeaseWork::Keys { id: 8, close: true }.into());
+    script.resume();
+    script.go_on(10);
+    assert!(script.answered(3).is_some() && script.answered(2).is_none());
 }
 
 /// O4: otherwise a revocation could miss a key, which would then stay forever.

@@ -1,0 +1,71 @@
+//! All work that reads the keys of leases shares one budget for each turn. Between two turns, other work is evaluated and the process
+//! serves its connections. With a budget for each lease, a hundred leases that expire together would silence a store for seconds.
+
+use braid_proto::world;
+
+use crate::pipeline::Effect;
+use crate::pipeline::evaluate::Evaluator;
+use crate::pipeline::queue::Queued;
+use crate::pipeline::reign::Reign;
+
+/// No more work starts in a turn in which so many keys were read. If they are not cached, that takes some 30 ms.
+pub const TURN_KEYS: usize = 1_024;
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub struct Turns {
+    /// The keys that were read in this turn.
+    read: usize,
+    /// The id of the [`Effect::Resume`] that starts the next turn, if one is requested.
+    next: Option<u64>,
+    /// The ids of the work that is set aside until then, in order of arrival.
+    waiting: Vec<u64>,
+    /// The work that has used up this turn, and is not done. It continues after the others.
+    interrupted: Option<u64>,
+}
+
+impl Turns {
+    /// So many more keys were read.
+    pub fn count(&mut self, keys: usize) {
+        self.read += keys;
+    }
+
+    /// Whether no more keys may be read in this turn.
+    pub fn is_over(&self) -> bool {
+        self.next.is_some() || self.read >= world::limit(TURN_KEYS)
+    }
+}
+
+impl<R, W> Evaluator<'_, R, W> {
+    /// `head` has not started to read, and waits for the next turn.
+    pub fn await_turn(&mut self, head: Queued<R>) {
+        let id = self.set_aside_for_turn(head);
+        self.reign.turns.waiting.push(id);
+    }
+
+    /// `head` has read as much as one turn allows, and continues in the next.
+    pub fn interrupt(&mut self, head: Queued<R>) {
+        self.reign.turns.interrupted = Some(self.set_aside_for_turn(head));
+    }
+
+    fn set_aside_for_turn(&mut self, head: Queued<R>) -> u64 {
+        let id = self.lasting.next_id();
+        self.reign.queue.set_aside(head, id);
+        if self.reign.turns.next.is_none() {
+            self.reign.turns.next = Some(id);
+            self.effects.push(Effect::Resume { work: id });
+        }
+        id
+    }
+}
+
+impl<R, W> Reign<R, W> {
+    /// Starts the next turn, if this reign has requested it with the id `work`.
+    pub fn next_turn(&mut self, work: u64) {
+        if self.turns.next == Some(work) {
+            let Turns { waiting, interrupted, .. } = std::mem::take(&mut self.turns);
+            let again = waiting.into_iter().chain(interrupted).filter_map(|id| self.queue.take_aside(id)).collect();
+            self.queue.put_first(again);
+        }
+    }
+}
