@@ -213,7 +213,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 self.judge(head.to, region_response::Result::Error(error::LEASE_NOT_FOUND.into()));
             }
             LeaseWork::Revoke(_) | LeaseWork::Expire(_) | LeaseWork::Keys { .. } | LeaseWork::Detach(_)
-                if self.reign.turns.is_over() =>
+                if self.reign.turns.is_over() && !head.was_parked =>
             {
                 self.await_turn(head);
             }

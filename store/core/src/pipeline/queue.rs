@@ -29,6 +29,8 @@ pub struct Queued<R> {
     pub missing: Vec<i64>,
     /// Whether a bound was taken after it had arrived.
     pub is_bounded: bool,
+    /// Whether it has waited for a lock. Then it waits for no turn, or later locks could pass it every time (rule M2).
+    pub was_parked: bool,
     /// The keys of a lease that it has listed so far.
     pub listing: Option<Box<Listing>>,
 }
@@ -36,7 +38,7 @@ pub struct Queued<R> {
 impl<R> Queued<R> {
     /// The region's own work, for which nobody waits.
     pub fn own(work: Work) -> Self {
-        Self { to: None, work, epoch: None, missing: Vec::new(), is_bounded: false, listing: None }
+        Self { to: None, work, epoch: None, missing: Vec::new(), is_bounded: false, was_parked: false, listing: None }
     }
 }
 
@@ -147,7 +149,7 @@ impl<R> Queue<R> {
 
     /// Parks work until a lock that blocks its `accesses` is released.
     pub fn park(&mut self, queued: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
-        self.parked.push(Parked { queued, accesses });
+        self.parked.push(Parked { queued: Queued { was_parked: true, ..queued }, accesses });
     }
 
     /// Work that waits for locks to be released, in order of arrival.

@@ -74,9 +74,10 @@ impl Lease {
         self.deadline.saturating_sub(end(0, self.known()))
     }
 
-    /// The seconds that are left at `now`, if at least `lost_ms` of the known time have passed.
+    /// The seconds that are left at `now`, if at least `lost_ms` of the known time have passed. A lease that is due has one, because
+    /// its end may wait for a turn that this leader no longer gives.
     pub fn rest(&self, now: u64, lost_ms: u64) -> Option<i64> {
-        let is_live = !self.new && !self.is_ending();
+        let is_live = !self.new && !self.removed && !self.row.revoking;
         let rest = || (self.deadline.saturating_sub(now) / 1_000).max(1) as i64;
         (is_live && self.since().saturating_add(lost_ms) <= now).then(rest)
     }

@@ -20,8 +20,8 @@ pub struct Turns {
     next: Option<u64>,
     /// The ids of the work that is set aside until then, in order of arrival.
     waiting: Vec<u64>,
-    /// The work that has used up this turn, and is not done. It continues after the others.
-    interrupted: Option<u64>,
+    /// Work that has had its turn, and is not done. It continues after the others.
+    interrupted: Vec<u64>,
 }
 
 impl Turns {
@@ -45,12 +45,13 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// `head` has read as much as one turn allows, and continues in the next.
     pub fn interrupt(&mut self, head: Queued<R>) {
-        self.reign.turns.interrupted = Some(self.set_aside_for_turn(head));
+        let id = self.set_aside_for_turn(head);
+        self.reign.turns.interrupted.push(id);
     }
 
     fn set_aside_for_turn(&mut self, head: Queued<R>) -> u64 {
         let id = self.lasting.next_id();
-        self.reign.queue.set_aside(head, id);
+        self.reign.queue.set_aside(Queued { was_parked: false, ..head }, id);
         if self.reign.turns.next.is_none() {
             self.reign.turns.next = Some(id);
             self.effects.push(Effect::Resume { work: id });

@@ -204,6 +204,25 @@ fn all_leases_share_what_may_be_read_in_one_turn() {
     assert_eq!((script.answers().len(), script.effects.len()), (1, 0));
 }
 
+/// M2: otherwise a list that uses up a turn before it meets a lock would never be answered while transactions follow each other.
+#[test]
+fn work_that_has_waited_for_a_lock_waits_for_no_turn() {
+    let (mut script, keys) = with_many_keys();
+    script.applied.0.retain(|key, _| *key < keys[TURN_KEYS]);
+    let KeyRange { start, end } = KeyRange::single(keys[0].clone());
+    let (primary, ranges) = (Bytes::from_static(b"\x01elsewhere"), vec![LockRange { start, end, exclusive: true }]);
+    let request = LockRequest { primary, ranges, wait: true, ..LockRequest::default() };
+    let [first, second] = [1, 2].map(|low| TxnId { high: 1, low });
+    script.work(2, Work::Lock(LockRequest { txn: Some(first), ..request.clone() }));
+    script.work(3, LeaseWork::Keys { id: 7, close: false }.into());
+    script.work(4, Work::Lock(LockRequest { txn: Some(second), ..request }));
+    script.go_on(10);
+    assert_eq!(script.answered(3), None);
+    script.work(5, Work::Release(first));
+    script.go_on(10);
+    assert_eq!(script.answer(3), listed(keys[..TURN_KEYS].to_vec(), 10));
+}
+
 #[test]
 fn a_long_list_of_keys_lets_other_leases_go_first() {
     let (mut script, _) = with_many_keys();

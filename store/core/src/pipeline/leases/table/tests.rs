@@ -28,6 +28,13 @@ fn a_lease_ends_when_its_time_is_over_and_no_moment_earlier() {
 }
 
 #[test]
+fn the_next_leader_gives_no_new_time_to_a_lease_whose_end_is_not_written_yet() {
+    let mut table = granted(7, 60, 0);
+    assert_eq!(table.take_due(60 * SECOND), [7]);
+    assert_eq!(table.unrenewed(60 * SECOND), [(7, 1)]);
+}
+
+#[test]
 fn a_keep_alive_begins_its_time_anew() {
     let mut table = granted(7, 5, 0);
     assert_eq!(table.keep(7, 4 * SECOND), Keep::Alive(5));
