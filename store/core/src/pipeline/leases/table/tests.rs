@@ -28,13 +28,6 @@ fn a_lease_ends_when_its_time_is_over_and_no_moment_earlier() {
 }
 
 #[test]
-fn the_next_leader_gives_no_new_time_to_a_lease_whose_end_is_not_written_yet() {
-    let mut table = granted(7, 60, 0);
-    assert_eq!(table.take_due(60 * SECOND), [7]);
-    assert_eq!(table.unrenewed(60 * SECOND), [(7, 1)]);
-}
-
-#[test]
 fn a_keep_alive_begins_its_time_anew() {
     let mut table = granted(7, 5, 0);
     assert_eq!(table.keep(7, 4 * SECOND), Keep::Alive(5));
@@ -149,6 +142,8 @@ fn the_next_leader_knows_of_leases_that_nobody_has_renewed_for_a_third_of_their_
     let mut next = LeaseTable::load(vec![(7, StoredLease { remaining: 4, ..row(9) })], 5 * SECOND);
     assert_eq!(next.unrenewed(8 * SECOND), [(7, 2)]);
     assert_eq!(next.take_due(9 * SECOND + extension_ms()), [7]);
+    assert_eq!(next.unrenewed(10 * SECOND), [(7, 1)], "its end is not in the log yet");
+    next.set(1, 7, Some(StoredLease { revoking: true, ..row(9) }), Became::Revoking);
     assert_eq!(next.unrenewed(10 * SECOND), [], "it is ending");
     table.keep(7, 5 * SECOND);
     assert_eq!(table.unrenewed(6 * SECOND), []);
