@@ -9,6 +9,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use braid_proto::durable;
 use braid_tls::{Authority, Certificate, Pair, pem};
 
 use crate::args::roles::CertificatesArgs;
@@ -81,7 +82,9 @@ fn write(dir: &Path, name: &str, pair: &Pair) -> Result<()> {
             _ = fs::remove_file(&temporary);
             let mut new = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
             new.write_all(text.as_bytes())?;
-            fs::rename(&temporary, &path)
+            new.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            durable::sync_dir(dir)
         })();
         written.with_context(|| format!("cannot write {}", path.display()))?;
     }

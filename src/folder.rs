@@ -11,10 +11,10 @@
 //! `placement/src/planner/plan/missing_folders.rs` for stores and `placement/src/membership.rs` for members.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write as _};
-use std::os::unix::fs::DirBuilderExt;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use braid_proto::durable;
 use braid_store::Registered;
 use thiserror::Error;
 use tracing::info;
@@ -176,16 +176,6 @@ impl Folder {
     }
 }
 
-/// Replaces `file` in `folder` atomically: after a crash it has either the old content or the new.
-fn replace(folder: &Path, file: &str, temporary: &str, text: &str) -> io::Result<()> {
-    let temporary = folder.join(temporary);
-    let mut new = File::create(&temporary)?;
-    new.write_all(text.as_bytes())?;
-    new.sync_all()?;
-    fs::rename(&temporary, folder.join(file))?;
-    File::open(folder)?.sync_all()
-}
-
 /// Starting without an existing folder means a new store or a new cluster. If the name is a mistake, that would hide the right folder.
 fn refuse_mistyped(path: &Path) -> Result<(), FolderError> {
     match oddity(&path.to_string_lossy()) {
@@ -198,11 +188,7 @@ fn make(path: &Path) -> Result<(), FolderError> {
     if path.is_file() {
         return Err(FolderError::File(path.to_owned()));
     }
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|source| FolderError::Io {
-        what: "make",
-        path: path.to_owned(),
-        source,
-    })
+    durable::create_dir(path).map_err(|source| FolderError::Io { what: "make", path: path.to_owned(), source })
 }
 
 /// Refuses a folder with files of other programs. The log file of this process may already be in the folder.

@@ -49,7 +49,6 @@ mod recovery;
 mod roll;
 pub mod sequencer;
 mod service;
-mod small_file;
 pub mod state;
 mod users;
 

@@ -11,6 +11,7 @@ pub mod byte_size;
 pub mod certificate;
 pub mod check;
 pub mod clocks;
+pub mod durable;
 pub mod elections;
 pub mod error;
 pub mod etcd;

@@ -1,5 +1,5 @@
-//! Everything that a process takes from its machine, except the disk: time, randomness, connections, other threads. All code gets them
-//! here, so that a simulation, which runs a whole cluster in one thread and from one seed, can replace them.
+//! Everything that a process takes from its machine, except the engines: time, randomness, connections, other threads, syncs. All code gets
+//! them here, so that a simulation, which runs a whole cluster in one thread and from one seed, can replace them.
 //!
 //! ```text
 //!   raft host, store, placement, proxy ──► world ──┬─► the machine
@@ -12,6 +12,8 @@
 #![allow(clippy::disallowed_methods, reason = "this is where they are called")]
 
 use std::cell::RefCell;
+use std::fs::File;
+use std::io;
 use std::panic::Location;
 use std::rc::Rc;
 use std::sync::OnceLock;
@@ -37,6 +39,11 @@ pub trait Simulated {
 
     /// Connects when the connection is first used.
     fn connect_lazily(&self, endpoint: Endpoint) -> Channel;
+
+    /// See [`sync`].
+    fn sync(&self, file: &File) -> io::Result<()> {
+        file.sync_all()
+    }
 
     /// How long work on another thread takes, including the wait for that thread.
     fn delay(&self) -> Duration {
@@ -153,6 +160,14 @@ pub fn connect_lazily(endpoint: Endpoint) -> Channel {
         (None, Some(dial)) => dial.connect_lazily(endpoint),
         (None, None) => endpoint.connect_lazy(),
     }
+}
+
+/// Syncs a file, or the names in a folder. In a simulation, a power failure may undo whatever was not synced with this function.
+///
+/// # Errors
+/// The disk has failed.
+pub fn sync(file: &File) -> io::Result<()> {
+    here().map_or_else(|| file.sync_all(), |simulated| simulated.sync(file))
 }
 
 /// A limit on how much is done or stored at once. On a machine it is `usual`. A simulation may return a small one, so that a little data is

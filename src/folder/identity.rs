@@ -6,6 +6,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use braid_proto::durable;
 use braid_proto::id::{ClusterId, StoreId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -268,7 +269,7 @@ impl Identity {
     /// Writes the identity to `folder` atomically.
     pub fn write(&self, folder: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
-        super::replace(folder, IDENTITY_FILE, TEMPORARY_FILE, &format!("{HEADER}{text}"))
+        durable::replace(folder, IDENTITY_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
     }
 }
 

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use braid_host::transport::AddressBook;
+use braid_proto::durable;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
 use serde::{Deserialize, Serialize};
@@ -77,7 +78,7 @@ pub fn write(folder: &Path, roster: &Roster) -> io::Result<()> {
     let (cluster_id, token) = (Hex(roster.cluster_id.0), roster.token.clone());
     let stored = Stored { cluster_id, token, has_changed: roster.has_changed, members };
     let text = toml::to_string(&stored).map_err(io::Error::other)?;
-    super::replace(folder, MEMBERS_FILE, TEMPORARY_FILE, &format!("{HEADER}{text}"))
+    durable::replace(folder, MEMBERS_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
 }
 
 /// Writes down who the members are and where `book` has them, each time that changes, for as long as it is polled, and again where

@@ -1,12 +1,12 @@
 //! The state of a move that is kept between commands, in a separate folder.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::fs::{self, File, TryLockError};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use braid_proto::durable;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
@@ -98,7 +98,7 @@ impl Notes {
     pub fn open(folder: &Path) -> Result<Self> {
         let failed = || format!("cannot use {}", folder.display());
         // A snapshot contains all data in plain text.
-        DirBuilder::new().recursive(true).mode(0o700).create(folder).with_context(failed)?;
+        durable::create_dir(folder).with_context(failed)?;
         let lock = File::options().create(true).append(true).open(folder.join(LOCK)).with_context(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
@@ -170,16 +170,8 @@ impl Notes {
     /// Writes the notes to disk atomically.
     pub fn write(&mut self) -> Result<()> {
         let Some(said) = &self.said else { return Ok(()) };
-        let (place, next) = (self.path(NOTES), self.path("migration.next"));
-        let written = || -> Result<()> {
-            let mut file = File::create(&next)?;
-            file.write_all(&serde_json::to_vec_pretty(said)?)?;
-            file.sync_all()?;
-            fs::rename(&next, &place)?;
-            File::open(&self.folder)?.sync_all()?;
-            Ok(())
-        };
-        written().with_context(|| format!("cannot write {}", place.display()))?;
+        let written = durable::replace(&self.folder, NOTES, "migration.next", &serde_json::to_vec_pretty(said)?);
+        written.with_context(|| format!("cannot write {}", self.path(NOTES).display()))?;
         self.written = Instant::now();
         Ok(())
     }

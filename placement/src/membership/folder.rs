@@ -6,15 +6,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use braid_proto::durable;
 use braid_proto::pb::{MemberFolder, MemberResponse, StoredMember};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::small_file;
-
 /// The file with the [`StoredMember`].
 const FILE: &str = "MEMBER";
+const TEMPORARY_FILE: &str = "MEMBER.tmp";
 
 /// A member's folder. Methods that change it block on the disk, and the change is durable when they return.
 pub struct OwnFolder {
@@ -32,12 +32,12 @@ impl OwnFolder {
     /// # Errors
     /// The record cannot be read or written, or is damaged.
     pub fn open(dir: &Path, member: u64, drawn: u64) -> io::Result<Self> {
-        fs::create_dir_all(dir)?;
+        durable::create_dir(dir)?;
         let stored = match fs::read(dir.join(FILE)) {
             Ok(bytes) => StoredMember::decode(&bytes[..]).map_err(io::Error::other)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let new = StoredMember { token: drawn, ..Default::default() };
-                small_file::replace(dir, FILE, &new.encode_to_vec())?;
+                durable::replace(dir, FILE, TEMPORARY_FILE, &new.encode_to_vec())?;
                 new
             }
             Err(error) => return Err(error),
@@ -121,7 +121,7 @@ impl OwnFolder {
         let mut new = stored.clone();
         change(&mut new);
         if new != *stored {
-            small_file::replace(&self.dir, FILE, &new.encode_to_vec())?;
+            durable::replace(&self.dir, FILE, TEMPORARY_FILE, &new.encode_to_vec())?;
             *stored = new;
         }
         Ok(())

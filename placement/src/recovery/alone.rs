@@ -13,6 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use braid_host::{Host, LEAP, PeerHandle};
+use braid_proto::durable;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, OpenWindow, PlacementCommand, RegionEpoch, Roll};
 use bytes::Bytes;
@@ -24,7 +25,6 @@ use crate::error::PlacementError;
 use crate::leader::Shared;
 use crate::machine::REGION;
 use crate::roll::change;
-use crate::small_file;
 use crate::state::{IDS_MAX, State};
 
 /// Contains [`WANTED`] or [`DONE`].
@@ -49,7 +49,7 @@ pub fn want(dir: &Path) -> io::Result<bool> {
     if read(dir)?.as_deref() == Some(DONE) {
         return Ok(false);
     }
-    small_file::replace(dir, FILE, WANTED.as_bytes())?;
+    write(dir, WANTED)?;
     Ok(true)
 }
 
@@ -94,7 +94,7 @@ pub(crate) async fn fulfil(shared: &Shared, host: &Host, dir: &Path) -> Result<(
             "this member is now the only one of placement's group; the folders of the others must not be used again"
         );
     }
-    small_file::replace(dir, FILE, DONE.as_bytes()).map_err(failed)
+    write(dir, DONE).map_err(failed)
 }
 
 /// Whether the member is the only one of its group. An earlier start may have ended right after that was decided. Then the decision is in
@@ -184,6 +184,10 @@ fn keep_only(roll: &mut Roll, member: u64) {
     }
 }
 
+fn write(dir: &Path, word: &str) -> io::Result<()> {
+    durable::replace(dir, FILE, &format!("{FILE}.tmp"), word.as_bytes())
+}
+
 #[cfg(test)]
 mod tests {
     use braid_proto::id::StoreId;
@@ -214,7 +218,7 @@ mod tests {
         assert!(want(dir).expect("written") && want(dir).expect("written"), "the first start was interrupted");
         forget(dir).expect("read");
         assert_eq!(read(dir).expect("read").as_deref(), Some(WANTED), "it has not been done yet");
-        small_file::replace(dir, FILE, DONE.as_bytes()).expect("written");
+        write(dir, DONE).expect("written");
         assert!(!want(dir).expect("read"), "the flag was not removed");
         forget(dir).expect("removed");
         assert!(want(dir).expect("written"), "the flag was removed and set again");

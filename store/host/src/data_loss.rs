@@ -27,6 +27,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use braid_proto::durable::{self, sync_dir};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Peer, Region};
 use braid_rows::{WriteBatch, WriteOptions};
@@ -38,7 +39,6 @@ use crate::config::HostConfig;
 use crate::error::{OpenError, fatal};
 use crate::meta::{CF_HOST, Key, PeerState, RegionState};
 use crate::recover::open_db;
-use crate::snapshot::sync_dir;
 
 mod again;
 pub(crate) mod notes;
@@ -231,7 +231,7 @@ pub(crate) fn finish(dir: &Path) -> io::Result<()> {
         return if takes_back && !dir.join("kv").exists() { take_back(dir) } else { Ok(()) };
     }
     if new.join("kv").exists() {
-        fs::create_dir_all(&lost)?;
+        durable::create_dir(&lost)?;
         for part in PARTS {
             let (from, to) = (dir.join(part), lost.join(part));
             if from.exists() && !to.exists() {

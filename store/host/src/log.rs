@@ -9,8 +9,9 @@ use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::{fs, thread};
+use std::thread;
 
+use braid_proto::durable;
 use raft::eraftpb::Entry;
 use raft_engine::{Command, Config, Engine, Error as EngineError, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 use thiserror::Error;
@@ -154,7 +155,7 @@ impl EngineLog {
     /// torn and never acknowledged is ignored. With `lenient`, everything at the end that cannot be read is ignored.
     pub fn open(dir: &Path, purge_bytes: u64, lenient: bool) -> Result<Arc<Self>, Unopened> {
         let io = |error| Unopened::Failed(OpenError::io(dir, error));
-        fs::create_dir_all(dir).map_err(io)?;
+        durable::create_dir(dir).map_err(io)?;
         let disk = Disk::new(dir, lenient).map_err(io)?;
         let target_file_size = (purge_bytes / 8).clamp(1 << 20, 64 << 20);
         let purge_bytes = purge_bytes.max(target_file_size);

@@ -12,6 +12,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use braid_proto::durable;
 use braid_proto::id::StoreId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Domain, Peer, Region};
@@ -28,7 +29,7 @@ use crate::log::{EngineLog, LogOp, LogStore, LogWrite, Unopened};
 use crate::memory::MemoryDisk;
 use crate::merge::Frozen;
 use crate::meta::{ApplyState, CF_HOST, FORMAT, Ident, Key, PeerState, RaftState, RegionState};
-use crate::snapshot::{replace_data, sync_dir, write_normal};
+use crate::snapshot::{replace_data, write_normal};
 
 mod checks;
 
@@ -51,8 +52,7 @@ pub fn is_used(dir: &Path) -> bool {
 /// # Errors
 /// The folder cannot be written to.
 pub fn begin_use(dir: &Path) -> std::io::Result<()> {
-    fs::create_dir_all(dir.join("log"))?;
-    sync_dir(dir)
+    durable::create_dir(&dir.join("log"))
 }
 
 /// The host's own folder, opened and repaired.
@@ -93,7 +93,7 @@ enum Look {
 pub(crate) fn open(config: &HostConfig, machine: &dyn StateMachine) -> Result<Opened, OpenError> {
     let dir = &config.dir;
     let io = |error| OpenError::io(dir, error);
-    fs::create_dir_all(dir).map_err(io)?;
+    durable::create_dir(dir).map_err(io)?;
     let lock = lock(dir)?;
     let fresh = check_ident(config)?;
     data_loss::finish(dir).map_err(io)?;
@@ -132,7 +132,7 @@ fn go_on(
     let Engines { db, log, states } = engines;
     log.trust().map_err(|error| OpenError::io(&dir.join("log"), error))?;
     let snap_dir = dir.join("snap");
-    fs::create_dir_all(&snap_dir).map_err(|error| OpenError::io(&snap_dir, error))?;
+    durable::create_dir(&snap_dir).map_err(|error| OpenError::io(&snap_dir, error))?;
     machine.opened(&db).map_err(|why| OpenError::damaged(dir, why))?;
     let missed: Vec<(Region, Peer)> = states.iter().filter_map(|(_, state)| data_loss::missed(state)).collect();
     let recovery = Recovery { dir, db: &db, log: &*log, machine, snap_dir: &snap_dir, accepts };
@@ -332,14 +332,8 @@ fn write_ident(config: &HostConfig) -> Result<(), OpenError> {
     let body = ident(config).encode_to_vec();
     let mut bytes = crc32fast::hash(&body).to_le_bytes().to_vec();
     bytes.extend(body);
-    let (path, temporary) = (config.dir.join("IDENT"), config.dir.join("IDENT.new"));
-    let write = || -> std::io::Result<()> {
-        fs::write(&temporary, &bytes)?;
-        File::open(&temporary)?.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        crate::snapshot::sync_dir(&config.dir)
-    };
-    write().map_err(|error| OpenError::io(&path, error))
+    let written = durable::replace(&config.dir, "IDENT", "IDENT.new", &bytes);
+    written.map_err(|error| OpenError::io(&config.dir.join("IDENT"), error))
 }
 
 /// Opens or creates the database in `dir`.

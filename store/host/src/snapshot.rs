@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
+use braid_proto::durable::sync_dir;
 use braid_proto::pb::{Region, SnapshotFile, SnapshotManifest};
 use braid_rows::{DB, Options, RawRows, ReadOptions, WriteBatch, WriteOptions};
 use crossbeam_channel::Receiver;
@@ -236,11 +237,6 @@ pub fn checksum(path: &Path) -> std::io::Result<u32> {
             read => hasher.update(&buffer[..read]),
         }
     }
-}
-
-/// Syncs the names of the files in `dir`, but not their content, so that they survive a power failure.
-pub(crate) fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    fs::File::open(dir)?.sync_all()
 }
 
 /// Step 1: makes the decision to replace the region's data durable. This also ends the peers of regions that it has absorbed.

@@ -57,6 +57,8 @@ pub struct Book {
     pub servers: u64,
     /// The process that has only a proxy, if there is one.
     pub separate_proxy: Option<Address>,
+    /// The server that has no proxy, if there is one. Its clients use the separate proxy.
+    pub bare: Option<Address>,
     /// The server that most clients use; `None`: they are spread evenly.
     pub favourite: Option<Address>,
     /// Whether entries may be applied so late that leaders do not answer in time.
@@ -82,12 +84,21 @@ impl Book {
     /// Draws one of the processes that serve clients.
     fn any_proxy(&self, random: &mut Random) -> Address {
         let drawn = 1 + random.below(self.servers + u64::from(self.separate_proxy.is_some()));
-        self.separate_proxy.filter(|_| drawn > self.servers).unwrap_or(drawn)
+        self.proxy_of(drawn)
+    }
+
+    /// The process that serves the clients of `server`.
+    fn proxy_of(&self, server: Address) -> Address {
+        self.separate_proxy.filter(|_| server > self.servers || self.bare == Some(server)).unwrap_or(server)
+    }
+
+    fn connect_at(&self, server: Address) -> Channel {
+        connect_to(&name(self.proxy_of(server)))
     }
 
     fn connect(&self, random: &mut Random) -> Channel {
         let any = self.any_proxy(random);
-        connect_to(&name(self.favourite.filter(|_| random.below(4) > 0).unwrap_or(any)))
+        self.connect_at(self.favourite.filter(|_| random.below(4) > 0).unwrap_or(any))
     }
 
     /// Sends `requests` requests, whatever the responses are, and rests in between.

@@ -9,20 +9,24 @@ use std::panic;
 use std::sync::Arc;
 
 use braid_host::memory::MemoryDisk;
+use braid_judges::Random;
 use braid_store::engine::{EVENTS, StoredKey};
 
-use crate::computers;
 use crate::net::{self, Address};
-use crate::server::name;
+use crate::server::{Folder, name};
+use crate::{computers, files};
 
 /// Counters that a host increments when it begins work that its next start has to finish: installing a raft snapshot, destroying a peer.
 /// The work takes only a few writes, so a crash at a random write almost never interrupts it.
 pub const CUES: [&str; 2] = ["braid_raft_snapshots_received_total", "braid_raft_peers_destroyed_total"];
 
+/// Stands for the small files, which are on neither of a folder's disks. The moments before and after a sync count as their writes.
+pub const FILES: usize = 2;
+
 /// Which write is a process's last one.
 #[derive(Clone, Copy, Debug)]
 pub struct Last {
-    /// The index of the folder's disk that makes the write.
+    /// The index of the folder's disk that makes the write, or [`FILES`].
     pub disk: usize,
     /// One of [`CUES`]: writes count only after the process has incremented it. `None`: they count at once.
     pub after: Option<&'static str>,
@@ -34,9 +38,17 @@ pub struct Last {
     pub kept: u64,
 }
 
+impl Last {
+    /// Draws a moment at which small files are synced. A first start has some twenty of these, and a raft snapshot ten.
+    pub fn of_files(random: &mut Random) -> Self {
+        let (writes, kept) = (1 + random.below(24), [0, 500, 1_000][random.below(3) as usize]);
+        Self { disk: FILES, after: None, writes, synced: false, kept }
+    }
+}
+
 /// A process whose last write is chosen.
 struct Armed {
-    disks: [MemoryDisk; 2],
+    folder: Folder,
     last: Last,
 }
 
@@ -58,10 +70,14 @@ pub fn forgotten() -> Vec<String> {
     FORGOTTEN.take()
 }
 
-/// Ends the process of `computer`, or cuts its power. `kept` gets the number of a disk's unsynced writes, and returns how many survive.
-pub fn end(computer: Address, disks: &[MemoryDisk; 2], kept: &mut dyn FnMut(usize) -> usize) {
+/// Ends the process of `computer`. With `power`, its machine loses power: that function gets the number of a disk's unsynced writes, and
+/// returns how many survive.
+pub fn end(computer: Address, folder: &Folder, mut power: Option<&mut dyn FnMut(usize) -> usize>) {
+    let Folder { dir, disks, .. } = folder;
+    let mut random = Random::new(computers::elapsed().as_millis() as u64, 18_000 + computer);
+    files::end(dir, power.is_some().then_some(&mut random));
     let before = compacted(&disks[1]);
-    disks.iter().for_each(|disk| disk.end(kept));
+    disks.iter().for_each(|disk| disk.end(&mut |writes| power.as_mut().map_or(writes, |kept| kept(writes))));
     let after = compacted(&disks[1]);
     if after < before {
         let text =
@@ -77,12 +93,24 @@ fn compacted(store: &MemoryDisk) -> i64 {
     found.and_then(|(_, floor)| Some(i64::from_be_bytes(*floor.first_chunk()?))).unwrap_or_default()
 }
 
-/// Makes the process of `computer`, which has these disks, crash after its `last` write.
-pub fn arm(computer: Address, disks: &[MemoryDisk; 2], last: Last) {
-    for (number, disk) in disks.iter().enumerate() {
+/// Makes the process of `computer`, which uses `folder`, crash after its `last` write. So does its next process, if this one ends earlier.
+pub fn arm(computer: Address, folder: Folder, last: Last) {
+    for (number, disk) in folder.disks.iter().enumerate() {
         disk.watch(Arc::new(move |synced| written(computer, number, synced)));
     }
-    ARMED.with_borrow_mut(|armed| _ = armed.insert(computer, Armed { disks: disks.clone(), last }));
+    ARMED.with_borrow_mut(|armed| _ = armed.insert(computer, Armed { folder, last }));
+}
+
+/// The current computer is about to sync a small file, or has just done so.
+pub fn syncs_file() {
+    if let Some(computer) = computers::current() {
+        written(computer, FILES, true);
+    }
+}
+
+/// The folder of `computer` is replaced, so a planned crash no longer applies.
+pub fn changes_folder(computer: Address) {
+    ARMED.with_borrow_mut(|armed| _ = armed.remove(&computer));
 }
 
 /// Notes that the current computer has incremented `counter`.
@@ -119,8 +147,9 @@ fn written(computer: Address, disk: usize, synced: bool) {
         true => armed.remove(&computer),
         false => None,
     });
-    if let Some(Armed { disks, last }) = ends {
-        end(computer, &disks, &mut |unsynced| (unsynced as u64 * last.kept).div_ceil(1_000) as usize);
+    if let Some(Armed { folder, last }) = ends {
+        let mut kept = |unsynced| (unsynced as u64 * last.kept).div_ceil(1_000) as usize;
+        end(computer, &folder, (last.kept < 1_000).then_some(&mut kept));
         net::silence(computer);
         ENDED.with_borrow_mut(|ended| ended.push(computer));
         // This is not a failure, so the panic hook is skipped.

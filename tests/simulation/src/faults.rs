@@ -88,6 +88,8 @@ pub enum Kind {
     Midway,
     /// Its process ends, or it loses power, while its store installs a raft snapshot or destroys a peer.
     Interrupt,
+    /// Its process ends, or it loses power, before or after it syncs a small file.
+    Sync,
     /// It is stopped like `braid server` by a signal, and hands over what it leads. Never combined with other faults.
     Stop,
 }
@@ -167,6 +169,7 @@ impl Faults {
             kinds.extend(ALWAYS);
         }
         kinds.extend(setup.interrupts.then_some(Kind::Interrupt));
+        kinds.extend(setup.file_crashes.then_some(Kind::Sync));
         if let Some(only) = setup.only {
             kinds = vec![only];
         }
@@ -184,6 +187,25 @@ impl Faults {
             outage: setup.outage,
             outage_ends: Duration::ZERO,
             dealt: 0,
+        }
+    }
+
+    /// Makes some servers crash while they write their first files, if `setup` has such crashes.
+    pub fn before_first_start(setup: &Setup, machines: &[Arc<Machine>]) {
+        let mut random = Random::new(setup.seed, 19_000);
+        for machine in machines.iter().filter(|_| setup.file_crashes) {
+            if random.below(2) == 0 {
+                crash::arm(machine.number, machine.folder.lock().clone(), Last::of_files(&mut random));
+            }
+        }
+    }
+
+    /// Starts the servers again that have crashed before the cluster's first response.
+    pub fn restart_early(&mut self, mut on: Struck<'_, '_>) {
+        for server in crash::ended() {
+            self.dealt += 1;
+            on.bury(server);
+            on.start(server);
         }
     }
 
@@ -218,12 +240,12 @@ impl Faults {
         let (due, later) = std::mem::take(&mut self.planned).into_iter().partition(|away| began + away.from <= now);
         self.planned = later;
         for Away { server, to, .. } in due {
-            on.kill(server, |writes| writes);
+            on.kill(server, None);
             let trouble = on.lose_folder(server, self.dealt);
             self.add(began + to, trouble);
         }
         for (_, server) in self.restarts.extract_if(.., |(at, _)| began + *at <= now) {
-            on.kill(server, |writes| writes);
+            on.kill(server, None);
             on.start(server);
         }
         if let Some(outage) = self.outage.take_if(|outage| began + outage.from <= now) {
@@ -277,19 +299,24 @@ impl Faults {
             Kind::Stop => Some(on.stop(server)),
             Kind::Midway => {
                 let (disk, writes, synced) = (random.below(2) as usize, 1 + random.below(30), random.below(2) == 0);
-                crash::arm(server, &on.folder(server).disks, Last { disk, after: None, writes, synced, kept });
+                crash::arm(server, on.folder(server), Last { disk, after: None, writes, synced, kept });
                 self.dealt += 1;
                 None
             }
             Kind::Interrupt => {
                 let (after, writes) = (Some(CUES[random.below(CUES.len() as u64) as usize]), 1 + random.below(4));
-                crash::arm(server, &on.folder(server).disks, Last { disk: 1, after, writes, synced: false, kept });
+                crash::arm(server, on.folder(server), Last { disk: 1, after, writes, synced: false, kept });
+                self.dealt += 1;
+                None
+            }
+            Kind::Sync => {
+                crash::arm(server, on.folder(server), Last::of_files(random));
                 self.dealt += 1;
                 None
             }
             _ => {
-                let power = kind == Kind::Power;
-                on.kill(server, |writes| if power { random.below(writes as u64 + 1) as usize } else { writes });
+                let mut kept = |writes| random.below(writes as u64 + 1) as usize;
+                on.kill(server, (kind == Kind::Power).then_some(&mut kept));
                 Some(if kind == Kind::Folder { on.lose_folder(server, self.dealt) } else { Trouble::Down(server) })
             }
         }
@@ -348,7 +375,7 @@ impl Faults {
             if self.troubles.iter().any(|(_, trouble)| trouble.affects(server)) {
                 continue;
             }
-            on.kill(server, |writes| writes);
+            on.kill(server, None);
             let length = match place < outage.left {
                 true => Duration::from_millis(self.random.below(500)),
                 false => outage.length.mul_f64(0.5 + self.random.below(500) as f64 / 1_000.0),
@@ -412,7 +439,7 @@ impl Struck<'_, '_> {
     fn bury_stopped(&mut self, server: Address) -> bool {
         let has_stopped = self.machines[server as usize - 1].has_stopped.swap(false, Ordering::Relaxed);
         if has_stopped {
-            crash::end(server, &self.folder(server).disks, &mut |writes| writes);
+            crash::end(server, &self.folder(server), None);
             self.computers.kill(server);
         }
         has_stopped
@@ -436,14 +463,15 @@ impl Struck<'_, '_> {
         self.computers.start(server);
     }
 
-    /// Kills a server. `kept` gets the number of writes that were not synced, and returns how many survive.
-    fn kill(&mut self, server: Address, mut kept: impl FnMut(usize) -> usize) {
-        crash::end(server, &self.folder(server).disks, &mut kept);
+    /// Kills a server, or cuts its `power` (see [`crash::end`]).
+    fn kill(&mut self, server: Address, power: Option<&mut dyn FnMut(usize) -> usize>) {
+        crash::end(server, &self.folder(server), power);
         self.bury(server);
     }
 
     /// Starts a server that is down with an empty folder, whose name ends in `number`.
     fn lose_folder(&mut self, server: Address, number: u32) -> Trouble {
+        crash::changes_folder(server);
         let mut folder = self.machines[server as usize - 1].folder.lock();
         let empty = Folder::new(folder.dir.with_extension(number.to_string()));
         let right = std::mem::replace(&mut *folder, empty);
@@ -459,7 +487,8 @@ impl Struck<'_, '_> {
         for machine in self.machines.iter().filter(refused) {
             let Some(registered) = machine.folder.lock().registered else { continue };
             self.book.check_refusal(registered.store_id);
-            self.kill(machine.number, |writes| writes);
+            self.kill(machine.number, None);
+            crash::changes_folder(machine.number);
             let mut folder = machine.folder.lock();
             folder.lose_store(registered.store_id);
             drop(folder);
@@ -471,7 +500,7 @@ impl Struck<'_, '_> {
         match trouble {
             Trouble::Down(server) => self.start(server),
             Trouble::Stopping(server) => {
-                self.kill(server, |writes| writes);
+                self.kill(server, None);
                 self.start(server);
             }
             Trouble::Cut(way) => {
@@ -494,6 +523,7 @@ impl Struck<'_, '_> {
                 self.computers.thaw(server);
             }
             Trouble::Without(server, right) => {
+                crash::changes_folder(server);
                 self.computers.kill(server);
                 *self.machines[server as usize - 1].folder.lock() = right;
                 self.start(server);

@@ -20,6 +20,7 @@ mod clock;
 pub mod computers;
 mod crash;
 pub mod faults;
+mod files;
 mod holes;
 mod leases;
 pub mod machine;

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
 use std::panic::Location;
 use std::rc::Rc;
@@ -16,11 +17,9 @@ use rand::{RngCore, SeedableRng};
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 use tower::service_fn;
 
-use crate::clock;
-use crate::computers;
 use crate::net::{Address, Connection};
-use crate::server;
 use crate::setup::{MINUTE, Setup};
+use crate::{clock, computers, crash, files, server};
 
 /// The time at which a simulation begins: leases of earlier starts have long ended.
 const BEGIN_NANOS: u64 = 1_000_000_000_000;
@@ -109,6 +108,13 @@ impl Simulated for Machines {
 
     fn connect_lazily(&self, endpoint: Endpoint) -> Channel {
         endpoint.connect_with_connector_lazy(service_fn(dial))
+    }
+
+    fn sync(&self, file: &File) -> io::Result<()> {
+        crash::syncs_file();
+        files::sync(file)?;
+        crash::syncs_file();
+        Ok(())
     }
 
     /// Half of the time a thread is free at once. Occasionally the wait is long.

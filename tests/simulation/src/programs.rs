@@ -121,6 +121,7 @@ fn run_here(setup: Setup) -> Report {
         let machine = Arc::new(Machine {
             number,
             servers: SERVERS,
+            is_bare: false,
             cuts: setup.cuts.iter().map(|key| user_key(key)).collect(),
             folder: Mutex::new(Folder::new(dir.path().join(name(number)))),
             clock: None,
@@ -164,6 +165,7 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
         healed: Rc::default(),
         servers: SERVERS,
         separate_proxy: None,
+        bare: None,
         favourite: None,
         applies_late: false,
         scene: Rc::default(),

@@ -128,6 +128,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let book = start_clients(&mut computers, &setup);
     let machines = start_servers(&mut computers, &setup, dir.path());
     book.scene.set(machines.clone());
+    Faults::before_first_start(&setup, &machines);
     let (mut faults, mut leases) = (Faults::new(&setup), Leases::default());
     let troubles = TROUBLES + setup.outage.map_or(Duration::ZERO, |outage| outage.length);
     let look = |computers: &Computers<'_>| leases.look(computers, &machines);
@@ -169,6 +170,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
         Arc::new(Machine {
             number,
             servers: setup.servers,
+            is_bare: setup.bare_server() == Some(number),
             cuts: setup.cuts.iter().map(|key| user_key(key.as_bytes())).collect(),
             folder: Mutex::new(Folder::new(dir.join(name(number)))),
             clock: setup.drift.then(|| machine::rate(setup.seed, number)),
@@ -207,6 +209,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         healed: Rc::default(),
         servers: setup.servers,
         separate_proxy: setup.separate.then(|| setup.processes()),
+        bare: setup.bare_server(),
         favourite: setup.favourite,
         applies_late: setup.threads > Duration::from_millis(100),
         scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disks.first().map(|(slow, _)| *slow)))),
@@ -279,7 +282,10 @@ fn go_on(
             return Err(format!("clients still wait after {:?}", computers.elapsed()));
         }
         began = began.or(book.begun.borrow().then(|| computers.elapsed()));
-        let Some(began) = began else { continue };
+        let Some(began) = began else {
+            faults.restart_early(Struck { computers, machines, book });
+            continue;
+        };
         let done = *book.busy.borrow() == 0 && !faults.has_outage(computers.elapsed());
         let over = done || computers.elapsed() > began + troubles;
         faults.strike(Struck { computers, machines, book }, over);

@@ -32,10 +32,9 @@ use tonic::service::Routes;
 use tonic::transport::Server as GrpcServer;
 
 use crate::computers::Outcome;
-use crate::machine;
 use crate::net::{Address, Incoming};
 use crate::planted::{self, Bug};
-use crate::{slow_disk, work};
+use crate::{files, machine, slow_disk, work};
 
 /// Where placement's members listen.
 pub const PLACEMENT_PORT: u16 = 2380;
@@ -51,8 +50,10 @@ const CLUSTER: ClusterId = ClusterId(0xb4a1d);
 pub struct Machine {
     /// Its number, from 1 on.
     pub number: u64,
-    /// The number of whole servers in the cluster.
+    /// The number of members of placement's group.
     pub servers: u64,
+    /// Whether it has only its placement member.
+    pub is_bare: bool,
     /// Internal keys at which the first regions are split.
     pub cuts: Vec<Bytes>,
     /// Its current folder.
@@ -140,6 +141,7 @@ impl Machine {
         let raft = RaftService::new(CLUSTER, registry.clone());
 
         let folder = self.folder.lock().clone();
+        files::start(&folder.dir);
         let dirs = ["placement", &folder.store].map(|part| folder.dir.join(part));
         folder.disks.iter().zip(&dirs).for_each(|(disk, dir)| disk.mount(dir));
         let mut placement = None;
@@ -198,17 +200,17 @@ impl Machine {
         Ok(())
     }
 
-    /// Whether it is a whole server, with a member of placement's group. The separate store and proxy have the numbers after these.
+    /// Whether it has a member of placement's group. The separate store and proxy have the numbers after these.
     pub fn has_member(&self) -> bool {
         self.number <= self.servers
     }
 
     fn has_store(&self) -> bool {
-        self.number <= self.servers + 1
+        !self.is_bare && self.number <= self.servers + 1
     }
 
     fn has_proxy(&self) -> bool {
-        self.number != self.servers + 1
+        !self.is_bare && self.number != self.servers + 1
     }
 
     fn member_config(&self, dir: PathBuf) -> PlacementConfig {

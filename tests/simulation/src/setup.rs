@@ -82,6 +82,10 @@ pub struct Setup {
     pub slow_disks: Vec<(Address, Duration)>,
     /// Whether there are two more processes: one with only a store, and one with only a proxy.
     pub separate: bool,
+    /// Whether the last server then has only its placement member.
+    pub bare: bool,
+    /// Whether processes crash while they write small files, also at their first start.
+    pub file_crashes: bool,
     /// The bug that is planted in the servers.
     pub bug: Option<Bug>,
     /// The rule of `docs/protocol.md` that they break, on purpose.
@@ -142,6 +146,8 @@ impl Setup {
             interrupts: false,
             slow_disks: Vec::new(),
             separate: false,
+            bare: false,
+            file_crashes: false,
             bug: None,
             broken: None,
         };
@@ -182,6 +188,13 @@ impl Setup {
         let slow = (1 + random.below(self.servers), Duration::from_millis([60, 300][random.below(2) as usize]));
         self.slow_disks.extend((random.below(5) == 0).then_some(slow));
         self.separate = random.below(5) == 0;
+        self.bare = random.below(2) == 0;
+        self.file_crashes = random.below(5) == 0;
+    }
+
+    /// The server that has only its placement member, if there is one.
+    pub fn bare_server(&self) -> Option<Address> {
+        (self.separate && self.bare).then_some(self.servers)
     }
 
     /// The number of processes, including the separate store and proxy.
@@ -195,7 +208,7 @@ impl Setup {
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
-        Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, bug: Some(bug), ..calm }
+        Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, bug: Some(bug), ..calm }
     }
 
     /// Prefixes of the keys that clients use.

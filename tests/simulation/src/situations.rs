@@ -29,7 +29,7 @@ pub const RARE: [(Situation, &[&str]); 4] = [
 fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
     let calm = Setup { lists: false, small: false, threads: Duration::ZERO, late: None, favourite: None, ..calm };
-    let calm = Setup { slow_disks: Vec::new(), separate: false, ..calm };
+    let calm = Setup { slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
     Setup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
 }
 

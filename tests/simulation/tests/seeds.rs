@@ -90,7 +90,10 @@ fn two_of_five_servers_that_are_away_hold_up_only_who_needs_them() {
 
 #[test]
 fn equal_seeds_have_equal_traces() {
-    let traces = apart::results(&[6, 11, 6, 11], |seed| run(Setup::of(*seed)).trace.to_string());
+    let traces = apart::results(&[6, 11, 6, 11], |seed| {
+        let report = run(Setup::of(*seed));
+        format!("{} {:?}", report.trace, report.lasted)
+    });
     assert_eq!(traces[..2], traces[2..]);
     assert_ne!(traces[0], traces[1]);
 }

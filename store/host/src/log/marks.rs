@@ -16,9 +16,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use braid_proto::durable::sync_dir;
+use braid_proto::world;
 use parking_lot::Mutex;
-
-use crate::snapshot::sync_dir;
 
 /// Name of the file, in the log's folder. raft-engine ignores it.
 const FILE: &str = "SYNCED";
@@ -63,7 +63,7 @@ impl Marks {
         if store.metadata()?.len() < (2 * SECTOR) as u64 {
             // Written completely, so that marks never need more disk space.
             store.write_all_at(&[0; 2 * SECTOR], 0)?;
-            store.sync_all()?;
+            world::sync(&store)?;
             sync_dir(dir)?;
         }
         let mark = |queue: Queue| -> io::Result<Mutex<Mark>> {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use braid_proto::durable::sync_dir;
 use braid_proto::pb::{RaftFrame, SnapshotFile, SnapshotManifest};
 use braid_proto::world;
 use bytes::Bytes;
@@ -202,7 +203,7 @@ impl Folder {
                 expected.crc32
             )));
         }
-        open.file.sync_all().map_err(failed)?;
+        world::sync(&open.file).map_err(failed)?;
         self.current += 1;
         Ok(())
     }
@@ -213,7 +214,7 @@ impl Folder {
             self.complete()?;
         }
         let path = self.path.take().ok_or_else(|| Status::internal("the folder was given away twice"))?;
-        let synced = sync_folder(&path).and_then(|()| path.parent().map_or(Ok(()), sync_folder));
+        let synced = sync_dir(&path).and_then(|()| path.parent().map_or(Ok(()), sync_dir));
         if let Err(error) = synced {
             self.path = Some(path);
             return Err(failed(error));
@@ -230,8 +231,4 @@ impl Drop for Folder {
             tracing::warn!(path = %path.display(), %error, "cannot remove the folder of a failed snapshot");
         }
     }
-}
-
-fn sync_folder(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }

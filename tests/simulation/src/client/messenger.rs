@@ -8,9 +8,8 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use super::{Book, connect_to};
+use super::Book;
 use crate::computers::Outcome;
-use crate::server::name;
 
 /// Its client id in the record.
 const CLIENT: u32 = 600;
@@ -23,7 +22,7 @@ impl Book {
     /// Writes and reads in turn, until the main clients have finished.
     pub async fn relay(self, seed: u64) -> Outcome {
         let mut random = Random::new(seed, 16_000);
-        let servers: Vec<Channel> = (1..=self.servers).map(|server| connect_to(&name(server))).collect();
+        let servers: Vec<Channel> = (1..=self.servers).map(|server| self.connect_at(server)).collect();
         self.begins().await;
         let mut round = 0;
         while *self.busy.borrow() > 0 {

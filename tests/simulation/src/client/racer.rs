@@ -10,9 +10,8 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use tonic::transport::Channel;
 
-use super::{Book, connect_to};
+use super::Book;
 use crate::computers::Outcome;
-use crate::server::name;
 
 /// The first of their client ids in the record.
 const CLIENT: u32 = 500;
@@ -40,7 +39,7 @@ impl Book {
             let [key, other] = [0, 0].map(|_| KEYS[random.below(KEYS.len() as u64) as usize]);
             if random.below(4) == 0 {
                 let behind = self.scene.behind().filter(|_| random.below(2) == 0);
-                let channel = behind.map_or_else(|| self.connect(&mut random), |server| connect_to(&name(server)));
+                let channel = behind.map_or_else(|| self.connect(&mut random), |server| self.connect_at(server));
                 racers.iter_mut().for_each(|racer| racer.2 = channel.clone());
             }
             let all = racers.iter_mut().map(|(client, random, channel)| {

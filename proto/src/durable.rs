@@ -1,0 +1,41 @@
+//! Files and folders that survive a power failure. A file's content does once the file is synced, and its name once its folder is synced.
+//! The same holds for the name of a folder.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use crate::world;
+
+/// Syncs the names in `dir`, but not the content of its files.
+///
+/// # Errors
+/// It cannot be opened or synced.
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    world::sync(&File::open(dir)?)
+}
+
+/// Creates `dir` and the folders above it, as far as they are missing. Only the owner can enter them.
+///
+/// # Errors
+/// One of them cannot be created or synced.
+pub fn create_dir(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+    dir.ancestors().skip(1).take(missing).try_for_each(sync_dir)
+}
+
+/// Replaces the file `name` in `dir` atomically: after a crash it has the old content or the new, and `temporary` may be left.
+///
+/// # Errors
+/// It cannot be written or synced.
+pub fn replace(dir: &Path, name: &str, temporary: &str, content: &[u8]) -> io::Result<()> {
+    let temporary = dir.join(temporary);
+    let mut file = File::create(&temporary)?;
+    file.write_all(content)?;
+    world::sync(&file)?;
+    fs::rename(&temporary, dir.join(name))?;
+    sync_dir(dir)
+}
