@@ -179,7 +179,6 @@ fn plain_put(put: &PutRequest) -> anyhow::Result<()> {
 }
 
 fn plain_compare(compare: &Compare) -> anyhow::Result<()> {
-    ensure!(compare.range_end.is_empty(), "compares of ranges are not supported");
     ensure!(!matches!(compare.target_union, Some(TargetUnion::Lease(_))), "compares of leases are not supported");
     Ok(())
 }

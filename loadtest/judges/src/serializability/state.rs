@@ -174,26 +174,10 @@ impl State {
         ResponseOp { response }
     }
 
+    /// A compare must hold for every key in its range. A range without keys is compared like a missing key.
     fn holds(&self, compare: &Compare) -> bool {
-        let record = self.get(&compare.key);
-        let number = |of: fn(&KeyValue) -> i64| record.map_or(0, of);
-        let order = match &compare.target_union {
-            Some(TargetUnion::Version(version)) => number(|record| record.version).cmp(version),
-            Some(TargetUnion::CreateRevision(revision)) => number(|record| record.create_revision).cmp(revision),
-            Some(TargetUnion::ModRevision(revision)) => number(|record| record.mod_revision).cmp(revision),
-            // A missing key has no value, so no comparison with it holds.
-            Some(TargetUnion::Value(value)) => match record {
-                Some(record) => record.value.cmp(value),
-                None => return false,
-            },
-            Some(TargetUnion::Lease(_)) | None => return false,
-        };
-        match compare.result() {
-            CompareResult::Equal => order.is_eq(),
-            CompareResult::NotEqual => order.is_ne(),
-            CompareResult::Greater => order.is_gt(),
-            CompareResult::Less => order.is_lt(),
-        }
+        let mut found = self.within(&compare.key, &compare.range_end);
+        holds_for(compare, found.next()) && found.all(|record| holds_for(compare, Some(record)))
     }
 
     fn within(&self, key: &Bytes, range_end: &Bytes) -> impl Iterator<Item = &KeyValue> {
@@ -212,6 +196,28 @@ impl State {
 pub fn effect_of(events: &[Event]) -> Effect {
     let records = events.iter().filter_map(|event| Some((event.r#type(), event.kv.as_ref()?)));
     records.map(|(kind, kv)| (kv.key.clone(), (kind == EventType::Put).then(|| kv.clone()))).collect()
+}
+
+/// Whether a compare holds for one record, or for a missing key.
+fn holds_for(compare: &Compare, record: Option<&KeyValue>) -> bool {
+    let number = |of: fn(&KeyValue) -> i64| record.map_or(0, of);
+    let order = match &compare.target_union {
+        Some(TargetUnion::Version(version)) => number(|record| record.version).cmp(version),
+        Some(TargetUnion::CreateRevision(revision)) => number(|record| record.create_revision).cmp(revision),
+        Some(TargetUnion::ModRevision(revision)) => number(|record| record.mod_revision).cmp(revision),
+        // A missing key has no value, so no comparison with it holds.
+        Some(TargetUnion::Value(value)) => match record {
+            Some(record) => record.value.cmp(value),
+            None => return false,
+        },
+        Some(TargetUnion::Lease(_)) | None => return false,
+    };
+    match compare.result() {
+        CompareResult::Equal => order.is_eq(),
+        CompareResult::NotEqual => order.is_ne(),
+        CompareResult::Greater => order.is_gt(),
+        CompareResult::Less => order.is_lt(),
+    }
 }
 
 fn event(key: &Bytes, revision: i64, after: Option<KeyValue>, before: Option<KeyValue>) -> Event {

@@ -122,7 +122,7 @@ fn compare_text(compare: &Compare) -> String {
         Some(TargetUnion::Value(value)) => format!("value {sign} {}", value.escape_ascii()),
         Some(TargetUnion::Lease(_)) | None => "?".to_owned(),
     };
-    format!("{} {target}", compare.key.escape_ascii())
+    format!("{} {target}", keys(&compare.key, &compare.range_end))
 }
 
 fn answer_text(answer: &Answer) -> String {

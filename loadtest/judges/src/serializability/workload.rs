@@ -5,7 +5,8 @@
 //! - reads of one or many keys at old revisions;
 //! - transactions on one to four keys in different regions: compare-and-swap with a recent or an old state, compares with revisions that
 //!   are about to be assigned, writes together with deletes and reads of both;
-//! - transfers between accounts, whose sum never changes, and reads of all accounts.
+//! - transfers between accounts, whose sum never changes, and reads of all accounts;
+//! - with [`Generator::with_range_compares`], transactions that compare ranges over several regions, and then put, delete or read.
 //!
 //! There are a few keys under each prefix. The first prefixes are for keys that are created and deleted, the last third for accounts, which
 //! are never deleted.
@@ -99,6 +100,8 @@ pub struct Generator {
     purpose: Purpose,
     /// A request that follows from the last answer.
     next: Option<Request>,
+    /// Whether some transactions compare ranges.
+    range_compares: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -125,7 +128,14 @@ impl Generator {
             known: HashMap::new(),
             purpose: Purpose::Itself,
             next: None,
+            range_compares: false,
         }
+    }
+
+    /// Also draws transactions that compare ranges of keys. A seed then draws other requests than without them.
+    #[must_use]
+    pub fn with_range_compares(self) -> Self {
+        Self { range_compares: true, ..self }
     }
 
     /// The next request and its number.
@@ -184,6 +194,10 @@ impl Generator {
     }
 
     fn fresh(&mut self) -> Request {
+        // Without the option no number is drawn here, so that recorded seeds keep their requests.
+        if self.range_compares && self.random.below(8) == 0 {
+            return if self.random.below(4) == 0 { self.sweep() } else { self.guarded() };
+        }
         match self.random.below(100) {
             0..22 => {
                 let key = self.key();
@@ -265,6 +279,60 @@ impl Generator {
         }
         success.push(range_op(whole));
         Request::Txn(TxnRequest { success, ..TxnRequest::default() })
+    }
+
+    /// Compares the values in a range, which holds unless the range is empty, and deletes that range or a wider one without
+    /// `prev_kv`. A region may answer the compare with one key that stands for all, but the delete needs every key.
+    fn sweep(&mut self) -> Request {
+        use CompareResult::{Greater, Less, NotEqual};
+        let span = self.span();
+        // Every value starts with a digit.
+        let (result, value) = [(Greater, "!"), (Less, "~"), (NotEqual, "!")][self.random.below(3) as usize];
+        let value = TargetUnion::Value(Bytes::from_static(value.as_bytes()));
+        let compare = vec![compare_range(span.clone(), CompareTarget::Value, result, value)];
+        let prefixes = &self.keys.prefixes;
+        let all = range(prefixes[0].clone(), prefix_end(&prefixes[prefixes.len() - 1]));
+        let RangeRequest { key, range_end, .. } = if self.random.below(4) == 0 { all } else { span };
+        let success = vec![delete_op(DeleteRangeRequest { key, range_end, prev_kv: false })];
+        Request::Txn(TxnRequest { compare, success, failure: Vec::new() })
+    }
+
+    /// One or two compares of ranges that decide between puts, a delete and reads.
+    ///
+    /// No branch has two deletes: if answers are lost, the judge could not tell in which order a watch must show them.
+    fn guarded(&mut self) -> Request {
+        let count = 1 + self.random.below(2);
+        let compare: Vec<_> = (0..count).map(|_| self.range_compare()).collect();
+        let (success, failure) = match self.random.below(4) {
+            0 => (range_op(self.area()), range_op(self.area())),
+            1 => {
+                let RangeRequest { key, range_end, .. } = self.span();
+                let delete = delete_op(DeleteRangeRequest { key, range_end, prev_kv: self.coin() });
+                (delete, put_op(&self.key(), self.value(), self.coin()))
+            }
+            _ => {
+                let keys = self.some_keys(3);
+                return self.swap(compare, &keys);
+            }
+        };
+        Request::Txn(TxnRequest { compare, success: vec![success], failure: vec![failure] })
+    }
+
+    /// A compare of a range that often holds for some of its keys only.
+    fn range_compare(&mut self) -> Compare {
+        use CompareResult::{Equal, Greater, Less, NotEqual};
+        let result = [Equal, Greater, Less, NotEqual][self.random.below(4) as usize];
+        // A recent revision, one that a write in progress may get, or that of an empty range.
+        let recent = (self.newest + 3 - self.random.below(24).cast_signed()).max(0);
+        let revision = if self.random.below(6) == 0 { 0 } else { recent };
+        let (target, with) = match self.random.below(4) {
+            0 => (CompareTarget::Version, TargetUnion::Version(self.random.below(4).cast_signed())),
+            1 => (CompareTarget::Create, TargetUnion::CreateRevision(revision)),
+            2 => (CompareTarget::Mod, TargetUnion::ModRevision(revision)),
+            // Values start with the number of their client, so this one lies among them.
+            _ => (CompareTarget::Value, TargetUnion::Value(self.value())),
+        };
+        compare_range(self.span(), target, result, with)
     }
 
     fn transfer(&mut self) -> Request {
@@ -350,6 +418,11 @@ fn unchanged(key: &Bytes, revision: i64) -> Compare {
         range_end: Bytes::new(),
         target_union: Some(TargetUnion::ModRevision(revision)),
     }
+}
+
+fn compare_range(span: RangeRequest, target: CompareTarget, result: CompareResult, with: TargetUnion) -> Compare {
+    let RangeRequest { key, range_end, .. } = span;
+    Compare { result: result.into(), target: target.into(), key, range_end, target_union: Some(with) }
 }
 
 fn get_op(key: &Bytes) -> RequestOp {

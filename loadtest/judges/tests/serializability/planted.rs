@@ -146,6 +146,12 @@ fn a_wrong_compare_is_found() {
 }
 
 #[test]
+fn a_compare_of_only_the_first_key_of_a_range_is_found() {
+    let options = Options { range_compares: true, ..Options::default() };
+    must_find_one(Fault::FirstKeyOnly, &["wrong answer"], &[], &options);
+}
+
+#[test]
 fn an_old_revision_that_changed_is_found() {
     must_find(Fault::ForgottenHistory, "snapshot", &["stale read", "lost write"]);
 }

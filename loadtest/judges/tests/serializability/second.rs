@@ -91,7 +91,7 @@ fn consistent(history: &History) -> bool {
 /// Few clients and keys, so that the search ends soon.
 fn small(unanswered: u64) -> Options {
     let keys = (vec!["a/".to_owned(), "b/".to_owned()], 2);
-    Options { clients: 3, requests: 10, unanswered, holes: 0, keys, old_reads: 1 }
+    Options { clients: 3, requests: 10, unanswered, holes: 0, keys, old_reads: 1, range_compares: false }
 }
 
 /// Changes one thing in a history.

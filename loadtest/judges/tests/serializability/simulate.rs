@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
+use braid_judges::ranges::covers;
 use braid_judges::serializability::{Generator, History, Keys, Op, Outcome, State, missing};
 use braid_judges::{Answer, Moment, Random, Request};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
@@ -42,6 +43,8 @@ pub enum Fault {
     RefusedWrite,
     /// A transaction succeeds although a compare does not hold.
     WrongCompare,
+    /// Only the first key of a range is compared.
+    FirstKeyOnly,
     /// A read at an old revision shows the current state.
     ForgottenHistory,
     /// A transfer adds money.
@@ -61,12 +64,22 @@ pub struct Options {
     pub keys: (Vec<String>, u64),
     /// Reads of the whole store at old revisions at the end.
     pub old_reads: usize,
+    /// Whether some transactions compare ranges.
+    pub range_compares: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
         let prefixes = ["a/", "c/", "e/", "g/", "i/", "k/"].map(str::to_owned).to_vec();
-        Self { clients: 8, requests: 400, unanswered: 30, holes: 5, keys: (prefixes, 3), old_reads: 10 }
+        Self {
+            clients: 8,
+            requests: 400,
+            unanswered: 30,
+            holes: 5,
+            keys: (prefixes, 3),
+            old_reads: 10,
+            range_compares: false,
+        }
     }
 }
 
@@ -137,10 +150,14 @@ impl Server {
 /// Runs a simulation. `fault` happens at the first opportunity after a third of the requests.
 pub fn simulate(seed: u64, options: &Options, fault: Option<Fault>) -> Simulated {
     let keys = Keys::new(&options.keys.0, options.keys.1).expect("good keys");
+    let generator = |client| {
+        let generator = Generator::new(keys.clone(), seed, client, BASE);
+        if options.range_compares { generator.with_range_compares() } else { generator }
+    };
     let mut simulation = Simulation {
         random: Random::new(seed, 77),
         server: Server::new(),
-        clients: (0..options.clients).map(|client| Generator::new(keys.clone(), seed, client, BASE)).collect(),
+        clients: (0..options.clients).map(generator).collect(),
         ops: Vec::new(),
         doomed: Vec::new(),
         queue: BinaryHeap::new(),
@@ -402,6 +419,19 @@ impl Simulation<'_> {
                 let mut certain = txn.clone();
                 certain.compare.clear();
                 Some(server.handle(&Request::Txn(certain)))
+            }
+            Fault::FirstKeyOnly if answered => {
+                let Request::Txn(mut txn) = request.clone() else { return None };
+                for compare in &mut txn.compare {
+                    let first = server.state.records().find(|it| covers(&compare.key, &compare.range_end, &it.key));
+                    if let Some(first) = first {
+                        compare.key = first.key.clone();
+                        compare.range_end = Bytes::new();
+                    }
+                }
+                let narrowed = Request::Txn(txn);
+                let (_, shown) = server.clone().handle(&narrowed);
+                (shown != answer).then(|| server.handle(&narrowed))
             }
             Fault::ForgottenHistory if answered => {
                 let Request::Range(range) = request else { return None };

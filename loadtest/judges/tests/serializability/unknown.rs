@@ -2,8 +2,10 @@
 
 use braid_judges::serializability::{History, Op, Outcome, Verdict, check, missing};
 use braid_judges::{Answer, Moment, Request};
+use braid_proto::etcd::etcdserverpb::compare::{CompareResult, TargetUnion};
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
+use super::compares::delete_if;
 use super::simulate::Server;
 
 /// Builds a history by hand: the test decides what the server does and what the clients know.
@@ -120,6 +122,20 @@ fn a_delete_explains_only_what_was_seen_after_it_was_sent() {
     story.answered(put("k", "1")).silently(&delete("k")).answered(put("k", "2")).unanswered(delete("k"));
     story.unanswered(delete("k")).silently(&delete("k"));
     assert_eq!(story.properties(), ["lost write"]);
+}
+
+#[test]
+fn an_unknown_transaction_happens_only_where_its_compare_holds_for_the_whole_range() {
+    let below = |value: &'static str| delete_if(["k", "m"], CompareResult::Less, TargetUnion::Value(value.into()));
+    // The compare does not hold for l when the transaction is sent, but later it does.
+    let mut story = Story::new();
+    story.answered(put("k", "1")).answered(put("l", "7")).unanswered(below("5")).answered(put("l", "2"));
+    let verdict = story.silently(&below("5")).verdict();
+    assert_eq!((verdict.violations.len(), verdict.unknown_done), (0, 1));
+    // The server deletes both keys although the compare holds only for the first.
+    let mut story = Story::new();
+    story.answered(put("k", "1")).answered(put("l", "7")).unanswered(below("5"));
+    assert_eq!(story.silently(&below("9")).properties(), ["lost write"]);
 }
 
 #[test]
