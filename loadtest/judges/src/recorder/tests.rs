@@ -197,6 +197,16 @@ fn leases_end_whole_and_in_time() {
 }
 
 #[test]
+fn a_lease_may_outlive_a_delete_of_its_keys_whose_answer_was_lost() {
+    let mut story = lease(10, &[]);
+    let both: Request = DeleteRangeRequest { key: "a".into(), range_end: "c".into(), prev_kv: false }.into();
+    story.record.asks(2, story.now(), both.clone());
+    story.by_itself(&both);
+    story.does(leased("a", "3")).by_itself(&Request::delete("a"));
+    story.finds(&[]);
+}
+
+#[test]
 fn a_lease_that_is_alive_is_found() {
     let mut story = Story::new();
     story.record.leased(LEASE, story.now(), story.now(), Duration::from_secs(10));

@@ -45,6 +45,11 @@ impl<'a> Ends<'a> {
         state.records().find(|record| record.lease == lease && !effect.contains_key(&record.key))
     }
 
+    /// Whether a change deletes all the keys that the end of `lease` must delete.
+    pub fn may_be_end(&self, lease: i64, state: &State, revision: i64, effect: &Effect) -> bool {
+        Self::left(lease, state, effect).is_none() || self.may_leave_out(lease, revision)
+    }
+
     /// Records that a lease has ended. Returns what is wrong with that, if anything.
     pub fn ends(&mut self, lease: i64, state: &State, revision: i64, effect: &Effect) -> Option<Violation> {
         self.ended.insert(lease, revision);

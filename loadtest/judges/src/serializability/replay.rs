@@ -224,6 +224,13 @@ impl Replay<'_> {
     fn unexplained(&mut self, revision: i64, effect: &Effect) -> Option<usize> {
         let lease = Ends::lease_of(&self.state, effect);
         let due = lease.filter(|&lease| self.ends.is_due(lease, revision));
+        // If both the end of a lease and a request explain the change, the lease may still be alive, and the request may still happen.
+        if due.is_some_and(|lease| self.ends.may_be_end(lease, &self.state, revision, effect))
+            && self.unknowns.may_have_caused(&mut self.state, revision, effect)
+        {
+            self.blame.changed(revision, effect, None);
+            return None;
+        }
         // A change that leaves some keys of a lease was more likely a client's delete.
         let writer = match due.filter(|&lease| Ends::left(lease, &self.state, effect).is_none()) {
             Some(_) => None,

@@ -35,14 +35,16 @@ impl<'a> Unknowns<'a> {
             Some(_) => Vec::new(),
             None => self.unknown.clone(),
         };
-        let fits = |&op: &usize| {
-            let unknown = self.history.ops[op].outcome == Outcome::Unknown && self.floors[op].revision < revision;
-            unknown && state.effect_of(&self.history.ops[op].request, revision) == *effect
-        };
-        let candidates: Vec<usize> = possible.into_iter().filter(fits).collect();
+        let candidates: Vec<usize> =
+            possible.into_iter().filter(|&op| self.fits(op, state, revision, effect)).collect();
         let Some(&first) = candidates.first() else { return Err(self.explain(state, revision, effect, &writers)) };
         self.found.push((revision, candidates));
         Ok(first)
+    }
+
+    /// Whether any request may have caused a change. Records nothing.
+    pub fn may_have_caused(&self, state: &mut State, revision: i64, effect: &Effect) -> bool {
+        self.unknown.iter().any(|&op| self.fits(op, state, revision, effect))
     }
 
     /// Assigns a separate request to every revision. Returns the number of requests, and a violation for each revision without one.
@@ -61,6 +63,12 @@ impl<'a> Unknowns<'a> {
             violations.push(Violation { property: "repeated write", text });
         }
         (taken.len(), violations)
+    }
+
+    /// Whether a request has no answer, was sent in time, and has exactly this effect at a revision.
+    fn fits(&self, op: usize, state: &mut State, revision: i64, effect: &Effect) -> bool {
+        let unknown = self.history.ops[op].outcome == Outcome::Unknown && self.floors[op].revision < revision;
+        unknown && state.effect_of(&self.history.ops[op].request, revision) == *effect
     }
 
     /// One step of bipartite matching: reassigns other revisions if they have an alternative.
