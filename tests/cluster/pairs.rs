@@ -1,19 +1,30 @@
 //! Two administrators at once: pairs of commands that change something begin together. Each does what it says, or refuses and does it
 //! once the other one has ended; and what it said is true afterwards.
+//!
+//! A recovery needs a cluster that has lost its quorum, so it has its own: [`recovery`]. `braid migrate` needs an empty cluster, and is not
+//! paired here.
 
+use std::path::Path;
 use std::process::{Command, Output};
 
 use braid_loadtest::judges::fresh;
+use braid_loadtest::process::Process;
 use serde_json::Value;
 
 use crate::clients::output;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, braid, free_url, wait_for};
+use crate::harness::{Cluster, PATIENCE, braid, free_url, must_run, spec, texts, wait_for};
+
+mod recovery;
 
 /// Pairs of a run.
 const PAIRS: u64 = 4;
 /// Tries these numbers again.
 const SEED: &str = "BRAID_TEST_SEED";
+/// Names a [`Deed`]: all pairs with it are tried, instead of those of the seed.
+const ONLY: &str = "BRAID_TEST_DEED";
+/// How placement refuses a store that is removed already.
+const REMOVED: &str = "has been removed";
 
 /// What is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,9 +38,10 @@ enum Deed {
     Drain,
     AddMember,
     Compact,
+    RemoveStore,
 }
 
-const DEEDS: [Deed; 9] = [
+const DEEDS: [Deed; 10] = [
     Deed::Create,
     Deed::CreateFull,
     Deed::Prune,
@@ -39,13 +51,14 @@ const DEEDS: [Deed; 9] = [
     Deed::Drain,
     Deed::AddMember,
     Deed::Compact,
+    Deed::RemoveStore,
 ];
 
 /// A command, and what is true once it has succeeded.
 struct Order<'c> {
     deed: Deed,
-    command: Box<dyn Fn() -> Command + Sync + 'c>,
-    is_true: Box<dyn Fn() -> bool + Sync + 'c>,
+    command: Box<dyn Fn() -> Command + 'c>,
+    is_true: Box<dyn Fn() -> bool + 'c>,
 }
 
 /// A cluster with backups of it.
@@ -53,20 +66,23 @@ struct Office {
     cluster: Cluster,
     etcdctl: Etcdctl,
     dest: String,
+    /// The peer URLs of the servers, at which a new store joins.
+    placement: String,
     /// The newest revision with good values below `app/`, which is backed up.
     good: i64,
 }
 
 impl Office {
     fn open() -> Self {
-        let cluster = Cluster::servers_of(4, &["--initial-regions", "4"]);
+        let mut cluster = Cluster::servers_of(4, &["--initial-regions", "4"]);
+        let placement = ["n1", "n2", "n3", "n4"].map(|name| cluster.metrics_of(name)).join(",");
         // Only what is asked for moves.
         cluster.admin(&["scheduler", "pause", "all"]);
         cluster.admin(&["scheduler", "resume", "drain"]);
         let (etcdctl, dest) = (Etcdctl::of(&cluster), cluster.path("backups"));
         ["app/one", "app/two", "zoo"].iter().for_each(|key| etcdctl.put(key, "good"));
         let good = etcdctl.revision_of("zoo");
-        let office = Self { cluster, etcdctl, dest, good };
+        let office = Self { cluster, etcdctl, dest, placement, good };
         must_succeed(&output(&mut office.backup(&["create"]), b""));
         office
     }
@@ -99,6 +115,11 @@ impl Office {
         self.cluster.admin(&["region", "list"])["regions"].as_array().expect("a list").clone()
     }
 
+    /// All stores, including removed ones.
+    fn stores(&self) -> Vec<Value> {
+        self.cluster.admin(&["store", "list"])["stores"].as_array().expect("a list").clone()
+    }
+
     /// Whether everything up to `revision` comes back: the newest backup that is whole has it, and none lacks anything.
     fn has_backup_of(&self, revision: i64) -> bool {
         let listed = output(&mut self.backup(&["list", "--simple"]), b"");
@@ -127,6 +148,7 @@ impl Office {
             }
             Deed::Merge => self.merge(number),
             Deed::Drain => self.drain(),
+            Deed::RemoveStore => self.remove_store(number),
             Deed::AddMember => {
                 let (name, url) = (format!("new-{number}"), free_url());
                 let command = {
@@ -197,8 +219,9 @@ impl Office {
     }
 
     fn drain(&self) -> Order<'_> {
-        let stores = self.cluster.admin(&["store", "list"])["stores"].as_array().expect("a list").clone();
-        let store = stores.iter().filter_map(|store| store["id"].as_u64()).max().expect("a store");
+        let of_servers =
+            self.stores().into_iter().filter(|store| store["name"].as_str().is_some_and(|name| name.starts_with('n')));
+        let store = of_servers.filter_map(|store| store["id"].as_u64()).max().expect("a store");
         let command =
             move || self.admin(&["store", "drain", &format!("s{store}"), "--wait", "--timeout", "60", "--yes"]);
         let is_true = move || {
@@ -208,13 +231,42 @@ impl Office {
         Order { deed: Deed::Drain, command: Box::new(command), is_true: Box::new(is_true) }
     }
 
+    /// A new store is drained and stopped, as the manual says, and then removed. Without its drain it could receive replicas from the
+    /// other command, although its process has ended.
+    fn remove_store(&self, number: u64) -> Order<'_> {
+        let name = format!("spare-{number}");
+        let mut args = texts(&["store", "--name", &name, "--placement-endpoints", &self.placement]);
+        args.extend(texts(&["--listen-peer-urls", &free_url(), "--data-dir", &self.cluster.path(&name)]));
+        // Like the servers: how full this machine's disk is decides nothing.
+        args.extend(texts(&["--quota-backend-bytes", "1073741824"]));
+        let mut process =
+            Process::start(spec(Path::new(&self.cluster.path("")), &name, args)).expect("the program starts");
+        let id = wait_for(&format!("{name} to report"), || {
+            must_run(&mut process);
+            let has_reported =
+                |store: &Value| store["name"] == name.as_str() && store["capacity_bytes"].as_u64() > Some(0);
+            self.stores().into_iter().find(has_reported)?["id"].as_u64()
+        });
+        let store = format!("s{id}");
+        wait_for(&format!("the drain of {name} to begin"), || {
+            self.cluster.admin_output(&["store", "drain", &store, "--yes"]).status.success().then_some(())
+        });
+        process.kill().expect("it can be killed");
+        let command = move || self.admin(&["store", "remove", &store, "--yes"]);
+        let is_true = move || {
+            let is_removed = self.stores().iter().any(|store| store["id"] == id && store["state"] == "removed");
+            is_removed && self.etcdctl.get("app/two") == ["app/two", "good"]
+        };
+        Order { deed: Deed::RemoveStore, command: Box::new(command), is_true: Box::new(is_true) }
+    }
+
     /// Takes back what would be in the way of the next pair.
     fn tidy(&self) {
         for line in self.etcdctl.lines(&["member", "list"]).iter().filter(|line| line.contains("unstarted")) {
             let id = line.split(',').next().expect("an id");
             self.etcdctl.lines(&["member", "remove", id, "--command-timeout=60s"]);
         }
-        for store in self.cluster.admin(&["store", "list"])["stores"].as_array().expect("a list") {
+        for store in self.stores() {
             if !store["drain"].is_null() {
                 self.cluster.admin(&["store", "drain", &format!("s{}", store["id"]), "--stop"]);
             }
@@ -230,18 +282,26 @@ fn must_succeed(output: &Output) {
     assert!(output.status.success(), "{}", said(output));
 }
 
+/// Starts both together, and waits for their ends.
+fn at_once(commands: [Command; 2]) -> [Output; 2] {
+    std::thread::scope(|scope| {
+        let runs = commands.map(|mut command| scope.spawn(move || output(&mut command, b"")));
+        runs.map(|run| run.join().expect("it ends"))
+    })
+}
+
 /// Runs both at once, and what was refused once more by itself.
 fn carry_out(orders: &[Order<'_>; 2]) {
-    let done = std::thread::scope(|scope| {
-        orders.each_ref().map(|order| scope.spawn(|| output(&mut (order.command)(), b""))).map(|run| run.join())
-    });
+    let done = at_once(orders.each_ref().map(|order| (order.command)()));
     for (order, done) in orders.iter().zip(done) {
-        let done = done.expect("it ends");
         println!("  {:?}: {}: {}", order.deed, done.status, said(&done).trim_end());
         if !done.status.success() {
             assert_eq!(done.status.code(), Some(1), "{:?} refuses: {}", order.deed, said(&done));
             wait_for(&format!("{:?} to be possible by itself", order.deed), || {
-                output(&mut (order.command)(), b"").status.success().then_some(())
+                let again = output(&mut (order.command)(), b"");
+                // A removal whose answer was lost cannot be repeated.
+                let was_done = order.deed == Deed::RemoveStore && said(&again).contains(REMOVED);
+                (again.status.success() || was_done).then_some(())
             });
         }
     }
@@ -261,12 +321,29 @@ fn pairs(seed: u64) -> impl Iterator<Item = [Deed; 2]> {
         .map(move |pair| [DEEDS[(pair / count) as usize], DEEDS[(pair % count) as usize]])
 }
 
-#[test]
-fn what_two_administrators_do_at_once_is_done() {
+/// All pairs with the deed of this name.
+fn pairs_with(name: &str) -> Vec<[Deed; 2]> {
+    let deed = DEEDS.into_iter().find(|deed| format!("{deed:?}") == name);
+    let deed = deed.unwrap_or_else(|| panic!("{ONLY}={name} is none of {DEEDS:?}"));
+    let all = DEEDS.into_iter().flat_map(|one| DEEDS.map(|other| [one, other]));
+    all.filter(|pair| pair.contains(&deed)).collect()
+}
+
+/// The seed of this run, which is printed.
+fn seed() -> u64 {
     let seed = std::env::var(SEED).ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(fresh::seed);
     println!("{SEED}={seed} tries these pairs again");
+    seed
+}
+
+#[test]
+fn what_two_administrators_do_at_once_is_done() {
+    let chosen = match std::env::var(ONLY) {
+        Ok(name) => pairs_with(&name),
+        Err(_) => pairs(seed()).collect(),
+    };
     let office = Office::open();
-    for (number, deeds) in (0..).zip(pairs(seed)) {
+    for (number, deeds) in (0..).zip(chosen) {
         println!("{deeds:?}");
         let [one, other] = deeds;
         carry_out(&[office.order(one, 2 * number), office.order(other, 2 * number + 1)]);
