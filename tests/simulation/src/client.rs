@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::Setup;
 use crate::computers::{self, Outcome};
 use crate::net::Address;
 use crate::scene::Scene;
@@ -101,10 +102,14 @@ impl Book {
         self.connect_at(self.favourite.filter(|_| random.below(4) > 0).unwrap_or(any))
     }
 
-    /// Sends `requests` requests, whatever the responses are, and rests in between.
-    pub async fn ask(self, keys: Keys, seed: u64, client: u32, (requests, rest): (u32, Duration)) -> Outcome {
+    /// Sends the requests of one client of `setup`, whatever the responses are, and rests in between.
+    pub async fn ask(self, keys: Keys, setup: Setup, client: u32) -> Outcome {
+        let Setup { seed, requests, rest, range_compares, .. } = setup;
         let mut random = Random::new(seed, 1_000 + u64::from(client));
         let mut generator = Generator::new(keys.clone(), seed, client, 1);
+        if range_compares {
+            generator = generator.with_range_compares();
+        }
         let mut channel = self.connect(&mut random);
         if client == 1 {
             while call(channel.clone(), Request::get("is anybody there")).await.revision().is_none() {

@@ -223,7 +223,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         return book;
     }
     for client in 1..=setup.clients {
-        clients.push(Box::pin(book.clone().ask(keys.clone(), seed, client, (setup.requests, setup.rest))));
+        clients.push(Box::pin(book.clone().ask(keys.clone(), setup.clone(), client)));
     }
     let areas: Vec<Bytes> = prefixes.iter().map(|prefix| Bytes::copy_from_slice(prefix.as_bytes())).collect();
     for client in 1..=setup.watchers {

@@ -86,6 +86,8 @@ pub struct Setup {
     pub bare: bool,
     /// Whether processes crash while they write small files, also at their first start.
     pub file_crashes: bool,
+    /// Whether clients also compare ranges of keys in their transactions.
+    pub range_compares: bool,
     /// The bug that is planted in the servers.
     pub bug: Option<Bug>,
     /// The rule of `docs/protocol.md` that they break, on purpose.
@@ -148,6 +150,7 @@ impl Setup {
             separate: false,
             bare: false,
             file_crashes: false,
+            range_compares: false,
             bug: None,
             broken: None,
         };
@@ -190,6 +193,7 @@ impl Setup {
         self.separate = random.below(5) == 0;
         self.bare = random.below(2) == 0;
         self.file_crashes = random.below(5) == 0;
+        self.range_compares = random.below(2) == 0;
     }
 
     /// The server that has only its placement member, if there is one.

@@ -21,11 +21,16 @@ fn no_seed_finds_anything() {
     });
 }
 
+/// The setup of `seed` without the choices that were added after it had found something.
+fn as_recorded(seed: u64) -> Setup {
+    Setup { bare: false, file_crashes: false, range_compares: false, ..Setup::of(seed) }
+}
+
 /// A put and a delete of one key lose their answers, and no client reads the key in between. In the second seed, a watch sees the delete.
 #[test]
 fn a_key_that_came_and_went_unseen_is_no_fault() {
     apart::each(&[5_200_077, 5_200_392], |seed| {
-        let report = run(Setup::of(seed));
+        let report = run(as_recorded(seed));
         assert!(report.is_well(), "{report}");
     });
 }
@@ -34,7 +39,7 @@ fn a_key_that_came_and_went_unseen_is_no_fault() {
 #[test]
 fn two_folders_never_have_the_same_store_id() {
     apart::each(&[3_425_548_293], |seed| {
-        let report = run(Setup::of(seed));
+        let report = run(as_recorded(seed));
         assert!(report.is_well(), "{report}");
     });
 }
