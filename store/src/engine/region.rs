@@ -227,9 +227,10 @@ pub(super) fn events_of(
             Ok(Events { newest: newest.unwrap_or(mark).max(mark), mark, newborn: false, marked: true })
         }
         (None, Some(newest)) => Ok(Events { newest, mark: 0, newborn: false, marked: true }),
-        // Nothing has happened in its range, or only below the compaction boundary.
+        // Nothing has happened in its range, or only below the floor. This replica may lag, so it must not claim the revisions between the
+        // floor and the boundary: backups and watches that are under way still ask for them.
         (None, None) if !has_rows(db, &region.range())? => {
-            let below = (boundary.get() - 1).max(0);
+            let below = (boundary.floor() - 1).max(0);
             Ok(Events { newest: below, mark: below, newborn: false, marked: false })
         }
         // Data without a mark: the child of a split, opened for the first time. The parent has applied everything in this range so far, and

@@ -371,7 +371,20 @@ fn parts_of_a_transaction_keep_the_places_that_they_name() {
     }
 }
 
-/// A region that was empty when it was opened claims to have everything below the boundary. Its first change can be older than that, for
+/// A replica that lags opens the empty half of a split after its store has heard of a compaction. A backup from before is still under way.
+#[test]
+fn an_empty_region_claims_no_revision_that_may_still_be_read() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let boundary = Arc::new(Boundary::default());
+    let db = open_with(&dir, &boundary);
+    boundary.open(&db).expect("readable");
+    boundary.raise(40).expect("written");
+    boundary.announce(60);
+    let child = RegionData::open(db, &Region { id: 8, start: user_key(b"m"), ..region() }, boundary);
+    assert_eq!((child.frontier(), child.has_all(40)), (39, false));
+}
+
+/// A region that was empty when it was opened claims to have everything below the floor. Its first change can be older than that, for
 /// example if the process ended before it was applied.
 #[test]
 fn a_first_change_below_the_boundary_leaves_a_mark() {
