@@ -3,7 +3,7 @@
 //! Whatever takes long is done in advance, while clients use the old side: users are read, and both sides are compared. The rest takes
 //! seconds:
 //!
-//! 1. The old side starts to refuse writes.
+//! 1. The old side starts to refuse writes. If another move has fenced it, too, this one ends here.
 //! 2. The new side receives everything up to that revision, and shows it to reads.
 //! 3. Both sides are compared.
 //! 4. The new side receives the leases, each with its full TTL, and the users.
@@ -87,6 +87,15 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, old_side_i
         ));
         return Ok(());
     };
+    if why.is::<fence::Foreign>() {
+        // Our fence is gone already, and the old side does not accept writes while the other one is up.
+        undo::note_done(notes)?;
+        return Err(why.context(
+            "clients were not moved. If another braid migrate has cut over from this etcd, they belong on its cluster: \
+             give this move up, and do not disarm the alarm. Otherwise run this again once etcdctl alarm list shows no \
+             CORRUPT alarm",
+        ));
+    }
     let undone = async {
         // Until now, it was not needed if an earlier command had been killed while it opened the new side.
         sides.must_be_old(notes.said()?).await?;
@@ -170,7 +179,7 @@ async fn go(sides: &Sides, notes: &mut Notes, users: &Users, before: &Same) -> R
             notes.is_at(Stage::Moving)?;
         }
         say("the old side refuses writes from now on");
-        fence::raise(&sides.old, notes.said()?.id).await.context(OLD)?;
+        fence::claim(&sides.old, notes.said()?.id).await.context(OLD)?;
         let last = sides::now(&sides.old).await.context(OLD)?.revision;
         follow::until(sides, notes, Goal::Revision(last)).await?;
 

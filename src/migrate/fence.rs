@@ -28,6 +28,23 @@ const HEARD: Duration = Duration::from_secs(3);
 /// Time between two checks whether writes are accepted.
 const LOOK: Duration = Duration::from_millis(100);
 
+/// A cluster has a CORRUPT alarm with this number, which is not that of this move.
+#[derive(Debug, thiserror::Error)]
+#[error("it has an alarm of another move, or is damaged (CORRUPT of member {0})")]
+pub struct Foreign(u64);
+
+/// Like [`raise`], for a cluster that only one move may have. If another fence is up, this one is removed again, and the error is
+/// [`Foreign`].
+///
+/// Looks after raising, not before: of two moves, at least the later one then sees the other. Both may, and then both fail.
+pub async fn claim(reach: &Reach, id: u64) -> Result<()> {
+    raise(reach, id).await?;
+    // CRASH: both fences stay up. Safe: the notes do not say yet that the cluster is ours, so the next command claims it again.
+    let Some(other) = foreign(reach, id).await? else { return Ok(()) };
+    alarm(reach, AlarmAction::Deactivate, id).await?;
+    Err(Foreign(other).into())
+}
+
 /// Blocks writes, and verifies that.
 pub async fn raise(reach: &Reach, id: u64) -> Result<()> {
     alarm(reach, AlarmAction::Activate, id).await?;
@@ -46,8 +63,7 @@ pub async fn raise(reach: &Reach, id: u64) -> Result<()> {
 pub async fn lower(reach: &Reach, id: u64) -> Result<()> {
     alarm(reach, AlarmAction::Deactivate, id).await?;
     while refuses(reach).await? {
-        let other = raised(reach).await?.into_iter().find(|other| *other != id);
-        if let Some(other) = other {
+        if let Some(other) = foreign(reach, id).await? {
             bail!("another alarm, CORRUPT of member {other}, still blocks writes: see etcdctl alarm list");
         }
         sleep(LOOK).await;
@@ -60,6 +76,11 @@ pub async fn raised(reach: &Reach) -> Result<Vec<u64>> {
     let alarms = alarm(reach, AlarmAction::Get, 0).await?;
     let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
     Ok(corrupt.map(|alarm| alarm.member_id).collect())
+}
+
+/// The number of a fence other than `id`, if one is up.
+async fn foreign(reach: &Reach, id: u64) -> Result<Option<u64>> {
+    Ok(raised(reach).await?.into_iter().find(|other| *other != id))
 }
 
 async fn alarm(reach: &Reach, action: AlarmAction, id: u64) -> Result<Vec<AlarmMember>> {

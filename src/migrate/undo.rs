@@ -186,8 +186,14 @@ pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
     if said.stage == Stage::Reopening {
         gate::open(&sides.old).await?;
     }
-    notes.is_at(match said.stage {
+    note_done(notes)
+}
+
+/// Notes that the fence of this move is gone from the old side. The new side can continue to follow unless it may have leases.
+pub fn note_done(notes: &mut Notes) -> Result<()> {
+    let stage = match notes.said()?.stage {
         Stage::Begun | Stage::Following | Stage::Moving => Stage::Following,
         _ => Stage::Undone,
-    })
+    };
+    notes.is_at(stage)
 }

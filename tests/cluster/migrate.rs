@@ -579,6 +579,36 @@ fn a_cluster_that_may_have_leases_follows_no_more_and_one_that_has_lost_its_etcd
     assert!(this.run(&without_etcd).1.contains("this move is finished"));
 }
 
+#[test]
+fn of_two_moves_from_one_etcd_only_one_cuts_over() {
+    let etcd = Etcd::start();
+    let old = Etcdctl::at(&etcd.url);
+    old.put("a", "1");
+    let clusters = [Cluster::dev(&[]), Cluster::dev(&[])];
+    let [first, second] = clusters.each_ref().map(|cluster| Move::new(&etcd.url, &cluster.endpoints[0]));
+    for this in [&first, &second] {
+        _ = this.follow("behind").interrupt().rest();
+    }
+    let (done, said) = first.run(&["cut-over"]);
+    assert!(done, "{said}");
+    // The later stages are those of a cut-over that was killed.
+    for (stage, afterwards) in [("following", "following"), ("moving", "following"), ("granting", "undone")] {
+        second.is_at(stage);
+        let (done, said) = second.run(&["cut-over"]);
+        assert!(!done && said.contains("an alarm of another move") && said.contains("do not disarm"), "{said}");
+        assert_eq!(second.noted()["stage"], afterwards);
+    }
+    let (done, said) = second.run(&["undo"]);
+    assert!(!done && said.contains("still blocks writes"), "{said}");
+    for closed in [&etcd.url, &second.to] {
+        assert!(Etcdctl::at(closed).error(&["put", "a", "2"], b"").contains("corrupt cluster"));
+    }
+    // The second move has left no fence behind.
+    let (done, said) = first.run(&["undo", "--lose-writes"]);
+    assert!(done, "{said}");
+    old.put("a", "2");
+}
+
 fn grant_as_a_cut_over_does(url: &str) {
     let lease = RestoredLease { id: 77, ttl: 600, keys: Vec::new() };
     let part = Some(RestorePart { leases: vec![lease], ..RestorePart::default() });
