@@ -133,8 +133,12 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
     if !fences.contains(&said.id) {
         ensure!(fences.is_empty(), "{NEW} refuses writes already: it belongs to another move, or is damaged");
         must_be_empty(sides).await?;
-        fence::raise(&sides.new, said.id).await.context(NEW)?;
     }
+    // Even if our fence is up: the command that raised it may have been killed before it looked for others.
+    fence::claim(&sides.new, said.id).await.context(NEW).map_err(|why| match why.is::<fence::Foreign>() {
+        true => why.context("nothing was copied: a cluster can receive only one move, so continue with only one"),
+        false => why,
+    })?;
     notes.is_at(Stage::Following)
 }
 
@@ -145,10 +149,17 @@ async fn must_be_empty(sides: &Sides) -> Result<()> {
 
 /// Only the new side knows whether its folders were emptied.
 async fn must_be_ours(sides: &Sides, said: &MoveState) -> Result<()> {
+    let fences = fence::raised(&sides.new).await.context(NEW)?;
     ensure!(
-        fence::raised(&sides.new).await.context(NEW)?.contains(&said.id),
+        fences.contains(&said.id),
         "{NEW} no longer knows this move: its folders were emptied, or the alarm that blocks writes was disarmed. \
          Start again with empty folders for the new cluster and for this move"
+    );
+    // The other fence would keep the new side closed at the end of a cut-over. Ours stays up, because it guards what was copied.
+    ensure!(
+        fences.iter().all(|id| *id == said.id),
+        "{NEW} also has the alarm of another move: run braid migrate follow with that move's folder, which takes it \
+         back. If it stays, start again with empty folders for the new cluster and for this move"
     );
     Ok(())
 }

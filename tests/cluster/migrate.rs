@@ -609,6 +609,29 @@ fn of_two_moves_from_one_etcd_only_one_cuts_over() {
     old.put("a", "2");
 }
 
+#[test]
+fn of_two_moves_into_one_cluster_the_later_one_gives_way() {
+    let etcd = Etcd::start();
+    Etcdctl::at(&etcd.url).put("a", "1");
+    let cluster = Cluster::dev(&[]);
+    let [first, second] = [(); 2].map(|()| Move::new(&etcd.url, &cluster.endpoints[0]));
+    _ = first.follow("behind").interrupt().rest();
+    // The second one has found the cluster empty, too, and has raised its fence a moment later.
+    let mut notes = first.noted();
+    notes["id"] = 7.into();
+    std::fs::write(second.notes.path().join("migration.json"), notes.to_string()).expect("room");
+    second.is_at("begun");
+    second.closes_new_side();
+
+    let (done, said) = first.run(&["cut-over"]);
+    assert!(!done && said.contains("also has the alarm of another move"), "{said}");
+    let (done, said) = second.run(&["follow"]);
+    assert!(!done && said.contains("can receive only one move"), "{said}");
+    let (done, said) = first.run(&["cut-over"]);
+    assert!(done, "{said}");
+    Etcdctl::of(&cluster).put("a", "2");
+}
+
 fn grant_as_a_cut_over_does(url: &str) {
     let lease = RestoredLease { id: 77, ttl: 600, keys: Vec::new() };
     let part = Some(RestorePart { leases: vec![lease], ..RestorePart::default() });
