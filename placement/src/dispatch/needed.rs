@@ -50,14 +50,16 @@ impl Dispatch {
         !self.whole().is_ok_and(|whole| whole.does_without(store))
     }
 
-    /// Checks that every region with a voter on `store` has a quorum of healthy voters without it.
+    /// Checks that every region with a voter on `store` has a quorum of healthy voters without it, and without all that are `gone`.
     ///
     /// # Errors
     /// See [`Needed`].
-    pub fn can_lose(&self, store: StoreId) -> Result<(), Needed> {
+    pub fn can_lose(&self, store: StoreId, gone: &BTreeSet<StoreId>) -> Result<(), Needed> {
         let map = self.planner.map();
         self.none_needs(&[store], |region| {
-            let stays = |peer: &Peer| peer.store_id != store.0 && region.is_well(map, peer);
+            let stays = |peer: &Peer| {
+                peer.store_id != store.0 && !gone.contains(&StoreId(peer.store_id)) && region.is_well(map, peer)
+            };
             votes_on(region, &[store]) && lacks_quorum(region, stays)
         })
     }

@@ -2,8 +2,9 @@
 //! come back.
 
 use braid_proto::id::StoreId;
+use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::region_plan_request::Plan as Wanted;
-use braid_proto::pb::{MovePeer, RollMember};
+use braid_proto::pb::{MovePeer, RemoveStore, RollMember};
 use futures::FutureExt as _;
 
 use super::scheduling::{World, paused};
@@ -25,6 +26,25 @@ impl World {
             (!beat.failed.is_empty()).then_some(beat.failed)
         };
         self.until("the store is refused", refused).await
+    }
+
+    /// Puts the server of the second store on the roll, as a member that is leaving.
+    async fn let_n2_leave(&self) {
+        let shared = Arc::clone(&self.group.leader().await.shared);
+        let term = shared.leading().expect("the only member leads");
+        let leaving = RollMember {
+            id: 9,
+            name: "n2".to_owned(),
+            peer_urls: vec!["http://n2:1".to_owned()],
+            leaves: true,
+            ..RollMember::default()
+        };
+        let changed = change::edit(&shared, term, |roll| {
+            change::begin(&shared, roll);
+            roll.members.push(leaving);
+            Ok(())
+        });
+        changed.await.expect("committed");
     }
 }
 
@@ -90,6 +110,31 @@ async fn a_store_is_not_removed_while_regions_need_it_unless_it_must_be() {
     world.group.open(1).await;
     returns::comes_back(&world, world.ids[0], "n1").await;
     returns::until_all_serve(&world, world.ids[0]).await;
+    world.group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_does_not_rely_on_a_store_that_is_on_its_way_out() {
+    let mut world = World::start(1, 3, paused).await;
+    world.until_ready().await;
+    let [lost, leaving, _] = world.ids[..] else { panic!("three stores") };
+    world.group.stores.take_down(lost);
+    let silent = async |world: &World| (world.store(lost).await.state != "up").then_some(());
+    world.until("the store is silent", silent).await;
+    world.let_n2_leave().await;
+    world.beat_all().await;
+    let why = world.remove(lost, false).await;
+    assert!(why.contains("would have no quorum"), "{why}");
+
+    // Its member has left, and its process still serves.
+    let shared = Arc::clone(&world.group.leader().await.shared);
+    let term = shared.leading().expect("the only member leads");
+    let remove = Op::RemoveStore(RemoveStore { store_id: leaving, why: "its server was removed".to_owned() });
+    shared.commit(term, remove).await.expect("committed");
+    world.beat_all().await;
+    let why = world.remove(lost, false).await;
+    assert!(why.contains("would have no quorum"), "{why}");
+    assert_eq!(world.remove(lost, true).await, "");
     world.group.stop_all().await;
 }
 
@@ -200,19 +245,7 @@ async fn a_member_that_was_dispensable_before_another_one_was_admitted_stays_if_
     let shared = Arc::clone(&world.group.leader().await.shared);
     let term = shared.leading().expect("it has answered");
     let admits = shared.joining.lock().await;
-    let leaving = RollMember {
-        id: 9,
-        name: "n2".to_owned(),
-        peer_urls: vec!["http://n2:1".to_owned()],
-        leaves: true,
-        ..RollMember::default()
-    };
-    let changed = change::edit(&shared, term, |roll| {
-        change::begin(&shared, roll);
-        roll.members.push(leaving);
-        Ok(())
-    });
-    changed.await.expect("committed");
+    world.let_n2_leave().await;
     let mut removes = Box::pin(leave::run(&shared, term));
     assert!(removes.as_mut().now_or_never().is_none(), "it waits for the member that is being admitted");
     world.group.stores.take_down(world.ids[2]);

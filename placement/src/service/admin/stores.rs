@@ -13,6 +13,7 @@ use crate::dispatch::Needed;
 use crate::leader::{Memory, Shared};
 use crate::planner::StoreView;
 use crate::planner::map::WEIGHT_MIN;
+use crate::roll;
 use crate::state::StoreRecord;
 
 /// The largest weight: such a store gets a thousand times as much as one of weight 1.
@@ -154,6 +155,12 @@ pub async fn remove(shared: &Shared, term: Term, request: StoreRemoveRequest) ->
 }
 
 fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Result<(), Failed> {
+    // These may still respond, but can be switched off at any time.
+    let gone = shared.replica.read(|state| {
+        let mut gone = roll::emptied(state);
+        gone.extend(state.stores().filter(|record| record.removed.is_some()).map(|record| StoreId(record.store.id)));
+        gone
+    });
     let memory = shared.memory(term);
     memory.dispatch.ready()?;
     let Some(store) = memory.map().store(id) else { return Ok(()) };
@@ -164,12 +171,13 @@ fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Resu
              if it is to be given up"
         ));
     }
-    match memory.dispatch.can_lose(id) {
+    match memory.dispatch.can_lose(id, &gone) {
         Ok(()) => Ok(()),
         Err(_) if force => Ok(()),
         Err(Needed::By(lost)) => Err(format!(
             "{} regions ({}) would have no quorum of healthy voters without {id}: start their other stores again, or \
-             wait until their replicas have caught up; --force gives up what only {id} holds",
+             wait until their replicas have caught up and have moved off stores that are removed or leaving; --force \
+             gives up what only {id} holds",
             lost.len(),
             texts::listed(lost.iter().copied())
         )),
