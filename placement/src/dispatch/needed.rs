@@ -44,6 +44,11 @@ impl Dispatch {
         self.unknown_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
+    /// Whether some region has been unknown ever since this member began to lead.
+    pub fn has_never_known_all(&self) -> bool {
+        self.unknown_since == Some(self.began)
+    }
+
     /// Whether a region may depend on this store: one does, or not every region has been reported. A region without a majority reports
     /// nothing, and may be waiting for just this store.
     pub fn may_need(&self, store: StoreId) -> bool {

@@ -120,3 +120,21 @@ async fn a_new_leader_without_reports_does_not_stop_at_a_warning() {
     assert!(health.lines().any(is_error), "{health}");
     world.group.stop_all().await;
 }
+
+/// The leader is ready at once, because every store has reported all the regions that it leads: none.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_that_is_ready_reports_an_error_while_no_store_leads_a_region() {
+    let mut world = World::start(1, 3, paused).await;
+    world.until_ready().await;
+    // From now on, the stores send only the heartbeats below.
+    world.ids.iter().for_each(|store| world.group.stores.take_down(*store));
+    world.group.stop(1).await;
+    world.group.open(1).await;
+    for store in &world.ids {
+        world.group.beat(StoreHeartbeatRequest { leaders: Vec::new(), ..world.group.stores.full_beat(*store) }).await;
+    }
+    world.until_ready().await;
+    let health = world.health().await;
+    assert!(health.starts_with("error: "), "{health}");
+    world.group.stop_all().await;
+}

@@ -95,9 +95,11 @@ pub fn gaps(scene: &Scene<'_>, known: impl Fn(RegionId) -> bool) -> Option<Gaps>
 }
 
 /// Keys whose leaders have not reported to a new leader of placement yet. It takes every store for up at first, so it cannot tell a report
-/// that is on its way from a region without a quorum.
+/// that is on its way from a region without a quorum. Even if the leader is ready, they are awaited until [`gaps`] names them.
 pub fn awaited(scene: &Scene<'_>) -> Option<Gaps> {
-    scene.map().gaps(|_| true).filter(|_| scene.dispatch().ready().is_err())
+    let dispatch = scene.dispatch();
+    let is_new = dispatch.has_never_known_all() && dispatch.unknown_for() < elections::outlast(GAP);
+    scene.map().gaps(|_| true).filter(|_| dispatch.ready().is_err() || is_new)
 }
 
 /// The regions that may have a problem, so that not all have to be checked.

@@ -19,14 +19,16 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let waiting_for = &scene.waiting_for;
     if !waiting_for.is_empty() {
         found.outage(format!("the cluster has not begun: {waiting_for}; start the stores that are missing"));
-    } else if let Err(why) = scene.dispatch().ready() {
-        // A warning would tell scripts that availability is not at risk, which only the reports of all regions show (rule K2).
-        if let Some(gaps) = regions::awaited(scene) {
-            found.error(format!(
-                "it is not known yet whether all keys can be read and written: placement's leader is new, and has no \
-                 report on some ({gaps}); ask again in a few seconds"
-            ));
-        }
+        return;
+    }
+    // A warning would tell scripts that availability is not at risk, which only the reports of all regions show (rule K2).
+    if let Some(gaps) = regions::awaited(scene) {
+        found.error(format!(
+            "it is not known yet whether all keys can be read and written: placement's leader is new, and has no \
+             report on some ({gaps}); ask again in a few seconds"
+        ));
+    }
+    if let Err(why) = scene.dispatch().ready() {
         found.warning(format!("nothing is scheduled yet: {why}"));
     }
 }
