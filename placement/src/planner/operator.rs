@@ -11,7 +11,8 @@
 //! An order is held back while it would leave the region without a quorum of healthy voters.
 //!
 //! While an operator is in progress, nothing else moves the region's leader, and copying a replica takes minutes. So the operator itself
-//! transfers leadership to another voter if the leader's store becomes full or slow: a full store refuses puts.
+//! transfers leadership to another voter if the leader's store becomes full or slow: a full store refuses puts. If that voter
+//! does not take over, the replica is copied from the present leader.
 
 use std::fmt;
 
@@ -97,6 +98,8 @@ pub struct Operator {
     at_once: u32,
     /// The store that was ordered to take over leadership before the current step can be ordered.
     handed_to: Option<StoreId>,
+    /// Whether a store has failed to take over from a full or slow leader during the current step.
+    relief_refused: bool,
     /// The peers before the current step.
     shape: Shape,
     /// The highest epoch reported.
@@ -122,6 +125,7 @@ impl Operator {
             refusal: None,
             at_once: AT_ONCE_MAX,
             handed_to: None,
+            relief_refused: false,
             shape: Shape::of(region),
             epoch: plan.epoch,
             version: plan.epoch.version,
@@ -144,6 +148,11 @@ impl Operator {
     /// Whether the next step splits the region.
     pub fn cuts(&self) -> bool {
         matches!(self.left(), [Step::Split { .. }, ..])
+    }
+
+    /// Whether the next step copies a replica.
+    pub fn copies(&self) -> bool {
+        self.left().first().is_some_and(Step::copies)
     }
 
     /// Whether the next step creates this region, by a split.
@@ -190,6 +199,12 @@ impl Operator {
         if self.again_ms.is_some() && self.at_once > 0 {
             (self.again_ms, self.at_once) = (Some(now_ms), self.at_once - 1);
         }
+    }
+
+    /// No store has taken over from a full or slow leader. The current step continues without that.
+    pub fn skip_relief(&mut self, why: &str, config: &Config, now_ms: u64) {
+        self.relief_refused = true;
+        self.not_yet(why, config, now_ms);
     }
 
     /// Whether to ask a store again that has not taken over leadership, because an administrator has chosen it.
@@ -284,7 +299,7 @@ impl Operator {
             }
             step.change(&mut self.shape);
             (self.at, self.step_since_ms) = (self.at + 1, now_ms);
-            (self.again_ms, self.refusal, self.at_once) = (None, None, AT_ONCE_MAX);
+            (self.again_ms, self.refusal, self.at_once, self.relief_refused) = (None, None, AT_ONCE_MAX, false);
         }
     }
 
@@ -342,7 +357,7 @@ impl Operator {
         }
         let mut step = step.clone();
         let mut target = None;
-        if let Some(store) = relief(&step, region, map) {
+        if let Some(store) = relief(&step, region, map).filter(|_| !self.relief_refused) {
             return Ok(self.order_for(region, Step::TransferLeader { store }, None));
         }
         match &step {

@@ -95,6 +95,18 @@ fn a_leader_does_not_stay_on_a_full_store_for_as_long_as_a_replica_is_copied() {
 }
 
 #[test]
+fn a_replica_is_copied_although_no_store_takes_over_from_a_full_one() {
+    let mut sim = copying(|sim| {
+        let stats = StoreStats { refuses_leaders: true, ..StoreStats::default() };
+        sim.planner.map_mut().set_full(StoreId(1), &stats);
+        sim.refuses_transfers = true;
+    });
+    (0..250).for_each(|_| sim.tick());
+    let stores = sim.planner.map().region(RegionId(1)).expect("it is known").voter_stores();
+    assert_eq!((leader(&sim), stores), (StoreId(1), [1, 2, 4].map(StoreId).to_vec()));
+}
+
+#[test]
 fn nothing_is_scattered_to_a_store_that_is_full_or_would_be() {
     let mut sim = Sim::new(config(), 1);
     sim.add_stores(1..=5);

@@ -54,6 +54,8 @@ pub struct Sim {
     pub copy_ms_per_mib: u64,
     /// The load of each region is on a single key, so it cannot be split by load.
     pub one_key_each: bool,
+    /// No store takes over leadership when it is asked to.
+    pub refuses_transfers: bool,
     /// What the planner has ordered, if somebody wants to know.
     pub orders: Option<Vec<Order>>,
 }
@@ -101,6 +103,7 @@ impl Sim {
             ids: DRIVER_IDS,
             copy_ms_per_mib: 1,
             one_key_each: false,
+            refuses_transfers: false,
             orders: None,
         }
     }
@@ -315,6 +318,9 @@ impl Sim {
                 news.region.peers.retain(|peer| peer.store_id != store.0);
                 conf_changed(news, 1);
             }),
+            Step::TransferLeader { .. } if self.refuses_transfers => {
+                self.planner.answered(&order, Answer::NotTaken("the target lags".to_owned()), self.now_ms);
+            }
             Step::TransferLeader { store } => {
                 self.counts.transfers += 1;
                 let peer =
