@@ -2,7 +2,8 @@
 //!
 //! 1. The store must accept the replica: it responds, is not being drained, has space, and has no peer of the region.
 //! 2. Of those, the stores that are least crowded by labels.
-//! 3. Of those, the stores that hold no more than their share, in the order of the ring. If all hold more, the emptiest one.
+//! 3. Of those, the stores that are not slow, if there are any: a copy to a slow store may run out of time again and again.
+//! 4. Of those, the stores that hold no more than their share, in the order of the ring. If all hold more, the emptiest one.
 
 use braid_proto::id::{RegionId, StoreId};
 
@@ -74,6 +75,9 @@ fn best(map: &RegionMap, region: RegionId, staying: &[StoreId], mut open: Vec<&S
     let crowding = |store: &&StoreView| map.crowding_added(staying, store.id);
     let least = open.iter().map(crowding).min()?;
     open.retain(|store| crowding(store) == least);
+    if open.iter().any(|store| store.slow.is_none()) {
+        open.retain(|store| store.slow.is_none());
+    }
     let mean = mean_fill(map);
     let roomy: Vec<StoreId> = open.iter().filter(|store| store.fill() <= mean).map(|store| store.id).collect();
     let preferred = map.preference().order(region).find(|id| roomy.contains(id));

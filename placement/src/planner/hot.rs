@@ -6,7 +6,8 @@
 //! 2. If moving a region does not help, because it has more than half of a store's share of the load, it is split by load. The same happens
 //!    if labels keep it away from all stores that are cool enough for it, and another store could take a half. Its load must be worth two
 //!    regions: at least an eighth of the load at which any region is split.
-//! 3. Bytes written count at every replica. To balance them, only followers move, which does not affect operations.
+//! 3. Bytes written count at every replica. To balance them, only followers move, which does not affect operations. None moves to a
+//!    slow store.
 //!
 //! The other balancing schedulers leave hot regions alone. This one moves only hot regions, and only if that brings two stores clearly
 //! closer together, so nothing moves back and forth.
@@ -189,6 +190,7 @@ fn is_movable(pass: &Pass, region: &RegionView) -> bool {
 /// Whether a store can take over the replica on `from`.
 fn takes(pass: &Pass, region: &RegionView, from: StoreId, to: &StoreView) -> bool {
     region.news.region.peer_on(to.id).is_none()
+        && to.slow.is_none()
         && choose::accepts(to, region.news.bytes, pass.config).is_ok()
         && !crowds(pass, region, from, to.id)
 }

@@ -170,6 +170,19 @@ fn schedule_chooses_no_store_that_has_missed_heartbeats() {
 }
 
 #[test]
+fn schedule_chooses_a_slow_store_only_if_labels_leave_no_other() {
+    let target = |zones: &[&str], slow: u64| {
+        let mut sim = three(3, zones);
+        sim.count_as_slow(slow);
+        let region = sim.planner.map().region(RegionId(1)).unwrap();
+        choose::target(sim.planner.map(), sim.planner.config(), region, &[StoreId(1), StoreId(2)]).unwrap()
+    };
+    assert_eq!(target(&["a", "b", "c", "c", "c"], 4), StoreId(5));
+    assert_eq!(target(&["a", "b", "c", "c", "c"], 5), StoreId(4));
+    assert_eq!(target(&["a", "b", "c", "c", "a"], 4), StoreId(4), "s5 is in the zone of s1");
+}
+
+#[test]
 fn schedule_gives_up_a_transfer_to_a_store_that_is_gone() {
     let mut sim = three(3, &["", "", ""]);
     let region = sim.planner.map().region(RegionId(1)).unwrap();

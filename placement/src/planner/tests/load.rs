@@ -89,6 +89,18 @@ fn schedule_splits_no_region_because_a_store_may_not_lead() {
     assert!(!proposal.wants(), "half of a region could not go there either: {proposal:?}");
 }
 
+#[test]
+fn schedule_moves_no_writes_to_a_slow_store() {
+    let mut sim = few(config(), 5, 8, |at| Load { ops: 0, written: if at < 2 { 4 << 20 } else { 0 } });
+    sim.now_ms += config().load_settle_ms;
+    for (slow, other) in [(4, 5), (5, 4)] {
+        sim.count_as_slow(slow);
+        let proposal = sim.planner.propose(Kind::Hot, sim.now_ms);
+        let receivers: Vec<StoreId> = proposal.plans.iter().flat_map(|plan| plan.receivers()).collect();
+        assert_eq!(receivers, [StoreId(other)], "{proposal:?}");
+    }
+}
+
 /// The region has a replica in each zone, and the idle store shares its zone with one of them. So it can never take the leader's replica.
 #[test]
 fn schedule_splits_a_hot_region_that_labels_keep_away_from_the_only_cool_store() {

@@ -11,6 +11,7 @@ use braid_proto::pb::{Peer, Region, RegionEpoch};
 use bytes::Bytes;
 
 use crate::dice::Dice;
+use crate::planner::slow::{Measure, Slowness};
 use crate::planner::{Answer, Config, Load, Order, Planner, RegionNews, SplitAt, Step, StoreState};
 
 pub const TICK_MS: u64 = 1_000;
@@ -150,6 +151,12 @@ impl Sim {
         self.live.insert(StoreId(store), true);
         self.planner.map_mut().set_state(StoreId(store), StoreState::Up);
         self.elect_all();
+    }
+
+    /// Lets only this store count as slow, until the next tick.
+    pub fn count_as_slow(&mut self, store: u64) {
+        let slowness = Slowness { measure: Measure::Disk, ms: 200, usual_ms: 2 };
+        self.planner.map_mut().set_slow(&BTreeMap::from([(StoreId(store), slowness)]));
     }
 
     pub fn is_live(&self, store: u64) -> bool {
