@@ -6,19 +6,20 @@ use super::map::{RegionMap, RegionView};
 use super::plan::{By, Plan, Priority};
 use super::{Config, drain, full, hot, labels, leaders, merge, repair, replicas, scatter, slow, split};
 
-/// The schedulers, in the order in which they run: those that protect data first, housekeeping last.
+/// The schedulers, in the order in which they run: those that protect data first, housekeeping last. `Slow` and `Full` only move leaders,
+/// which takes a moment. They run before `Labels` and `Drain`, which can use every free place for an operator for hours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// Gives every region the configured number of replicas, on stores that are available.
     Repair,
-    /// Keeps the replicas of a region in different zones, racks and hosts.
-    Labels,
-    /// Moves everything off stores that are being drained.
-    Drain,
     /// Moves leaders off stores that are much slower than the others.
     Slow,
     /// Moves leaders off stores that refuse puts for lack of space, or are about to.
     Full,
+    /// Keeps the replicas of a region in different zones, racks and hosts.
+    Labels,
+    /// Moves everything off stores that are being drained.
+    Drain,
     /// Splits regions that have become large or busy.
     Split,
     /// Spreads regions that an administrator wants scattered.
@@ -37,10 +38,10 @@ impl Kind {
     /// All schedulers, in order.
     pub const ALL: [Self; 11] = [
         Self::Repair,
-        Self::Labels,
-        Self::Drain,
         Self::Slow,
         Self::Full,
+        Self::Labels,
+        Self::Drain,
         Self::Split,
         Self::Scatter,
         Self::Hot,

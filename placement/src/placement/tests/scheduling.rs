@@ -560,7 +560,7 @@ async fn wrong_orders_are_refused_with_what_would_do() {
     assert!(fewer.contains("would have 2 of 3 replicas"), "{fewer}");
 
     let wrong = world.schedule(&["reparr"], &[], &[]).await;
-    assert!(wrong.contains("there is no scheduler reparr; there are repair, labels"), "{wrong}");
+    assert!(wrong.contains("there is no scheduler reparr; there are repair, evict-slow-store"), "{wrong}");
     let wrong = world.schedule(&["hot"], &["hot"], &[]).await;
     assert!(wrong.contains("paused and resumed at once"), "{wrong}");
     let wrong = world.schedule(&[], &[], &[("merge-bytes", "90MiB")]).await;
