@@ -4,7 +4,7 @@
 //!    of other stores. It is slow if one of these reaches a limit and is a multiple of the median. If all stores are equally slow, none
 //!    counts as slow.
 //! 2. A store counts as slow when it has been slow for some seconds. The slowest ones come first, and never more than a minority of the
-//!    stores counts.
+//!    stores counts. A store that is down does not count.
 //! 3. Its leaders move to other stores, the busiest regions first, and no scheduler gives it new ones. Its replicas stay, because a
 //!    majority of fast ones does not wait for it.
 //! 4. It counts as slow until it has been clearly below the limits for the whole of its probation. The probation gets longer each time that
@@ -145,6 +145,8 @@ impl Judge {
             // Nothing is known about it, not even that it is healthy: its probation starts again when it is back.
             if let Some(course) = self.0.get_mut(&store.id) {
                 (course.slow, course.well_since_ms) = (None, None);
+                // A store that is down leads nothing, and must not keep another slow store from counting.
+                course.counts = course.counts.filter(|_| store.may_come_back());
             }
         }
         // With two stores none may count, because every majority needs both.

@@ -152,6 +152,18 @@ fn silence_is_no_part_of_a_probation() {
     assert!(watch.after(1).is_empty());
 }
 
+#[test]
+fn a_slow_store_that_is_down_makes_room_for_another_one() {
+    let mut watch = Watch::new(4);
+    watch.says(2, disk(203));
+    assert_eq!(watch.after(3), [2]);
+    watch.says(3, disk(203));
+    assert_eq!(watch.after(10), [2], "of four, a minority is one");
+    let since_ms = watch.now_ms;
+    watch.map.set_state(StoreId(2), StoreState::Down { since_ms });
+    assert_eq!(watch.after(1), [3]);
+}
+
 /// Six regions on three stores, led by the stores in `led_by`.
 struct Cluster {
     planner: Planner,
