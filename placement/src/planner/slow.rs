@@ -218,7 +218,10 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
         }
     }
     found.proposal("region", || {
-        let texts = slow.iter().map(|(store, slowness)| format!("{} is slow: {}", store.title(), slowness.figure()));
+        let texts = slow.iter().map(|(store, slowness)| match store.leaders.len() {
+            0 => format!("{} is slow: {}", store.title(), slowness.figure()),
+            led => format!("{} is slow and still leads {led} regions: {}", store.title(), slowness.figure()),
+        });
         texts.collect::<Vec<_>>().join("; ")
     })
 }

@@ -1,11 +1,11 @@
 //! Stores that report how slow they are, and a planner that moves their leaders.
 
-use braid_proto::id::PeerId;
+use braid_proto::id::{PeerId, RegionId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use bytes::Bytes;
 
 use super::*;
-use crate::planner::{Config, Kind, Planner, RegionNews, Step};
+use crate::planner::{Config, Kind, Planner, Priority, RegionNews, Step};
 
 const WELL: StorePace = StorePace { sync_ms: 2, late_ms: 0, round_trip_ms: 1 };
 
@@ -225,6 +225,18 @@ fn leaders_leave_a_slow_store_within_seconds_and_come_back_once() {
     assert_eq!(cluster.transfers, 2, "no leader comes back before the store has been healthy for a while");
     cluster.run(30, 2);
     assert_eq!((cluster.leaders(), cluster.transfers), ([2, 2, 2], 4));
+}
+
+#[test]
+fn the_scheduler_says_that_a_slow_store_still_leads_regions_that_rest() {
+    let mut cluster = Cluster::new();
+    for id in [3, 4] {
+        cluster.planner.map_mut().failed(RegionId(id), Priority::Wanted, 60_000, cluster.now_ms);
+    }
+    cluster.run(5, 200);
+    let proposal = cluster.planner.propose(Kind::Slow, cluster.now_ms);
+    assert!(proposal.message.contains("is slow and still leads 2 regions"), "{proposal:?}");
+    assert!(!proposal.wants(), "`rebalance --wait` would wait for the end of the rest");
 }
 
 #[test]
