@@ -131,7 +131,9 @@ fn end(args: &RestoreArgs, summary: &Summary) -> Result<RestoreEnd> {
     if mark && bump == 0 {
         bail!("--mark-compacted needs --bump-revision: otherwise, watches could start only at the newest revision");
     }
-    Ok(RestoreEnd { revision, compacted: if mark { revision } else { summary.compacted } })
+    let compacted = if mark { revision } else { summary.compacted_when_restored() };
+    // A cluster cannot be compacted above its newest revision.
+    Ok(RestoreEnd { revision: revision.max(compacted), compacted })
 }
 
 /// Connects to the first endpoint that accepts. The call itself is made only once.

@@ -52,10 +52,13 @@ pub async fn take(reach: &Reach, place: &Path) -> Result<Saved> {
     Ok(saved)
 }
 
-/// Reads the whole snapshot once, before anything is done with it.
+/// Reads the whole snapshot once, before anything is done with it. The result's compacted revision is the one for the new side.
 pub async fn check(saved: Saved) -> Result<Summary> {
     let read = tokio::task::spawn_blocking(move || saved.read(&mut |_| true));
-    read.await?.with_context(|| format!("the snapshot of {OLD} cannot be used"))
+    let summary = read.await?.with_context(|| format!("the snapshot of {OLD} cannot be used"))?;
+    // Unlike a restore, a move cannot skip a revision to compact it: the old side may still assign that one.
+    let compacted = summary.compacted_when_restored().min(summary.revision);
+    Ok(Summary { compacted, ..summary })
 }
 
 /// The snapshot's transactions in parts, and the outcome of reading them.

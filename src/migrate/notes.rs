@@ -30,7 +30,7 @@ pub struct MoveState {
     pub to: u64,
     /// Revision of the snapshot.
     pub base: i64,
-    /// The compacted revision at that time; 0 if there was none.
+    /// The revision at which the cut-over compacts the new side, according to the snapshot; 0 if there is none.
     pub compacted: i64,
     /// The new side has everything up to this revision.
     pub revision: i64,

@@ -6,7 +6,7 @@ use std::io::Read as _;
 use std::ops::ControlFlow;
 use std::panic::resume_unwind;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -209,6 +209,14 @@ fn read_saved_by_key(saved: &Saved, take: Take<'_>) -> Result<Summary> {
 }
 
 fn read(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<Summary> {
+    let (compacted, has_delete) = (past.links[0].1.compacted, AtomicBool::new(false));
+    let noting = |part: RestorePart| {
+        if has_delete_at(&part, compacted) {
+            has_delete.store(true, Ordering::Relaxed);
+        }
+        take(part)
+    };
+    let take: Take<'_> = &noting;
     let Seen { changes, leased, others } = read_full(past, sample, take)?;
     let mut newer = Reader::new(take);
     (newer.seen.changes, newer.seen.leased) = (changes, leased);
@@ -220,7 +228,8 @@ fn read(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<Summary>
         2 => Others { before: others.last, ..after },
         _ => after,
     };
-    let mut summary = Summary { revision: past.revision, compacted: past.links[0].1.compacted, ..Summary::default() };
+    let mut summary = Summary { revision: past.revision, compacted, ..Summary::default() };
+    summary.has_delete_at_compacted = has_delete.load(Ordering::Relaxed);
     summary.changes = newer.seen.changes;
     let (users, settings) = (others.last.users.clone(), others.last.settings.clone());
     summary.users = users.iter().filter(|user| matches!(user.change, Some(Change::AddUser(_)))).count() as u64;
@@ -229,6 +238,10 @@ fn read(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<Summary>
     let others =
         [RestorePart { leases, ..RestorePart::default() }, RestorePart { users, settings, ..RestorePart::default() }];
     if others.into_iter().all(take) { Ok(summary) } else { Err(Unusable::GivenUp.into()) }
+}
+
+fn has_delete_at(part: &RestorePart, revision: i64) -> bool {
+    part.txns.iter().any(|txn| txn.revision == revision && txn.changes.iter().any(|change| change.deleted))
 }
 
 /// Some keys of a group of files.

@@ -151,6 +151,32 @@ fn what_etcd_has_saved_fills_a_new_cluster_and_watches_from_before_begin_anew() 
     assert!(server.lines(&by_root(&["get", "leased"])).is_empty(), "its key has gone with it");
 }
 
+/// Neither kind of backup has the put before such a delete, so regions cannot restore it.
+#[test]
+fn a_watch_from_a_delete_at_the_compacted_revision_is_refused_after_a_restore() {
+    let old = Cluster::dev(&[]);
+    let server = Etcdctl::of(&old);
+    server.put("kept", "1");
+    server.put("a", "1");
+    let deleted = server.json(&["del", "a"])["header"]["revision"].as_i64().expect("a revision").to_string();
+    server.lines(&["compaction", &deleted]);
+    // The file ends with the delete, and the folder has a later revision.
+    let (file, folder) = (old.path("snapshot"), old.path("backups"));
+    server.lines(&["snapshot", "save", &file]);
+    server.put("b", "1");
+    let output = run(&["backup", "--endpoints", &old.endpoints[0], "create", &folder]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    for backup in [&file, &folder] {
+        let new = Cluster::dev(&[]);
+        let (done, said) = restore(&[backup, "--endpoints", &new.endpoints[0], "--bump-revision", "0"]);
+        assert!(done, "{said}");
+        let server = Etcdctl::of(&new);
+        assert_eq!(server.get("kept"), ["kept", "1"]);
+        assert!(server.error(&["watch", "a", "--rev", &deleted], b"").contains("compacted"), "{backup}");
+    }
+}
+
 /// A new cluster whose newest revision has risen without any write.
 fn restarted() -> Cluster {
     let mut cluster = Cluster::dev(&CHEAP);

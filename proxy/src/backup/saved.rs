@@ -80,12 +80,25 @@ pub struct Summary {
     pub revision: i64,
     /// The newest compacted revision; 0 if there is none.
     pub compacted: i64,
+    /// Whether a key was deleted at that revision.
+    pub has_delete_at_compacted: bool,
     /// Versions of keys, including deletes.
     pub changes: u64,
     /// Leases.
     pub leases: u64,
     /// Users.
     pub users: u64,
+}
+
+impl Summary {
+    /// The revision at which a cluster with this content has to be compacted, so that no watch misses an event. Can be above
+    /// [`Self::revision`].
+    ///
+    /// A compaction keeps a delete at its own revision, but not the put before it. Regions store a delete only as the end of a put, so they
+    /// cannot restore this one, and a watch from there has to be refused.
+    pub fn compacted_when_restored(&self) -> i64 {
+        self.compacted.saturating_add(i64::from(self.has_delete_at_compacted))
+    }
 }
 
 /// An open file.
@@ -141,7 +154,6 @@ impl Saved {
         let mut take = |part| if take(part) { Ok(()) } else { Err(Unusable::GivenUp) };
         let mut summary = Summary::default();
         let keys = database.bucket(schema::KEY)?.ok_or(Unusable::NoBucket("key"))?;
-        read_keys(keys, &mut summary, &mut take)?;
         let mut meta = database.bucket(schema::META)?.ok_or(Unusable::NoBucket("meta"))?;
         while let Some((key, value)) = meta.next()? {
             if key == schema::FINISHED || key == schema::SCHEDULED {
@@ -149,6 +161,7 @@ impl Saved {
                 summary.compacted = summary.compacted.max(place.revision);
             }
         }
+        read_keys(keys, &mut summary, &mut take)?;
         summary.revision = summary.revision.max(summary.compacted);
         read_leases(&database, &mut summary, &mut take)?;
         let users = read_users(&database, &mut summary)?;
@@ -181,6 +194,7 @@ fn damaged(what: &str, bytes: &[u8]) -> Unusable {
     Unusable::Damaged(format!("{:02x?} is not {what}", &bytes[..bytes.len().min(32)]))
 }
 
+/// `summary` must have the compacted revision already.
 fn read_keys<S: Source + ?Sized>(mut rows: Rows<'_, S>, summary: &mut Summary, take: Take<'_>) -> Result<(), Unusable> {
     let (mut txns, mut bytes) = (Vec::<RestoredTxn>::new(), 0);
     while let Some((key, value)) = rows.next()? {
@@ -196,6 +210,7 @@ fn read_keys<S: Source + ?Sized>(mut rows: Rows<'_, S>, summary: &mut Summary, t
             return Err(damaged("a valid key", value));
         }
         summary.changes += 1;
+        summary.has_delete_at_compacted |= place.deleted && place.revision == summary.compacted;
         let is_next = txns.last().is_some_and(|last| last.revision < place.revision);
         let size = value.len() + key.len();
         let is_in_the_way = bytes > 0 && bytes + size > PART_ROOM;

@@ -68,7 +68,9 @@ fn what_etcd_has_saved_is_read() {
     for name in ["etcd-3.5.1.snapshot", "etcd-3.7.1.snapshot"] {
         let (summary, lines) = contents(&Saved::open(&fixture(name), false).expect(name));
         assert_eq!(lines, expected, "{name}");
-        assert_eq!(summary, Summary { revision: 10, compacted: 5, changes: 8, leases: 1, users: 3 }, "{name}");
+        let whole =
+            Summary { revision: 10, compacted: 5, has_delete_at_compacted: false, changes: 8, leases: 1, users: 3 };
+        assert_eq!(summary, whole, "{name}");
     }
 }
 
