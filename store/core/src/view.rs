@@ -78,6 +78,12 @@ pub trait BaseView {
         Ok(0)
     }
 
+    /// Revision and sub of the last delete of `key`, which is not live; `None` if history does not show one. Only restores need it; views
+    /// that do not know it return `None`.
+    fn deleted_at(&self, _key: &[u8]) -> Result<Option<(i64, u32)>, Damaged> {
+        Ok(None)
+    }
+
     /// The live records of `range`.
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged>;
 

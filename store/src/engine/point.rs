@@ -92,6 +92,11 @@ impl BaseView for RegionData {
         Ok(decode_live(key, &value)?.sub)
     }
 
+    fn deleted_at(&self, key: &[u8]) -> Result<Option<(i64, u32)>, Damaged> {
+        self.sound()?;
+        Reader::now(&self.db).last_superseded(key)
+    }
+
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
         self.sound()?;
         Reader::now(&self.db).scan_latest(range, visit)

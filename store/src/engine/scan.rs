@@ -49,8 +49,7 @@ pub fn superseded_by(value: &mut &[u8]) -> Option<(i64, u32)> {
 
 /// The stored record of the newest history row at or below `revision`, if the key was live at `revision`.
 fn live_at<'a>(key: &[u8], mut value: &'a [u8], revision: i64) -> Result<Option<&'a [u8]>, Damaged> {
-    let superseded = superseded_at(&mut value)
-        .ok_or_else(|| damaged_record(key, &Damaged("it does not say when it ended".to_owned())))?;
+    let superseded = superseded_at(&mut value).ok_or_else(|| without_end(key))?;
     Ok((superseded > revision).then_some(value))
 }
 
@@ -70,6 +69,10 @@ pub fn decode_record(key: &[u8], record: &[u8]) -> Result<Record, Damaged> {
 
 fn damaged_record(key: &[u8], why: &Damaged) -> Damaged {
     Damaged(format!("the record of {:?} is damaged: {why}", Bytes::copy_from_slice(key)))
+}
+
+fn without_end(key: &[u8]) -> Damaged {
+    damaged_record(key, &Damaged("it does not say when it ended".to_owned()))
 }
 
 impl<'a> Reader<'a> {
@@ -125,6 +128,23 @@ impl<'a> Reader<'a> {
         match rows.item()? {
             Some((found, value)) if key::history_prefix(found) == key::history_prefix(&row) => {
                 live_at(key, value, revision)?.map(|record| decode_record(key, record)).transpose()
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Revision and sub of the change that superseded the newest version of `key` in history.
+    pub fn last_superseded(&self, key: &[u8]) -> Result<Option<(i64, u32)>, Damaged> {
+        let mut options = self.options();
+        // Lets the bloom filter answer for keys without history.
+        options.set_prefix_same_as_start(true);
+        let mut rows = self.rows(HISTORY, options);
+        let mut row = Vec::new();
+        key::history_key(&mut row, key, i64::MAX, u32::MAX);
+        rows.seek(&row);
+        match rows.item()? {
+            Some((found, mut value)) if key::history_prefix(found) == key::history_prefix(&row) => {
+                superseded_by(&mut value).map(Some).ok_or_else(|| without_end(key))
             }
             _ => Ok(None),
         }

@@ -10,7 +10,6 @@
 //! existed, in their range.
 
 use std::collections::HashMap;
-use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
@@ -125,7 +124,7 @@ impl<R, W> Evaluator<'_, R, W> {
             // A transaction can delete a key that it has put itself. If it is large, the put may have come with an earlier request.
             let undoes = deleted && supersedes == revision && (earlier.is_some() || sub > self.base.sub_of(&kv.key)?);
             // A key's changes are restored in order, so whatever follows one that was missing is missing too.
-            if again && earlier.is_none() && !undoes && self.is_taken(&kv.key, revision, supersedes)? {
+            if again && earlier.is_none() && !undoes && self.is_taken(&kv.key, (revision, sub), supersedes)? {
                 continue;
             }
             let is_sound = deleted || (0 < kv.create_revision && kv.create_revision <= revision && kv.version > 0);
@@ -155,19 +154,14 @@ impl<R, W> Evaluator<'_, R, W> {
         Ok(Ok(effect))
     }
 
-    /// Whether the change of `key` at `revision` has been restored already. A key's changes are restored in order, so a newer one proves it
-    /// too. If the key is not live any more, only its history can tell. It does not show a put that its own transaction has deleted again.
-    /// Restoring both once more writes the same rows.
-    fn is_taken(&self, key: &Bytes, revision: i64, live: i64) -> Result<bool, Damaged> {
+    /// Whether the change of `key` at this position has been restored already. A key's changes are restored in order, so a newer one proves
+    /// it too: the live record, or else the last delete. The delete's sub counts, because a large transaction may put the key again in a
+    /// later request.
+    fn is_taken(&self, key: &[u8], (revision, sub): (i64, u32), live: i64) -> Result<bool, Damaged> {
         if live > 0 {
             return Ok(live >= revision);
         }
-        let mut taken = false;
-        self.base.scan_at(&KeyRange::single(key.clone()), revision, &mut |_, then| {
-            taken = then.mod_revision == revision;
-            ControlFlow::Break(())
-        })?;
-        Ok(taken)
+        Ok(self.base.deleted_at(key)?.is_some_and(|deleted| deleted >= (revision, sub)))
     }
 
     fn not_restored(&mut self, to: Option<R>, what: String) {

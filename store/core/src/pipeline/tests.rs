@@ -26,13 +26,22 @@ mod peers;
 mod restoring;
 mod scripts;
 
-/// The applied state: the newest versions, the rows of locks, and what each entry has made of each key.
+/// The applied state: the newest versions, the rows of locks, what each entry has made of each key, and each key's last delete.
 #[derive(Default)]
-struct Applied(BTreeMap<Bytes, Record>, BTreeMap<(Bytes, u64), StoredLock>, BTreeMap<(Bytes, i64), Option<Record>>);
+struct Applied(
+    BTreeMap<Bytes, Record>,
+    BTreeMap<(Bytes, u64), StoredLock>,
+    BTreeMap<(Bytes, i64), Option<Record>>,
+    BTreeMap<Bytes, (i64, u32)>,
+);
 
 impl BaseView for Applied {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         Ok(self.0.get(key).cloned())
+    }
+
+    fn deleted_at(&self, key: &[u8]) -> Result<Option<(i64, u32)>, Damaged> {
+        Ok(self.3.get(key).copied())
     }
 
     fn scan(&self, range: &KeyRange, visit: &mut dyn FnMut(&Bytes, &Record) -> ControlFlow<()>) -> Result<(), Damaged> {
@@ -74,11 +83,12 @@ impl Applied {
     fn apply(&mut self, data: &Bytes) {
         let entry = RegionEntry::decode(data.clone()).expect("an entry");
         for txn in entry.txns {
-            for change in txn.changes {
+            for (at, change) in (0_u32..).zip(txn.changes) {
                 let place = (change.key.clone(), txn.revision);
                 if change.delete {
                     self.0.remove(&change.key);
                     self.2.insert(place, None);
+                    self.3.insert(change.key, (txn.revision, txn.subs.get(at as usize).copied().unwrap_or(at)));
                     continue;
                 }
                 let record = Record {

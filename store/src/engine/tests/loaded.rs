@@ -213,6 +213,21 @@ fn wherever_the_process_ends_no_revision_is_named_whose_rows_are_missing() {
 }
 
 #[test]
+fn the_last_delete_of_a_key_is_found_even_if_its_transaction_has_put_the_key() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let data = RegionData::open(open(&dir), &region(), Arc::default());
+    let put =
+        |supersedes, version| pb::Change { key: key(1), supersedes, create_revision: 2, version, ..Default::default() };
+    let delete = pb::Change { key: key(1), supersedes: 5, delete: true, ..Default::default() };
+    let txns = [
+        TxnEffect { revision: 2, changes: vec![put(0, 1)], ..Default::default() },
+        TxnEffect { revision: 5, changes: vec![put(2, 2), delete], ..Default::default() },
+    ];
+    data.apply(&txns, &[], &[], WriteBatch::default()).expect("applied");
+    assert_eq!([0, 1, 2].map(|n| data.deleted_at(&key(n)).expect("readable")), [None, Some((5, 1)), None]);
+}
+
+#[test]
 fn leases_find_their_keys() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let db = open(&dir);

@@ -53,15 +53,36 @@ fn transactions_become_one_entry_at_their_own_revisions() {
 #[test]
 fn a_transaction_may_have_changed_a_key_twice() {
     let mut script = Script::leading(1);
-    let txns = vec![(5, vec![put("a", 5, 1), delete("a"), put("b", 5, 1)]), (6, vec![delete("b"), put("b", 6, 1)])];
-    for again in [false, true] {
-        script.work(1, restore_as(txns.clone(), again));
+    let txns = vec![
+        (2, vec![put("a", 2, 1)]),
+        (5, vec![put("a", 2, 2), delete("a"), put("b", 5, 1)]),
+        (6, vec![delete("b"), put("b", 6, 1)]),
+    ];
+    script.work(1, restore(txns.clone()));
+    let proposed = script.proposed();
+    script.apply(proposed);
+    script.effects.clear();
+    let live = script.applied.0.iter().map(|(key, record)| (key.clone(), record.mod_revision));
+    assert_eq!(live.collect::<Vec<_>>(), [(user_key(b"b"), 6)]);
+
+    // Restored once more, the put at 5 would supersede nothing, and its event would say that it has created the key.
+    script.work(2, restore_as(txns, true));
+    assert!(!script.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })));
+    let answers = script.answers();
+    assert!(answers.len() == 1 && !answers[0].contains("not restored"), "{answers:?}");
+}
+
+#[test]
+fn a_large_transaction_may_put_what_an_earlier_part_of_it_has_deleted() {
+    let mut script = Script::leading(1).with_key("a", "old", 2);
+    // The delete of `b` is passed over. It gives the put its position behind the delete of `a`.
+    for changes in [vec![delete("a")], vec![delete("b"), put("a", 5, 1)]] {
+        script.work(1, restore_as(vec![(5, changes)], true));
         let proposed = script.proposed();
         script.apply(proposed);
         script.effects.clear();
-        let live = script.applied.0.iter().map(|(key, record)| (key.clone(), record.mod_revision));
-        assert_eq!(live.collect::<Vec<_>>(), [(user_key(b"b"), 6)], "again: {again}");
     }
+    assert_eq!(script.applied.0[&user_key(b"a")].mod_revision, 5);
 }
 
 #[test]
