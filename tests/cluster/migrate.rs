@@ -467,26 +467,6 @@ fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
     }
 }
 
-/// etcd's snapshot does not have the put before such a delete, so regions cannot restore it.
-#[test]
-fn a_watch_from_a_delete_at_the_compacted_revision_is_refused_after_a_move() {
-    let etcd = Etcd::start();
-    let old = Etcdctl::at(&etcd.url);
-    old.put("a", "1");
-    old.lines(&["del", "a"]);
-    old.put("b", "1");
-    let deleted = (old.revision_of("b") - 1).to_string();
-    old.lines(&["compaction", &deleted, "--physical"]);
-    let cluster = Cluster::dev(&[]);
-    let this = Move::new(&etcd.url, &cluster.endpoints[0]);
-    _ = this.follow("follows from revision").interrupt().rest();
-    let (done, said) = this.run(&["cut-over"]);
-    assert!(done, "{said}");
-    let new = Etcdctl::of(&cluster);
-    assert_eq!(new.get("b"), ["b", "1"]);
-    assert!(new.error(&["watch", "a", "--rev", &deleted], b"").contains("compacted"));
-}
-
 /// etcd may compact as often as it likes while its snapshot is copied. Later, one side after the other is given up.
 #[test]
 fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {

@@ -98,7 +98,7 @@ pub fn can_be_spared(shared: &Shared, term: Term, member: &RollMember) -> Result
 }
 
 /// Stores that can be switched off at any time.
-fn on_the_way_out(state: &State) -> BTreeSet<StoreId> {
+pub fn on_the_way_out(state: &State) -> BTreeSet<StoreId> {
     let removed = state.stores().filter(|record| record.removed.is_some()).map(|record| StoreId(record.store.id));
     super::emptied(state).into_iter().chain(removed).collect()
 }

@@ -155,12 +155,7 @@ pub async fn remove(shared: &Shared, term: Term, request: StoreRemoveRequest) ->
 }
 
 fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Result<(), Failed> {
-    // These may still respond, but can be switched off at any time.
-    let gone = shared.replica.read(|state| {
-        let mut gone = roll::emptied(state);
-        gone.extend(state.stores().filter(|record| record.removed.is_some()).map(|record| StoreId(record.store.id)));
-        gone
-    });
+    let gone = shared.replica.read(roll::leave::on_the_way_out);
     let memory = shared.memory(term);
     memory.dispatch.ready()?;
     let Some(store) = memory.map().store(id) else { return Ok(()) };
