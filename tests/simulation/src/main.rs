@@ -1,16 +1,16 @@
 //! Runs simulated clusters, for any number of seeds.
 //!
 //! ```text
-//! cargo run --profile quick -p braid-simulation -- 1 100000     seeds 1 to 100,000, on all cores
+//! cargo run --profile seeds -p braid-simulation -- 1 100000     seeds 1 to 100,000, on all cores
 //! cargo run -p braid-simulation -- 18                           one seed; RUST_LOG=info shows what its servers say
 //! cargo run -p braid-simulation -- --shrink 18                  the least that still finds what it has found
 //! cargo run -p braid-simulation -- --planted 1 20               which seeds find the planted bugs
 //! cargo run -p braid-simulation -- --broken 1 60 [O7 S2]        the first seed that notices each broken rule, or these
 //! cargo run -p braid-simulation -- --kept 1 60 [O7 S2]          what the same clusters find if the rules are kept
 //! cargo run -p braid-simulation -- --twice 1 20                 whether each seed does the same again
-//! cargo run --profile quick -p braid-simulation -- --seen 1 300 which lines of the servers' log no seed reaches
-//! cargo run --profile quick -p braid-simulation -- --rare 1 100 setups that make rare situations frequent, and how often they do
-//! cargo run --profile quick -p braid-simulation -- --programs 1 1000    random programs, whose answers a model foretells
+//! cargo run --profile seeds -p braid-simulation -- --seen 1 300 which lines of the servers' log no seed reaches
+//! cargo run --profile seeds -p braid-simulation -- --rare 1 100 setups that make rare situations frequent, and how often they do
+//! cargo run --profile seeds -p braid-simulation -- --programs 1 1000    random programs, whose answers a model foretells
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,7 @@ use braid_simulation::seen::Seen;
 use braid_simulation::situations::RARE;
 use braid_simulation::{Report, Setup, apart, programs, run, shrink};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 
 const USAGE: &str =
     "usage: braid-simulation [--shrink | --planted | --twice | --seen | --rare | --programs] FIRST-SEED [LAST-SEED]
@@ -55,7 +56,9 @@ fn main() {
     if option == "--rare" {
         end(show_rare(first, last));
     }
-    tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).with_writer(std::io::stderr).init();
+    // Servers log errors in sound runs too, so the log is off unless it is asked for.
+    let filter = EnvFilter::builder().with_default_directive(LevelFilter::OFF.into()).from_env_lossy();
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     match option {
         "" if first == last => end(look_for_trouble(first, last, run_seed)),
         "" => end(look_for_trouble(first, last, run_apart)),
@@ -97,9 +100,9 @@ fn run_apart(seed: u64) -> (bool, String) {
     let mut command = Command::new(apart::PROGRAM);
     let output = command.arg(seed.to_string()).stderr(Stdio::inherit()).output().expect("this program starts again");
     let printed = String::from_utf8_lossy(&output.stdout);
-    match printed.rsplit_once("1 seeds in ") {
-        Some((report, _)) => (output.status.success(), report.to_owned()),
-        None => (false, format!("seed {seed} has ended without a report ({})\n", output.status)),
+    match printed.is_empty() {
+        false => (output.status.success(), printed.into_owned()),
+        true => (false, format!("seed {seed} has ended without a report ({})\n", output.status)),
     }
 }
 
@@ -121,7 +124,9 @@ fn look_for_trouble<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (boo
     };
     thread::scope(|scope| (0..cores.min(last - first + 1)).for_each(|_| _ = scope.spawn(work)));
     let failed = failed.into_inner();
-    println!("{} seeds in {:?}: {failed} found something", last - first + 1, begun.elapsed());
+    if first < last {
+        println!("{} seeds in {:?}: {failed} found something", last - first + 1, begun.elapsed());
+    }
     failed
 }
 
