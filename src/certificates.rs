@@ -24,7 +24,7 @@ pub fn run(args: &CertificatesArgs) -> Result<()> {
     if name == AUTHORITY || name.is_empty() || name.contains(['/', '\0']) || name.starts_with('.') {
         bail!("--name {name:?} cannot be used as the name of a certificate file; give another one, such as n1");
     }
-    fs::create_dir_all(&args.dir).with_context(|| format!("cannot create the folder {}", args.dir.display()))?;
+    durable::create_dir(&args.dir).with_context(|| format!("cannot create the folder {}", args.dir.display()))?;
     let authority = authority(&args.dir)?;
     let hosts = match &args.hosts[..] {
         [] => read_certificate(&args.dir.join(format!("{name}.pem"))).map_or_else(Vec::new, |before| before.hosts),

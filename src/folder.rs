@@ -188,7 +188,7 @@ fn make(path: &Path) -> Result<(), FolderError> {
     if path.is_file() {
         return Err(FolderError::File(path.to_owned()));
     }
-    durable::create_dir(path).map_err(|source| FolderError::Io { what: "make", path: path.to_owned(), source })
+    durable::create_private_dir(path).map_err(|source| FolderError::Io { what: "make", path: path.to_owned(), source })
 }
 
 /// Refuses a folder with files of other programs. The log file of this process may already be in the folder.

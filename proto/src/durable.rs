@@ -16,15 +16,37 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     world::sync(&File::open(dir)?)
 }
 
-/// Creates `dir` and the folders above it, as far as they are missing. Only the owner can enter them.
+/// Creates `dir` and the folders above it, as far as they are missing.
 ///
 /// # Errors
 /// One of them cannot be created or synced.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
-    let dir = std::path::absolute(dir)?;
+    create(dir, 0o777)
+}
+
+/// The same as [`create_dir`], but only the owner can enter the new folders.
+///
+/// # Errors
+/// One of them cannot be created or synced.
+pub fn create_private_dir(dir: &Path) -> io::Result<()> {
+    create(dir, 0o700)
+}
+
+/// A relative path stays relative: the process may not be allowed to enter the folders above its working directory.
+fn create(dir: &Path, mode: u32) -> io::Result<()> {
+    let dir = Path::new(".").join(dir);
     let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
-    DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-    dir.ancestors().skip(1).take(missing).try_for_each(sync_dir)
+    DirBuilder::new().recursive(true).mode(mode).create(&dir)?;
+    for parent in dir.ancestors().skip(1).take(missing) {
+        match sync_dir(parent) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let folder = parent.display();
+                tracing::warn!(%folder, "cannot sync a folder that may not be read; a power failure may undo its last change");
+            }
+            synced => synced?,
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the file `name` in `dir` atomically: after a crash it has the old content or the new, and `temporary` may be left.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::{Name, cluster_of};
+use braid_proto::durable;
 use bytes::Bytes;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
@@ -120,7 +121,7 @@ impl Place {
             bail!("{dest}: must be a folder or s3://bucket/prefix");
         }
         if new {
-            std::fs::create_dir_all(dest).with_context(failed)?;
+            durable::create_dir(dest.as_ref()).with_context(failed)?;
         }
         let folder = std::fs::canonicalize(dest).with_context(failed)?;
         let store = LocalFileSystem::new_with_prefix(&folder).with_context(failed)?.with_automatic_cleanup(true);

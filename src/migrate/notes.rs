@@ -98,7 +98,7 @@ impl Notes {
     pub fn open(folder: &Path) -> Result<Self> {
         let failed = || format!("cannot use {}", folder.display());
         // A snapshot contains all data in plain text.
-        durable::create_dir(folder).with_context(failed)?;
+        durable::create_private_dir(folder).with_context(failed)?;
         let lock = File::options().create(true).append(true).open(folder.join(LOCK)).with_context(failed)?;
         match lock.try_lock() {
             Ok(()) => {}

@@ -109,6 +109,27 @@ fn one_of_three_servers_brings_everything_back() {
     assert_eq!(Etcdctl::of(&cluster).lines(&["get", "after", "--print-value-only"]), ["v"]);
 }
 
+/// One server is down, so the majority needs the server with the flag.
+#[test]
+fn a_server_does_not_continue_alone_while_it_has_a_majority() {
+    let mut cluster = Cluster::servers(&[]);
+    cluster.wait_healthy();
+    Etcdctl::of(&cluster).put("before", "v");
+    cluster.process("n3").kill().expect("it can be killed");
+    let usual = cluster.process("n1").spec().clone();
+    restart_with(&mut cluster, "n1", "--force-new-cluster");
+    let status = cluster.process("n1").wait(PATIENCE).expect("it ends");
+    let log = cluster.process("n1").log_tail(10);
+    assert!(!status.success() && log.contains("--force-new-cluster: the cluster has its majority"), "{log}");
+
+    // The refused request has no effect later.
+    *cluster.process("n1") = Process::start(usual).expect("it starts");
+    cluster.process("n3").restart().expect("it starts again");
+    cluster.wait_healthy();
+    assert_eq!(Etcdctl::of(&cluster).lines(&["member", "list"]).len(), 3);
+    assert_eq!(Etcdctl::of(&cluster).get("before"), ["before", "v"]);
+}
+
 #[test]
 fn placement_has_regions_go_on_without_two_of_three_stores() {
     let mut cluster = Cluster::split(1, 3, 1, &["--initial-regions", &REGIONS.to_string()], &[]);

@@ -1,12 +1,14 @@
 //! `--force-new-cluster`: a member whose group has lost its majority for good becomes the only member.
 //!
-//! 1. The request is a file in the member's folder. So it survives an interrupted start, and if the flag is never removed, it has no effect
-//!    a second time.
-//! 2. Nothing happens while the group has a leader, because then it has a majority.
+//! 1. The request is a file in the member's folder. So if the flag is never removed, it has no effect a second time. A start without the
+//!    flag withdraws it.
+//! 2. Nothing happens if this member and those that respond are a majority. The member has to ask them: its own port is not served yet,
+//!    so it would not hear a leader.
 //! 3. The member's log is taken as the truth, and some entries are added at once (`braid_host`'s `force`): they skip the revisions and ids
 //!    that the others may have assigned, take every store for one that has peers, and leave only this member in the roll and in the
 //!    configuration. A member that comes back is told that it was removed.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -17,6 +19,7 @@ use braid_proto::durable;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, OpenWindow, PlacementCommand, RegionEpoch, Roll};
 use bytes::Bytes;
+use futures::future::join_all;
 use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -33,7 +36,7 @@ const WANTED: &str = "wanted\n";
 const DONE: &str = "done\n";
 /// How many revisions are skipped: as many as etcd's documentation recommends for a restore.
 const REVISIONS: i64 = 1_000_000_000;
-/// In this many election timeouts, a majority that is up would elect a leader.
+/// The other members are asked for this many election timeouts, because they may be starting too.
 const LISTENS: u32 = 5;
 /// After so many attempts to lead, the member starts anyway, and campaigns by itself later.
 const CAMPAIGNS_MAX: u32 = 100;
@@ -53,14 +56,14 @@ pub fn want(dir: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// The flag is no longer set. A request that was fulfilled can be made again.
+/// The flag is no longer set. A request that was refused or interrupted is withdrawn, and one that was fulfilled can be made again.
 ///
 /// # Errors
 /// The folder cannot be read or written.
 pub fn forget(dir: &Path) -> io::Result<()> {
     match read(dir)?.as_deref() {
-        Some(DONE) => fs::remove_file(dir.join(FILE)),
-        _ => Ok(()),
+        Some(_) => fs::remove_file(dir.join(FILE)).and_then(|()| durable::sync_dir(dir)),
+        None => Ok(()),
     }
 }
 
@@ -75,7 +78,7 @@ fn read(dir: &Path) -> io::Result<Option<String>> {
 /// Fulfils the request in `dir`, if there is one, before anything relies on the member.
 ///
 /// # Errors
-/// The group has a leader, or the member has no replica of it, or the folder cannot be read or written.
+/// The group has its majority, or the member has no replica of it, or the folder cannot be read or written.
 pub(crate) async fn fulfil(shared: &Shared, host: &Host, dir: &Path) -> Result<(), PlacementError> {
     let failed = |error: io::Error| PlacementError::Data(format!("{}: {error}", dir.join(FILE).display()));
     if read(dir).map_err(failed)?.as_deref() != Some(WANTED) {
@@ -103,14 +106,19 @@ fn is_alone(handle: &PeerHandle) -> bool {
     handle.region().peers.len() == 1
 }
 
-/// Waits for as long as a majority would need to elect a leader. Fails if there is a leader.
+/// Asks the other members for a while. Fails as soon as enough of them respond.
 pub(crate) async fn listen(shared: &Shared, host: &Host, handle: &PeerHandle) -> Result<(), String> {
     let begun = Instant::now();
-    // The others may have longer election timeouts. They say so as soon as they are heard.
     while !is_alone(handle) && begun.elapsed() < host.election_max() * LISTENS {
-        if let Some(leader) = handle.leader() {
-            let leader = shared.addr_of(leader.store_id);
-            return Err(format!("the cluster has its majority, and {leader} leads; start without the flag"));
+        let voters: BTreeSet<u64> =
+            handle.region().peers.iter().filter(|peer| !peer.learner).map(|peer| peer.store_id).collect();
+        let votes = |member: u64| async move {
+            let is_up = member == shared.member || shared.ask(member).await.is_ok_and(|says| says.takes_part);
+            is_up.then(|| shared.addr_of(member))
+        };
+        let up: Vec<String> = join_all(voters.iter().copied().map(votes)).await.into_iter().flatten().collect();
+        if up.len() * 2 > voters.len() && !is_alone(handle) {
+            return Err(format!("the cluster has its majority ({}); start without the flag", up.join(", ")));
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -126,9 +134,6 @@ async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
         match receiver.await {
             Ok(Ok(())) => break,
             ended => tracing::info!(?ended, "this member is not the only one of its group yet"),
-        }
-        if !is_alone(handle) && handle.leader().is_some() {
-            return Err("the cluster has its majority; start without the flag".to_owned());
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -216,8 +221,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let dir = dir.path();
         assert!(want(dir).expect("written") && want(dir).expect("written"), "the first start was interrupted");
-        forget(dir).expect("read");
-        assert_eq!(read(dir).expect("read").as_deref(), Some(WANTED), "it has not been done yet");
+        forget(dir).expect("removed");
+        assert_eq!(read(dir).expect("read"), None, "a start without the flag forces nothing");
         write(dir, DONE).expect("written");
         assert!(!want(dir).expect("read"), "the flag was not removed");
         forget(dir).expect("removed");

@@ -52,7 +52,8 @@ pub fn is_used(dir: &Path) -> bool {
 /// # Errors
 /// The folder cannot be written to.
 pub fn begin_use(dir: &Path) -> std::io::Result<()> {
-    durable::create_dir(&dir.join("log"))
+    fs::create_dir_all(dir.join("log"))?;
+    durable::sync_dir(dir)
 }
 
 /// The host's own folder, opened and repaired.
