@@ -1,9 +1,11 @@
 //! Clusters under test: their processes, what is waited for, how they are asked.
 
+use std::cell::RefCell;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use braid_loadtest::process::{Process, Spec, free_port};
@@ -50,18 +52,33 @@ const TURNS: usize = 2;
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
 
-/// The right to run a cluster, until this is dropped.
-pub struct Turn(());
-
-/// Waits for the right to run a cluster.
-pub fn turn() -> Turn {
-    let mut running = RUNNING.lock();
-    ENDED.wait_while(&mut running, |running| *running == TURNS);
-    *running += 1;
-    Turn(())
+thread_local! {
+    /// The turn of this thread's test, if it has one.
+    static OWN: RefCell<Weak<Place>> = const { RefCell::new(Weak::new()) };
 }
 
-impl Drop for Turn {
+/// The right to run clusters, until this is dropped.
+pub struct Turn {
+    _place: Arc<Place>,
+}
+
+/// One of the [`TURNS`].
+struct Place;
+
+/// Waits for the right to run a cluster. All clusters of a test share one turn: two tests that each waited for a second one would hang.
+pub fn turn() -> Turn {
+    let place = OWN.with_borrow(Weak::upgrade).unwrap_or_else(|| {
+        let mut running = RUNNING.lock();
+        ENDED.wait_while(&mut running, |running| *running == TURNS);
+        *running += 1;
+        let place = Arc::new(Place);
+        OWN.set(Arc::downgrade(&place));
+        place
+    });
+    Turn { _place: place }
+}
+
+impl Drop for Place {
     fn drop(&mut self) {
         *RUNNING.lock() -= 1;
         ENDED.notify_one();
