@@ -80,6 +80,8 @@ pub(crate) struct PeerShared {
     pub alone_since: AtomicU64,
     /// When this peer last received a message from a leader, or led itself.
     pub leader_heard: AtomicU64,
+    /// Since then, a newer region with some of its keys could not create its peer here. This one has missed a split, or its own removal.
+    pub is_in_the_way: AtomicBool,
     /// Term in which a proposal was refused because there was no room. No later proposal of that term may be accepted (rule O3).
     pub refused_term: AtomicU64,
     pub gone: AtomicBool,
@@ -119,6 +121,7 @@ impl PeerHandle {
             failed_snapshots: ArcSwapOption::empty(),
             alone_since: AtomicU64::new(0),
             leader_heard: AtomicU64::new(Now::monotonic().0),
+            is_in_the_way: AtomicBool::new(false),
             refused_term: AtomicU64::new(0),
             gone: AtomicBool::new(false),
             asleep: AtomicBool::new(false),
@@ -366,21 +369,25 @@ impl PeerHandle {
 
 impl PeerShared {
     /// Whether this peer has not known a leader for a long time. Even a resting leader sends messages with every patrol, so a peer that
-    /// gets none has been forgotten.
+    /// gets none has been forgotten. A peer that is in the way of another region counts as lonely after an election timeout.
     pub fn is_lonely(&self, now: Now, timing: &Timing) -> bool {
         if self.view.load().leading || self.gone.load(Ordering::Acquire) {
             return false;
         }
         let alone = Now(self.alone_since.load(Ordering::Acquire));
         let heard = Now(self.leader_heard.load(Ordering::Acquire));
-        let patrols = timing.tick * (2 * PATROL_TICKS as u32);
-        (alone != Now(0) && now.since(alone) >= timing.lonely) || now.since(heard) >= patrols + timing.lonely
+        let silence_max = match self.is_in_the_way.load(Ordering::Acquire) {
+            true => timing.election(),
+            false => timing.tick * (2 * PATROL_TICKS as u32) + timing.lonely,
+        };
+        (alone != Now(0) && now.since(alone) >= timing.lonely) || now.since(heard) >= silence_max
     }
 
     /// A message from a leader has arrived.
     pub fn hear_leader(&self, now: Now) {
         self.leader_heard.store(now.0, Ordering::Release);
         self.alone_since.store(0, Ordering::Release);
+        self.is_in_the_way.store(false, Ordering::Release);
     }
 
     /// See [`PeerHandle::frozen`].

@@ -57,6 +57,16 @@ impl RegionTable {
         self.by_start.values().map(|id| &self.regions[id].handle)
     }
 
+    /// The peers whose regions overlap `range`, in key order.
+    pub fn handles_in(&self, range: &KeyRange) -> impl Iterator<Item = &PeerHandle> {
+        // Regions do not overlap each other, so only the last one that starts before `range` and those inside count.
+        let before = self.by_start.range::<Bytes, _>(..&range.start).next_back();
+        let inside = self.by_start.range::<Bytes, _>(&range.start..);
+        let inside = inside.take_while(|(start, _)| range.end.is_empty() || **start < range.end);
+        let slots = before.into_iter().chain(inside).map(|(_, id)| &self.regions[id]);
+        slots.filter(|slot| slot.region.range().overlaps(range)).map(|slot| &slot.handle)
+    }
+
     /// A region other than `except` that holds, or will hold, keys of `range`.
     pub fn overlapping(&self, range: &KeyRange, except: u64) -> Option<u64> {
         self.overlapping_but(range, except, |_| false)
@@ -64,14 +74,7 @@ impl RegionTable {
 
     /// The same, without regions for which `yields` is true.
     pub fn overlapping_but(&self, range: &KeyRange, except: u64, yields: impl Fn(u64) -> bool) -> Option<u64> {
-        // Regions do not overlap each other, so only the last one that starts before `range` and those inside count.
-        let before = self.by_start.range::<Bytes, _>(..=&range.start).next_back();
-        let inside = self.by_start.range::<Bytes, _>(&range.start..);
-        let held =
-            before.into_iter().chain(inside.take_while(|(start, _)| range.end.is_empty() || **start < range.end));
-        let mut held = held.map(|(_, id)| *id);
-        let counts = |id: u64| id != except && self.regions[&id].region.range().overlaps(range) && !yields(id);
-        held.find(|id| counts(*id)).or_else(|| {
+        self.handles_in(range).map(PeerHandle::id).find(|id| *id != except && !yields(*id)).or_else(|| {
             let mut reserved = self.reserved.iter();
             reserved.find(|((id, _), held)| *id != except && held.overlaps(range)).map(|((id, _), _)| *id)
         })

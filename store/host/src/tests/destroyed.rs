@@ -16,6 +16,7 @@ use super::changes::voters;
 use super::cluster::{Cluster, eventually, propose, region};
 use super::kv::{Event, Kv, assert_indexed};
 use super::net::{dismisses, is};
+use super::splits::{spec, split};
 use crate::apply::ApplyTask;
 use crate::destroy::{clear_away, clear_data, put_cleared, put_tombstone};
 use crate::log::{LogOp, LogWrite};
@@ -97,6 +98,25 @@ fn members_tell_a_voter_that_was_away_while_it_was_removed() {
     assert_destroyed(&cluster, 3);
     let (_, handle, _) = cluster.leader(1);
     assert_eq!(handle.region().peers, [Peer::voter(11, 1), Peer::voter(12, 2), Peer::voter(24, 4)]);
+}
+
+/// Nobody tells the peer that it was removed, as if its region had been merged into another one.
+#[test]
+fn a_peer_that_is_in_the_way_of_a_newer_region_is_lonely_soon() {
+    let mut cluster = with_learner(NEVER);
+    let known = cluster.handle(4, 1).unwrap().region().region_epoch();
+    cluster.stop(4);
+    cluster.change(1, &PeerChange::Remove(StoreId(4)));
+    cluster.net.filter(Box::new(|_, _, message| !dismisses(message)));
+    eventually("the region is split", || (split(&cluster.leader(1).1, spec("m", 2)) == Outcome::Applied).then_some(()));
+    cluster.put(2, "x", "v");
+    cluster.change(2, &PeerChange::AddLearner(Peer::learner(34, 4)));
+    cluster.start(4);
+    let host = &cluster.nodes[&4].host;
+    let lonely = eventually("it is lonely", || Some(host.lonely(9)).filter(|lonely| !lonely.is_empty()));
+    assert_eq!(lonely, [(RegionId(1), PeerId(24), known)]);
+    assert!(host.destroy_peer(RegionId(1), PeerId(24), known));
+    cluster.await_value(4, "x", "v");
 }
 
 #[test]

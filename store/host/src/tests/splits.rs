@@ -13,12 +13,12 @@ use super::net::is;
 use super::snapshots::truncated;
 use crate::{Outcome, PeerHandle, SplitSpec};
 
-fn spec(key: &'static str, child: u64) -> SplitSpec {
+pub fn spec(key: &'static str, child: u64) -> SplitSpec {
     let child_peer_ids = (1..=3).map(|host| child * 10 + host).collect();
     SplitSpec { key: key.into(), child_id: RegionId(child), child_peer_ids }
 }
 
-fn split(handle: &PeerHandle, spec: SplitSpec) -> Outcome {
+pub fn split(handle: &PeerHandle, spec: SplitSpec) -> Outcome {
     let (sender, receiver) = mpsc::channel();
     handle.propose_split(handle.term(), spec, Box::new(move |outcome| _ = sender.send(outcome)));
     receiver.recv().unwrap()

@@ -7,10 +7,13 @@
 //!   not know how much of the log the peer has. The sender's range must not overlap any region here, except those that are frozen for it.
 //!   Such a peer can vote and install a snapshot. Its votes are durable.
 //! - If the range overlaps the parent, which has not applied the split yet, the vote request is kept for the child.
+//! - If it overlaps an older region that hears no leader, that peer is reported as lonely. It may have missed its removal, and if its
+//!   region was merged into another one, only placement can tell it so.
 //! - A destroyed peer never comes back. A later peer of the same region is created only after its data has been deleted.
 //! - When the region is split off or created here, its new peer replaces the uninitialised one and keeps its votes and promises.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering;
 
 use raft::eraftpb::MessageType;
 
@@ -110,7 +113,15 @@ impl Worker {
         {
             let table = core.table.lock();
             // The region is in the table, but not on this worker: it is about to be created.
-            if table.get(letter.region).is_some() || overlaps_another(&table, shape) {
+            if table.get(letter.region).is_some() {
+                return false;
+            }
+            if overlaps_another(&table, shape) {
+                let is_older =
+                    |other: &&PeerHandle| other.region().region_epoch().version < shape.region_epoch().version;
+                for other in table.handles_in(&shape.range()).filter(is_older) {
+                    other.0.is_in_the_way.store(true, Ordering::Release);
+                }
                 return false;
             }
         }
