@@ -144,6 +144,12 @@ impl Recorder {
         there.for_each(|watch| watch.spared = false);
     }
 
+    /// The end of a lease has met a region that had not responded for five seconds, and has deleted the other keys first. That time may
+    /// have begun before the lease was due.
+    pub fn lost_region(&mut self) {
+        self.history.has_lost_region = true;
+    }
+
     /// Adds events of the cluster's own log. Every replica may add its log: they must agree.
     pub fn logged(&mut self, events: impl IntoIterator<Item = Event>) {
         for event in events {

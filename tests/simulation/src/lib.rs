@@ -18,6 +18,7 @@ mod chance;
 pub mod client;
 mod clock;
 pub mod computers;
+mod counters;
 mod crash;
 pub mod faults;
 mod files;

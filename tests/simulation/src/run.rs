@@ -21,17 +21,17 @@ use parking_lot::Mutex;
 
 use crate::client::Book;
 use crate::computers::{Computers, Outcome};
+use crate::counters::Counters;
 use crate::faults::{Faults, Struck};
-use crate::holes::{self, Holes};
 use crate::leases::Leases;
 use crate::scene::Scene;
 use crate::server::{Folder, Machine, name};
 use crate::setup::{MINUTE, Setup};
-use crate::{chance, crash, machine, memory, net, panics, work};
+use crate::{chance, crash, holes, machine, memory, net, panics, work};
 
 /// A cluster without faults has finished all requests by then.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The same if messages to a server are late. A transaction over several regions then takes more than a second.
+/// The same if messages to a server are late, or its disk is slow. A transaction over several regions then takes more than a second.
 const PATIENCE_LATE: Duration = Duration::from_secs(120);
 /// Far more real time than one step of a simulation takes, even on a busy machine.
 const ENDLESS: Duration = Duration::from_secs(60);
@@ -116,8 +116,8 @@ pub fn run(setup: Setup) -> Report {
 fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     chance::follows(setup.seed);
     let _machines = machine::enter(&setup);
-    let holes = Holes::default();
-    let _counted = metrics::set_default_local_recorder(&holes);
+    let counters = Counters::default();
+    let _counted = metrics::set_default_local_recorder(&counters);
     panics::listen();
     work::begin();
     crash::begin();
@@ -132,14 +132,17 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let (mut faults, mut leases) = (Faults::new(&setup), Leases::default());
     let troubles = TROUBLES + setup.outage.map_or(Duration::ZERO, |outage| outage.length);
     let look = |computers: &Computers<'_>| leases.look(computers, &machines);
-    let patience = if setup.late.is_some() { PATIENCE_LATE } else { PATIENCE };
+    let patience = if setup.late.is_some() || !setup.slow_disks.is_empty() { PATIENCE_LATE } else { PATIENCE };
     let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), patience, look);
     let (lasted, dealt) = (computers.elapsed(), faults.dealt);
     let kept = memory::judge(setup.processes());
     drop(computers);
     let (truth, has_ended) = (book.scene.truth(), book.scene.has_ended());
     unmount_all();
-    let record = Rc::into_inner(book.record).expect("all clients have gone").into_inner();
+    let mut record = Rc::into_inner(book.record).expect("all clients have gone").into_inner();
+    if counters.has_lost_region() {
+        record.lost_region();
+    }
     let trace = trace(&record);
     let mut violations = book.untrue.take();
     violations.extend(panics::messages().into_iter().map(|text| Violation { property: "panic", text }));
@@ -157,7 +160,8 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
             Ok(verdict) => {
                 report.violations.extend(verdict.violations);
                 // A process that is killed cannot count the revisions that it was about to use.
-                report.violations.extend(holes.uncounted(verdict.holes.saturating_sub(hidden)).filter(|_| !has_ended));
+                let uncounted = holes::uncounted(verdict.holes.saturating_sub(hidden), counters.holes());
+                report.violations.extend(uncounted.filter(|_| !has_ended));
             }
             Err(error) => report.stuck = Some(format!("it cannot be judged: {error}")),
         }

@@ -22,12 +22,14 @@ pub(super) struct Ends<'a> {
     shown: BTreeMap<i64, Moment>,
     /// Ended leases, with the revision at which their keys were deleted.
     ended: BTreeMap<i64, i64>,
+    /// See [`History::has_lost_region`].
+    has_lost_region: bool,
 }
 
 impl<'a> Ends<'a> {
     pub fn new(history: &'a History) -> Self {
         let shown = if history.leases.is_empty() { BTreeMap::new() } else { first_shown(history) };
-        Self { terms: &history.leases, shown, ended: BTreeMap::new() }
+        Self { terms: &history.leases, shown, ended: BTreeMap::new(), has_lost_region: history.has_lost_region }
     }
 
     /// The lease whose end may have caused this change: it only deletes keys, and all of them belong to that lease.
@@ -61,11 +63,12 @@ impl<'a> Ends<'a> {
         Some(Violation { property: "lease", text })
     }
 
-    /// Whether a lease had been ending for so long by `revision` that a region without a response may keep its keys for now.
+    /// Whether a region without a response may keep its keys for now: a server has met one, or the lease had been ending for long enough by
+    /// `revision`.
     fn may_leave_out(&self, lease: i64, revision: i64) -> bool {
         let begun = self.terms.get(&lease).map(|term| term.revoked.map_or(term.due, |revoked| revoked.min(term.due)));
         let shown = Some(self.shown_by(revision)).filter(|shown| *shown != Moment::NEVER);
-        begun.zip(shown).is_some_and(|(begun, shown)| shown.after(begun) >= LEFT_OUT)
+        self.has_lost_region || begun.zip(shown).is_some_and(|(begun, shown)| shown.after(begun) >= LEFT_OUT)
     }
 
     /// The first moment at which a client had seen `revision` or a later one.

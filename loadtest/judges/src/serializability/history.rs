@@ -76,6 +76,8 @@ pub struct History {
     pub leases: BTreeMap<i64, Term>,
     /// Leases whose time was over by then must have ended.
     pub settled: Moment,
+    /// Whether a server has reported that the end of a lease has met a region which had not responded for five seconds.
+    pub has_lost_region: bool,
     /// Accounts between which money is moved, if any.
     pub accounts: Option<Accounts>,
 }

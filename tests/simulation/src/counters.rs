@@ -1,0 +1,55 @@
+//! The metrics of simulated servers that the judges need, added up over all servers.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+
+use crate::crash;
+
+/// Records them.
+#[derive(Default)]
+pub struct Counters {
+    holes: Arc<AtomicU64>,
+    lost_regions: Arc<AtomicU64>,
+}
+
+impl Counters {
+    /// Revisions that were left unused, for any reason.
+    pub fn holes(&self) -> u64 {
+        self.holes.load(Ordering::Relaxed)
+    }
+
+    /// Whether the revocation of a lease has skipped a region that did not respond (rule L2).
+    pub fn has_lost_region(&self) -> bool {
+        self.lost_regions.load(Ordering::Relaxed) > 0
+    }
+}
+
+impl Recorder for Counters {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        // The servers look a counter up each time they increment it.
+        crash::cue(key.name());
+        match key.name() {
+            "braid_revision_holes_total" => Counter::from_arc(Arc::clone(&self.holes)),
+            "braid_store_lease_revocation_retries_total" if key.labels().any(|label| label.value() == "lost") => {
+                Counter::from_arc(Arc::clone(&self.lost_regions))
+            }
+            _ => Counter::noop(),
+        }
+    }
+
+    fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::noop()
+    }
+
+    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
+    }
+}
