@@ -56,6 +56,14 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<Sides> {
             "{OLD} has users, so clients could still write to it, and it cannot be kept in sync. To go back, restore a \
              snapshot of the new side"
         );
+        // Once the old side is locked, the other move may be unable to take its alarm back.
+        let alone = fence::must_be_alone(&sides.old, notes.said()?.id).await.context(OLD);
+        alone.map_err(|why| match why.is::<fence::Foreign>() {
+            true => why.context(
+                "if the alarm stays, run braid migrate undo with the other move's folder; then run this again",
+            ),
+            false => why,
+        })?;
         // Before anything changes, because an expired lease would end at once.
         alive::renew_all(&sides.old).await?;
         notes.is_at(Stage::Returning)?;

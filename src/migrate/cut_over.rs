@@ -25,7 +25,7 @@ use super::notes::{MoveState, Notes, Stage};
 use super::sides::{self, NEW, OLD, Sides};
 use super::undo::GivenUp;
 use super::users::Users;
-use super::{alive, back, compare, fence, leases, servers, take_over, undo, users};
+use super::{alive, back, compare, fence, gate, leases, servers, take_over, undo, users};
 use crate::backup::say;
 use crate::reach::Unanswered;
 use crate::stop::Stop;
@@ -90,18 +90,30 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, old_side_i
     if why.is::<fence::Foreign>() {
         // Our fence is gone already, and the old side does not accept writes while the other one is up.
         undo::note_done(notes)?;
-        return Err(why.context(
+        let otherwise = match notes.said()?.stage {
+            Stage::Undone => "start again with empty folders for the new cluster and for this move",
+            _ => "run this again",
+        };
+        return Err(why.context(format!(
             "clients were not moved. If another braid migrate has cut over from this etcd, they belong on its cluster: \
-             give this move up, and do not disarm the alarm. Otherwise run this again once etcdctl alarm list shows no \
-             CORRUPT alarm",
-        ));
+             give this move up, and do not disarm the alarm. Otherwise {otherwise} once etcdctl alarm list shows no \
+             CORRUPT alarm"
+        )));
     }
     let undone = async {
         // Until now, it was not needed if an earlier command had been killed while it opened the new side.
         sides.must_be_old(notes.said()?).await?;
         undo::back(sides, notes, GivenUp::default()).await
     };
-    match undone.await {
+    let undone = undone.await;
+    if let Err(error) = &undone
+        && undo::maybe_withdraw(sides, notes, error).await?
+    {
+        return Err(why
+            .context(gate::Locked)
+            .context("clients were not moved, and this move's alarm is gone from the old side"));
+    }
+    match undone {
         Ok(()) if notes.said()?.stage == Stage::Undone => Err(why.context(
             "clients were not moved, and the old side accepts writes as before. The new cluster has leases or users \
              already: start again with empty folders for it and for this move",

@@ -14,7 +14,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
-use braid_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, DeleteRangeRequest};
+use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType, DeleteRangeRequest};
 use tokio::time::{Instant, sleep};
 
 use super::sides::NOBODYS;
@@ -71,9 +71,26 @@ pub async fn lower(reach: &Reach, id: u64) -> Result<()> {
     Ok(())
 }
 
+/// Removes this fence from `cluster` with requests for alarms only, which some releases of etcd serve without a user. Does not verify
+/// that writes are accepted.
+pub async fn withdraw(reach: &Reach, cluster: u64, id: u64) -> Result<()> {
+    // The new side has a fence with the same number, and that one must stay.
+    let found = alarm(reach, AlarmAction::Get, 0).await?.header.unwrap_or_default().cluster_id;
+    ensure!(found == cluster, "this is cluster {found:x}, not {cluster:x}");
+    alarm(reach, AlarmAction::Deactivate, id).await.map(drop)
+}
+
+/// Fails with [`Foreign`] if a fence other than `id` is up.
+pub async fn must_be_alone(reach: &Reach, id: u64) -> Result<()> {
+    match foreign(reach, id).await? {
+        Some(other) => Err(Foreign(other).into()),
+        None => Ok(()),
+    }
+}
+
 /// The numbers of all fences that are up.
 pub async fn raised(reach: &Reach) -> Result<Vec<u64>> {
-    let alarms = alarm(reach, AlarmAction::Get, 0).await?;
+    let alarms = alarm(reach, AlarmAction::Get, 0).await?.alarms;
     let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
     Ok(corrupt.map(|alarm| alarm.member_id).collect())
 }
@@ -83,11 +100,11 @@ async fn foreign(reach: &Reach, id: u64) -> Result<Option<u64>> {
     Ok(raised(reach).await?.into_iter().find(|other| *other != id))
 }
 
-async fn alarm(reach: &Reach, action: AlarmAction, id: u64) -> Result<Vec<AlarmMember>> {
+async fn alarm(reach: &Reach, action: AlarmAction, id: u64) -> Result<AlarmResponse> {
     let alarm = if action == AlarmAction::Get { AlarmType::None } else { AlarmType::Corrupt };
     let request = AlarmRequest { action: action.into(), member_id: id, alarm: alarm.into() };
     let answered = reach.ask(async |door| {
-        Ok(MaintenanceClient::new(door.channel.clone()).alarm(door.request(request)).await?.into_inner().alarms)
+        Ok(MaintenanceClient::new(door.channel.clone()).alarm(door.request(request)).await?.into_inner())
     });
     answered.await
 }

@@ -139,6 +139,13 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
         true => why.context("nothing was copied: a cluster can receive only one move, so continue with only one"),
         false => why,
     })?;
+    // Another move may have finished since the last look, and its clients use the cluster. Ours copies nothing before the next stage.
+    if let Err(why) = must_be_empty(sides).await {
+        return Err(match fence::lower(&sides.new, said.id).await {
+            Ok(()) => why.context("nothing was copied, and this move has taken its alarm back"),
+            Err(error) => why.context(format!("{NEW} may still refuse writes ({error:#}): run this again")),
+        });
+    }
     notes.is_at(Stage::Following)
 }
 

@@ -13,11 +13,28 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use tonic::Status;
 
-use super::sides::OLD;
+use super::sides::{self, OLD};
 use crate::reach::{Door, Reach};
 
 /// The user with all rights, and its role. etcd requires this name for both.
 pub const ROOT: &str = "root";
+
+/// The old side wants a user, and none was given. Without a login, the user of another move looks like one of etcd's own.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "if etcd has no users of its own, another braid migrate has cut over and locked it: then give this move up, and \
+     never cut over with that move's password"
+)]
+pub struct Locked;
+
+/// Whether a cluster refuses a read because it has no user.
+pub async fn wants_user(reach: &Reach) -> bool {
+    let asked = reach.ask(async |door| match sides::now_by(&door).await {
+        Err(status) if status.message() == error::USER_EMPTY.message => Ok(true),
+        read => read.map(|_| false),
+    });
+    asked.await.unwrap_or(false)
+}
 
 /// Whether a cluster has any users.
 pub async fn has_users(reach: &Reach) -> Result<bool> {

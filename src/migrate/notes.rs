@@ -62,7 +62,7 @@ impl MoveState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// The snapshot is saved and is being copied to the new side.
+    /// The snapshot is saved. The new side may be fenced, but has received nothing.
     Begun,
     /// The new side is receiving changes.
     Following,

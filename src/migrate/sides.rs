@@ -9,13 +9,13 @@ use tokio::sync::{Mutex, RwLock};
 use tonic::{Code, Status};
 
 use super::change_log::ChangeLog;
-use super::gate::ROOT;
+use super::gate::{self, Locked, ROOT};
 use super::notes::{MoveState, Stage};
 use crate::args::backup::ReachArgs;
 use crate::args::migrate::SidesArgs;
 use crate::args::types::Target;
 use crate::behind::Behind;
-use crate::reach::{Door, Reach};
+use crate::reach::{Door, Reach, Unanswered};
 
 /// A key that does not exist, so reading or deleting it changes nothing.
 pub const NOBODYS: &[u8] = b"\0braid migrate";
@@ -106,7 +106,7 @@ impl Sides {
 
     /// The current state of both clusters.
     pub async fn now(&self) -> Result<(Now, Now)> {
-        Ok((now(&self.old).await.context(OLD)?, now(&self.new).await.context(NEW)?))
+        Ok((self.old_now().await?, now(&self.new).await.context(NEW)?))
     }
 
     /// Fails unless these are the clusters of the move in the notes.
@@ -126,12 +126,12 @@ impl Sides {
 
     /// Fails unless the old side is that of the move in the notes. For when the new side is gone.
     pub async fn must_be_old(&self, said: &MoveState) -> Result<()> {
-        must_be_cluster(&self.old, OLD, said.from).await
+        must_be_cluster(self.old_now().await?, OLD, said.from)
     }
 
     /// The same for the new side, for when the old one may be gone.
     pub async fn must_be_new(&self, said: &MoveState) -> Result<()> {
-        must_be_cluster(&self.new, NEW, said.to).await
+        must_be_cluster(now(&self.new).await.context(NEW)?, NEW, said.to)
     }
 
     /// Fails if the old side is a braid, because its alarms do not block all writes at a single moment.
@@ -151,10 +151,20 @@ impl Sides {
         }
         Ok(())
     }
+
+    /// The state of the old side. The error is [`Locked`] if that wants a user.
+    async fn old_now(&self) -> Result<Now> {
+        let why = match now(&self.old).await.context(OLD) {
+            Ok(old) => return Ok(old),
+            Err(why) => why,
+        };
+        let is_locked = !why.is::<Unanswered>() && gate::wants_user(&self.old).await;
+        Err(if is_locked { why.context(Locked) } else { why })
+    }
 }
 
-async fn must_be_cluster(reach: &Reach, side: &'static str, cluster: u64) -> Result<()> {
-    let found = now(reach).await.context(side)?.cluster;
+fn must_be_cluster(state: Now, side: &str, cluster: u64) -> Result<()> {
+    let found = state.cluster;
     ensure!(found == cluster, "the folder belongs to a move with cluster {cluster:x}, but {side} is cluster {found:x}");
     Ok(())
 }

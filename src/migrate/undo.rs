@@ -33,8 +33,8 @@ pub async fn run(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<
     let said = notes.said()?.clone();
     ensure!(
         !matches!(said.stage, Stage::Begun | Stage::Following),
-        "there is nothing to undo: clients use the old side. To give the move up, stop the new cluster and delete its \
-         folders"
+        "there is nothing to undo: this move has not moved any clients. To give it up, stop the new cluster and delete \
+         its folders, unless another move uses that cluster"
     );
     match said.stage {
         _ if given_up.new_side => {
@@ -43,7 +43,10 @@ pub async fn run(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<
         }
         // The new side is closed, or was never open. It may be out of reach.
         Stage::Moving | Stage::Granting | Stage::Undoing | Stage::Reopening | Stage::Undone => {
-            sides.must_be_old(&said).await?;
+            if let Err(why) = sides.must_be_old(&said).await {
+                let is_gone = maybe_withdraw(sides, notes, &why).await?;
+                return Err(if is_gone { why.context("this move's alarm is gone from the old side") } else { why });
+            }
         }
         stage if stays(stage, given_up) => sides.must_be_new(&said).await?,
         _ => {
@@ -187,6 +190,19 @@ pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
         gate::open(&sides.old).await?;
     }
     note_done(notes)
+}
+
+/// Removes the fence of a cut-over that has never opened the new side, if `why` is that the old side wants a user. Another move may have
+/// locked it, and cannot keep it in sync while this fence is up. Returns whether the fence is gone.
+pub async fn maybe_withdraw(sides: &Sides, notes: &mut Notes, why: &anyhow::Error) -> Result<bool> {
+    let MoveState { id, from, stage, .. } = *notes.said()?;
+    let is_gone = why.is::<gate::Locked>()
+        && matches!(stage, Stage::Moving | Stage::Granting)
+        && fence::withdraw(&sides.old, from, id).await.is_ok();
+    if is_gone {
+        note_done(notes)?;
+    }
+    Ok(is_gone)
 }
 
 /// Notes that the fence of this move is gone from the old side. The new side can continue to follow unless it may have leases.

@@ -121,17 +121,27 @@ impl Move {
 
     /// Closes the new side, as if a command had done so and had been killed then.
     fn closes_new_side(&self) {
+        self.closes(&self.to);
+    }
+
+    /// The same for the side at `url`.
+    fn closes(&self, url: &str) {
+        assert!(self.raises_alarm(url));
+        wait_for("that side to be closed", || {
+            let refused = Etcdctl::at(url).output(&["del", "nothing"], b"").stderr;
+            String::from_utf8_lossy(&refused).contains("corrupt cluster").then_some(())
+        });
+    }
+
+    /// Raises the alarm of this move without a user. Returns whether that was accepted, which depends on the release if etcd has users.
+    fn raises_alarm(&self, url: &str) -> bool {
         let member_id = self.noted()["id"].as_u64().expect("a number");
         let alarm = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Corrupt.into() };
         let raised = async {
-            let mut client = MaintenanceClient::connect(self.to.clone()).await.expect("a connection");
-            client.alarm(alarm).await.expect("it is raised");
+            let mut client = MaintenanceClient::connect(url.to_owned()).await.expect("a connection");
+            client.alarm(alarm).await.is_ok()
         };
-        tokio::runtime::Runtime::new().expect("a runtime").block_on(raised);
-        wait_for("the new side to be closed", || {
-            let refused = Etcdctl::at(&self.to).output(&["del", "nothing"], b"").stderr;
-            String::from_utf8_lossy(&refused).contains("corrupt cluster").then_some(())
-        });
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(raised)
     }
 
     /// Waits until the side that follows has all of `revision`, and says so.
@@ -597,11 +607,31 @@ fn of_two_moves_from_one_etcd_only_one_cuts_over() {
         let (done, said) = second.run(&["cut-over"]);
         assert!(!done && said.contains("an alarm of another move") && said.contains("do not disarm"), "{said}");
         assert_eq!(second.noted()["stage"], afterwards);
+        assert_eq!(said.contains("start again with empty folders"), afterwards == "undone", "{said}");
     }
     let (done, said) = second.run(&["undo"]);
     assert!(!done && said.contains("still blocks writes"), "{said}");
     for closed in [&etcd.url, &second.to] {
         assert!(Etcdctl::at(closed).error(&["put", "a", "2"], b"").contains("corrupt cluster"));
+    }
+    // The fence of a cut-over that was killed keeps the first move from locking etcd, so that it can be taken back.
+    second.is_at("moving");
+    second.closes(&etcd.url);
+    let (done, said) = first.run(&["follow"]);
+    assert!(!done && said.contains("undo with the other move's folder"), "{said}");
+    assert_eq!(first.noted()["stage"], "moved");
+    assert!(second.run(&["undo"]).1.contains("still blocks writes"));
+    _ = first.follow("behind").interrupt().rest();
+
+    second.is_at("following");
+    let (done, said) = second.run(&["cut-over"]);
+    assert!(!done && said.contains("another braid migrate has cut over and locked it"), "{said}");
+    // A fence that arrives after etcd was locked.
+    second.is_at("moving");
+    if second.raises_alarm(&etcd.url) {
+        let (done, said) = second.run(&["undo"]);
+        assert!(!done && said.contains("this move's alarm is gone"), "{said}");
+        assert_eq!(second.noted()["stage"], "following");
     }
     // The second move has left no fence behind.
     let (done, said) = first.run(&["undo", "--lose-writes"]);
@@ -629,7 +659,16 @@ fn of_two_moves_into_one_cluster_the_later_one_gives_way() {
     assert!(!done && said.contains("can receive only one move"), "{said}");
     let (done, said) = first.run(&["cut-over"]);
     assert!(done, "{said}");
-    Etcdctl::of(&cluster).put("a", "2");
+    let new = Etcdctl::of(&cluster);
+    new.put("a", "2");
+
+    // Its fence arrives only after the first one has finished.
+    second.closes_new_side();
+    let (done, said) = second.run(&["follow"]);
+    assert!(!done && said.contains("this cluster is in use") && said.contains("has taken its alarm back"), "{said}");
+    assert_eq!(second.noted()["stage"], "begun");
+    new.put("a", "3");
+    assert!(second.run(&["undo"]).1.contains("unless another move uses that cluster"));
 }
 
 fn grant_as_a_cut_over_does(url: &str) {
