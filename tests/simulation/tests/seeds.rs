@@ -44,6 +44,15 @@ fn two_folders_never_have_the_same_store_id() {
     });
 }
 
+/// A store is down while its replica is removed and the region is merged into another one. Then that region gets a replica there.
+#[test]
+fn a_forgotten_replica_makes_way_for_a_new_one() {
+    apart::each(&[8_000_979, 8_003_410], |seed| {
+        let report = run(Setup::of(seed));
+        assert!(report.is_well(), "{report}");
+    });
+}
+
 /// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its folder.
 fn without_folders(seed: u64, away: &[(u64, u64, u64)]) -> Setup {
     let millis = Duration::from_millis;
