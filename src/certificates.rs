@@ -84,7 +84,7 @@ fn write(dir: &Path, name: &str, pair: &Pair) -> Result<()> {
             new.write_all(text.as_bytes())?;
             new.sync_all()?;
             fs::rename(&temporary, &path)?;
-            durable::sync_dir(dir)
+            durable::sync_dir_if_readable(dir)
         })();
         written.with_context(|| format!("cannot write {}", path.display()))?;
     }

@@ -1,5 +1,6 @@
 //! What the services of a member share: configuration, replicated state, sequencer, and the leader's memory.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -104,6 +105,8 @@ pub struct Shared {
     pub orders: Arc<dyn StoreOrders>,
     /// This member's folder.
     pub folder: OwnFolder,
+    /// Whether this start has to make the member the only one. Set before other members can ask.
+    pub is_forced: AtomicBool,
     /// Asks the other members.
     pub others: Arc<dyn Others>,
     /// The raft host, once it is open.
@@ -151,6 +154,7 @@ impl Shared {
             sequencer,
             orders,
             folder,
+            is_forced: AtomicBool::default(),
             others,
             host: OnceLock::new(),
             joining: tokio::sync::Mutex::default(),
@@ -197,6 +201,8 @@ impl Shared {
             knows_recovery: true,
             knows_readmission: true,
             takes_part,
+            leads: self.peer().and_then(|handle| handle.leader()).is_some_and(|leader| leader.id == peer_id),
+            is_forced: self.is_forced.load(Ordering::Relaxed),
             ..self.folder.says()
         }
     }

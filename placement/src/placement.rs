@@ -105,6 +105,7 @@ pub struct Placement {
     host: Arc<Host>,
     shared: Arc<Shared>,
     gate: Arc<Gate>,
+    dir: PathBuf,
     leader: JoinHandle<()>,
     /// Keeps the member in its group.
     keeping: JoinHandle<()>,
@@ -169,11 +170,19 @@ impl Placement {
             )));
         }
         let gate = Arc::new(Gate::new(host.inbound()));
+        alone::announce(&shared, &config.dir)?;
         let keeping = begin(&config, &shared, &host, &gate).await?;
-        let alone = alone::fulfil(&shared, &host, &config.dir).await;
-        alone.inspect_err(|_| keeping.abort())?;
         let leader = tokio::spawn(lead_when_elected(Arc::clone(&shared), config.auto_compaction));
-        Ok(Self { host, shared, gate, leader, keeping })
+        Ok(Self { host, shared, gate, dir: config.dir, leader, keeping })
+    }
+
+    /// Makes the member the only one of its group, if that was requested ([`alone::want`]). Its services must be served meanwhile, so that
+    /// two members with such a request learn of each other.
+    ///
+    /// # Errors
+    /// The request is refused; the text says why.
+    pub async fn continue_alone_if_wanted(&self) -> Result<(), PlacementError> {
+        alone::fulfil(&self.shared, &self.host, &self.dir).await
     }
 
     /// Adds its services to `routes`, which must be served on the peer port.

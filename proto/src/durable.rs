@@ -16,6 +16,21 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     world::sync(&File::open(dir)?)
 }
 
+/// The same for a folder of the user's choice. If it may be written but not read, it cannot be synced, and a warning says so.
+///
+/// # Errors
+/// It cannot be synced for another reason.
+pub fn sync_dir_if_readable(dir: &Path) -> io::Result<()> {
+    match sync_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let folder = dir.display();
+            tracing::warn!(%folder, "cannot sync a folder that may not be read; a power failure may undo its last change");
+            Ok(())
+        }
+        synced => synced,
+    }
+}
+
 /// Creates `dir` and the folders above it, as far as they are missing.
 ///
 /// # Errors
@@ -37,16 +52,7 @@ fn create(dir: &Path, mode: u32) -> io::Result<()> {
     let dir = Path::new(".").join(dir);
     let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
     DirBuilder::new().recursive(true).mode(mode).create(&dir)?;
-    for parent in dir.ancestors().skip(1).take(missing) {
-        match sync_dir(parent) {
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let folder = parent.display();
-                tracing::warn!(%folder, "cannot sync a folder that may not be read; a power failure may undo its last change");
-            }
-            synced => synced?,
-        }
-    }
-    Ok(())
+    dir.ancestors().skip(1).take(missing).try_for_each(sync_dir_if_readable)
 }
 
 /// Replaces the file `name` in `dir` atomically: after a crash it has the old content or the new, and `temporary` may be left.

@@ -158,6 +158,11 @@ impl Member {
         Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses })
     }
 
+    /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile.
+    pub async fn continue_alone_if_wanted(&self) -> Result<()> {
+        Ok(self.placement.continue_alone_if_wanted().await?)
+    }
+
     /// Saves the members and their addresses in the process's data folder. `known` is what the folder has now.
     pub fn remember_in(&mut self, folder: &Path, known: Roster) {
         self.member_addresses.remember_in(folder, known);

@@ -42,12 +42,16 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     let mut member = Member::open(&membership, state, begin, auto_compaction, &folder, &fabric).await?;
     member.remember_in(folder.path(), membership.roster());
     let mut peers = fabric.serve(ports, member.add_to(fabric.routes()), &process);
-    process.set_ready();
-    let result = tokio::select! {
-        () = process.stop.wanted() => Ok(ExitCode::SUCCESS),
-        () = member.removed() => Ok(member::say_removed()),
-        error = peers.failed() => Err(error),
+    let serving = async {
+        member.continue_alone_if_wanted().await?;
+        process.set_ready();
+        tokio::select! {
+            () = process.stop.wanted() => Ok(ExitCode::SUCCESS),
+            () = member.removed() => Ok(member::say_removed()),
+            error = peers.failed() => Err(error),
+        }
     };
+    let result = serving.await;
     member.shutdown().await;
     peers.stop().await;
     result

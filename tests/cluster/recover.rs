@@ -130,6 +130,28 @@ fn a_server_does_not_continue_alone_while_it_has_a_majority() {
     assert_eq!(Etcdctl::of(&cluster).get("before"), ["before", "v"]);
 }
 
+/// The flag is in a unit file that all servers share.
+#[test]
+fn of_two_servers_with_the_flag_at_most_one_continues_alone() {
+    let mut cluster = Cluster::servers(&[]);
+    cluster.wait_healthy();
+    cluster.processes.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
+    let names = ["n1", "n2"];
+    for name in names {
+        let mut spec = cluster.process(name).spec().clone();
+        spec.args.push("--force-new-cluster".to_owned());
+        *cluster.process(name) = Process::start(spec).expect("it starts");
+    }
+    let is_forced = names.map(|name| {
+        wait_for(&format!("{name} to continue alone or to refuse"), || {
+            let has_ended = cluster.process(name).ended().expect("it can be asked").is_some();
+            let is_forced = cluster.process(name).log_tail(1_000).contains("this member is now the only one");
+            (is_forced || has_ended).then_some(is_forced)
+        })
+    });
+    assert_ne!(is_forced, [true, true]);
+}
+
 #[test]
 fn placement_has_regions_go_on_without_two_of_three_stores() {
     let mut cluster = Cluster::split(1, 3, 1, &["--initial-regions", &REGIONS.to_string()], &[]);

@@ -2,8 +2,8 @@
 //!
 //! 1. The request is a file in the member's folder. So if the flag is never removed, it has no effect a second time. A start without the
 //!    flag withdraws it.
-//! 2. Nothing happens if this member and those that respond are a majority. The member has to ask them: its own port is not served yet,
-//!    so it would not hear a leader.
+//! 2. Nothing happens if this member and those that respond are a majority, if one of them leads, or if one has the same request. A member
+//!    reports its request before it asks the others, so of two members at least one learns of the other's.
 //! 3. The member's log is taken as the truth, and some entries are added at once (`braid_host`'s `force`): they skip the revisions and ids
 //!    that the others may have assigned, take every store for one that has peers, and leave only this member in the roll and in the
 //!    configuration. A member that comes back is told that it was removed.
@@ -12,12 +12,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::{Host, LEAP, PeerHandle};
 use braid_proto::durable;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AllocateIds, HoldPeers, OpenWindow, PlacementCommand, RegionEpoch, Roll};
+use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, OpenWindow, PlacementCommand, RegionEpoch, Roll};
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message as _;
@@ -27,7 +28,7 @@ use tokio::time::Instant;
 use crate::error::PlacementError;
 use crate::leader::Shared;
 use crate::machine::REGION;
-use crate::roll::change;
+use crate::roll::{MemberConfig, change};
 use crate::state::{IDS_MAX, State};
 
 /// Contains [`WANTED`] or [`DONE`].
@@ -75,13 +76,26 @@ fn read(dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Fulfils the request in `dir`, if there is one, before anything relies on the member.
+fn unusable(dir: &Path, error: &io::Error) -> PlacementError {
+    PlacementError::Data(format!("{}: {error}", dir.join(FILE).display()))
+}
+
+/// From now on the member reports the request in `dir`, if there is one.
+///
+/// # Errors
+/// The folder cannot be read.
+pub(crate) fn announce(shared: &Shared, dir: &Path) -> Result<(), PlacementError> {
+    let request = read(dir).map_err(|error| unusable(dir, &error))?;
+    shared.is_forced.store(request.as_deref() == Some(WANTED), Ordering::Relaxed);
+    Ok(())
+}
+
+/// Fulfils the announced request, if there is one, before anything relies on the member.
 ///
 /// # Errors
 /// The group has its majority, or the member has no replica of it, or the folder cannot be read or written.
 pub(crate) async fn fulfil(shared: &Shared, host: &Host, dir: &Path) -> Result<(), PlacementError> {
-    let failed = |error: io::Error| PlacementError::Data(format!("{}: {error}", dir.join(FILE).display()));
-    if read(dir).map_err(failed)?.as_deref() != Some(WANTED) {
+    if !shared.is_forced.load(Ordering::Relaxed) {
         return Ok(());
     }
     let refused = |why: &str| PlacementError::Config(format!("--force-new-cluster: {why}"));
@@ -97,7 +111,7 @@ pub(crate) async fn fulfil(shared: &Shared, host: &Host, dir: &Path) -> Result<(
             "this member is now the only one of placement's group; the folders of the others must not be used again"
         );
     }
-    write(dir, DONE).map_err(failed)
+    write(dir, DONE).map_err(|error| unusable(dir, &error))
 }
 
 /// Whether the member is the only one of its group. An earlier start may have ended right after that was decided. Then the decision is in
@@ -106,23 +120,35 @@ fn is_alone(handle: &PeerHandle) -> bool {
     handle.region().peers.len() == 1
 }
 
-/// Asks the other members for a while. Fails as soon as enough of them respond.
+/// Asks the other members for a while. Fails as soon as their answers forbid the request.
 pub(crate) async fn listen(shared: &Shared, host: &Host, handle: &PeerHandle) -> Result<(), String> {
     let begun = Instant::now();
     while !is_alone(handle) && begun.elapsed() < host.election_max() * LISTENS {
-        let voters: BTreeSet<u64> =
-            handle.region().peers.iter().filter(|peer| !peer.learner).map(|peer| peer.store_id).collect();
-        let votes = |member: u64| async move {
-            let is_up = member == shared.member || shared.ask(member).await.is_ok_and(|says| says.takes_part);
-            is_up.then(|| shared.addr_of(member))
-        };
-        let up: Vec<String> = join_all(voters.iter().copied().map(votes)).await.into_iter().flatten().collect();
-        if up.len() * 2 > voters.len() && !is_alone(handle) {
-            return Err(format!("the cluster has its majority ({}); start without the flag", up.join(", ")));
+        let voters = handle.region().peers.iter().filter(|peer| !peer.learner).map(|peer| peer.store_id).collect();
+        let ask = |member: MemberConfig| async move { Some((shared.ask(member.id).await.ok()?, member.name)) };
+        let others = shared.members().into_iter().filter(|member| member.id != shared.member);
+        let answers: Vec<_> = join_all(others.map(ask)).await.into_iter().flatten().collect();
+        if let Some(why) = objection(shared.member, &voters, &answers).filter(|_| !is_alone(handle)) {
+            return Err(why);
         }
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
+}
+
+/// Why the member `own` must not continue alone. `answers` are those of other members, with their names.
+fn objection(own: u64, voters: &BTreeSet<u64>, answers: &[(MemberResponse, String)]) -> Option<String> {
+    if let Some((_, name)) = answers.iter().find(|(says, _)| says.is_forced) {
+        return Some(format!("{name} was started with this flag too, and only one member may have it"));
+    }
+    if let Some((_, name)) = answers.iter().find(|(says, _)| says.leads) {
+        return Some(format!("the cluster has its majority, and {name} leads; start without the flag"));
+    }
+    let up = answers.iter().filter(|(says, _)| says.takes_part && voters.contains(&says.member_id));
+    let up: Vec<&str> = up.map(|(_, name)| name.as_str()).collect();
+    let votes = up.len() + usize::from(voters.contains(&own));
+    (votes * 2 > voters.len())
+        .then(|| format!("the cluster has its majority with {}; start without the flag", up.join(", ")))
 }
 
 async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
@@ -134,6 +160,9 @@ async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
         match receiver.await {
             Ok(Ok(())) => break,
             ended => tracing::info!(?ended, "this member is not the only one of its group yet"),
+        }
+        if !is_alone(handle) && handle.leader().is_some() {
+            return Err("the cluster has its majority; start without the flag".to_owned());
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -214,6 +243,21 @@ mod tests {
         assert_eq!(state.window().end.0, before.0 + REVISIONS);
         // The store may have had peers when it lost its folder.
         assert_eq!(state.apply(admit).0, Applied::Store(StoreId(2 + IDS_MAX)));
+    }
+
+    #[test]
+    fn a_member_continues_alone_only_beside_a_minority_that_does_not() {
+        let up = |member_id| MemberResponse { member_id, takes_part: true, ..MemberResponse::default() };
+        let among_five = |answers: &[MemberResponse]| {
+            let named: Vec<_> = answers.iter().map(|says| (says.clone(), format!("n{}", says.member_id))).collect();
+            objection(1, &(1..=5).collect(), &named).unwrap_or_default()
+        };
+        assert_eq!(among_five(&[up(2), up(6), MemberResponse { takes_part: false, ..up(3) }]), "");
+        assert_eq!(among_five(&[up(2), up(3)]), "the cluster has its majority with n2, n3; start without the flag");
+        assert!(among_five(&[MemberResponse { leads: true, ..up(2) }]).contains("n2 leads"));
+        assert!(
+            among_five(&[MemberResponse { is_forced: true, ..up(2) }]).starts_with("n2 was started with this flag")
+        );
     }
 
     #[test]

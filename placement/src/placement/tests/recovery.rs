@@ -133,6 +133,7 @@ async fn a_store_that_joined_after_the_copy_of_the_last_member_keeps_its_id() {
     }
     alone::want(group.dirs[&last].path()).expect("written");
     group.open(last).await;
+    group.members[&last].continue_alone_if_wanted().await.expect("the others are lost");
     let back = RegisterStoreRequest { store_id: known, cluster_id: CLUSTER.0, ..newcomer("n7") };
     let answer = group.register(back).await;
     assert_eq!((answer.store_id, answer.failed.as_str()), (known, ""));

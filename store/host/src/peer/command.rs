@@ -35,9 +35,11 @@ impl Peer {
     /// Campaigns, unless this store may have promised support to a leader.
     pub fn campaign(&mut self, now: Now, env: &Env) {
         let promised = |host, incarnation| env.support.promised(host, incarnation, now);
+        // A peer that has just become the only voter may still wait for the votes of the former ones.
+        let state = self.raw.raft.state;
         if self.awaits_data()
             || self.has_unwritten()
-            || self.raw.raft.state != StateRole::Follower
+            || !(state == StateRole::Follower || state == StateRole::PreCandidate && self.is_sole_voter())
             || self.guard.bound(promised)
             || !(self.guard.may_campaign(now.0) || self.is_sole_voter())
             || !self.raw.raft.promotable()
