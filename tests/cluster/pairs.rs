@@ -68,8 +68,8 @@ struct Office {
     dest: String,
     /// The peer URLs of the servers, at which a new store joins.
     placement: String,
-    /// The newest revision with good values below `app/`, which is backed up.
-    good: i64,
+    /// The revision of the first backup.
+    first: i64,
 }
 
 impl Office {
@@ -81,8 +81,8 @@ impl Office {
         cluster.admin(&["scheduler", "resume", "drain"]);
         let (etcdctl, dest) = (Etcdctl::of(&cluster), cluster.path("backups"));
         ["app/one", "app/two", "zoo"].iter().for_each(|key| etcdctl.put(key, "good"));
-        let good = etcdctl.revision_of("zoo");
-        let office = Self { cluster, etcdctl, dest, placement, good };
+        let first = etcdctl.revision_of("zoo");
+        let office = Self { cluster, etcdctl, dest, placement, first };
         must_succeed(&output(&mut office.backup(&["create"]), b""));
         office
     }
@@ -134,7 +134,7 @@ impl Office {
             Deed::Create | Deed::CreateFull => self.create(deed),
             Deed::Prune => {
                 let command = Box::new(|| self.backup(&["prune"]));
-                Order { deed, command, is_true: Box::new(|| self.has_backup_of(self.good)) }
+                Order { deed, command, is_true: Box::new(|| self.has_backup_of(self.first)) }
             }
             Deed::RestorePrefix => self.restore_prefix(),
             Deed::Split => {
@@ -191,11 +191,16 @@ impl Office {
 
     /// Somebody has spoilt the keys of an application, and they are put back.
     fn restore_prefix(&self) -> Order<'_> {
+        // Earlier pairs may have compacted, and pruned the backups from before that.
+        self.etcdctl.put("app/one", "good");
+        self.etcdctl.lines(&["del", "app/new"]);
+        let good = self.now();
+        must_succeed(&output(&mut self.backup(&["create"]), b""));
         self.etcdctl.put("app/one", "bad");
         self.etcdctl.put("app/new", "bad");
         let command = move || {
             let mut command = braid();
-            let revision = self.good.to_string();
+            let revision = good.to_string();
             command.args(["restore", &self.dest, "--prefix", "app/", "--delete", "--revision", &revision]);
             command.args(["--endpoints", &self.reach()]);
             command
