@@ -56,7 +56,7 @@ pub use apply::Superseded;
 pub use boundary::Boundary;
 pub use changes::{Change, ChangeKind, Completeness};
 pub use compaction_filter::{Fate, fate};
-pub use events::{Ahead, Cursor, Moment, Page, PastEvent, known, shown};
+pub use events::{Ahead, Cursor, Moment, Page, PastEvent, known, page_changes, shown};
 pub use hash::Unhashed;
 pub use key::{ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};
 pub use lease_index::{collect, forget};

@@ -32,7 +32,7 @@ use super::snapshot::Snapshot;
 use super::unreadable;
 
 /// The most changes in one page.
-fn page_changes() -> usize {
+pub fn page_changes() -> usize {
     world::limit(4_096)
 }
 

@@ -21,15 +21,14 @@ use tokio::time::timeout;
 use super::dues::Dues;
 use super::handover::Handover;
 use super::ranges::Ranges;
+use crate::engine::page_changes;
 use crate::region::RegionPeer;
 
-/// Messages, and bytes of events, that can wait for one proxy. Beyond that, the affected follows end. Everything else in the queue is
-/// limited by the follows: one `Joined` and one `Left` for each, and one frontier after each batch that was taken.
-const NEWS_MAX: usize = 1 << 16;
+/// Bytes of events that can wait for one proxy. Beyond that, or beyond [`news_max`], the affected follows end. Everything else in the queue
+/// is limited by the follows: one `Joined` and one `Left` for each, and one frontier after each batch that was taken.
 const BYTES_MAX: usize = 64 << 20;
 /// Catching up may only use this part of the queue. The rest is for new events.
 const PAST_BYTES_MAX: usize = BYTES_MAX / 4;
-const PAST_NEWS_MAX: usize = NEWS_MAX / 4;
 /// The size of one message.
 const BATCH_NEWS: usize = 1_024;
 const BATCH_BYTES: usize = 1 << 20;
@@ -37,6 +36,17 @@ const BATCH_BYTES: usize = 1 << 20;
 const CATCH_UPS: usize = 4;
 /// Time between two checks whether a follow that is waiting for room is still wanted.
 const ROOM_LOOK: Duration = Duration::from_millis(100);
+
+/// Messages in the queue above which catching up waits.
+fn past_news_max() -> usize {
+    world::limit(1 << 14)
+}
+
+/// Messages that can wait for one proxy. A whole page of the past must fit behind those: a follow that is ended in the middle of a page
+/// starts with the same page again.
+fn news_max() -> usize {
+    4 * past_news_max().max(page_changes())
+}
 
 /// One connected proxy.
 pub struct Feed {
@@ -150,7 +160,7 @@ impl Feed {
         let bytes = events.encoded_len();
         let mut queue = self.queue.lock();
         queue.last_frontier.check(to, events.revision);
-        let full = queue.news.len() >= world::limit(NEWS_MAX) || (queue.bytes > 0 && queue.bytes + bytes > BYTES_MAX);
+        let full = queue.news.len() >= news_max() || (queue.bytes > 0 && queue.bytes + bytes > BYTES_MAX);
         if full && !queue.closed {
             return Err(Full);
         }
@@ -173,7 +183,7 @@ impl Feed {
                 if queue.closed {
                     return false;
                 }
-                if queue.bytes <= PAST_BYTES_MAX && queue.news.len() <= world::limit(PAST_NEWS_MAX) {
+                if queue.bytes <= PAST_BYTES_MAX && queue.news.len() <= past_news_max() {
                     return true;
                 }
             }

@@ -48,6 +48,14 @@ impl Trouble {
         }
     }
 
+    /// The servers whose processes or links it affects.
+    fn servers(&self) -> Vec<Address> {
+        match self {
+            Self::Cut(Way { from, to, .. }) | Self::Slow(from, to) | Self::Flaps(from, to) => vec![*from, *to],
+            _ => self.server().into_iter().collect(),
+        }
+    }
+
     /// Whether it affects this server's process.
     fn affects(&self, server: Address) -> bool {
         self.server() == Some(server)
@@ -100,6 +108,8 @@ pub const ALWAYS: [Kind; 9] =
 
 /// Flapping connections break in one of this many steps.
 const FLAPS: u64 = 40;
+/// Faults that last are recorded again after this many milliseconds, because they also hit watches that have begun meanwhile.
+const REMINDER_MS: u128 = 20;
 
 /// Several servers are down at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -227,6 +237,10 @@ impl Faults {
             {
                 *trouble = Trouble::Down(server);
             }
+        }
+        if now.as_millis().is_multiple_of(REMINDER_MS) {
+            let servers = self.troubles.iter().flat_map(|(_, trouble)| trouble.servers());
+            servers.for_each(|server| on.book.record.borrow_mut().struck(&name(server)));
         }
         let is_affected = |server| self.troubles.iter().any(|(_, trouble)| trouble.affects(server));
         on.replace_refused(is_affected);
