@@ -201,7 +201,7 @@ impl Shared {
             knows_recovery: true,
             knows_readmission: true,
             takes_part,
-            leads: self.peer().and_then(|handle| handle.leader()).is_some_and(|leader| leader.id == peer_id),
+            has_leader: self.peer().is_some_and(|handle| !handle.peer().learner && handle.leader().is_some()),
             is_forced: self.is_forced.load(Ordering::Relaxed),
             ..self.folder.says()
         }

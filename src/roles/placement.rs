@@ -45,13 +45,14 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     let serving = async {
         member.continue_alone_if_wanted().await?;
         process.set_ready();
-        tokio::select! {
-            () = process.stop.wanted() => Ok(ExitCode::SUCCESS),
-            () = member.removed() => Ok(member::say_removed()),
-            error = peers.failed() => Err(error),
-        }
+        member.removed().await;
+        Ok(member::say_removed())
     };
-    let result = serving.await;
+    let result = tokio::select! {
+        () = process.stop.wanted() => Ok(ExitCode::SUCCESS),
+        ended = serving => ended,
+        error = peers.failed() => Err(error),
+    };
     member.shutdown().await;
     peers.stop().await;
     result

@@ -7,7 +7,7 @@ use braid_loadtest::process::Process;
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, PATIENCE, stop, wait_for};
 use crate::kill::{prefixes, wait_whole};
 use crate::members::{add, wait_copies};
 
@@ -128,6 +128,21 @@ fn a_server_does_not_continue_alone_while_it_has_a_majority() {
     cluster.wait_healthy();
     assert_eq!(Etcdctl::of(&cluster).lines(&["member", "list"]).len(), 3);
     assert_eq!(Etcdctl::of(&cluster).get("before"), ["before", "v"]);
+}
+
+/// The election timeout is so long that the server is still asking the others when the signal arrives.
+#[test]
+fn a_server_that_is_stopped_in_time_does_not_continue_alone() {
+    let mut cluster = Cluster::servers(&[]);
+    cluster.wait_healthy();
+    cluster.processes.iter_mut().for_each(|process| process.kill().expect("it can be killed"));
+    let mut spec = cluster.process("n1").spec().clone();
+    spec.args.extend(["--force-new-cluster", "--election-timeout=30000"].map(str::to_owned));
+    spec.log.set_extension("forced");
+    let mut process = Process::start(spec).expect("it starts");
+    wait_for("n1 to ask the others", || process.log_tail(100).contains("the placement member is open").then_some(()));
+    assert!(stop(&mut process).success());
+    assert!(!process.log_tail(100).contains("the only one"), "{}", process.log_tail(100));
 }
 
 /// The flag is in a unit file that all servers share.

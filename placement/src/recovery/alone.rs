@@ -2,8 +2,8 @@
 //!
 //! 1. The request is a file in the member's folder. So if the flag is never removed, it has no effect a second time. A start without the
 //!    flag withdraws it.
-//! 2. Nothing happens if this member and those that respond are a majority, if one of them leads, or if one has the same request. A member
-//!    reports its request before it asks the others, so of two members at least one learns of the other's.
+//! 2. Nothing happens if this member and those that respond are a majority, if one of them knows a leader, or if one has the same request.
+//!    A member reports its request before it asks the others, so of two members at least one learns of the other's.
 //! 3. The member's log is taken as the truth, and some entries are added at once (`braid_host`'s `force`): they skip the revisions and ids
 //!    that the others may have assigned, take every store for one that has peers, and leave only this member in the roll and in the
 //!    configuration. A member that comes back is told that it was removed.
@@ -138,11 +138,11 @@ pub(crate) async fn listen(shared: &Shared, host: &Host, handle: &PeerHandle) ->
 
 /// Why the member `own` must not continue alone. `answers` are those of other members, with their names.
 fn objection(own: u64, voters: &BTreeSet<u64>, answers: &[(MemberResponse, String)]) -> Option<String> {
+    if let Some((_, name)) = answers.iter().find(|(says, _)| says.has_leader) {
+        return Some(format!("the cluster has its majority, and {name} knows its leader; start without the flag"));
+    }
     if let Some((_, name)) = answers.iter().find(|(says, _)| says.is_forced) {
         return Some(format!("{name} was started with this flag too, and only one member may have it"));
-    }
-    if let Some((_, name)) = answers.iter().find(|(says, _)| says.leads) {
-        return Some(format!("the cluster has its majority, and {name} leads; start without the flag"));
     }
     let up = answers.iter().filter(|(says, _)| says.takes_part && voters.contains(&says.member_id));
     let up: Vec<&str> = up.map(|(_, name)| name.as_str()).collect();
@@ -254,7 +254,7 @@ mod tests {
         };
         assert_eq!(among_five(&[up(2), up(6), MemberResponse { takes_part: false, ..up(3) }]), "");
         assert_eq!(among_five(&[up(2), up(3)]), "the cluster has its majority with n2, n3; start without the flag");
-        assert!(among_five(&[MemberResponse { leads: true, ..up(2) }]).contains("n2 leads"));
+        assert!(among_five(&[MemberResponse { has_leader: true, ..up(2) }]).contains("n2 knows its leader"));
         assert!(
             among_five(&[MemberResponse { is_forced: true, ..up(2) }]).starts_with("n2 was started with this flag")
         );
