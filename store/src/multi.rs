@@ -89,7 +89,9 @@ pub struct Question {
 /// Asks the primary for the outcome of a transaction, and tells the pipeline.
 pub async fn ask(region: &RegionPeer, question: Question) {
     let Question { token, txn, primary, read_at } = question;
-    let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), read_at });
+    let (region_id, region_version) =
+        region.with(|pipeline, _| (pipeline.region().id, pipeline.region().region_epoch().version));
+    let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), read_at, region_id, region_version });
     let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
     let answer = region.shared().cluster.ask(ask, Patience::within(ASK_PATIENCE)).await;
     let Ok(region_response::Result::Outcome(answer)) = answer else {
@@ -109,8 +111,12 @@ pub async fn outcome(region: Arc<RegionPeer>, question: OutcomeRequest, epoch: R
     let txn = question.txn.unwrap_or_default();
     loop {
         let asked = region.with(|pipeline, effects| {
-            // A frozen region answers too: the region that should absorb it may wait for this.
-            let frozen = pipeline.frozen_term().filter(|_| epoch::serves(pipeline.region(), epoch));
+            // A frozen region answers the one that is yet to absorb it, which may wait for this. Others may ask about a record that the
+            // merged region has created, before this peer has learned of the merge.
+            let is_awaited = region.handle().frozen().is_some_and(|frozen| {
+                frozen.target.0 == question.region_id && question.region_version <= frozen.epoch.version
+            });
+            let frozen = pipeline.frozen_term().filter(|_| is_awaited && epoch::serves(pipeline.region(), epoch));
             let term = frozen.map_or_else(|| pipeline.speaks(epoch, |_| true), Ok)?;
             let outcome = pipeline.outcome(txn);
             let waiting = match outcome {

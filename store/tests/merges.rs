@@ -10,7 +10,8 @@ use std::time::Duration;
 use braid_proto::key::{KeyRange, lease_key, user_key};
 use braid_proto::pb::{
     FrozenRequest, GrantLeaseRequest, KeepLeaseRequest, LeaseStateRequest, LockRange, LockRequest, MergeRegionResponse,
-    Refusal, Region, RegionEpoch, RegionRequest, RevokeLeaseRequest, TxnId, refusal, region_request, region_response,
+    OutcomeRequest, Refusal, Region, RegionEpoch, RegionRequest, RevokeLeaseRequest, TxnId, refusal, region_request,
+    region_response,
 };
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
@@ -389,6 +390,41 @@ async fn a_target_learns_from_the_frozen_source_what_became_of_a_transaction() {
     assert!(matches!(world.ask(&anchor('u'), op, PATIENCE).await, region_response::Result::Lock(_)));
     assert_eq!(merged(&cluster.merge('n', 'u').await).id, 3);
     cluster.forgets_all_locks(PATIENCE).await;
+}
+
+/// The merge may have happened elsewhere already, and the merged region may have the record of the transaction.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frozen_source_tells_only_its_target_that_a_transaction_is_over() {
+    let cluster = Cluster::start().await;
+    let world = Arc::clone(&cluster.world);
+    world.faults.stop(at(absorb, 0, false));
+    let order = cluster.merge('n', 'a');
+    tokio::pin!(order);
+    tokio::select! {
+        answer = &mut order => panic!("over before a message was held back: {answer:?}"),
+        _ = world.faults.stopped() => {}
+    }
+    let is_told = async |region_id, region_version| {
+        let question = OutcomeRequest { txn: Some(TxnId { high: 1, low: 1 }), read_at: 0, region_id, region_version };
+        let frozen = Some(RegionEpoch { version: EPOCH.version + 1, ..EPOCH });
+        let op = Some(region_request::Op::Outcome(question));
+        let request = RegionRequest { region_id: 2, epoch: frozen, timeout_ms: 5_000, op };
+        let mut is_told = false;
+        for to in 1..=3 {
+            let link = Link { from: CLIENT, to, faults: Arc::clone(&world.faults) };
+            let answer = braid_proto::service::RegionService::call(&link, request.clone()).await;
+            is_told |= matches!(answer.result, Some(region_response::Result::Outcome(_)));
+        }
+        is_told
+    };
+    let deadline = Instant::now() + PATIENCE;
+    while !is_told(1, EPOCH.version).await {
+        assert!(Instant::now() < deadline, "the target is not told");
+        sleep(LOOK).await;
+    }
+    assert!(!is_told(3, EPOCH.version).await, "another region");
+    assert!(!is_told(1, EPOCH.version + 2).await, "the target after the merge");
+    world.faults.go_on();
 }
 
 /// The regions that serve the two letters, according to their leaders.

@@ -196,7 +196,7 @@ impl Locks {
         if terms.passed_since(self.begun).is_some_and(|passed| passed < LASTS_MIN) {
             return Ok(true);
         }
-        let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(self.txn), read_at: 0 });
+        let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(self.txn), ..OutcomeRequest::default() });
         let ask = Ask { anchor: &self.primary, within: |_: &_| true, op: &op };
         match self.regions.ask(ask, patience).await {
             Ok(region_response::Result::Outcome(answer)) => Ok(answer.outcome() == outcome_response::Outcome::Later),

@@ -241,7 +241,7 @@ impl Coordinator {
 
     /// The outcome of the transaction, according to the primary.
     pub async fn outcome(&self) -> outcome_response::Outcome {
-        let question = OutcomeRequest { txn: Some(self.txn), read_at: 0 };
+        let question = OutcomeRequest { txn: Some(self.txn), ..OutcomeRequest::default() };
         match self.world.ask(&self.anchor(0), region_request::Op::Outcome(question), LIMIT).await {
             region_response::Result::Outcome(answer) => OutcomeResponse::outcome(&answer),
             other => panic!("{}: {other:?}", self.name),

@@ -91,11 +91,16 @@ fn a_frozen_region_refuses_everything_as_busy_whoever_leads() {
 fn the_leader_of_a_frozen_region_says_that_shares_are_done_and_transactions_over() {
     let mut script = Script::leading(1);
     script.pipeline.freeze(&mut script.effects);
-    let share = Share { key: user_key(b"a"), token: Some(LockToken::default()), ..Share::default() };
-    let commit = || Work::Commit(CommitRequest { share: Some(share.clone()), ..CommitRequest::default() });
-    script.work(1, commit());
+    let commit = |region_id| {
+        let token = Some(LockToken { region_id, ..LockToken::default() });
+        let share = Share { key: user_key(b"a"), token, ..Share::default() };
+        Work::Commit(CommitRequest { share: Some(share), ..CommitRequest::default() })
+    };
+    script.work(1, commit(7));
     assert!(script.answers()[0].starts_with("1 judged Commit"));
-    script.pipeline.submit(2, commit(), EPOCH, false, &mut script.effects);
+    script.work(1, commit(8));
+    assert!(script.answers()[0].contains(BUSY), "the merged region may have granted this lock");
+    script.pipeline.submit(2, commit(7), EPOCH, false, &mut script.effects);
     assert!(!script.answers()[0].contains("Commit"), "the key is in another region");
     assert_eq!(script.pipeline.outcome(TxnId { high: 1, low: 1 }), TxnOutcome::Over);
     script.pipeline.thaw(Vec::new(), Vec::new(), &mut script.effects);
