@@ -34,6 +34,18 @@ pub fn accepts(store: &StoreView, bytes: u64, config: &Config) -> Result<(), Str
     Ok(())
 }
 
+/// Whether a store accepts this many more bytes from a move that only balances. Such a move can wait until a slow store has recovered.
+///
+/// # Errors
+/// Why not.
+pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &Config) -> Result<(), String> {
+    accepts(store, bytes, config)?;
+    if store.slow.is_some() {
+        return Err(format!("{} is slow", store.id));
+    }
+    Ok(())
+}
+
 /// Says that a store has missed heartbeats.
 pub fn silent(store: &StoreView) -> String {
     format!("{} has not been heard for {} s", store.id, store.silent_ms / 1_000)

@@ -190,8 +190,7 @@ fn is_movable(pass: &Pass, region: &RegionView) -> bool {
 /// Whether a store can take over the replica on `from`.
 fn takes(pass: &Pass, region: &RegionView, from: StoreId, to: &StoreView) -> bool {
     region.news.region.peer_on(to.id).is_none()
-        && to.slow.is_none()
-        && choose::accepts(to, region.news.bytes, pass.config).is_ok()
+        && choose::accepts_for_balance(to, region.news.bytes, pass.config).is_ok()
         && !crowds(pass, region, from, to.id)
 }
 

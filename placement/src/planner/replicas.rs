@@ -2,7 +2,8 @@
 //!
 //! A replica moves only if afterwards the source is still at least as full as the target. So every move reduces the sum of squares over all
 //! stores, and balancing comes to an end. Of the regions that could move, those that prefer the target by the ring go first, and followers
-//! go before leaders. Hot regions are left to the hot scheduler, so that the two do not move the same region back and forth.
+//! go before leaders. Hot regions are left to the hot scheduler, so that the two do not move the same region back and forth. No
+//! replica moves to a slow store.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +86,7 @@ fn stays(pass: &Pass, full: &StoreView, empty: &StoreView) -> String {
         let reason = match bar(pass, region, full, empty) {
             Some(Bar::Held) => format!("with a replica on {} already", empty.id),
             Some(Bar::Large) => "too large to make it less".to_owned(),
-            Some(Bar::Refused(why)) => format!("without room, as {why}"),
+            Some(Bar::Refused(why)) => format!("without a target, as {why}"),
             Some(Bar::Crowds) => "whose replicas labels keep apart".to_owned(),
             Some(Bar::Silent) | None => "that is hot and left to the hot scheduler".to_owned(),
         };
@@ -124,7 +125,7 @@ fn bar(pass: &Pass, region: &RegionView, source: &StoreView, target: &StoreView)
     if !target.is_fresh() {
         return Some(Bar::Silent);
     }
-    choose::accepts(target, region.news.bytes, pass.config).err().map(Bar::Refused)
+    choose::accepts_for_balance(target, region.news.bytes, pass.config).err().map(Bar::Refused)
 }
 
 /// Describes how far apart two stores are.

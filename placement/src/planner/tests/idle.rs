@@ -45,7 +45,7 @@ fn schedule_says_which_bytes_nothing_can_move() {
     stays(&proposal(&sim, Kind::Leaders), "no region led by s1 has a replica that could lead");
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
     sim.planner.map_mut().set_space(StoreId(2), 1_000 * MIB, 50 * MIB);
-    stays(&proposal(&sim, Kind::Replicas), "8 without room, as s2 has no space above its reserve of 10 %");
+    stays(&proposal(&sim, Kind::Replicas), "8 without a target, as s2 has no space above its reserve of 10 %");
 }
 
 #[test]
@@ -180,6 +180,18 @@ fn schedule_chooses_a_slow_store_only_if_labels_leave_no_other() {
     assert_eq!(target(&["a", "b", "c", "c", "c"], 4), StoreId(5));
     assert_eq!(target(&["a", "b", "c", "c", "c"], 5), StoreId(4));
     assert_eq!(target(&["a", "b", "c", "c", "a"], 4), StoreId(4), "s5 is in the zone of s1");
+}
+
+#[test]
+fn schedule_balances_no_bytes_to_a_slow_store() {
+    let mut sim = lopsided(3, 8, 10);
+    for (slow, other) in [(2, 3), (3, 2)] {
+        sim.count_as_slow(slow);
+        assert_eq!(proposal(&sim, Kind::Replicas).plans[0].goal.stores, [StoreId(other)]);
+    }
+    let mut sim = lopsided(2, 8, 10);
+    sim.count_as_slow(2);
+    stays(&proposal(&sim, Kind::Replicas), "8 without a target, as s2 is slow");
 }
 
 #[test]
