@@ -6,8 +6,8 @@ use super::map::{RegionMap, RegionView};
 use super::plan::{By, Plan, Priority};
 use super::{Config, drain, full, hot, labels, leaders, merge, repair, replicas, scatter, slow, split};
 
-/// The schedulers, in the order in which they run: those that protect data first, housekeeping last. `Slow` and `Full` only move leaders,
-/// which takes a moment. They run before `Labels` and `Drain`, which can use every free place for an operator for hours.
+/// The schedulers, in the order in which they run: those that protect data first, housekeeping last. `Slow`, `Full` and `Split` copy
+/// nothing and take a moment. They run before `Labels` and `Drain`, which can use every free place for an operator for hours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// Gives every region the configured number of replicas, on stores that are available.
@@ -16,12 +16,12 @@ pub enum Kind {
     Slow,
     /// Moves leaders off stores that refuse puts for lack of space, or are about to.
     Full,
+    /// Splits regions that have become large or busy.
+    Split,
     /// Keeps the replicas of a region in different zones, racks and hosts.
     Labels,
     /// Moves everything off stores that are being drained.
     Drain,
-    /// Splits regions that have become large or busy.
-    Split,
     /// Spreads regions that an administrator wants scattered.
     Scatter,
     /// Balances load: moves hot regions from hot to cool stores.
@@ -40,9 +40,9 @@ impl Kind {
         Self::Repair,
         Self::Slow,
         Self::Full,
+        Self::Split,
         Self::Labels,
         Self::Drain,
-        Self::Split,
         Self::Scatter,
         Self::Hot,
         Self::Replicas,

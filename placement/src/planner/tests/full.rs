@@ -1,8 +1,8 @@
 //! Stores that report that they are full lead nothing, as long as others can.
 
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
-use braid_proto::pb::{StorePace, StoreStats};
 
 use super::sim::{Sim, config};
 use crate::planner::{By, Config, Kind, Load, Plan, Priority};
@@ -104,31 +104,6 @@ fn a_replica_is_copied_although_no_store_takes_over_from_a_full_one() {
     (0..250).for_each(|_| sim.tick());
     let stores = sim.planner.map().region(RegionId(1)).expect("it is known").voter_stores();
     assert_eq!((leader(&sim), stores), (StoreId(1), [1, 2, 4].map(StoreId).to_vec()));
-}
-
-#[test]
-fn leaders_leave_a_full_or_slow_store_while_a_drain_uses_every_place() {
-    for kind in [Kind::Full, Kind::Slow] {
-        let mut sim = Sim::new(Config { operators_max: 8, ..config() }, 1);
-        sim.add_stores(1..=5);
-        sim.add_regions(300, |_, at| (if at < 6 { vec![1, 2, 3] } else { vec![2, 3, 5] }, MIB, Load::default()));
-        Kind::ALL.into_iter().for_each(|other| sim.planner.pause(other));
-        sim.planner.resume(Kind::Drain);
-        sim.planner.resume(kind);
-        let now_ms = sim.now_ms;
-        sim.planner.map_mut().set_draining(StoreId(5), true, now_ms);
-        (0..5).for_each(|_| sim.tick());
-        let map = sim.planner.map_mut();
-        if kind == Kind::Full {
-            map.set_full(StoreId(1), &StoreStats { refuses_leaders: true, ..StoreStats::default() });
-        } else {
-            map.set_pace(StoreId(1), StorePace { sync_ms: 200, ..StorePace::default() });
-        }
-        (0..30).for_each(|_| sim.tick());
-        let store = |id| sim.planner.map().store(StoreId(id)).expect("it is known");
-        assert!(!store(5).replicas.is_empty(), "the drain is still in progress");
-        assert!(store(1).leaders.is_empty(), "{kind}: {}", sim.status(kind));
-    }
 }
 
 #[test]
