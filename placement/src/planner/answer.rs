@@ -60,8 +60,7 @@ impl Planner {
                 Lesson::Later(why) => self.operators.not_yet(operator, &why, &self.config, now_ms),
                 Lesson::Never(why) => self.refused(order, &why, now_ms),
             },
-            // The transfer was only meant to relieve the leader's store. The copy does not depend on it.
-            Answer::NotTaken(why) if self.operators.copies(operator) => {
+            Answer::NotTaken(why) if order.relieves => {
                 self.operators.skip_relief(operator, &why, &self.config, now_ms);
             }
             Answer::NotTaken(why) if self.operators.insists(operator, now_ms) => {

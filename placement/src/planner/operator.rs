@@ -12,7 +12,7 @@
 //!
 //! While an operator is in progress, nothing else moves the region's leader, and copying a replica takes minutes. So the operator itself
 //! transfers leadership to another voter if the leader's store becomes full or slow: a full store refuses puts. If that voter
-//! does not take over, the replica is copied from the present leader.
+//! does not take over, the replica is copied from the present leader, and the transfer is tried again from time to time during the copy.
 
 use std::fmt;
 
@@ -50,6 +50,8 @@ pub struct Order {
     pub step: Step,
     /// The region to merge into, as it was reported.
     pub target: Option<Region>,
+    /// Whether it only moves the leader off a full or slow store. The plan does not depend on it.
+    pub relieves: bool,
 }
 
 /// What an operator needs next.
@@ -98,8 +100,8 @@ pub struct Operator {
     at_once: u32,
     /// The store that was ordered to take over leadership before the current step can be ordered.
     handed_to: Option<StoreId>,
-    /// Whether a store has failed to take over from a full or slow leader during the current step.
-    relief_refused: bool,
+    /// When a store last failed to take over from a full or slow leader during the current step.
+    relief_refused_ms: Option<u64>,
     /// The peers before the current step.
     shape: Shape,
     /// The highest epoch reported.
@@ -125,7 +127,7 @@ impl Operator {
             refusal: None,
             at_once: AT_ONCE_MAX,
             handed_to: None,
-            relief_refused: false,
+            relief_refused_ms: None,
             shape: Shape::of(region),
             epoch: plan.epoch,
             version: plan.epoch.version,
@@ -148,11 +150,6 @@ impl Operator {
     /// Whether the next step splits the region.
     pub fn cuts(&self) -> bool {
         matches!(self.left(), [Step::Split { .. }, ..])
-    }
-
-    /// Whether the next step copies a replica.
-    pub fn copies(&self) -> bool {
-        self.left().first().is_some_and(Step::copies)
     }
 
     /// Whether the next step creates this region, by a split.
@@ -203,7 +200,7 @@ impl Operator {
 
     /// No store has taken over from a full or slow leader. The current step continues without that.
     pub fn skip_relief(&mut self, why: &str, config: &Config, now_ms: u64) {
-        self.relief_refused = true;
+        self.relief_refused_ms = Some(now_ms);
         self.not_yet(why, config, now_ms);
     }
 
@@ -277,7 +274,7 @@ impl Operator {
                 None => format!("ordered: {step}"),
             });
         }
-        match self.order(step, region, map, config) {
+        match self.order(step, region, map, config, now_ms) {
             Ok(order) => {
                 (self.again_ms, self.refusal) = (Some(now_ms + config.order_retry_ms), None);
                 self.handed_to = match (&order.step, step) {
@@ -299,7 +296,7 @@ impl Operator {
             }
             step.change(&mut self.shape);
             (self.at, self.step_since_ms) = (self.at + 1, now_ms);
-            (self.again_ms, self.refusal, self.at_once, self.relief_refused) = (None, None, AT_ONCE_MAX, false);
+            (self.again_ms, self.refusal, self.at_once, self.relief_refused_ms) = (None, None, AT_ONCE_MAX, None);
         }
     }
 
@@ -350,15 +347,31 @@ impl Operator {
         region.news.joint || shape == self.shape || shape == after
     }
 
-    fn order(&self, step: &Step, region: &RegionView, map: &RegionMap, config: &Config) -> Result<Order, String> {
+    /// Whether to try to move the leader off a full or slow store. After a refusal the copy has to begin first, so that further refusals
+    /// cannot hold it up, however short the rest is.
+    fn may_relieve(&self, region: &RegionView, config: &Config, now_ms: u64) -> bool {
+        self.relief_refused_ms.is_none_or(|refused_ms| {
+            let has_learner = Shape::of(region) != self.shape;
+            has_learner && now_ms.saturating_sub(refused_ms) >= config.failed_rest_ms
+        })
+    }
+
+    fn order(
+        &self,
+        step: &Step,
+        region: &RegionView,
+        map: &RegionMap,
+        config: &Config,
+        now_ms: u64,
+    ) -> Result<Order, String> {
         let leader = region.leader_store();
         if !leader.is_valid() {
             return Err(format!("no leader of {} is known", region.id()));
         }
         let mut step = step.clone();
         let mut target = None;
-        if let Some(store) = relief(&step, region, map).filter(|_| !self.relief_refused) {
-            return Ok(self.order_for(region, Step::TransferLeader { store }, None));
+        if let Some(store) = relief(&step, region, map).filter(|_| self.may_relieve(region, config, now_ms)) {
+            return Ok(Order { relieves: true, ..self.order_for(region, Step::TransferLeader { store }, None) });
         }
         match &step {
             Step::AddLearner { store, .. } => {
@@ -395,7 +408,8 @@ impl Operator {
     }
 
     fn order_for(&self, region: &RegionView, step: Step, target: Option<Region>) -> Order {
-        Order { operator: self.id, region: region.news.region.clone(), leader: region.leader_store(), step, target }
+        let leader = region.leader_store();
+        Order { operator: self.id, region: region.news.region.clone(), leader, step, target, relieves: false }
     }
 
     /// The store that takes over from a leader that is about to lose its vote. If the store that leads in the end has a vote already, it is

@@ -271,11 +271,6 @@ impl Operators {
         self.under_way(id).is_some_and(|operator| operator.insists(now_ms))
     }
 
-    /// Whether the next step of an operator copies a replica.
-    pub fn copies(&self, id: OperatorId) -> bool {
-        self.under_way(id).is_some_and(Operator::copies)
-    }
-
     /// No store has taken over from the full or slow leader of an operator's region.
     pub fn skip_relief(&mut self, id: OperatorId, why: &str, config: &Config, now_ms: u64) {
         if let Some(operator) = self.active.values_mut().find(|operator| operator.id == id) {

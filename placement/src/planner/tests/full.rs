@@ -5,7 +5,7 @@ use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
 
 use super::sim::{Sim, config};
-use crate::planner::{By, Config, Kind, Load, Plan, Priority};
+use crate::planner::{Answer, By, Config, Kind, Load, Plan, Priority};
 
 const MIB: u64 = 1 << 20;
 
@@ -94,16 +94,44 @@ fn a_leader_does_not_stay_on_a_full_store_for_as_long_as_a_replica_is_copied() {
     }
 }
 
+/// Marks s1 as full, and lets no store take over from it.
+fn full_without_relief(sim: &mut Sim) {
+    let stats = StoreStats { refuses_leaders: true, ..StoreStats::default() };
+    sim.planner.map_mut().set_full(StoreId(1), &stats);
+    sim.refuses_transfers = true;
+}
+
 #[test]
 fn a_replica_is_copied_although_no_store_takes_over_from_a_full_one() {
-    let mut sim = copying(|sim| {
-        let stats = StoreStats { refuses_leaders: true, ..StoreStats::default() };
-        sim.planner.map_mut().set_full(StoreId(1), &stats);
-        sim.refuses_transfers = true;
-    });
+    let mut sim = copying(full_without_relief);
     (0..250).for_each(|_| sim.tick());
     let stores = sim.planner.map().region(RegionId(1)).expect("it is known").voter_stores();
     assert_eq!((leader(&sim), stores), (StoreId(1), [1, 2, 4].map(StoreId).to_vec()));
+}
+
+#[test]
+fn a_refused_transfer_from_a_full_store_is_tried_again_during_the_copy() {
+    for failed_rest_ms in [0, config().failed_rest_ms] {
+        let mut sim = copying(full_without_relief);
+        sim.planner.configure(Config { failed_rest_ms, ..sim.planner.config().clone() }).expect("it is sound");
+        (0..10).for_each(|_| sim.tick());
+        assert_eq!((leader(&sim), sim.counts.copies), (StoreId(1), 1));
+        sim.refuses_transfers = false;
+        (0..10).for_each(|_| sim.tick());
+        assert_eq!(leader(&sim), StoreId(2), "puts are refused until then");
+    }
+}
+
+#[test]
+fn a_transfer_that_is_refused_after_the_copy_does_not_end_the_move() {
+    let mut sim = copying(full_without_relief);
+    sim.orders = Some(Vec::new());
+    while sim.planner.operators().on(RegionId(1)).expect("it is in progress").at == 0 {
+        sim.tick();
+    }
+    let late = sim.orders.iter().flatten().rfind(|order| order.relieves).cloned().expect("it was tried again");
+    sim.planner.answered(&late, Answer::NotTaken("the target lags".to_owned()), sim.now_ms);
+    assert!(sim.planner.operators().on(RegionId(1)).is_some());
 }
 
 #[test]
