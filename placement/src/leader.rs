@@ -193,6 +193,10 @@ impl Shared {
     pub fn says(&self) -> MemberResponse {
         let peer_id = self.peer().map_or(0, |handle| handle.peer().id);
         let host = self.host.get().and_then(Weak::upgrade);
+        // A follower that hears nobody holds no election, so it keeps a leader that is gone.
+        let is_up = |member| member == self.member || host.as_ref().is_some_and(|host| host.hears(member));
+        let leader = self.peer().filter(|handle| !handle.peer().learner).and_then(|handle| handle.leader());
+        let has_leader = leader.is_some_and(|leader| is_up(leader.store_id));
         let takes_part = host.is_some_and(|host| self.taking_part(&host).is_some());
         MemberResponse {
             peer_id,
@@ -201,7 +205,7 @@ impl Shared {
             knows_recovery: true,
             knows_readmission: true,
             takes_part,
-            has_leader: self.peer().is_some_and(|handle| !handle.peer().learner && handle.leader().is_some()),
+            has_leader,
             is_forced: self.is_forced.load(Ordering::Relaxed),
             ..self.folder.says()
         }

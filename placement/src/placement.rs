@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -177,12 +178,15 @@ impl Placement {
     }
 
     /// Makes the member the only one of its group, if that was requested ([`alone::want`]). Its services must be served meanwhile, so that
-    /// two members with such a request learn of each other.
+    /// two members with such a request learn of each other. Breaks if `stop` has come in time to cancel the request.
     ///
     /// # Errors
     /// The request is refused; the text says why.
-    pub async fn continue_alone_if_wanted(&self) -> Result<(), PlacementError> {
-        alone::fulfil(&self.shared, &self.host, &self.dir).await
+    pub async fn continue_alone_if_wanted(
+        &self,
+        stop: impl Future<Output = ()>,
+    ) -> Result<ControlFlow<()>, PlacementError> {
+        alone::fulfil(&self.shared, &self.host, &self.dir, stop).await
     }
 
     /// Adds its services to `routes`, which must be served on the peer port.

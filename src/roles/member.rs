@@ -1,5 +1,6 @@
 //! The placement member of a process: opens, serves, stops. [`meeting`] has determined before which member of which cluster it is.
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -158,9 +159,10 @@ impl Member {
         Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses })
     }
 
-    /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile.
-    pub async fn continue_alone_if_wanted(&self) -> Result<()> {
-        Ok(self.placement.continue_alone_if_wanted().await?)
+    /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile. Breaks if `stop` has come in
+    /// time to cancel it.
+    pub async fn continue_alone_if_wanted(&self, stop: impl Future<Output = ()>) -> Result<ControlFlow<()>> {
+        Ok(self.placement.continue_alone_if_wanted(stop).await?)
     }
 
     /// Saves the members and their addresses in the process's data folder. `known` is what the folder has now.

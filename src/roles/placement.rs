@@ -43,16 +43,17 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     member.remember_in(folder.path(), membership.roster());
     let mut peers = fabric.serve(ports, member.add_to(fabric.routes()), &process);
     let serving = async {
-        member.continue_alone_if_wanted().await?;
+        if member.continue_alone_if_wanted(process.stop.wanted()).await?.is_break() {
+            return Ok(ExitCode::SUCCESS);
+        }
         process.set_ready();
-        member.removed().await;
-        Ok(member::say_removed())
+        tokio::select! {
+            () = process.stop.wanted() => Ok(ExitCode::SUCCESS),
+            () = member.removed() => Ok(member::say_removed()),
+            error = peers.failed() => Err(error),
+        }
     };
-    let result = tokio::select! {
-        () = process.stop.wanted() => Ok(ExitCode::SUCCESS),
-        ended = serving => ended,
-        error = peers.failed() => Err(error),
-    };
+    let result = serving.await;
     member.shutdown().await;
     peers.stop().await;
     result

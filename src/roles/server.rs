@@ -91,9 +91,8 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
 impl Server {
     /// Opens the store and the proxy, with the placement member running. Returns after a signal or a failure.
     async fn serve(&mut self, member: &Member, ports: Waiting, peers: &mut PeerPort) -> Result<ExitCode> {
-        tokio::select! {
-            alone = member.continue_alone_if_wanted() => alone?,
-            () = self.process.stop.wanted() => return Ok(ExitCode::SUCCESS),
+        if member.continue_alone_if_wanted(self.process.stop.wanted()).await?.is_break() {
+            return Ok(ExitCode::SUCCESS);
         }
         let placement = Arc::new(PlacementClient::new(self.endpoints()));
         placement.belong_to(self.membership.cluster_id);

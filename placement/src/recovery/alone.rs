@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -35,6 +36,7 @@ use crate::state::{IDS_MAX, State};
 const FILE: &str = "FORCE-NEW-CLUSTER";
 const WANTED: &str = "wanted\n";
 const DONE: &str = "done\n";
+const REMOVED: &str = "this member has been removed from the cluster";
 /// How many revisions are skipped: as many as etcd's documentation recommends for a restore.
 const REVISIONS: i64 = 1_000_000_000;
 /// The other members are asked for this many election timeouts, because they may be starting too.
@@ -90,13 +92,19 @@ pub(crate) fn announce(shared: &Shared, dir: &Path) -> Result<(), PlacementError
     Ok(())
 }
 
-/// Fulfils the announced request, if there is one, before anything relies on the member.
+/// Fulfils the announced request, if there is one, before anything relies on the member. Breaks if `stop` has come while it asked the
+/// others. After that the request is fulfilled regardless, or the operator could not tell whether it was.
 ///
 /// # Errors
 /// The group has its majority, or the member has no replica of it, or the folder cannot be read or written.
-pub(crate) async fn fulfil(shared: &Shared, host: &Host, dir: &Path) -> Result<(), PlacementError> {
+pub(crate) async fn fulfil(
+    shared: &Shared,
+    host: &Host,
+    dir: &Path,
+    stop: impl Future<Output = ()>,
+) -> Result<ControlFlow<()>, PlacementError> {
     if !shared.is_forced.load(Ordering::Relaxed) {
-        return Ok(());
+        return Ok(ControlFlow::Continue(()));
     }
     let refused = |why: &str| PlacementError::Config(format!("--force-new-cluster: {why}"));
     let handle = host.handle(REGION).ok_or_else(|| {
@@ -105,13 +113,18 @@ pub(crate) async fn fulfil(shared: &Shared, host: &Host, dir: &Path) -> Result<(
         )
     })?;
     if !is_alone(&handle) {
-        listen(shared, host, &handle).await.map_err(|why| refused(&why))?;
+        tokio::select! {
+            biased;
+            () = stop => return Ok(ControlFlow::Break(())),
+            heard = listen(shared, host, &handle) => heard.map_err(|why| refused(&why))?,
+        }
         go_on(shared, &handle).await.map_err(|why| refused(&why))?;
-        tracing::warn!(
-            "this member is now the only one of placement's group; the folders of the others must not be used again"
-        );
     }
-    write(dir, DONE).map_err(|error| unusable(dir, &error))
+    tracing::warn!(
+        "this member is now the only one of placement's group; the folders of the others must not be used again"
+    );
+    write(dir, DONE).map_err(|error| unusable(dir, &error))?;
+    Ok(ControlFlow::Continue(()))
 }
 
 /// Whether the member is the only one of its group. An earlier start may have ended right after that was decided. Then the decision is in
@@ -161,6 +174,9 @@ async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
             Ok(Ok(())) => break,
             ended => tracing::info!(?ended, "this member is not the only one of its group yet"),
         }
+        if shared.peer().is_none() {
+            return Err(REMOVED.to_owned());
+        }
         if !is_alone(handle) && handle.leader().is_some() {
             return Err("the cluster has its majority; start without the flag".to_owned());
         }
@@ -189,7 +205,7 @@ fn entries(shared: &Shared) -> Result<Vec<Bytes>, String> {
     change::begin(shared, &mut roll);
     keep_only(&mut roll, shared.member);
     if roll.members.is_empty() {
-        return Err("this member has been removed from the cluster".to_owned());
+        return Err(REMOVED.to_owned());
     }
     let entry = |op| PlacementCommand { op: Some(op), ..PlacementCommand::default() }.encode_to_vec().into();
     ops.push(Op::SetRoll(roll));

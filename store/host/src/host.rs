@@ -307,6 +307,11 @@ impl Host {
         timing.election() + support.patience_max().saturating_sub(timing.support.patience)
     }
 
+    /// Whether the host `other` has answered this one just now.
+    pub fn hears(&self, other: u64) -> bool {
+        self.core.env.support.holds(other, Now::monotonic())
+    }
+
     /// Distinguishes this start from earlier ones. It is higher than at the last start, and at least [`HostConfig::first_incarnation`].
     pub fn incarnation(&self) -> Incarnation {
         Incarnation(self.core.incarnation)

@@ -2,6 +2,7 @@
 //! refused.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
@@ -133,7 +134,13 @@ async fn a_store_that_joined_after_the_copy_of_the_last_member_keeps_its_id() {
     }
     alone::want(group.dirs[&last].path()).expect("written");
     group.open(last).await;
-    group.members[&last].continue_alone_if_wanted().await.expect("the others are lost");
+    let member = &group.members[&last];
+    assert!(member.continue_alone_if_wanted(ready(())).await.expect("it is cancelled").is_break());
+    // The signal comes when the decision is made.
+    let is_alone = async || member.shared.peer().filter(|handle| handle.region().peers.len() == 1).map(drop);
+    let went_on = member.continue_alone_if_wanted(eventually("the decision", is_alone)).await;
+    assert!(went_on.expect("the others are lost").is_continue());
+    assert!(!alone::want(group.dirs[&last].path()).expect("read"), "the request is noted as fulfilled");
     let back = RegisterStoreRequest { store_id: known, cluster_id: CLUSTER.0, ..newcomer("n7") };
     let answer = group.register(back).await;
     assert_eq!((answer.store_id, answer.failed.as_str()), (known, ""));
@@ -204,6 +211,19 @@ async fn a_member_whose_disk_has_damaged_its_rows_takes_part_anew() {
     group.open(damaged).await;
     assert!(group.votes_as(damaged).await > 3);
     same_state(&group, damaged).await;
+    group.stop_all().await;
+}
+
+/// Otherwise it would keep another member from continuing alone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_is_left_alone_reports_no_leader() {
+    let mut group = Group::start(3).await;
+    let last = group.follower().await;
+    eventually("a leader", async || group.members[&last].shared.says().has_leader.then_some(())).await;
+    for lost in (1..=3).filter(|id| *id != last) {
+        group.kill(lost).await;
+    }
+    eventually("no leader", async || (!group.members[&last].shared.says().has_leader).then_some(())).await;
     group.stop_all().await;
 }
 
