@@ -14,7 +14,10 @@
 //! move, so the fence of the new side also shows which move it belongs to. The progress is saved in the [`notes`]. They may lag behind,
 //! because the new side skips what it already has.
 
-use anyhow::Result;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use tokio::time::timeout;
 
 use crate::args::migrate::{MigrateArgs, MigrateCommand};
 
@@ -39,9 +42,12 @@ mod take_over;
 mod undo;
 mod users;
 
-use notes::Notes;
+use notes::{Notes, Stage};
 use sides::Sides;
 use undo::GivenUp;
+
+/// How long a command that has ended waits for the new side to remove its fence.
+const WITHDRAW_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Runs one command.
 pub async fn run(args: MigrateArgs) -> Result<()> {
@@ -50,12 +56,24 @@ pub async fn run(args: MigrateArgs) -> Result<()> {
     let (Follow { notes, .. } | CutOver { notes, .. } | Undo { notes, .. }) = &args.command;
     let mut notes = Notes::open(&notes.folder)?;
     let sides = Sides::open(&args.sides, notes.begun())?;
-    match args.command {
+    let ended = match args.command {
         Follow { listen_metrics_urls, .. } => follow::run(&sides, &mut notes, &listen_metrics_urls).await,
         CutOver { at_most, old_side_is_gone, .. } => cut_over::run(&sides, &mut notes, at_most, old_side_is_gone).await,
         Undo { lose_writes, new_side_is_gone, .. } => {
             let given_up = GivenUp { writes: lose_writes, new_side: new_side_is_gone };
             undo::run(&sides, &mut notes, given_up).await
         }
+    };
+    match (ended, withdraw_early_fence(&sides, &notes).await) {
+        (Err(why), Err(left)) => Err(why.context(format!("{left:#}"))),
+        (ended, withdrawn) => ended.and(withdrawn),
     }
+}
+
+/// Removes the fence of a move that has copied nothing, however the command has ended. Another move may have filled the new side meanwhile,
+/// and the fence would block its clients.
+async fn withdraw_early_fence(sides: &Sides, notes: &Notes) -> Result<()> {
+    let Some(said) = notes.begun().filter(|said| said.stage == Stage::Begun) else { return Ok(()) };
+    let withdrawn = timeout(WITHDRAW_PATIENCE, fence::withdraw(&sides.new, said.to, said.id)).await;
+    withdrawn.unwrap_or_else(|late| Err(late.into())).context("the new side may still refuse writes: run this again")
 }

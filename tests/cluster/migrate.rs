@@ -668,7 +668,11 @@ fn of_two_moves_into_one_cluster_the_later_one_gives_way() {
     assert!(!done && said.contains("this cluster is in use") && said.contains("has taken its alarm back"), "{said}");
     assert_eq!(second.noted()["stage"], "begun");
     new.put("a", "3");
+
+    // Any of its commands takes the fence back, even one that fails before it looks at the new side.
+    second.closes_new_side();
     assert!(second.run(&["undo"]).1.contains("unless another move uses that cluster"));
+    wait_for("the new side to accept writes", || new.output(&["put", "a", "4"], b"").status.success().then_some(()));
 }
 
 fn grant_as_a_cut_over_does(url: &str) {
