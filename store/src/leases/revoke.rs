@@ -20,7 +20,8 @@
 //! future is dropped, its locks are released, unless the decision was already sent.
 //!
 //! A key is deleted only if it still has the lease when it is locked: between steps 1 and 2 others may have overwritten or deleted it. If
-//! no key is left then, the regions are asked again, because the revision in the answer must not be older than those of the other writes.
+//! no key is certainly left then, the regions are asked again: a decision that deletes nothing would leave a hole (rule R3), and the
+//! revision in the answer must not be older than those of the other writes.
 
 use std::sync::Arc;
 
@@ -210,7 +211,8 @@ impl Revocation<'_> {
                 return Err(Failed::With(why));
             }
         };
-        if shares.iter().all(|share| share.changes.is_empty() && share.wipes.is_empty()) {
+        let mut read = taken.iter().flat_map(|lock| &lock.data).flat_map(|data| &data.kvs);
+        if !read.any(|kv| kv.lease == self.lease) {
             locks.release(self.patience).await;
             return Err(Failed::Again("nothing_left", error::TIMEOUT.into()));
         }
@@ -312,7 +314,8 @@ fn by_region(pieces: Vec<(Arc<Route>, KeyRange)>) -> Vec<Piece> {
 }
 
 /// What is locked and read in each region that has keys: the keys themselves if there are few, otherwise everything from the first to the
-/// last.
+/// last. Such a range is counted, with the keys of others. The two keys at its ends are read too, to tell whether any of the lease's
+/// keys is left. A client that takes the keys away in order overtakes only one end.
 fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
     let (mut listed, mut bytes) = (0, 0);
     let mut parts = Vec::new();
@@ -336,7 +339,9 @@ fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
             count_only,
             ..LockRead::default()
         };
-        let reads = ranges.iter().map(read).collect();
+        let end = |key: &Bytes| LockRead { count_only: false, keys_only: true, ..read(&KeyRange::single(key.clone())) };
+        let ends = [&keys.first, &keys.last].into_iter().filter(|_| count_only).map(end);
+        let reads = ranges.iter().map(read).chain(ends).collect();
         let lock = |range: KeyRange| LockRange { start: range.start, end: range.end, exclusive: true };
         let ranges = ranges.into_iter().map(lock).collect();
         let (attaches, compares) = (Vec::new(), Vec::new());
@@ -353,7 +358,7 @@ fn shares(lease: i64, parts: &[Part], taken: &[GrantedLock]) -> Result<Vec<Share
     for (part, lock) in parts.iter().zip(taken) {
         let mut share = Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() };
         if part.reads[0].count_only {
-            let count: i64 = lock.data.iter().map(|data| data.count).sum();
+            let count = lock.data.first().map_or(0, |data| data.count);
             let wipe = |range: &KeyRange| {
                 let KeyRange { start, end } = range.clone();
                 Wipe { start, end, first_sub: next, lease }

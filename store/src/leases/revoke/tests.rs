@@ -235,6 +235,20 @@ async fn where_nothing_is_left_under_the_locks_nothing_is_decided() {
 }
 
 #[tokio::test]
+async fn a_range_that_has_only_the_keys_of_others_left_takes_no_revision() {
+    for (overwritten, decisions) in [(&["a", "c"][..], 0), (&["a"][..], 1)] {
+        let world = World::new(&["m"], &[("a", LEASE), ("b", 0), ("c", LEASE)]);
+        world.state().keys_named_max = 1;
+        world.on("lock", move |state, _| {
+            overwritten.iter().for_each(|key| state.put(key, 0));
+            None
+        });
+        assert_eq!(world.revoke(&[("", "")]).await, 102);
+        assert_eq!((world.decisions(), world.deleted().len(), world.locked()), (decisions, decisions, 0));
+    }
+}
+
+#[tokio::test]
 async fn a_decision_that_has_happened_is_found_done() {
     let world = two_regions();
     world.on("decide", |state, request| {
