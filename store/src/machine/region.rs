@@ -135,6 +135,7 @@ impl RegionMachine for RegionPeer {
         self.freeze();
         // A follow that is just being added checks afterwards whether this peer still leads.
         self.live().leave(Term(u64::MAX), &self.not_leader());
+        // Only now: until it is frozen, the pipeline tells outcomes to everyone (rule S4).
         merge::see_through(self);
     }
 

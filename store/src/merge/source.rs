@@ -114,8 +114,10 @@ async fn step(
             let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
             match cluster.ask(ask, patience).await {
                 Ok(region_response::Result::Absorb(AbsorbResponse { absorbed: true, .. })) => {
-                    if let Some(peer) = source.upgrade() {
-                        _ = timeout(END_PATIENCE, peer.destroyed()).await;
+                    if let Some(peer) = source.upgrade()
+                        && timeout(END_PATIENCE, peer.destroyed()).await.is_err()
+                    {
+                        step_aside(&peer, term);
                     }
                     return;
                 }
@@ -137,6 +139,17 @@ async fn step(
         }
         ended => tracing::info!(?ended, source = %id, "a frozen region is not thawed yet"),
     }
+}
+
+/// Stops leading a region that was absorbed, on a store that lags behind. Requests that are refused as busy would return here until the
+/// store has caught up; those that find no leader ask the other stores.
+fn step_aside(source: &RegionPeer, term: Term) {
+    tracing::info!(source = %source.id(), "a region is absorbed, but not yet on this store");
+    source.with(|pipeline, effects| {
+        if pipeline.frozen_term() == Some(term) {
+            pipeline.abandon_term(effects);
+        }
+    });
 }
 
 /// A key of the target.

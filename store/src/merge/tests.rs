@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use braid_host::PeerHandle;
 use braid_proto::id::StoreId;
-use braid_proto::pb::Peer;
+use braid_proto::pb::{AbsorbResponse, Peer, RegionRequest, RegionResponse, refusal, region_response};
+use braid_proto::service::{BoxFuture, RegionService};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -51,32 +52,56 @@ fn only_a_newer_region_with_all_keys_has_taken_a_frozen_one() {
     assert!(!has_taken(&region(2, "m", "t", (1, 101)), &source), "itself, thawed");
 }
 
+async fn until(what: &str, is_so: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !is_so() {
+        assert!(Instant::now() < deadline, "waited in vain until {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+async fn freeze(source: &PeerHandle, target: &PeerHandle) {
+    let (sender, receiver) = oneshot::channel();
+    source.propose_freeze(source.term(), (*target.region()).clone(), Box::new(move |ended| _ = sender.send(ended)));
+    assert_eq!(receiver.await, Ok(Ok(())));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_is_frozen_for_one_that_is_gone_is_served_again() {
     let test_store = TestStore::open(3);
     test_store.shared.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&test_store.regions))));
-    let deadline = Instant::now() + Duration::from_secs(60);
-    let pause = || tokio::time::sleep(Duration::from_millis(5));
-    let mut peers: Vec<PeerHandle> = Vec::new();
-    for id in 1..=3 {
-        let peer = test_store.host.handle(RegionId(id)).expect("just created");
-        while !peer.lease(peer.term()) {
-            assert!(Instant::now() < deadline, "r{id} has no leader");
-            pause().await;
-        }
-        peers.push(peer);
-    }
+    let peers = [1, 2, 3].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
+    until("all regions have leaders", || peers.iter().all(|peer| peer.lease(peer.term()))).await;
     // As if the store that froze the first one did not know yet that the second one is frozen itself.
-    for (source, target) in [(1, 2), (0, 1)] {
-        let (sender, receiver) = oneshot::channel();
-        let into = (*peers[target].region()).clone();
-        let source = &peers[source];
-        source.propose_freeze(source.term(), into, Box::new(move |ended| _ = sender.send(ended)));
-        assert_eq!(receiver.await, Ok(Ok(())));
+    freeze(&peers[1], &peers[2]).await;
+    freeze(&peers[0], &peers[1]).await;
+    let is_over = || test_store.host.handle(RegionId(2)).is_none() && peers[0].frozen().is_none();
+    until("the second region is gone and the first one thawed", is_over).await;
+    test_store.close().await;
+}
+
+/// A target that has merged on other stores.
+struct MergedElsewhere;
+
+impl RegionService for MergedElsewhere {
+    fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
+        let absorbed = AbsorbResponse { absorbed: true, ..AbsorbResponse::default() };
+        Box::pin(std::future::ready(RegionResponse { result: Some(region_response::Result::Absorb(absorbed)) }))
     }
-    while test_store.host.handle(RegionId(2)).is_some() || peers[0].frozen().is_some() {
-        assert!(Instant::now() < deadline, "the first region is frozen for {:?}", peers[0].frozen());
-        pause().await;
-    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_of_a_region_that_was_absorbed_elsewhere_sends_requests_away() {
+    let test_store = TestStore::open(2);
+    test_store.shared.cluster.add_local(StoreId(1), Arc::new(MergedElsewhere));
+    let peers = [1, 2].map(|id| test_store.host.handle(RegionId(id)).expect("just created"));
+    until("both regions have leaders", || peers.iter().all(|peer| peer.lease(peer.term()))).await;
+    let source = test_store.regions.get(RegionId(1)).expect("just created");
+    until("the source serves", || source.with(|pipeline, _| pipeline.leading().is_some())).await;
+    freeze(&peers[0], &peers[1]).await;
+    let has_no_leader = || source.with(|pipeline, _| pipeline.leading().or(pipeline.frozen_term()).is_none());
+    until("the source has no leader", has_no_leader).await;
+    assert!(matches!(source.not_leader().reason, Some(refusal::Reason::NotLeader(_))));
+    drop(source);
     test_store.close().await;
 }

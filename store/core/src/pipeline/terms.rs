@@ -182,8 +182,9 @@ impl<R, W> Pipeline<R, W> {
 
     /// Answers `work` of a peer that does not evaluate. It was routed by `epoch`; `span_ok`: everything that it touches lies in that
     /// region. The leader of a frozen region must answer what the merge's target may be waiting for. A lock is answered with a conflict,
-    /// because a transaction must not wait here while it holds other locks. A share under a lock of this region is reported as done, because
-    /// no lock was left when the region was frozen (rule S4). Another lock may be one of the merged region, which this peer does not know yet.
+    /// because a transaction must not wait here while it holds other locks. A share under a lock of this region is reported as done,
+    /// because no lock was left when the region was frozen (rule S4). Another lock may be one of the merged region, which this peer does
+    /// not know yet.
     pub(super) fn refuse_work(
         &self,
         to: R,
@@ -200,7 +201,7 @@ impl<R, W> Pipeline<R, W> {
                 .is_some_and(|lock| lock.region_id == self.lasting.region.id)
         };
         match (work, self.frozen_term()) {
-            (Work::Lock(_), Some(_)) => {
+            (Work::Lock(_), Some(_)) if epoch::serves(&self.lasting.region, epoch) => {
                 let conflict = LockResponse { conflict: true, ..LockResponse::default() };
                 effects.push(reply(to, region_response::Result::Lock(conflict)));
             }

@@ -115,7 +115,8 @@ fn a_frozen_region_says_how_it_is_cut_to_whoever_knows_it_otherwise() {
     script.pipeline.freeze(&mut script.effects);
     let before = RegionEpoch { version: EPOCH.version - 1, ..EPOCH };
     script.pipeline.submit(1, Work::Evaluate(put("a", "1")), before, true, &mut script.effects);
-    assert_eq!(script.answers(), ["1 epoch mismatch"]);
+    script.pipeline.submit(2, lock(1, 5, "a"), before, true, &mut script.effects);
+    assert_eq!(script.answers(), ["1 epoch mismatch", "2 epoch mismatch"]);
     let cut = |refusal: Refusal| matches!(refusal.reason, Some(refusal::Reason::EpochMismatch(_)));
     assert!(cut(script.pipeline.epoch_mismatch()) && cut(script.pipeline.not_served(before)));
     assert!(!cut(script.pipeline.not_served(EPOCH)));
