@@ -146,8 +146,8 @@ impl Recorder {
 
     /// The end of a lease has met a region that had not responded for five seconds, and has deleted the other keys first. That time may
     /// have begun before the lease was due.
-    pub fn lost_region(&mut self) {
-        self.history.has_lost_region = true;
+    pub fn lost_region(&mut self, at: Moment) {
+        self.history.lost_regions.insert(at);
     }
 
     /// Adds events of the cluster's own log. Every replica may add its log: they must agree.

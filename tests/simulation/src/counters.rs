@@ -1,17 +1,19 @@
 //! The metrics of simulated servers that the judges need, added up over all servers.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use braid_judges::Moment;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-use crate::crash;
+use crate::{ambush, computers, crash};
 
 /// Records them.
 #[derive(Default)]
 pub struct Counters {
     holes: Arc<AtomicU64>,
-    lost_regions: Arc<AtomicU64>,
+    lost_regions: RefCell<Vec<Moment>>,
 }
 
 impl Counters {
@@ -20,9 +22,9 @@ impl Counters {
         self.holes.load(Ordering::Relaxed)
     }
 
-    /// Whether the revocation of a lease has skipped a region that did not respond (rule L2).
-    pub fn has_lost_region(&self) -> bool {
-        self.lost_regions.load(Ordering::Relaxed) > 0
+    /// When revocations of leases have skipped a region that did not respond (rule L2).
+    pub fn lost_regions(&self) -> Vec<Moment> {
+        self.lost_regions.take()
     }
 }
 
@@ -36,10 +38,12 @@ impl Recorder for Counters {
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         // The servers look a counter up each time they increment it.
         crash::cue(key.name());
+        ambush::cue(key.name());
         match key.name() {
             "braid_revision_holes_total" => Counter::from_arc(Arc::clone(&self.holes)),
             "braid_store_lease_revocation_retries_total" if key.labels().any(|label| label.value() == "lost") => {
-                Counter::from_arc(Arc::clone(&self.lost_regions))
+                self.lost_regions.borrow_mut().push(computers::elapsed().into());
+                Counter::noop()
             }
             _ => Counter::noop(),
         }

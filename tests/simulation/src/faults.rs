@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use braid_judges::Random;
 
+use crate::ambush::Ambush;
 use crate::client::Book;
 use crate::computers::Computers;
 use crate::crash::{self, CUES, Last};
@@ -139,6 +140,7 @@ pub struct Faults {
     /// Mean time between two faults; `None`: there are only planned ones.
     pause: Option<Duration>,
     next: Duration,
+    ambush: Option<Ambush>,
     /// Planned losses of folders.
     planned: Vec<Away>,
     /// Planned restarts: when, and which server.
@@ -188,6 +190,7 @@ impl Faults {
             pause: setup.faults,
             // Short simulations have some, too.
             next: setup.faults.map_or(Duration::ZERO, |pause| pause / 4),
+            ambush: setup.ambush.map(Ambush::new),
             planned: setup.away.clone(),
             restarts: setup.restarts.clone(),
             began: None,
@@ -276,12 +279,26 @@ impl Faults {
             self.next = now + pause.mul_f64(0.2 + self.random.below(1_600) as f64 / 1_000.0);
             let any = 1 + self.random.below(on.machines.len() as u64);
             let server = self.favourite.filter(|_| self.random.below(3) > 0).unwrap_or(any);
-            let lasts = 50 + self.random.below(3_000);
-            if let Some(trouble) = self.draw(&mut on, server) {
-                // It takes a while after a split until another store leads one of the parts.
-                let lasts = if matches!(trouble, Trouble::Stuck(_)) { 2 * lasts } else { lasts };
-                self.add(now + Duration::from_millis(lasts), trouble);
-            }
+            self.deal(&mut on, server);
+        }
+        if let Some(ahead) = self.ambush.as_mut().and_then(|ambush| ambush.springs(now)) {
+            let others: Vec<Address> = (1..=on.machines.len() as u64).filter(|server| *server != ahead).collect();
+            let hit = match self.random.below(4) {
+                0 => vec![ahead],
+                1 => vec![others[self.random.below(others.len() as u64) as usize]],
+                _ => others,
+            };
+            hit.into_iter().for_each(|server| self.deal(&mut on, server));
+        }
+    }
+
+    /// Injects a fault at `server`, unless enough is broken already.
+    fn deal(&mut self, on: &mut Struck<'_, '_>, server: Address) {
+        let lasts = 50 + self.random.below(3_000);
+        if let Some(trouble) = self.draw(on, server) {
+            // It takes a while after a split until another store leads one of the parts.
+            let lasts = if matches!(trouble, Trouble::Stuck(_)) { 2 * lasts } else { lasts };
+            self.add(on.computers.elapsed() + Duration::from_millis(lasts), trouble);
         }
     }
 

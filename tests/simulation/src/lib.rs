@@ -13,6 +13,7 @@
 //!
 //! Every random choice follows from the seed, so a failure can be repeated at will, in a process that runs nothing else ([`apart`]).
 
+pub mod ambush;
 pub mod apart;
 mod chance;
 pub mod client;

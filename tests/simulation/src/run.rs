@@ -140,9 +140,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let (truth, has_ended) = (book.scene.truth(), book.scene.has_ended());
     unmount_all();
     let mut record = Rc::into_inner(book.record).expect("all clients have gone").into_inner();
-    if counters.has_lost_region() {
-        record.lost_region();
-    }
+    counters.lost_regions().into_iter().for_each(|at| record.lost_region(at));
     let trace = trace(&record);
     let mut violations = book.untrue.take();
     violations.extend(panics::messages().into_iter().map(|text| Violation { property: "panic", text }));

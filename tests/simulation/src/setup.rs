@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use braid_judges::Random;
 
+use crate::ambush::Change;
 use crate::faults::{ALWAYS, Away, Kind, Outage};
 use crate::net::{Address, Late};
 use crate::planted::Bug;
@@ -36,6 +37,8 @@ pub struct Setup {
     pub step: Duration,
     /// Mean time between two faults; `None`: there are none.
     pub faults: Option<Duration>,
+    /// Further faults strike just when the first server has applied such a change.
+    pub ambush: Option<Change>,
     /// The only kind of fault; `None`: several.
     pub only: Option<Kind>,
     /// Mean time between two changes of the regions that an administrator orders; `None`: there are none.
@@ -125,6 +128,7 @@ impl Setup {
             latency: Duration::from_millis([1, 3, 20][random.below(3) as usize]),
             step: Duration::from_millis([1, 2, 5][random.below(3) as usize]),
             faults,
+            ambush: None,
             only: None,
             orders,
             leases: random.below(3) == 0,
@@ -194,6 +198,7 @@ impl Setup {
         self.bare = random.below(2) == 0;
         self.file_crashes = random.below(5) == 0;
         self.range_compares = random.below(2) == 0;
+        self.ambush = Change::ALL.get(random.below(8) as usize).copied().filter(|_| self.orders.is_some());
     }
 
     /// The server that has only its placement member, if there is one.
@@ -212,6 +217,7 @@ impl Setup {
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
+        let calm = Self { ambush: None, ..calm };
         Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, bug: Some(bug), ..calm }
     }
 

@@ -27,6 +27,7 @@ fn smaller(setup: &Setup) -> Vec<Setup> {
     };
     let mut candidates = vec![
         with(&|setup| setup.faults = None),
+        with(&|setup| setup.ambush = None),
         with(&|setup| setup.orders = None),
         with(&|setup| setup.compactions = None),
         with(&|setup| setup.leases = false),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::Setup;
+use crate::ambush::Change;
 use crate::faults::{Away, Kind, Outage};
 use crate::net::Late;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
@@ -12,9 +13,10 @@ use crate::setup::SHORT_MINUTE;
 pub type Situation = fn(Setup) -> Setup;
 
 /// Situations that a hundred ordinary seeds may miss, with the log messages that show that they were reached.
-pub const RARE: [(Situation, &[&str]); 4] = [
+pub const RARE: [(Situation, &[&str]); 5] = [
     (interrupted, &["finished the installation of a raft snapshot", "finished the destruction of a peer"]),
     (slow_snapshots, &["entries have waited behind a raft snapshot"]),
+    (late_merges, &["a region is absorbed, but not yet on this store"]),
     (lost_server, &["placement lists a store as down", "a store is removed for good", "placement refuses this store"]),
     (
         lost_folder,
@@ -29,7 +31,7 @@ pub const RARE: [(Situation, &[&str]); 4] = [
 fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
     let calm = Setup { lists: false, small: false, threads: Duration::ZERO, late: None, favourite: None, ..calm };
-    let calm = Setup { slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
+    let calm = Setup { slow_disks: Vec::new(), separate: false, file_crashes: false, ambush: None, ..calm };
     Setup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
 }
 
@@ -170,6 +172,13 @@ fn interrupted(setup: Setup) -> Setup {
 fn slow_snapshots(setup: Setup) -> Setup {
     let slow_disks = (1..=4).map(|server| (server, Duration::from_millis(150))).collect();
     Setup { slow_disks, requests: 25, races: false, leases: false, ..moves(setup) }
+}
+
+/// The disks of stores get stuck just before they would apply a merge, while transactions use the merged region.
+fn late_merges(setup: Setup) -> Setup {
+    let (orders, cuts) = (Some(Duration::from_millis(100)), Setup::prefixes()[1..].to_vec());
+    let plain = Setup { races: false, relays: false, leases: false, ..busy(setup) };
+    Setup { ambush: Some(Change::Merge), only: Some(Kind::Stuck), orders, cuts, ..plain }
 }
 
 /// A single client sends few requests over about twenty seconds.

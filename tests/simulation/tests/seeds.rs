@@ -23,7 +23,7 @@ fn no_seed_finds_anything() {
 
 /// The setup of `seed` without the choices that were added after it had found something.
 fn as_recorded(seed: u64) -> Setup {
-    Setup { bare: false, file_crashes: false, range_compares: false, ..Setup::of(seed) }
+    Setup { bare: false, file_crashes: false, range_compares: false, ambush: None, ..Setup::of(seed) }
 }
 
 /// A put and a delete of one key lose their answers, and no client reads the key in between. In the second seed, a watch sees the delete.
@@ -48,7 +48,7 @@ fn two_folders_never_have_the_same_store_id() {
 #[test]
 fn a_forgotten_replica_makes_way_for_a_new_one() {
     apart::each(&[8_000_979, 8_003_410], |seed| {
-        let report = run(Setup::of(seed));
+        let report = run(Setup { ambush: None, ..Setup::of(seed) });
         assert!(report.is_well(), "{report}");
     });
 }

@@ -185,9 +185,13 @@ fn leases_end_whole_and_in_time() {
     // The region of the other key did not respond for five seconds.
     left_out.does(Request::get("c")).by_itself(&Request::delete("b"));
     left_out.finds(&[]);
-    let mut lost_before = lease(10, &["a", "b"]);
-    lost_before.record.lost_region();
-    lost_before.finds(&[]);
+    let lost_at = |seconds| {
+        let mut story = lease(10, &["a", "b"]);
+        story.record.lost_region(Moment(seconds * SECOND));
+        story
+    };
+    lost_at(15).finds(&[]);
+    lost_at(3).finds(&["lease: only some keys of lease 7 were deleted at @4, but not b"]);
     let mut one_deleted = lease(10, &[]);
     // The answer was lost.
     one_deleted.record.asks(2, one_deleted.now(), Request::delete("a"));

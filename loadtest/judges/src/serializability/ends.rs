@@ -1,7 +1,7 @@
 //! The ends of leases, which change keys without a request: a lease deletes all of its keys at one revision, and not before its time,
 //! unless it is revoked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use braid_proto::etcd::mvccpb::KeyValue;
@@ -22,14 +22,14 @@ pub(super) struct Ends<'a> {
     shown: BTreeMap<i64, Moment>,
     /// Ended leases, with the revision at which their keys were deleted.
     ended: BTreeMap<i64, i64>,
-    /// See [`History::has_lost_region`].
-    has_lost_region: bool,
+    /// See [`History::lost_regions`].
+    lost_regions: &'a BTreeSet<Moment>,
 }
 
 impl<'a> Ends<'a> {
     pub fn new(history: &'a History) -> Self {
         let shown = if history.leases.is_empty() { BTreeMap::new() } else { first_shown(history) };
-        Self { terms: &history.leases, shown, ended: BTreeMap::new(), has_lost_region: history.has_lost_region }
+        Self { terms: &history.leases, shown, ended: BTreeMap::new(), lost_regions: &history.lost_regions }
     }
 
     /// The lease whose end may have caused this change: it only deletes keys, and all of them belong to that lease.
@@ -63,12 +63,14 @@ impl<'a> Ends<'a> {
         Some(Violation { property: "lease", text })
     }
 
-    /// Whether a region without a response may keep its keys for now: a server has met one, or the lease had been ending for long enough by
-    /// `revision`.
+    /// Whether a region without a response may keep its keys for now: a server has met one while the lease was ending, or the lease had
+    /// been ending for long enough by `revision`.
     fn may_leave_out(&self, lease: i64, revision: i64) -> bool {
         let begun = self.terms.get(&lease).map(|term| term.revoked.map_or(term.due, |revoked| revoked.min(term.due)));
-        let shown = Some(self.shown_by(revision)).filter(|shown| *shown != Moment::NEVER);
-        self.has_lost_region || begun.zip(shown).is_some_and(|(begun, shown)| shown.after(begun) >= LEFT_OUT)
+        let shown = self.shown_by(revision);
+        // A server reports the region after it has deleted the other keys.
+        let has_met_one = self.lost_regions.range(begun.unwrap_or_default()..).any(|at| *at <= shown + LEFT_OUT);
+        has_met_one || begun.is_some_and(|begun| shown != Moment::NEVER && shown.after(begun) >= LEFT_OUT)
     }
 
     /// The first moment at which a client had seen `revision` or a later one.

@@ -76,8 +76,8 @@ pub struct History {
     pub leases: BTreeMap<i64, Term>,
     /// Leases whose time was over by then must have ended.
     pub settled: Moment,
-    /// Whether a server has reported that the end of a lease has met a region which had not responded for five seconds.
-    pub has_lost_region: bool,
+    /// When servers have reported that the end of a lease has met a region which had not responded for five seconds.
+    pub lost_regions: BTreeSet<Moment>,
     /// Accounts between which money is moved, if any.
     pub accounts: Option<Accounts>,
 }

@@ -56,7 +56,7 @@ impl Book {
     /// Checks that an acknowledged write is visible at the same process, even to a serializable read (rule Q4).
     async fn read_own_write(&self, mut channel: Channel, random: &mut Random) {
         let asked = computers::elapsed();
-        let put = Request::put(OWN, format!("{CLIENT}.{}.0", random.below(1_000_000)));
+        let put = Request::put(OWN, format!("{CLIENT}.{}.{}", random.below(1_000_000), asked.as_millis()));
         let Some(written) = self.one(&mut channel, random, CLIENT, put).await.revision() else { return };
         let range = RangeRequest { key: OWN.into(), serializable: true, ..RangeRequest::default() };
         let Ok(Ok(read)) = timeout(PATIENCE, KvClient::new(channel).range(range)).await else { return };

@@ -64,8 +64,13 @@ impl Book {
             *channel = self.connect(random);
         };
         for (number, start) in starts.into_iter().enumerate() {
-            let put = Request::put([&start[..], b"\0"].concat(), format!("{CLIENT}.{number}.0"));
-            while self.one(channel, random, CLIENT, put.clone()).await.revision().is_none() {}
+            // Each attempt has its own value, because one without an answer may have been executed.
+            for attempt in 0.. {
+                let put = Request::put([&start[..], b"\0"].concat(), format!("{CLIENT}.{number}.{attempt}"));
+                if self.one(channel, random, CLIENT, put).await.revision().is_some() {
+                    break;
+                }
+            }
         }
     }
 

@@ -1,0 +1,69 @@
+//! Times faults to the moment when one store has changed a region and the others have not yet. That lasts a few milliseconds, so a fault at
+//! a random time almost never makes it last.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use crate::computers;
+use crate::net::Address;
+
+/// A change of a region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// It absorbs its neighbour.
+    Merge,
+    /// It is split.
+    Split,
+    /// It gets other peers.
+    Peers,
+}
+
+impl Change {
+    /// All kinds.
+    pub const ALL: [Self; 3] = [Self::Merge, Self::Split, Self::Peers];
+
+    /// The counter that a store increments when it applies such a change.
+    fn counter(self) -> &'static str {
+        match self {
+            Self::Merge => "braid_raft_merges_total",
+            Self::Split => "braid_raft_splits_total",
+            Self::Peers => "braid_raft_peer_changes_total",
+        }
+    }
+}
+
+/// After a fault, changes are ignored for this long. Most of them are the same change on the other stores.
+const REST: Duration = Duration::from_secs(1);
+
+thread_local! {
+    static APPLIED: Cell<[Option<Address>; Change::ALL.len()]> = const { Cell::new([None; Change::ALL.len()]) };
+}
+
+/// Notes that the current computer has incremented `counter`.
+pub fn cue(counter: &str) {
+    if let Some(change) = Change::ALL.into_iter().find(|change| change.counter() == counter) {
+        let mut applied = APPLIED.get();
+        applied[change as usize] = computers::current();
+        APPLIED.set(applied);
+    }
+}
+
+/// Waits for changes of one kind.
+pub struct Ambush {
+    change: Change,
+    rests_until: Duration,
+}
+
+impl Ambush {
+    /// Waits for `change`.
+    pub fn new(change: Change) -> Self {
+        Self { change, rests_until: Duration::ZERO }
+    }
+
+    /// The server that has just applied such a change, if a fault is due.
+    pub fn springs(&mut self, now: Duration) -> Option<Address> {
+        let ahead = APPLIED.take()[self.change as usize].filter(|_| now >= self.rests_until)?;
+        self.rests_until = now + REST;
+        Some(ahead)
+    }
+}
