@@ -29,9 +29,9 @@ use crate::server::{Folder, Machine, name};
 use crate::setup::{MINUTE, Setup};
 use crate::{chance, crash, holes, machine, memory, net, panics, work};
 
-/// A cluster without faults has finished all requests by then.
+/// A cluster without faults has finished all requests by then. The final checks have as long again.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The same if messages to a server are late, or its disk is slow. A transaction over several regions then takes more than a second.
+/// The same if messages to a server are late, or disks or threads are slow. A transaction over several regions then takes a second.
 const PATIENCE_LATE: Duration = Duration::from_secs(120);
 /// Far more real time than one step of a simulation takes, even on a busy machine.
 const ENDLESS: Duration = Duration::from_secs(60);
@@ -132,7 +132,8 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let (mut faults, mut leases) = (Faults::new(&setup), Leases::default());
     let troubles = TROUBLES + setup.outage.map_or(Duration::ZERO, |outage| outage.length);
     let look = |computers: &Computers<'_>| leases.look(computers, &machines);
-    let patience = if setup.late.is_some() || !setup.slow_disks.is_empty() { PATIENCE_LATE } else { PATIENCE };
+    let is_slow = setup.late.is_some() || !setup.slow_disks.is_empty() || book.applies_late;
+    let patience = if is_slow { PATIENCE_LATE } else { PATIENCE };
     let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), patience, look);
     let (lasted, dealt) = (computers.elapsed(), faults.dealt);
     let kept = memory::judge(setup.processes());
@@ -273,14 +274,15 @@ fn go_on(
     patience: Duration,
     mut look: impl FnMut(&Computers<'_>),
 ) -> Result<(), String> {
-    let mut began = None;
+    let (mut began, mut finished) = (None, None);
     while !computers.turn()? {
         turns.fetch_add(1, Ordering::Relaxed);
         look(computers);
         if panics::any() {
             return Err("a server has panicked".to_owned());
         }
-        if computers.elapsed() > patience + troubles {
+        finished = finished.or((*book.busy.borrow() == 0).then(|| computers.elapsed()));
+        if computers.elapsed() > patience + troubles.max(finished.unwrap_or_default()) {
             return Err(format!("clients still wait after {:?}", computers.elapsed()));
         }
         began = began.or(book.begun.borrow().then(|| computers.elapsed()));

@@ -191,6 +191,7 @@ impl Book {
             if computers::elapsed() > begun + RECOVERED {
                 return self.violated("untrue words", format!("everything is there, and `health` still says: {said}"));
             }
+            tracing::debug!(said, "`health` still reports errors");
             sleep(PAUSE * 10).await;
         }
     }
