@@ -168,6 +168,7 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
         bare: None,
         favourite: None,
         applies_late: false,
+        crawls: false,
         scene: Rc::default(),
         untrue: Rc::default(),
         doubtful: Rc::default(),

@@ -203,6 +203,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         .map(u32::from)
         .iter()
         .sum::<u32>();
+    let applies_late = setup.threads > Duration::from_millis(100);
     let book = Book {
         record: Rc::new(RefCell::new(record)),
         busy: Rc::new(RefCell::new(setup.clients)),
@@ -214,7 +215,8 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         separate_proxy: setup.separate.then(|| setup.processes()),
         bare: setup.bare_server(),
         favourite: setup.favourite,
-        applies_late: setup.threads > Duration::from_millis(100),
+        applies_late,
+        crawls: applies_late && setup.lists,
         scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disks.first().map(|(slow, _)| *slow)))),
         untrue: Rc::default(),
         doubtful: Rc::default(),

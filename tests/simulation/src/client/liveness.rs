@@ -34,7 +34,7 @@ impl Book {
     /// Whether a request for `keys` has no reason to wait, now or at any time since the cluster became `steady`.
     pub(super) fn must_answer(&self, keys: &[KeyRange], steady: Option<Steady>) -> bool {
         let is_doubtful = |doubtful: &KeyRange| keys.iter().any(|keys| keys.overlaps(doubtful));
-        let calm = steady.is_some() && self.scene.steady(computers::elapsed()) == steady;
+        let calm = !self.crawls && steady.is_some() && self.scene.steady(computers::elapsed()) == steady;
         calm && !self.doubtful.borrow().iter().any(is_doubtful) && self.scene.serves(keys)
     }
 
