@@ -1,7 +1,7 @@
 //! What the checks of reports know about a simulated cluster: its machines, and which of them are unavailable.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ const SETTLED: Duration = Duration::from_secs(10);
 pub struct Scene {
     machines: RefCell<Vec<Arc<Machine>>>,
     gone: RefCell<BTreeMap<Address, Duration>>,
+    /// Servers that have been without their folder. Their members need a leader to get their votes back.
+    emptied: RefCell<BTreeSet<Address>>,
     /// The number of cut links and frozen servers. Requests to them hang.
     silent: Cell<i64>,
     /// When a fault of a server or a link last began or ended.
@@ -59,6 +61,11 @@ impl Scene {
     pub fn returns(&self, server: Address, now: Duration) {
         self.gone.borrow_mut().remove(&server);
         self.changed.set(now);
+    }
+
+    /// Notes that a server starts with an empty folder.
+    pub fn loses_folder(&self, server: Address) {
+        self.emptied.borrow_mut().insert(server);
     }
 
     /// Notes that a link or a server accepts requests without answering them; false: it answers again.
@@ -123,7 +130,11 @@ impl Scene {
         let truth = self.truth();
         let mut lost = truth.without_quorum(is_gone).map(Region::range);
         let members = self.machines.borrow().iter().filter(|machine| machine.has_member()).count();
-        self.gone.borrow().keys().filter(|server| self.is_member(**server)).count() * 2 < members
+        let mut voteless: BTreeSet<Address> = self.gone.borrow().keys().copied().collect();
+        if !voteless.is_empty() {
+            voteless.extend(self.emptied.borrow().iter());
+        }
+        voteless.into_iter().filter(|server| self.is_member(*server)).count() * 2 < members
             && !lost.any(|lost| keys.iter().any(|keys| keys.overlaps(&lost)))
     }
 
