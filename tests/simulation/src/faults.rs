@@ -503,7 +503,7 @@ impl Struck<'_, '_> {
     /// Starts a server that is down with an empty folder, whose name ends in `number`.
     fn lose_folder(&mut self, server: Address, number: u32) -> Trouble {
         crash::changes_folder(server);
-        self.book.scene.loses_folder(server);
+        self.book.scene.changes_folder(server);
         let mut folder = self.machines[server as usize - 1].folder.lock();
         let empty = Folder::new(folder.dir.with_extension(number.to_string()));
         let right = std::mem::replace(&mut *folder, empty);
@@ -556,6 +556,7 @@ impl Struck<'_, '_> {
             }
             Trouble::Without(server, right) => {
                 crash::changes_folder(server);
+                self.book.scene.changes_folder(server);
                 self.computers.kill(server);
                 *self.machines[server as usize - 1].folder.lock() = right;
                 self.start(server);

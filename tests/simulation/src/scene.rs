@@ -22,8 +22,8 @@ const SETTLED: Duration = Duration::from_secs(10);
 pub struct Scene {
     machines: RefCell<Vec<Arc<Machine>>>,
     gone: RefCell<BTreeMap<Address, Duration>>,
-    /// Servers that have been without their folder. Their members need a leader to get their votes back.
-    emptied: RefCell<BTreeSet<Address>>,
+    /// Servers whose folder has changed since all were last there and steady. Their members need a leader to get their votes back.
+    refitted: RefCell<BTreeSet<Address>>,
     /// The number of cut links and frozen servers. Requests to them hang.
     silent: Cell<i64>,
     /// When a fault of a server or a link last began or ended.
@@ -63,9 +63,9 @@ impl Scene {
         self.changed.set(now);
     }
 
-    /// Notes that a server starts with an empty folder.
-    pub fn loses_folder(&self, server: Address) {
-        self.emptied.borrow_mut().insert(server);
+    /// Notes that a server starts with another folder.
+    pub fn changes_folder(&self, server: Address) {
+        self.refitted.borrow_mut().insert(server);
     }
 
     /// Notes that a link or a server accepts requests without answering them; false: it answers again.
@@ -123,7 +123,8 @@ impl Scene {
         steady.then(|| Steady(self.changed.get()))
     }
 
-    /// Whether requests for `keys` have what they need: a majority of placement's group, and of each of their regions.
+    /// Whether requests for `keys` have what they need: a majority of placement's group, and of each of their regions. The cluster
+    /// must be steady.
     pub fn serves(&self, keys: &[KeyRange]) -> bool {
         let servers = self.servers_by_store();
         let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
@@ -131,8 +132,9 @@ impl Scene {
         let mut lost = truth.without_quorum(is_gone).map(Region::range);
         let members = self.machines.borrow().iter().filter(|machine| machine.has_member()).count();
         let mut voteless: BTreeSet<Address> = self.gone.borrow().keys().copied().collect();
-        if !voteless.is_empty() {
-            voteless.extend(self.emptied.borrow().iter());
+        match voteless.is_empty() {
+            true => self.refitted.borrow_mut().clear(),
+            false => voteless.extend(self.refitted.borrow().iter()),
         }
         voteless.into_iter().filter(|server| self.is_member(*server)).count() * 2 < members
             && !lost.any(|lost| keys.iter().any(|keys| keys.overlaps(&lost)))

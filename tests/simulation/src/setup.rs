@@ -35,9 +35,9 @@ pub struct Setup {
     pub latency: Duration,
     /// How long a server works on its input before it looks for more.
     pub step: Duration,
-    /// Mean time between two faults; `None`: there are none.
+    /// Mean time between two faults; `None`: there are none at random times.
     pub faults: Option<Duration>,
-    /// Further faults strike just when the first server has applied such a change.
+    /// Further faults strike just when a server has applied such a change.
     pub ambush: Option<Change>,
     /// The only kind of fault; `None`: several.
     pub only: Option<Kind>,

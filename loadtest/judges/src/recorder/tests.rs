@@ -191,7 +191,9 @@ fn leases_end_whole_and_in_time() {
         story
     };
     lost_at(15).finds(&[]);
-    lost_at(3).finds(&["lease: only some keys of lease 7 were deleted at @4, but not b"]);
+    for unrelated in [3, 60] {
+        lost_at(unrelated).finds(&["lease: only some keys of lease 7 were deleted at @4, but not b"]);
+    }
     let mut one_deleted = lease(10, &[]);
     // The answer was lost.
     one_deleted.record.asks(2, one_deleted.now(), Request::delete("a"));

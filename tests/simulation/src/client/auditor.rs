@@ -180,7 +180,7 @@ impl Book {
     /// Waits until `health` reports no errors for a cluster whose faults have ended.
     pub(super) async fn see_health(&self, random: &mut Random) {
         let begun = computers::elapsed();
-        let counts = |risk: &String| !(self.crawls && risk.starts_with("watches at"));
+        let counts = |risk: &String| !(self.crawls && risk.starts_with("watches at") && risk.contains(" for region "));
         loop {
             let said = match health(self.connect(random)).await {
                 Ok(health) => risks(&health).filter(counts).collect::<Vec<_>>().join("; "),
