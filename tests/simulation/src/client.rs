@@ -64,8 +64,8 @@ pub struct Book {
     pub favourite: Option<Address>,
     /// Whether entries may be applied so late that leaders do not answer in time.
     pub applies_late: bool,
-    /// Whether hundreds of keys are deleted and read in tiny steps, each of which may be late. A delete then holds the few locks that a
-    /// region may have for seconds, and a watch may need minutes to catch up.
+    /// Whether work is done in tiny steps, each of which may be late. Transactions then wait seconds for the few locks that a region may
+    /// have, and a watch may need minutes to catch up.
     pub crawls: bool,
     /// The real state of the cluster.
     pub scene: Rc<Scene>,

@@ -216,7 +216,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         bare: setup.bare_server(),
         favourite: setup.favourite,
         applies_late,
-        crawls: applies_late && setup.lists,
+        crawls: applies_late && setup.small,
         scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disks.first().map(|(slow, _)| *slow)))),
         untrue: Rc::default(),
         doubtful: Rc::default(),

@@ -126,18 +126,22 @@ impl Scene {
     /// Whether requests for `keys` have what they need: a majority of placement's group, and of each of their regions. The cluster
     /// must be steady.
     pub fn serves(&self, keys: &[KeyRange]) -> bool {
-        let servers = self.servers_by_store();
-        let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
-        let truth = self.truth();
-        let mut lost = truth.without_quorum(is_gone).map(Region::range);
         let members = self.machines.borrow().iter().filter(|machine| machine.has_member()).count();
         let mut voteless: BTreeSet<Address> = self.gone.borrow().keys().copied().collect();
         match voteless.is_empty() {
             true => self.refitted.borrow_mut().clear(),
             false => voteless.extend(self.refitted.borrow().iter()),
         }
-        voteless.into_iter().filter(|server| self.is_member(*server)).count() * 2 < members
-            && !lost.any(|lost| keys.iter().any(|keys| keys.overlaps(&lost)))
+        voteless.into_iter().filter(|server| self.is_member(*server)).count() * 2 < members && !self.has_lost_any(keys)
+    }
+
+    /// Whether one of the regions of `keys` is without a majority.
+    pub fn has_lost_any(&self, keys: &[KeyRange]) -> bool {
+        let servers = self.servers_by_store();
+        let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
+        let truth = self.truth();
+        let mut lost = truth.without_quorum(is_gone).map(Region::range);
+        lost.any(|lost| keys.iter().any(|keys| keys.overlaps(&lost)))
     }
 
     /// Since when a server has been away.

@@ -35,11 +35,12 @@ impl Truth {
         })
     }
 
-    /// Describes the destroyed replicas that their regions still depend on.
+    /// Describes the destroyed replicas that their regions still depend on. Not learners: one may apply its removal before the
+    /// others do.
     pub fn wrongly_destroyed(&self) -> Vec<String> {
         let counts = |(peer, region): (&u64, &u64)| {
             let now = self.regions.get(region)?;
-            let found = now.peers.iter().find(|known| known.id == *peer)?;
+            let found = now.peers.iter().find(|known| known.id == *peer && !known.learner)?;
             let (peer, store, epoch) = (PeerId(*peer), StoreId(found.store_id), now.epoch.unwrap_or_default());
             Some(format!("{peer} on {store} was destroyed, and {} at {epoch} counts on it", RegionId(*region)))
         };

@@ -41,10 +41,11 @@ impl Book {
     /// Judges a request for `keys` that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
     pub(super) fn judge_patience(&self, keys: Vec<KeyRange>, steady: Option<Steady>, answer: &Answer) {
         let Answer::Refused { code, message } = answer else { return };
-        if *code != Code::DeadlineExceeded && !message.contains("timed out") {
+        let is_late = *code == Code::DeadlineExceeded || message.contains("timed out");
+        if !is_late && !self.scene.has_lost_any(&keys) {
             return;
         }
-        if self.must_answer(&keys, steady) {
+        if is_late && self.must_answer(&keys, steady) {
             let text =
                 format!("everything is there that {keys:?} need, and a request for them was not answered: {message}");
             self.violated("kept waiting", text);

@@ -57,7 +57,9 @@ impl Book {
             if !self.receives(server, key, received, wanted).await {
                 return;
             }
-            let put = Request::put(key, format!("{CLIENT}.{}.{number}", random.below(1_000_000)));
+            // The time keeps the values of different watches apart.
+            let now = computers::elapsed().as_millis() as u64;
+            let put = Request::put(key, format!("{CLIENT}.{}.{number}", random.below(1_000_000) + 1_000_000 * now));
             wanted = self.one(&mut channel, random, CLIENT, put).await.revision().unwrap_or(wanted);
             sleep(Duration::from_millis(random.below(500))).await;
         }
