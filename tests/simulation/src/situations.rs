@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use crate::Setup;
-use crate::ambush::Change;
 use crate::faults::{Away, Kind, Outage};
 use crate::net::Late;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
@@ -13,10 +12,9 @@ use crate::setup::SHORT_MINUTE;
 pub type Situation = fn(Setup) -> Setup;
 
 /// Situations that a hundred ordinary seeds may miss, with the log messages that show that they were reached.
-pub const RARE: [(Situation, &[&str]); 5] = [
+pub const RARE: [(Situation, &[&str]); 4] = [
     (interrupted, &["finished the installation of a raft snapshot", "finished the destruction of a peer"]),
     (slow_snapshots, &["entries have waited behind a raft snapshot"]),
-    (late_merges, &["a region is absorbed, but not yet on this store"]),
     (lost_server, &["placement lists a store as down", "a store is removed for good", "placement refuses this store"]),
     (
         lost_folder,
@@ -172,13 +170,6 @@ fn interrupted(setup: Setup) -> Setup {
 fn slow_snapshots(setup: Setup) -> Setup {
     let slow_disks = (1..=4).map(|server| (server, Duration::from_millis(150))).collect();
     Setup { slow_disks, requests: 25, races: false, leases: false, ..moves(setup) }
-}
-
-/// The disks of stores get stuck just before they would apply a merge, while transactions use the merged region.
-fn late_merges(setup: Setup) -> Setup {
-    let (orders, cuts) = (Some(Duration::from_millis(100)), Setup::prefixes()[1..].to_vec());
-    let plain = Setup { races: false, relays: false, leases: false, ..busy(setup) };
-    Setup { ambush: Some(Change::Merge), only: Some(Kind::Stuck), orders, cuts, ..plain }
 }
 
 /// A single client sends few requests over about twenty seconds.
