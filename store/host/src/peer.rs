@@ -100,7 +100,7 @@ pub(crate) struct Env {
 /// or apply the split that creates it. An answer would make the leader send a raft snapshot.
 const BLANK_ELECTIONS: u32 = 3;
 /// Bytes of entries that a leader has in its log and are not committed; beyond it raft refuses more.
-const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
+pub(crate) const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 
 /// A peer of this host.
 pub(crate) struct Peer {

@@ -120,9 +120,14 @@ impl Peer {
         let (context, data) = change::encode(change);
         let mut entry = Entry { context, data, ..Entry::default() };
         entry.set_entry_type(EntryType::EntryConfChangeV2);
-        let last = self.raw.raft.raft_log.last_index();
+        let (last, pending) = (self.raw.raft.raft_log.last_index(), self.raw.raft.pending_conf_index);
+        if !self.append(entry) {
+            // Raft notes the change before it finds the log full. Without further writes it would wait for that entry for ever.
+            self.raw.raft.pending_conf_index = pending;
+            return false;
+        }
         // If raft refuses a change, it silently replaces it with an empty entry.
-        self.append(entry) && self.raw.raft.pending_conf_index == last + 1
+        self.raw.raft.pending_conf_index == last + 1
     }
 
     /// Leaves a joint configuration as soon as nothing prevents it, also if this leader was elected in it. A leader that has no vote, or
@@ -152,7 +157,7 @@ impl Peer {
             return self.hand_over(&region, env);
         }
         if !self.append_change(&change::leave(&region)) {
-            tracing::warn!(region = region.id, "cannot leave the joint configuration yet");
+            tracing::debug!(region = region.id, "cannot leave the joint configuration yet");
         }
     }
 

@@ -13,6 +13,7 @@ use raft::eraftpb::{ConfChangeV2, EntryType, Message, MessageType};
 use super::cluster::{Cluster, eventually, propose, region};
 use super::kv::{Event, assert_indexed};
 use super::net::is;
+use crate::peer::UNCOMMITTED_BYTES_MAX;
 use crate::{ChangeRefused, Outcome, PeerChange, PeerHandle, SplitSpec};
 
 /// Requests a change of the region as the handle currently knows it.
@@ -442,4 +443,24 @@ fn a_region_with_a_learner_sleeps_and_wakes_for_changes() {
     assert_eq!(outcome.recv().unwrap(), Outcome::Applied);
     (1..=4).for_each(|host| cluster.await_value(host, "after", "v"));
     assert!(counted.load(Ordering::Acquire) > 0);
+}
+
+#[test]
+fn a_change_that_a_full_log_has_refused_does_not_block_the_next_one() {
+    let cluster = Cluster::steady(3);
+    cluster.create(&[region(1, "", "", &[1, 2])]);
+    cluster.put(1, "k", "v");
+    let (_, handle, term) = cluster.leader(1);
+    let add = |term| ask(&handle, term, PeerChange::AddLearner(Peer::learner(93, 3)));
+    cluster.net.delay(MessageType::MsgAppendResponse);
+    let (mut filling, value) = (Vec::new(), "x".repeat((1 << 20) - "k=".len()));
+    for _ in 0..UNCOMMITTED_BYTES_MAX >> 20 {
+        filling.push(propose(&handle, term, "k", &value));
+        // Waits for the worker, whose queue is shorter than the log.
+        assert_eq!(add(Term(0)), Err(ChangeRefused::NotLeader));
+    }
+    assert_eq!(add(term), Err(ChangeRefused::NotNow("raft accepts no change of peers right now".to_owned())));
+    cluster.net.deliver_late();
+    assert!(filling.iter().all(|outcome| outcome.recv() == Ok(Outcome::Applied)));
+    eventually("the change is made in the same term, without another write", || add(term).ok());
 }
