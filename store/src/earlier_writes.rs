@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
+use braid_store_client::retry;
 use braid_store_core::pipeline::{Blocker, Woken};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -15,6 +16,8 @@ use crate::region::RegionPeer;
 
 /// How long to wait for a lock before asking its primary. Most locks are gone by then.
 const LOCK_PATIENCE: Duration = Duration::from_millis(10);
+/// The wait doubles up to this while the primary does not answer. If its region is lost, each question fails at once.
+const LOCK_PATIENCE_MAX: Duration = Duration::from_millis(500);
 
 /// Waits until nothing is in progress in `spans` that may have happened at or below `revision`. Returns the ranges that are deleted at that
 /// revision, but still have to be wiped from the data. If `masked`, the caller leaves them out by itself, and this does not wait for them.
@@ -29,6 +32,7 @@ pub async fn wait_for_earlier_writes(
     (revision, term): (i64, Term),
     masked: bool,
 ) -> Option<Vec<KeyRange>> {
+    let mut unanswered = 0;
     loop {
         let noted = region.with(|pipeline, effects| {
             if pipeline.leading() != Some(term) {
@@ -59,14 +63,17 @@ pub async fn wait_for_earlier_writes(
                 Woken::Applied | Woken::Again => {}
                 Woken::Lost => return None,
             },
-            Some(Blocker::Lock { token, txn, primary }) => match timeout(LOCK_PATIENCE, receiver).await {
-                Ok(Ok(Woken::Applied | Woken::Again)) => {}
-                Ok(Ok(Woken::Lost) | Err(_)) => return None,
-                // Boxed, because hardly any read needs it.
-                Err(_) => {
-                    Box::pin(multi::ask(region, multi::Question { token, txn, primary, read_at: revision })).await
-                }
-            },
+            Some(Blocker::Lock { token, txn, primary }) => {
+                let question = multi::Question { token, txn, primary, read_at: revision };
+                let patience = retry::doubled(unanswered, LOCK_PATIENCE, LOCK_PATIENCE_MAX);
+                let has_news = match timeout(patience, receiver).await {
+                    Ok(Ok(Woken::Applied | Woken::Again)) => true,
+                    Ok(Ok(Woken::Lost) | Err(_)) => return None,
+                    // Boxed, because hardly any read needs it.
+                    Err(_) => Box::pin(multi::ask(region, question)).await,
+                };
+                unanswered = if has_news { 0 } else { unanswered + 1 };
+            }
         }
     }
 }

@@ -86,8 +86,8 @@ pub struct Question {
     pub read_at: i64,
 }
 
-/// Asks the primary for the outcome of a transaction, and tells the pipeline.
-pub async fn ask(region: &RegionPeer, question: Question) {
+/// Asks the primary for the outcome of a transaction, and tells the pipeline. Returns whether it has answered.
+pub async fn ask(region: &RegionPeer, question: Question) -> bool {
     let Question { token, txn, primary, read_at } = question;
     let (region_id, region_version) =
         region.with(|pipeline, _| (pipeline.region().id, pipeline.region().region_epoch().version));
@@ -96,7 +96,7 @@ pub async fn ask(region: &RegionPeer, question: Question) {
     let answer = region.shared().cluster.ask(ask, Patience::within(ASK_PATIENCE)).await;
     let Ok(region_response::Result::Outcome(answer)) = answer else {
         tracing::debug!(region = %region.id(), ?answer, "a primary does not answer");
-        return;
+        return false;
     };
     let outcome = match answer.outcome() {
         outcome_response::Outcome::Over => TxnOutcome::Over,
@@ -104,6 +104,7 @@ pub async fn ask(region: &RegionPeer, question: Question) {
         outcome_response::Outcome::Committed => TxnOutcome::Committed(answer.revision),
     };
     region.with(|pipeline, _| pipeline.on_outcome(token, outcome, read_at));
+    true
 }
 
 /// Answers such a question as the primary's leader. The state is sampled first, and leadership is checked last.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use braid_host::Transport;
 use braid_host::transport::GrpcTransport;
 use braid_proto::pb::{
-    LockToken, NotLeader, RaftFrame, Refusal, RegionRequest, RegionResponse, TxnId, Unknown, refusal, region_request,
-    region_response,
+    LockToken, NotLeader, RaftFrame, Refusal, RegionRequest, RegionResponse, TooLarge, TxnId, Unknown, refusal,
+    region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_client::retry::CONNECTION_LOST;
@@ -76,6 +76,8 @@ struct State {
     carrying: Carrying,
     unanswered: HashSet<LockToken>,
     no_questions: bool,
+    /// How many questions for reads were refused at once; `None`: they are not.
+    refused: Option<u32>,
     stop: Option<Stop>,
     stopping: Stopping,
     /// Shares that have reached a store.
@@ -132,6 +134,13 @@ impl Faults {
     /// Sets whether participants can ask primaries.
     pub fn questions(&self, pass: bool) {
         self.change(|state| state.no_questions = !pass);
+    }
+
+    /// Has `count` of the questions that participants ask for reads fail at once, as if the primary's region were known to be lost.
+    pub async fn refuse_questions(&self, count: u32) {
+        self.change(|state| state.refused = Some(0));
+        self.until(|state| state.refused >= Some(count)).await;
+        self.change(|state| state.refused = None);
     }
 
     /// Waits until `store` is isolated.
@@ -276,6 +285,12 @@ impl Faults {
         state.locks += u64::from(matches!(op, Some(region_request::Op::Lock(_))));
         match op {
             Some(region_request::Op::Outcome(_)) if from != CLIENT && state.no_questions => Err(Failed::Lost),
+            Some(region_request::Op::Outcome(question)) if question.read_at > 0 && state.refused.is_some() => {
+                state.refused = state.refused.map(|count| count + 1);
+                drop(state);
+                self.changed.send_replace(());
+                Err(Failed::Refused)
+            }
             Some(region_request::Op::Commit(commit)) if from != CLIENT => {
                 let token = commit.share.as_ref().and_then(|share| share.token).unwrap_or_default();
                 let lose = match state.carrying {
@@ -339,6 +354,8 @@ enum Failed {
     NotSent,
     /// It may have happened.
     Lost,
+    /// It is refused in a way that its sender does not retry.
+    Refused,
 }
 
 impl Failed {
@@ -346,6 +363,7 @@ impl Failed {
         let reason = Some(match self {
             Self::NotSent => refusal::Reason::NotLeader(NotLeader { leader: None }),
             Self::Lost => refusal::Reason::Unknown(Unknown { why: CONNECTION_LOST.to_owned() }),
+            Self::Refused => refusal::Reason::TooLarge(TooLarge {}),
         });
         RegionResponse { result: Some(region_response::Result::Refusal(Refusal { reason })) }
     }

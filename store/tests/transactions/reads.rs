@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::etcd::etcdserverpb::PutRequest;
+use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use braid_proto::key::user_key;
-use braid_proto::pb::{region_request, region_response};
-use tokio::time::timeout;
+use braid_proto::pb::{ReadRequest, region_request, region_response};
+use tokio::time::{Instant, timeout};
 
 use super::cluster::{Cluster, World};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, TIME_TO_LIVE, text};
@@ -51,6 +51,25 @@ async fn a_dead_coordinators_locks_hold_no_reader_up() {
     assert!(coordinator.is_locked(1).await, "and the lock still stands");
     witness.judge(Expect::Over, DecisionResult::Nothing).await;
     cluster.forgets_all_locks(LIMIT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_asks_a_primary_that_does_not_answer_after_growing_pauses() {
+    let cluster = Cluster::start().await;
+    let world = Arc::clone(&cluster.world);
+    let mut coordinator = Coordinator::seed(&world, "pause", 1, &[Part::of('a'), Part::of('n')]).await;
+    coordinator.lock().await;
+    coordinator.keep_holding();
+    coordinator.lock_all().await;
+    let above = put(&world, "u/pause/elsewhere").await.expect("a put elsewhere");
+    let range = Some(RangeRequest { key: text("n/"), range_end: text("n0"), ..RangeRequest::default() });
+    let read = region_request::Op::Read(ReadRequest { range, read_at: above, floor: 0 });
+    let (anchor, begun) = (user_key(b"n/"), Instant::now());
+    let refused = timeout(LIMIT, world.faults.refuse_questions(6));
+    let (refused, read) = tokio::join!(biased; refused, world.ask(&anchor, read, LIMIT));
+    assert!(refused.is_ok() && matches!(read, region_response::Result::Range(_)), "{refused:?}, {read:?}");
+    // The pauses before seven questions, which begin at 10 ms.
+    assert!(begun.elapsed() > Duration::from_secs(1), "{:?}", begun.elapsed());
 }
 
 /// A share that waits behind a write without a number is withdrawn with it if no sequencer answers. Readers that waited for the share must
