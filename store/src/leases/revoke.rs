@@ -182,6 +182,9 @@ impl Revocation<'_> {
     /// One attempt. `wide`: no keys are listed.
     async fn attempt(&self, wide: bool) -> Result<i64, Failed> {
         let Closing { closed, lost } = self.close().await?;
+        if lost.is_some() {
+            metrics::counter!("braid_store_lease_partial_revocations_total").increment(1);
+        }
         let revision = match closed.iter().map(|closed| closed.keys.count).sum::<i64>() > SMALL_KEYS_MAX {
             true => Box::pin(self.delete_in_turn(&closed, wide)).await?,
             false => self.delete(&closed, wide).await?,
@@ -212,11 +215,29 @@ impl Revocation<'_> {
             }
         };
         let mut read = taken.iter().flat_map(|lock| &lock.data).flat_map(|data| &data.kvs);
-        if !read.any(|kv| kv.lease == self.lease) {
+        if !read.any(|kv| kv.lease == self.lease) && !self.has_keys_within(&parts).await {
             locks.release(self.patience).await;
             return Err(Failed::Again("nothing_left", error::TIMEOUT.into()));
         }
         self.decide(locks, shares).await
+    }
+
+    /// Whether a locked range still has a key of the lease between its ends. Its region lists them again, now that nobody can change them.
+    async fn has_keys_within(&self, parts: &[Part]) -> bool {
+        let patience = self.closing_patience();
+        for part in parts.iter().filter(|part| part.reads[0].count_only) {
+            let range = KeyRange { start: part.ranges[0].start.clone(), end: part.ranges[0].end.clone() };
+            let listed = self.close_in(Piece { region: part.region, ranges: vec![range.clone()] }, patience).await;
+            if listed.is_ok_and(|Closed { keys, .. }| keys.count > 0 && range.contains(&keys.first)) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// A region that has not listed its keys by then counts as lost.
+    fn closing_patience(&self) -> Patience {
+        Patience { deadline: self.patience.deadline.min(Instant::now() + lost_after()), ..self.patience }
     }
 
     /// Lets every region close the lease, and collects their answers.
@@ -226,8 +247,7 @@ impl Revocation<'_> {
             let found = self.cluster.pieces(range, self.patience).await;
             pieces.extend(found.map_err(|why| Failed::Again("no_route", why))?);
         }
-        let deadline = self.patience.deadline.min(Instant::now() + lost_after());
-        let patience = Patience { deadline, ..self.patience };
+        let patience = self.closing_patience();
         let answers = by_region(pieces).into_iter().map(|piece| self.close_in(piece, patience));
         let mut answers = stream::iter(answers).buffered(CLOSED_AT_ONCE);
         let mut closing = Closing { closed: Vec::new(), lost: None };
@@ -314,8 +334,8 @@ fn by_region(pieces: Vec<(Arc<Route>, KeyRange)>) -> Vec<Piece> {
 }
 
 /// What is locked and read in each region that has keys: the keys themselves if there are few, otherwise everything from the first to the
-/// last. Such a range is counted, with the keys of others. The two keys at its ends are read too, to tell whether any of the lease's
-/// keys is left. A client that takes the keys away in order overtakes only one end.
+/// last. Such a range is counted, with the keys of others. The two keys at its ends are read too: usually one of them shows that some
+/// of the lease's keys are left.
 fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
     let (mut listed, mut bytes) = (0, 0);
     let mut parts = Vec::new();

@@ -248,6 +248,19 @@ async fn a_range_that_has_only_the_keys_of_others_left_takes_no_revision() {
     }
 }
 
+/// Otherwise two clients that take keys away from both ends could overtake every attempt.
+#[tokio::test]
+async fn a_range_that_has_lost_both_its_ends_is_deleted_under_the_same_lock() {
+    let world = World::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
+    world.state().keys_named_max = 1;
+    world.on("lock", |state, _| {
+        ["a", "c"].iter().for_each(|key| state.put(key, 0));
+        None
+    });
+    let revision = world.revoke(&[("", "")]).await;
+    assert_eq!((world.locks_asked().len(), world.deleted()), (1, vec![format!("b@{revision}")]));
+}
+
 #[tokio::test]
 async fn a_decision_that_has_happened_is_found_done() {
     let world = two_regions();
