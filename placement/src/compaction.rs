@@ -13,13 +13,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::alarm;
 use braid_proto::error::{self, EtcdStatus};
-use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::{Revision, StoreId, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{Compact, RaisedAlarm, Store};
+use braid_proto::pb::{Compact, Store};
 use braid_proto::world;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -171,10 +170,8 @@ pub async fn by_itself(shared: &Shared, mode: AutoCompaction, tick: Duration) {
 /// Whether nothing may be compacted automatically now. Backups and other clusters' changes can only be taken above the compacted revision.
 /// An empty cluster may be about to get some, and its newest revision rises with every change of placement's leader.
 fn must_wait(shared: &Shared, term: Term) -> bool {
-    // As in etcd, where this alarm forbids compactions, too. `braid migrate` raises it in the cluster that it fills.
-    let is_corrupt = |alarm: &RaisedAlarm| alarm.kind == i32::from(AlarmType::Corrupt);
-    let is_closed = |alarm: &RaisedAlarm| is_corrupt(alarm) || *alarm == UNFINISHED_RESTORE;
-    let is_closed = shared.replica.read(|state| state.roll().alarms.iter().any(is_closed));
+    // As in etcd, where `CORRUPT` forbids compactions, too.
+    let is_closed = shared.replica.read(|state| state.roll().alarms.iter().any(alarm::closes));
     let memory = shared.memory(term);
     is_closed || !memory.is_used || memory.presence.is_restoring(Instant::now())
 }

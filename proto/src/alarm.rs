@@ -1,6 +1,12 @@
-//! A mark that placement keeps among the alarms raised by clients, although it is none of etcd's.
+//! The alarms that close a cluster. One is a mark that placement keeps among the alarms raised by clients, although it is none of etcd's.
 
+use crate::etcd::etcdserverpb::AlarmType;
 use crate::pb::RaisedAlarm;
 
 /// A restore has begun, and is not complete. Proxies refuse changes meanwhile, and do not list this as an alarm.
 pub const UNFINISHED_RESTORE: RaisedAlarm = RaisedAlarm { member_id: 0, kind: 1_000 };
+
+/// Whether `alarm` forbids all changes. `braid migrate` raises etcd's `CORRUPT` in the cluster that it fills.
+pub fn closes(alarm: &RaisedAlarm) -> bool {
+    alarm.kind == i32::from(AlarmType::Corrupt) || *alarm == UNFINISHED_RESTORE
+}

@@ -216,7 +216,8 @@ impl Heartbeat {
         metrics::gauge!("braid_store_regions").set(f64::from(regions));
         metrics::gauge!("braid_store_leaders").set(leaders as f64);
         metrics::gauge!("braid_store_leases").set(self.shared.busy.leases() as f64);
-        let damaged = self.regions.all().iter().filter(|region| region.is_damaged()).count();
+        let all = self.regions.all();
+        let damaged = all.iter().filter(|region| region.is_damaged()).count();
         StoreStats {
             capacity_bytes,
             available_bytes,
@@ -224,6 +225,7 @@ impl Heartbeat {
             regions,
             leaders: leaders as u32,
             heard_revision: self.shared.numbers.heard().1,
+            newest_revision: all.iter().map(|region| region.data().ceiling()).max().unwrap_or_default(),
             full: self.shared.space.full().into(),
             disk_free_bytes: self.disk_free(),
             damaged_replicas: (damaged + self.host.missed().len()) as u32,

@@ -69,6 +69,26 @@ async fn a_cluster_that_refuses_changes_is_not_healthy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_at_revisions_that_were_never_assigned_is_an_error_except_in_a_restore() {
+    let mut world = World::start(1, 3, paused).await;
+    world.until_ready().await;
+    let shared = Arc::clone(&world.group.leader().await.shared);
+    let assigned = shared.sequencer.status().revision.0;
+    let is_found = async |world: &World, newest_revision| {
+        let stats = Some(StoreStats { newest_revision, ..StoreStats::default() });
+        world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(world.ids[0]) }).await;
+        world.health().await.contains(&format!("has data up to revision {newest_revision}, but placement"))
+    };
+    assert!(!is_found(&world, assigned).await);
+    assert!(is_found(&world, assigned + 1).await);
+    let change = Some(Change::Raise(UNFINISHED_RESTORE));
+    let raise = ChangeMembersRequest { cluster_id: CLUSTER.0, change, ..Default::default() };
+    MembersService::new(shared).change_members(Request::new(raise)).await.expect("answered");
+    assert!(!is_found(&world, assigned + 1).await);
+    world.group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_without_which_keys_cannot_be_read_come_before_a_drain_that_waits_for_them() {
     let mut world = World::start(1, 4, paused).await;
     world.until_ready().await;
