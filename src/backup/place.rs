@@ -123,7 +123,7 @@ impl Place {
         if new {
             durable::create_dir(dest.as_ref()).with_context(failed)?;
         }
-        let folder = std::fs::canonicalize(dest).with_context(failed)?;
+        let folder = absolute(dest).with_context(failed)?;
         let store = LocalFileSystem::new_with_prefix(&folder).with_context(failed)?.with_automatic_cleanup(true);
         let given_up = GivenUp::default();
         Ok(Self { store: Arc::new(store), folder: Some(folder), bucket: None, shown, given_up })
@@ -417,6 +417,16 @@ fn manifest_of(backup: Name, bytes: &[u8]) -> Result<Manifest> {
         bail!("its {MANIFEST} belongs to another backup");
     }
     Ok(manifest)
+}
+
+/// The absolute path of the folder `dest`, which `object_store` needs.
+fn absolute(dest: &str) -> Result<PathBuf> {
+    std::fs::canonicalize(dest).map_err(|error| match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            anyhow::Error::new(error).context("this user must be allowed to enter every folder above it")
+        }
+        _ => error.into(),
+    })
 }
 
 fn path(backup: Name, name: &str) -> Path {
