@@ -19,6 +19,7 @@ use braid_store::Registered;
 use thiserror::Error;
 use tracing::info;
 
+pub mod founded;
 pub mod identity;
 pub mod members;
 pub mod neighbours;
@@ -37,6 +38,10 @@ const FREE_BYTES_NEW: u64 = 256 << 20;
 /// An existing folder needs this many free bytes, otherwise the log could not create its next file. This is far less than a new folder
 /// needs, so that a store whose disk has filled up can restart and serve reads.
 const FREE_BYTES_KNOWN: u64 = 32 << 20;
+/// The subfolder of a placement member.
+pub const PLACEMENT: &str = "placement";
+/// The subfolder of a store.
+pub const STORE: &str = "store";
 /// A folder that contains nothing but these still counts as new.
 const HARMLESS: [&str; 5] =
     ["lost+found", LOCK_FILE, identity::TEMPORARY_FILE, members::TEMPORARY_FILE, members::MEMBERS_FILE];
@@ -53,6 +58,18 @@ pub enum FolderError {
     Mistyped { path: PathBuf, oddity: &'static str },
     #[error("the data folder {path} is a file; give --data-dir another name", path = .0.display())]
     File(PathBuf),
+    #[error(
+        "the data folder {path} is a link to {target}, which does not exist; mount its disk, or correct the link",
+        path = path.display(),
+        target = target.display()
+    )]
+    Dangling { path: PathBuf, target: PathBuf },
+    #[error(
+        "the data folder {path} has braid's data, but no {IDENTITY_FILE}; restore that file from a copy; without it, \
+         the folder counts as lost",
+        path = .0.display()
+    )]
+    Nameless(PathBuf),
     #[error(
         "the data folder {path} holds {found:?} but was not made by braid; give --data-dir an empty or new folder",
         path = path.display()
@@ -116,6 +133,11 @@ impl Folder {
     pub fn registered(&self) -> Option<Registered> {
         let identity = self.identity.as_ref()?;
         Some(Registered { cluster_id: identity.cluster_id()?, store_id: identity.store_id()? })
+    }
+
+    /// Whether the folder shows that its cluster has existed: it has had a store, or its member has taken part in placement's group.
+    pub fn knows_cluster(&self) -> bool {
+        self.registered().is_some() || founded::is_marked(&self.path)
     }
 
     /// The members of the folder's cluster. `None` in a new folder, whatever an interrupted start has left there, and in a folder from an
@@ -188,12 +210,19 @@ fn make(path: &Path) -> Result<(), FolderError> {
     if path.is_file() {
         return Err(FolderError::File(path.to_owned()));
     }
+    if let Some(target) = fs::read_link(path).ok().filter(|_| path.try_exists().is_ok_and(|exists| !exists)) {
+        return Err(FolderError::Dangling { path: path.to_owned(), target });
+    }
     durable::create_private_dir(path).map_err(|source| FolderError::Io { what: "make", path: path.to_owned(), source })
 }
 
 /// Refuses a folder with files of other programs. The log file of this process may already be in the folder.
 fn refuse_foreign(path: &Path, is_log: impl Fn(&Path) -> bool) -> Result<(), FolderError> {
     let failed = |source| FolderError::Io { what: "read", path: path.to_owned(), source };
+    let has_data = |part: &str| braid_host::owner(&path.join(part)).is_ok_and(|owner| owner.is_some());
+    if [PLACEMENT, STORE].into_iter().any(has_data) {
+        return Err(FolderError::Nameless(path.to_owned()));
+    }
     for entry in fs::read_dir(path).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         if is_log(&entry.path()) {

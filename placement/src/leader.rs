@@ -117,6 +117,8 @@ pub struct Shared {
     changing: Arc<tokio::sync::Mutex<()>>,
     /// Whether this member has been removed from the cluster.
     pub removed: watch::Sender<bool>,
+    /// Whether it has taken part in the group since it was opened.
+    pub has_taken_part: watch::Sender<bool>,
     /// A report has arrived that a new cluster, or an order in progress, may be waiting for.
     pub news: Notify,
     /// There may be orders to send.
@@ -160,6 +162,7 @@ impl Shared {
             joining: tokio::sync::Mutex::default(),
             changing: Arc::default(),
             removed: watch::Sender::default(),
+            has_taken_part: watch::Sender::default(),
             news: Notify::new(),
             work: Notify::new(),
             users: News::default(),
@@ -189,15 +192,19 @@ impl Shared {
         voter.or_else(learner)
     }
 
+    /// Whether the group's leader is this member, or has just answered it. A follower that hears nobody holds no election, so it still
+    /// names a leader that is gone.
+    pub fn hears_leader(&self) -> bool {
+        let Some(host) = self.host.get().and_then(Weak::upgrade) else { return false };
+        let leader = host.handle(REGION).and_then(|handle| handle.leader());
+        leader.is_some_and(|leader| leader.store_id == self.member || host.hears(leader.store_id))
+    }
+
     /// What this member tells other members about itself.
     pub fn says(&self) -> MemberResponse {
         let peer_id = self.peer().map_or(0, |handle| handle.peer().id);
-        let host = self.host.get().and_then(Weak::upgrade);
-        // A follower that hears nobody holds no election, so it keeps a leader that is gone.
-        let is_up = |member| member == self.member || host.as_ref().is_some_and(|host| host.hears(member));
-        let leader = self.peer().filter(|handle| !handle.peer().learner).and_then(|handle| handle.leader());
-        let has_leader = leader.is_some_and(|leader| is_up(leader.store_id));
-        let takes_part = host.is_some_and(|host| self.taking_part(&host).is_some());
+        let has_leader = self.peer().is_some_and(|handle| !handle.peer().learner) && self.hears_leader();
+        let takes_part = self.host.get().and_then(Weak::upgrade).is_some_and(|host| self.taking_part(&host).is_some());
         MemberResponse {
             peer_id,
             knows_users: true,
@@ -356,8 +363,8 @@ impl Shared {
         judged(self.replica.propose(term, op).await?)
     }
 
-    /// Binds the id of a store to its folder, before the store saves the id or gets a peer. From then on, a store that returns with an empty
-    /// folder gets a new one.
+    /// Binds the id of a store to its folder, before the store saves the id or gets a peer. From then on, a store that returns with an
+    /// empty folder gets a new one.
     ///
     /// # Errors
     /// See [`CommitError`].

@@ -15,7 +15,7 @@
 //! | some do not respond, and none has the group | waits |
 //!
 //! A member that knows that the cluster exists, from `--initial-cluster-state existing` or its process's folder, does not create the group
-//! just because no other member has it.
+//! just because no other member has it. If it knows from the folder, it tells the others, so that they do not create it either.
 //!
 //! 1. Each folder has a random token, created with it. Before a member creates the group, it records the folders of the other founders.
 //!    Before its peer sends anything, it records that the folder has been used. A used folder that has lost its peer gets a new token, and
@@ -100,6 +100,7 @@ pub async fn keep(shared: Arc<Shared>, host: Arc<Host>, gate: Arc<Gate>, group: 
     }
     loop {
         while shared.taking_part(&host).is_some() {
+            shared.has_taken_part.send_replace(true);
             tokio::time::sleep(LOOK).await;
         }
         join_anew(&shared, &host, &gate, id, &mut log).await;
@@ -226,7 +227,11 @@ async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: R
             Some(answer) if answer.peer_id != 0 => peer_id = answer.peer_id,
             Some(answer) if !answer.waits.is_empty() => log.say(format!("taking part anew waits: {}", answer.waits)),
             Some(_) => {}
-            None => log.say("taking part anew waits for a leader of placement's group".to_owned()),
+            None => log.say(
+                "taking part anew waits for a leader of placement's group; if most members lack placement's data, put their \
+                 folders back, for example by mounting their disks"
+                    .to_owned(),
+            ),
         }
         tokio::time::sleep(JOIN_PAUSE).await;
     }

@@ -227,12 +227,18 @@ impl Placement {
 
     /// Resolves when the member has been removed from the cluster.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut removed = self.shared.removed.subscribe();
-        async move {
-            if removed.wait_for(|removed| *removed).await.is_err() {
-                std::future::pending().await
-            }
-        }
+        is_set(self.shared.removed.subscribe())
+    }
+
+    /// Says that the group has existed, even if the member's folder is empty. Then no other member creates it again. Must be called before
+    /// the member's services are served.
+    pub fn has_existed(&self) {
+        self.shared.folder.hears_of_group();
+    }
+
+    /// Resolves when the member takes part in the group, or has done so since it was opened.
+    pub fn takes_part(&self) -> impl Future<Output = ()> + Send + use<> {
+        is_set(self.shared.has_taken_part.subscribe())
     }
 
     /// Whether this member leads.
@@ -281,6 +287,13 @@ impl Placement {
                 ended => tracing::debug!(?ended, peer = other.id, "a member did not take placement's leadership"),
             }
         }
+    }
+}
+
+/// Resolves when `flag` is true; never if the member stops first.
+async fn is_set(mut flag: watch::Receiver<bool>) {
+    if flag.wait_for(|is_set| *is_set).await.is_err() {
+        std::future::pending().await
     }
 }
 

@@ -106,7 +106,8 @@ pub enum IdentityError {
     #[error("cannot read {path}: {source}", path = path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error(
-        "{path} is damaged ({what}); restore it from a copy, or move the folder away so that a new one is created",
+        "{path} is damaged ({what}); restore it from a copy, or move the folder away so that a new one is created; \
+         without other servers, that is an empty cluster, into which you can restore a backup",
         path = path.display()
     )]
     Damaged { path: PathBuf, what: String },
@@ -143,7 +144,7 @@ pub enum IdentityError {
     #[error(
         "the data folder {path} belongs to store {found}, but nothing is left of its replicas there: put the store's \
          subfolder back, for example by mounting its disk; if it is lost, delete the line store-id in {IDENTITY_FILE} \
-         there, and the store joins as a new one",
+         there, and the store joins as a new one; if it was the only store, restore a backup into an empty folder",
         path = path.display()
     )]
     Store { path: PathBuf, found: StoreId },
@@ -235,8 +236,8 @@ impl Identity {
             let flags = match self.role {
                 Role::Store => "--placement-endpoints",
                 _ => {
-                    "--initial-cluster (start a folder from an older braid once with its original value before \
-                     addresses change), --initial-cluster-token"
+                    "--initial-cluster (if the folder has no members.toml, copy it from another member, or start once with \
+                     the original value), --initial-cluster-token"
                 }
             };
             return Err(IdentityError::Cluster { path: path(), found: found.0, asked, flags });

@@ -51,6 +51,9 @@ pub fn recall(folder: &Path) -> Result<Option<Roster>, IdentityError> {
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return Err(IdentityError::Damaged { path, what: "not valid UTF-8".to_owned() });
+        }
         Err(source) => return Err(IdentityError::Read { path, source }),
     };
     parse(&text).map(Some).map_err(|what| IdentityError::Damaged { path, what })

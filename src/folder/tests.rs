@@ -117,6 +117,16 @@ fn a_folder_of_something_else_is_left_alone() {
 }
 
 #[test]
+fn a_link_to_a_disk_that_is_not_mounted_is_named() {
+    let dir = tempdir().unwrap();
+    let (link, target) = (dir.path().join("data"), dir.path().join("disk/data"));
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    assert!(matches!(Folder::open(&link), Err(FolderError::Dangling { target: named, .. }) if named == target));
+    fs::create_dir_all(&target).unwrap();
+    Folder::open(&link).unwrap();
+}
+
+#[test]
 fn a_new_folder_may_hold_the_log_of_the_process() {
     let dir = tempdir().unwrap();
     fs::write(dir.path().join("braid.log"), "a line\n").unwrap();

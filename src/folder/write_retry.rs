@@ -22,7 +22,7 @@ impl WriteRetry {
         let pause = self.0.map_or(PAUSE, |pause| (pause * 2).min(PAUSE_MAX));
         self.0 = ended.as_ref().err().map(|_| pause);
         if let Err(error) = &ended {
-            warn!(%error, file, again_in = ?pause, "where the others are reached cannot be written down now");
+            warn!(%error, file, again_in = ?pause, "a file in the data folder cannot be written now");
         }
         ended.is_ok()
     }

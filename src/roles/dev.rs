@@ -9,6 +9,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
+use braid_store::Registered;
 
 use super::fabric::{DeferredStore, Fabric, PeerPort};
 use super::links::Links;
@@ -21,8 +22,8 @@ use crate::args::roles::DevArgs;
 use crate::args::types::{ClusterState, Url};
 use crate::bootstrap;
 use crate::cluster::Membership;
-use crate::folder::Folder;
 use crate::folder::identity::{Claim, Role};
+use crate::folder::{Folder, STORE};
 use crate::listen::{Ports, Waiting};
 use crate::security::Security;
 
@@ -108,19 +109,28 @@ impl Dev {
             let mut folder = Folder::open(&self.folder.part(&name)?)?;
             folder.claim(claim(Role::Store, &name, self.membership.cluster_id, None))?;
             let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
-            let cluster = Some(self.membership.cluster_id);
-            let request = registration(&name, &ports.urls()[0], &[], cluster, folder.registered());
+            let (cluster, known) = (self.membership.cluster_id, store_part::known(&folder));
+            let request = registration(&name, &ports.urls()[0], &[], Some(cluster), known);
+            let claim = |registered: Registered| Claim {
+                store_id: Some(registered.store_id),
+                ..claim(Role::Store, &name, registered.cluster_id, None)
+            };
+            let admitted = async {
+                match known {
+                    Some(_) => registered(&links.placement, request).await,
+                    None => store_part::join(&links.placement, request, &mut folder, claim).await,
+                }
+            };
             let registered = tokio::select! {
-                registered = registered(&links.placement, request) => registered?,
+                registered = admitted => registered?,
                 () = self.process.stop.wanted() => return Ok(()),
             };
-            let claim = claim(Role::Store, &name, registered.cluster_id, None);
-            folder.claim(Claim { store_id: Some(registered.store_id), ..claim })?;
+            folder.claim(claim(registered))?;
             let deferred = DeferredStore::default();
             let routes = deferred.add_to(self.fabric.routes());
             let port = self.fabric.serve(ports, routes, &self.process);
             let (storage, fabric) = (&self.args.storage, &self.fabric);
-            let dir = folder.part(store_part::FOLDER)?;
+            let dir = folder.part(STORE)?;
             let store = StorePart::open(dir, registered, storage, links, fabric, &deferred).await?;
             stores.push(OpenStore { store, port, _folder: folder });
         }

@@ -10,6 +10,7 @@ use braid_placement::{AutoCompaction, MemberConfig, Placement, PlacementConfig};
 use braid_proto::pb::{Domain, ProxyMember};
 use braid_proto::service::NumberService;
 use bytes::Bytes;
+use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tracing::{info, warn};
 
@@ -20,8 +21,8 @@ use crate::bootstrap::{self, BootstrapError};
 use crate::cluster::roster::Roster;
 use crate::cluster::way::Way;
 use crate::cluster::{Listed, Membership};
-use crate::folder::Folder;
 use crate::folder::identity::Identity;
+use crate::folder::{Folder, PLACEMENT, founded};
 
 pub mod discovery;
 pub mod force;
@@ -31,9 +32,6 @@ mod member_addresses;
 mod registry;
 
 use member_addresses::MemberAddresses;
-
-/// Folder of the member inside a data folder.
-pub const FOLDER: &str = "placement";
 
 /// The initial configuration of an empty cluster.
 pub struct Begin {
@@ -79,11 +77,11 @@ pub fn data_dir(args: &MemberArgs, listed: &Listed) -> Result<PathBuf> {
     }
 }
 
-/// Fails if the only member of a cluster that has a store has nothing left of placement's data. It would create a second cluster under the
+/// Fails if the only member of a cluster that has existed has nothing left of placement's data. It would create a second cluster under the
 /// same id, in which the keys of the first one are missing.
-pub fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()> {
-    let dir = folder.path().join(FOLDER);
-    if folder.registered().is_some() && !braid_host::is_used(&dir) && membership.others().next().is_none() {
+fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()> {
+    let dir = folder.path().join(PLACEMENT);
+    if folder.knows_cluster() && !braid_host::is_used(&dir) && membership.others().next().is_none() {
         bail!(
             "{} is missing or empty, and without it the cluster in the data folder cannot be used: put it back, for \
              example by mounting its disk; if it is lost, restore a backup into an empty data folder",
@@ -93,10 +91,10 @@ pub fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result
     Ok(())
 }
 
-/// Whether this start may create placement's group if no member has it. Not if the folder has had a store: then the cluster has existed,
-/// and its members have lost their data, or their disks are not mounted. A second group would have the same ids as the first one.
+/// Whether this start may create placement's group if no member has it. Not if the cluster has existed: then its members have lost
+/// their data, or their disks are not mounted. A second group would have the same ids as the first one.
 fn may_begin(state: ClusterState, folder: &Folder, membership: &Membership) -> bool {
-    state == ClusterState::New && !membership.has_changed && folder.registered().is_none()
+    state == ClusterState::New && !membership.has_changed && !folder.knows_cluster()
 }
 
 /// Exit code after the member was removed. A supervisor can stop restarting the process then.
@@ -117,6 +115,8 @@ pub struct Member {
     id: u64,
     fabric: Arc<Fabric>,
     member_addresses: MemberAddresses,
+    /// Marks the data folder once the member takes part in the group.
+    marking: JoinHandle<()>,
 }
 
 impl Member {
@@ -129,6 +129,7 @@ impl Member {
         folder: &Folder,
         fabric: &Arc<Fabric>,
     ) -> Result<Self> {
+        refuse_second_cluster(folder, membership)?;
         let id = membership.me().id;
         member_addresses::begin_with(membership, &fabric.addresses);
         let members = membership.members.iter().map(|member| MemberConfig {
@@ -137,7 +138,7 @@ impl Member {
             peer_addr: member.url.addr.clone(),
         });
         let config = PlacementConfig {
-            dir: folder.part(FOLDER)?,
+            dir: folder.part(PLACEMENT)?,
             cluster_id: membership.cluster_id,
             member_id: id,
             members: members.collect(),
@@ -149,6 +150,9 @@ impl Member {
             auto_compaction,
         };
         let placement = Placement::open(config, fabric.transport(), fabric.addresses.clone()).await?;
+        if folder.knows_cluster() {
+            placement.has_existed();
+        }
         fabric.registry.register(Domain::Placement, id, placement.inbound());
         let member_addresses = MemberAddresses::follow(membership, state, &fabric.addresses, placement.roll());
         info!(
@@ -156,7 +160,8 @@ impl Member {
             member = format!("{id:016x}"),
             "the placement member is open"
         );
-        Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses })
+        let marking = tokio::spawn(founded::mark_after(placement.takes_part(), Arc::from(folder.path())));
+        Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses, marking })
     }
 
     /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile. Breaks if `stop` has come in
@@ -193,6 +198,7 @@ impl Member {
     /// Stops it.
     pub async fn shutdown(self) {
         self.placement.shutdown().await;
+        self.marking.abort();
         self.fabric.registry.unregister(Domain::Placement, self.id);
         info!("the placement member has stopped");
     }
@@ -220,7 +226,7 @@ mod tests {
         let error = refuse_second_cluster(&folder, &membership).expect_err("its data is gone").to_string();
         assert!(error.contains("placement is missing or empty"), "{error}");
         assert!(!may_begin(ClusterState::New, &folder, &membership), "nor together with others");
-        std::fs::create_dir_all(dir.path().join(FOLDER).join("kv")).expect("created");
+        braid_host::begin_use(&folder.part(PLACEMENT).expect("created")).expect("written");
         refuse_second_cluster(&folder, &membership).expect("it is there");
     }
 }

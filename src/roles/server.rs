@@ -21,9 +21,9 @@ use super::waiting::{copied, refused};
 use crate::args::roles::ServerArgs;
 use crate::args::types::Url;
 use crate::cluster::{Listed, Membership};
-use crate::folder::Folder;
 use crate::folder::identity::{Claim, Role};
 use crate::folder::neighbours;
+use crate::folder::{Folder, STORE};
 use crate::listen::{Ports, Waiting};
 use crate::security::Security;
 
@@ -73,7 +73,6 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let settled = meeting::settle(&args.member, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
     let Some(Settled { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
-    member::refuse_second_cluster(&folder, &membership)?;
     let fabric = Arc::new(Fabric::new(membership.cluster_id, args.storage.transport()));
     let state = args.member.initial_cluster_state;
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
@@ -135,7 +134,7 @@ impl Server {
         peers: &mut PeerPort,
         unwanted: impl Future<Output = anyhow::Error>,
     ) -> Result<ExitCode> {
-        let (dir, storage): (PathBuf, _) = (self.folder.part(store_part::FOLDER)?, &self.args.storage);
+        let (dir, storage): (PathBuf, _) = (self.folder.part(STORE)?, &self.args.storage);
         let store = StorePart::open(dir, registered, storage, links, &self.fabric, &self.store).await?;
         let mut beside = Beside::new(member.proxies(), self.folder.path());
         beside.add(&store);

@@ -13,9 +13,9 @@ use super::store_part::{self, StorePart, registration};
 use super::waiting::{cluster_of, placement_client, refused};
 use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
-use crate::folder::Folder;
 use crate::folder::identity::{Claim, Role};
 use crate::folder::neighbours;
+use crate::folder::{Folder, STORE};
 use crate::listen::Ports;
 use crate::security::Security;
 
@@ -57,7 +57,7 @@ pub async fn run(args: StoreArgs) -> Result<()> {
     let links = Links::new(registered.cluster_id, Arc::clone(&placement), None);
     let deferred = DeferredStore::default();
     let mut peers = fabric.serve(ports, deferred.add_to(fabric.routes()), &process);
-    let dir = folder.part(store_part::FOLDER)?;
+    let dir = folder.part(STORE)?;
     let store = StorePart::open(dir, registered, &args.storage, &links, &fabric, &deferred).await?;
     process.set_ready();
     let result = tokio::select! {

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use braid_placement_client::PlacementClient;
-use braid_proto::id::ClusterId;
+use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, RegisterStoreRequest};
 use braid_store::{Condition, Registered, SpaceLimits, Store, StoreConfig};
 use tracing::info;
@@ -16,11 +16,9 @@ use super::waiting::registered;
 use crate::VERSION;
 use crate::args::groups::StorageArgs;
 use crate::args::types::{Label, Url};
-use crate::folder::Folder;
-use crate::folder::identity::Claim;
+use crate::folder::identity::{Claim, IDENTITY_FILE};
+use crate::folder::{Folder, STORE};
 
-/// Folder of the store inside a data folder.
-pub const FOLDER: &str = "store";
 /// Bytes of raft log, over all regions of a store, after which old files are purged.
 const LOG_PURGE_BYTES: u64 = 64 << 20;
 /// Raft workers of a store.
@@ -30,7 +28,7 @@ const RAFT_WORKERS: usize = 1;
 /// placement offers a new id if the store may have had replicas, and the folder refuses it. So a store that has forgotten its votes does
 /// not start.
 pub fn known(folder: &Folder) -> Option<Registered> {
-    folder.registered().filter(|_| braid_host::is_used(&folder.path().join(FOLDER)))
+    folder.registered().filter(|_| braid_host::is_used(&folder.path().join(STORE)))
 }
 
 /// Gets an id for the store in `folder`, which has none that is [`known`], and saves it. Placement binds the id before it is
@@ -41,16 +39,29 @@ pub async fn join(
     folder: &mut Folder,
     claim: impl Fn(Registered) -> Claim,
 ) -> Result<Registered> {
+    refuse_second_id(folder)?;
     let offered = registered(placement, request.clone()).await?;
     // A folder that refuses the id, or cannot be written to, must not use up one with every start.
     folder.admit(claim(offered))?;
     folder.claim(Claim { store_id: None, ..claim(offered) })?;
-    let dir = folder.part(FOLDER)?;
+    let dir = folder.part(STORE)?;
     // Without this, a crash just after the id is saved would look like a store of which nothing is left.
     braid_host::begin_use(&dir).with_context(|| format!("cannot write to {}", dir.display()))?;
     let kept = registered(placement, offered.keeping(request)).await?;
     folder.claim(claim(kept))?;
     Ok(kept)
+}
+
+/// Fails if the folder has a store whose id was deleted from its identity. That store could not be opened under a new one.
+fn refuse_second_id(folder: &Folder) -> Result<()> {
+    let dir = folder.path().join(STORE);
+    let Some(owner) = braid_host::owner(&dir)? else { return Ok(()) };
+    bail!(
+        "{} has the data of store {}, but {IDENTITY_FILE} beside it names no store: add the line `store-id = {owner}` there; \
+         or move that subfolder away, and the store joins as a new one",
+        dir.display(),
+        StoreId(owner)
+    )
 }
 
 /// The registration of a store with placement. `known` is the identity in its folder; `None` at the first start. `cluster` is the cluster
@@ -150,8 +161,6 @@ fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs) -> Result
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::id::StoreId;
-
     use super::*;
     use crate::folder::identity::Role;
 
@@ -164,7 +173,7 @@ mod tests {
             .claim(Claim { role: Role::Store, name, cluster_id, member_id: None, store_id, stores: None })
             .expect("it is new");
         assert_eq!(known(&folder), None);
-        let part = folder.part(FOLDER).expect("created");
+        let part = folder.part(STORE).expect("created");
         assert_eq!(known(&folder), None, "like a disk that is not mounted");
         braid_host::begin_use(&part).expect("written");
         assert_eq!(known(&folder).map(|known| known.store_id), store_id);

@@ -71,6 +71,7 @@ mod lost_region;
 mod members;
 mod migrate;
 mod pairs;
+mod partial_folders;
 mod past;
 mod reads;
 mod ready;

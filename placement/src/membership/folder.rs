@@ -64,7 +64,7 @@ impl OwnFolder {
         MemberResponse { member_id: self.member, token, company, young_seconds, knows_group, ..Default::default() }
     }
 
-    /// Another member knows the group. From now on this one reports that, too.
+    /// Another member knows the group, or the process does. From now on this one reports that, too.
     pub fn hears_of_group(&self) {
         self.heard.store(true, Ordering::Release);
     }

@@ -177,7 +177,7 @@ async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
         if shared.peer().is_none() {
             return Err(REMOVED.to_owned());
         }
-        if !is_alone(handle) && handle.leader().is_some() {
+        if !is_alone(handle) && shared.hears_leader() {
             return Err("the cluster has its majority; start without the flag".to_owned());
         }
         tokio::time::sleep(PAUSE).await;

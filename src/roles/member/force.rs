@@ -7,13 +7,12 @@ use anyhow::{Context as _, Result, bail};
 use braid_placement::alone;
 use tracing::warn;
 
-use super::FOLDER;
 use crate::args::groups::MemberArgs;
-use crate::folder::Folder;
+use crate::folder::{Folder, PLACEMENT};
 
 /// Checks for the flag, before anything in the folder is opened.
 pub fn heed(args: &MemberArgs, folder: &Folder) -> Result<()> {
-    let dir = folder.path().join(FOLDER);
+    let dir = folder.path().join(PLACEMENT);
     if !args.force_new_cluster {
         return alone::forget(&dir).with_context(|| format!("--force-new-cluster: {}", dir.display()));
     }

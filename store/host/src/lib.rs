@@ -83,7 +83,7 @@ pub use low_priority::{at_low_priority, lower_priority};
 pub use merge::Frozen;
 pub use pace::Pace;
 pub use reads::Confirmed;
-pub use recover::{begin_use, is_used};
+pub use recover::{begin_use, is_used, owner};
 pub use room::Claim;
 pub use split::SplitSpec;
 

@@ -41,10 +41,16 @@ pub(crate) const INCARNATION_LEAP: u64 = 1 << 20;
 /// Bytes of a file of RocksDB's messages (`LOG`), after which the next one begins.
 const MESSAGES_BYTES_MAX: usize = 16 << 20;
 
-/// Whether `dir` has anything that a host has stored there. If a host had replicas there before and nothing is left, it must not use its id
-/// again: others rely on votes and entries that it has forgotten. If the folder cannot be read, this returns true, and opening it says why.
+/// Says whose folder it is. Written at the first start, before any region is created.
+const IDENT: &str = "IDENT";
+/// Its name while it is being written. It is renamed then, so it never exists in a folder that has had regions.
+const IDENT_NEW: &str = "IDENT.new";
+
+/// Whether a host has been opened in `dir`, or is about to be. If a host had replicas there before and this is false, it must not use its
+/// id again: others rely on votes and entries that it has forgotten. The engines' folders prove nothing, because an interrupted copy
+/// leaves them empty. If the folder cannot be read, this returns true, and opening it says why.
 pub fn is_used(dir: &Path) -> bool {
-    ["IDENT", "kv", "log"].iter().any(|part| dir.join(part).try_exists().unwrap_or(true))
+    [IDENT, IDENT_NEW].iter().any(|file| dir.join(file).try_exists().unwrap_or(true))
 }
 
 /// Makes [`is_used`] true for `dir` before a host is first opened there, durably.
@@ -52,8 +58,19 @@ pub fn is_used(dir: &Path) -> bool {
 /// # Errors
 /// The folder cannot be written to.
 pub fn begin_use(dir: &Path) -> std::io::Result<()> {
-    fs::create_dir_all(dir.join("log"))?;
+    File::create(dir.join(IDENT_NEW))?;
     durable::sync_dir(dir)
+}
+
+/// The id of the host that has been opened in `dir`, if there is one.
+///
+/// # Errors
+/// The file that says so cannot be read, is damaged, or is missing beside a database.
+pub fn owner(dir: &Path) -> Result<Option<u64>, OpenError> {
+    if !is_used(dir) && dir.join("kv/CURRENT").exists() {
+        return Err(OpenError::damaged(dir, "the file IDENT is missing"));
+    }
+    Ok(read_ident(dir)?.map(|ident| ident.host_id))
 }
 
 /// The host's own folder, opened and repaired.
@@ -301,20 +318,24 @@ fn describe(ident: &Ident) -> String {
     format!("{kind} {} of cluster {:x}", ident.host_id, ident.cluster_id)
 }
 
-/// Returns whether the folder is new.
-fn check_ident(config: &HostConfig) -> Result<bool, OpenError> {
-    let path = config.dir.join("IDENT");
+fn read_ident(dir: &Path) -> Result<Option<Ident>, OpenError> {
+    let path = dir.join(IDENT);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(true),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(OpenError::io(&path, error)),
     };
-    let damaged = || OpenError::damaged(&config.dir, "the file IDENT cannot be read");
+    let damaged = || OpenError::damaged(dir, "the file IDENT cannot be read");
     let (sum, body) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
     if crc32fast::hash(body) != u32::from_le_bytes(*sum) {
         return Err(damaged());
     }
-    let found = Ident::decode(body).map_err(|_| damaged())?;
+    Ident::decode(body).map(Some).map_err(|_| damaged())
+}
+
+/// Returns whether the folder is new.
+fn check_ident(config: &HostConfig) -> Result<bool, OpenError> {
+    let Some(found) = read_ident(&config.dir)? else { return Ok(true) };
     if found.format > FORMAT {
         return Err(OpenError::Format { dir: config.dir.clone(), found: found.format, known: FORMAT });
     }
@@ -333,8 +354,8 @@ fn write_ident(config: &HostConfig) -> Result<(), OpenError> {
     let body = ident(config).encode_to_vec();
     let mut bytes = crc32fast::hash(&body).to_le_bytes().to_vec();
     bytes.extend(body);
-    let written = durable::replace(&config.dir, "IDENT", "IDENT.new", &bytes);
-    written.map_err(|error| OpenError::io(&config.dir.join("IDENT"), error))
+    let written = durable::replace(&config.dir, IDENT, IDENT_NEW, &bytes);
+    written.map_err(|error| OpenError::io(&config.dir.join(IDENT), error))
 }
 
 /// Opens or creates the database in `dir`.

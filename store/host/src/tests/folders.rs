@@ -14,7 +14,7 @@ use super::kv::Kv;
 use super::net::Port;
 use crate::config::HostConfig;
 use crate::meta::{FORMAT, Ident};
-use crate::{Host, OpenError, is_used};
+use crate::{Host, OpenError, begin_use, is_used, owner};
 
 /// A stopped host with one region and some data.
 fn stopped() -> Cluster {
@@ -60,6 +60,17 @@ fn a_folder_that_cannot_be_read_is_not_taken_for_an_empty_one() {
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
     assert!(is_used(&file));
+}
+
+/// Otherwise its store would vote under its old id, without the entries that it has acknowledged.
+#[test]
+fn empty_folders_of_the_engines_are_no_sign_of_use() {
+    let dir = tempfile::tempdir().unwrap();
+    ["kv", "log", "snap"].iter().for_each(|part| fs::create_dir(dir.path().join(part)).unwrap());
+    assert!(!is_used(dir.path()));
+    begin_use(dir.path()).unwrap();
+    assert!(is_used(dir.path()));
+    assert_eq!(owner(dir.path()).unwrap(), None);
 }
 
 #[test]

@@ -1,0 +1,35 @@
+//! `FOUNDED`: the folder's member has taken part in placement's group. The file is outside the member's subfolder, so it remains if that
+//! is lost or its disk is not mounted.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use braid_proto::durable;
+
+use super::write_retry::WriteRetry;
+
+const FILE: &str = "FOUNDED";
+const TEMPORARY_FILE: &str = "FOUNDED.tmp";
+const TEXT: &str = "Written by braid: the cluster of this folder exists, and must not be created again.\n";
+
+/// Whether `folder` has the file. If it cannot be read, it may have.
+pub(super) fn is_marked(folder: &Path) -> bool {
+    folder.join(FILE).try_exists().unwrap_or(true)
+}
+
+/// Writes the file into `folder` once the member `takes_part`, and again if that fails.
+pub async fn mark_after(takes_part: impl Future<Output = ()>, folder: Arc<Path>) {
+    if is_marked(&folder) {
+        return;
+    }
+    takes_part.await;
+    let mut retry = WriteRetry::default();
+    loop {
+        let folder = Arc::clone(&folder);
+        let write = move || durable::replace(&folder, FILE, TEMPORARY_FILE, TEXT.as_bytes());
+        if retry.is_written(FILE, tokio::task::spawn_blocking(write).await) {
+            return;
+        }
+        retry.due().await;
+    }
+}
