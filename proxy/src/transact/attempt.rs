@@ -41,7 +41,7 @@ use crate::user_range::user_range;
 /// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.
 const GUESS_PATIENCE: Duration = Duration::from_millis(50);
 /// Maximum number of keys that are read from one range before anything is locked.
-const LOOKED_KEYS_MAX: i64 = 1_000;
+const LOOKED_KEYS_MAX: usize = 1_000;
 /// Maximum number of records that the ranges of an evaluation may read in total, because all of them are in memory.
 const LOOKS_MAX: usize = 4 * CHANGES_MAX;
 /// Maximum number of keys that are evaluated on the thread that serves requests.
@@ -224,7 +224,7 @@ fn is_judged_in_turn(shared: &Shared, parts: &[Part]) -> bool {
 async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
     let patience = Patience::within(GUESS_PATIENCE);
     let reads = plan.looks.iter().map(|look| async move {
-        let request = RangeRequest { limit: LOOKED_KEYS_MAX, ..look.request() };
+        let request = RangeRequest { limit: world::limit(LOOKED_KEYS_MAX) as i64, ..look.request() };
         replicas::nearest(shared, request, &look.span, patience).await
     });
     let Ok(answers) = try_join_all(reads).await else { return false };
@@ -245,7 +245,7 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
 /// surely changes something.
 async fn look(shared: &Shared, plan: &Plan, bound: Bound, patience: Patience) -> Result<Fetched, Failed> {
     let reads = plan.looks.iter().map(|look| {
-        let limit = if look.is_for_delete() { LOOKED_KEYS_MAX } else { 0 };
+        let limit = if look.is_for_delete() { world::limit(LOOKED_KEYS_MAX) as i64 } else { 0 };
         let request = RangeRequest { limit, ..look.request() };
         read_at_bound(shared, request, &look.span, bound, patience)
     });

@@ -77,7 +77,7 @@ pub use effects::{BatchId, Block, Effect, EntryEnd, EntryId, Woken, Work};
 use entries::Entries;
 use evaluate::Evaluator;
 pub use leases::{
-    CHECKPOINT_MS, EXPIRING_MAX, Keep, LeaseState, LeaseTable, LeaseWork, Registered, extension_ms, lease_keys_at_once,
+    EXPIRING_MAX, Keep, LeaseState, LeaseTable, LeaseWork, Registered, checkpoint_ms, extension_ms, lease_keys_at_once,
 };
 pub use multi::{ASK_TICKS, Blocker, LOCKS_MAX, SILENT_TICKS_MAX, TxnOutcome};
 use queue::Queued;

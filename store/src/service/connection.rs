@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use braid_proto::pb::{RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse};
 use braid_proto::service::RegionService;
+use braid_proto::world;
 use braid_store_core::pipeline::busy;
 use futures::StreamExt as _;
 use futures::stream::Stream;
@@ -107,15 +108,15 @@ async fn write(
     frames: mpsc::Sender<Result<ResponseFrame, Status>>,
 ) {
     let mut outgoing = Outgoing::new(in_pieces);
-    let mut news = Vec::new();
+    let (mut news, most) = (Vec::new(), world::limit(NEWS_MAX));
     loop {
         if outgoing.is_empty() {
-            if receiver.recv_many(&mut news, NEWS_MAX).await == 0 {
+            if receiver.recv_many(&mut news, most).await == 0 {
                 return;
             }
         } else {
             // Messages that came while the last frame was written.
-            news.extend(std::iter::from_fn(|| receiver.try_recv().ok()).take(NEWS_MAX));
+            news.extend(std::iter::from_fn(|| receiver.try_recv().ok()).take(most));
         }
         for news in news.drain(..) {
             match news {

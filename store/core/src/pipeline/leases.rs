@@ -37,7 +37,7 @@ pub use attached::{Attached, Registered};
 pub use keys::{Listing, lease_keys_at_once};
 pub use lease::Keep;
 use lease::Lease;
-pub use table::{CHECKPOINT_MS, EXPIRING_MAX, LeaseTable, extension_ms};
+pub use table::{EXPIRING_MAX, LeaseTable, checkpoint_ms, extension_ms};
 #[cfg(test)]
 pub use turns::TURN_KEYS;
 pub use turns::Turns;

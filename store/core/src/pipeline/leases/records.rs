@@ -11,7 +11,7 @@ use braid_proto::world;
 use super::keys::Deletes;
 use super::lease::Became;
 use super::ranges::{add_range, covers, key_ranges, outside};
-use super::table::CHECKPOINT_MS;
+use super::table::checkpoint_ms;
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::queue::Queued;
 use crate::pipeline::reign::Reign;
@@ -104,7 +104,7 @@ impl<R, W> Evaluator<'_, R, W> {
 
     /// Stores the remaining time of a lease, unless it has been renewed since this was queued.
     pub fn rest(&mut self, id: i64) {
-        let rest = self.reign.leases.get(id).and_then(|lease| lease.rest(self.lasting.now, CHECKPOINT_MS));
+        let rest = self.reign.leases.get(id).and_then(|lease| lease.rest(self.lasting.now, checkpoint_ms()));
         if let Some(remaining) = rest {
             self.reign.write_rest(id, remaining, None, self.lasting);
         }

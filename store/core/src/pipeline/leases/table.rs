@@ -33,8 +33,6 @@ mod tests;
 /// The maximum number of expired leases that are being revoked at once. Others follow when these are gone, so that many expiries at once do
 /// not block other writes.
 pub const EXPIRING_MAX: usize = 128;
-/// If a lease has not been renewed for this many milliseconds, its remaining time is stored, as in etcd.
-pub const CHECKPOINT_MS: u64 = 5 * 60 * 1_000;
 /// The minimum number of milliseconds until a lease whose keys could not be read is due again.
 const PUT_OFF_MS_MIN: u64 = 1_000;
 /// The maximum.
@@ -52,6 +50,12 @@ const UNRENEWED_MAX: usize = 1_024;
 /// could not renew it meanwhile. The former leader may have answered keep-alives that nobody else knows of, for less than that (rule L4).
 pub fn extension_ms() -> u64 {
     elections::current().timeout().as_millis() as u64
+}
+
+/// If a lease has not been renewed for this many milliseconds, its remaining time is stored: five minutes, as in etcd.
+pub fn checkpoint_ms() -> u64 {
+    // In quarters of a second, so that a small limit is shorter than the leases of a simulation.
+    world::limit(5 * 60 * 4) as u64 * 250
 }
 
 #[derive(Debug)]
@@ -255,7 +259,7 @@ impl LeaseTable {
         self.ends.is_due(now)
     }
 
-    /// Leases whose remaining time should be stored at `now`: they have lost more than [`CHECKPOINT_MS`] since it was stored last, or since
+    /// Leases whose remaining time should be stored at `now`: they have lost more than [`checkpoint_ms`] since it was stored last, or since
     /// they were renewed.
     pub fn checkpoints(&mut self, now: u64) -> Vec<i64> {
         let mut rests = Vec::new();
@@ -263,9 +267,9 @@ impl LeaseTable {
             let Some((at, id)) = self.looks.take(now) else { break };
             let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.rest_alarm == Some(at)) else { continue };
             lease.rest_alarm = None;
-            if lease.rest(now, CHECKPOINT_MS).is_some() {
+            if lease.rest(now, checkpoint_ms()).is_some() {
                 rests.push(id);
-                self.looks.set(id, now + CHECKPOINT_MS, &mut lease.rest_alarm);
+                self.looks.set(id, now + checkpoint_ms(), &mut lease.rest_alarm);
             }
             self.set_alarms(id);
         }
@@ -296,8 +300,8 @@ impl LeaseTable {
     fn set_alarms(&mut self, id: i64) {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new && !lease.is_ending()) else { return };
         self.ends.set(id, lease.deadline, &mut lease.end_alarm);
-        if end(0, lease.row.ttl) > CHECKPOINT_MS {
-            self.looks.set(id, lease.since().saturating_add(CHECKPOINT_MS), &mut lease.rest_alarm);
+        if end(0, lease.row.ttl) > checkpoint_ms() {
+            self.looks.set(id, lease.since().saturating_add(checkpoint_ms()), &mut lease.rest_alarm);
         }
     }
 }

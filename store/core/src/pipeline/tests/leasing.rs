@@ -8,7 +8,7 @@ use braid_proto::pb::{
 
 use super::*;
 use crate::eval::LOOKS_MAX;
-use crate::pipeline::leases::{CHECKPOINT_MS, EXPIRING_MAX, Keep, TURN_KEYS, extension_ms, lease_keys_at_once};
+use crate::pipeline::leases::{EXPIRING_MAX, Keep, TURN_KEYS, checkpoint_ms, extension_ms, lease_keys_at_once};
 use crate::pipeline::{LeaseWork, Registered, Until};
 
 mod unreadable;
@@ -531,13 +531,13 @@ fn the_rest_of_a_lease_is_what_is_left_when_it_is_written_down() {
     script.go_on(10);
     let barrier = script.pipeline.begin_barrier(Until::Idle).expect("no other");
     script.pump();
-    script.tick_at(CHECKPOINT_MS);
+    script.tick_at(checkpoint_ms());
     assert_eq!(script.pipeline.keep_lease(7), Keep::Alive(400));
     script.pipeline.end_barrier(barrier);
     script.pump();
     script.go_on(10);
     assert_eq!(script.pipeline.lease_state(7).expect("a lease").row.remaining, 0);
-    script.tick_at(2 * CHECKPOINT_MS);
+    script.tick_at(2 * checkpoint_ms());
     script.go_on(10);
     assert_eq!(script.pipeline.lease_state(7).expect("a lease").row.remaining, 100);
 }

@@ -86,9 +86,9 @@ fn a_lease_whose_time_ran_out_while_it_was_marked_ends_once_that_is_taken_back()
 fn the_rest_of_a_lease_is_written_down_also_after_a_revocation_that_was_taken_back() {
     let mut table = granted(7, 3_600, 0);
     table.set(2, 7, Some(StoredLease { revoking: true, ..row(3_600) }), Became::Revoking);
-    assert!(table.checkpoints(CHECKPOINT_MS).is_empty());
+    assert!(table.checkpoints(checkpoint_ms()).is_empty());
     table.truncate(2);
-    assert_eq!(table.checkpoints(CHECKPOINT_MS), [7]);
+    assert_eq!(table.checkpoints(checkpoint_ms()), [7]);
 }
 
 /// The grant is applied while the revocation waits for its number. So its client has been told that the lease exists.
@@ -207,11 +207,11 @@ fn a_revocation_under_way_is_not_taken_up_again() {
 fn the_rest_of_a_long_lease_is_written_down_and_cleared_before_it_is_renewed() {
     let hour = 3_600;
     let mut table = granted(7, hour, 0);
-    assert!(table.checkpoints(CHECKPOINT_MS - 1).is_empty());
-    let now = 2 * CHECKPOINT_MS;
+    assert!(table.checkpoints(checkpoint_ms() - 1).is_empty());
+    let now = 2 * checkpoint_ms();
     let rest = hour - (now / 1_000) as i64;
     assert_eq!(table.checkpoints(now), [7]);
-    assert_eq!(table.get(7).and_then(|lease| lease.rest(now, CHECKPOINT_MS)), Some(rest));
+    assert_eq!(table.get(7).and_then(|lease| lease.rest(now, checkpoint_ms())), Some(rest));
     table.set(2, 7, Some(StoredLease { remaining: rest, ..row(hour) }), Became::Changed);
     table.applied(2, now);
     assert_eq!(table.keep(7, now), Keep::Clear);
