@@ -144,7 +144,7 @@ impl Recorder {
         there.for_each(|watch| watch.spared = false);
     }
 
-    /// The end of a lease has met a region that had not responded for five seconds, and has deleted the other keys first. That time may
+    /// The end of a lease has met a region that had not responded for five seconds, and is about to delete the other keys. That time may
     /// have begun before the lease was due.
     pub fn lost_region(&mut self, at: Moment) {
         self.history.lost_regions.insert(at);

@@ -23,7 +23,7 @@ impl Change {
     pub const ALL: [Self; 3] = [Self::Merge, Self::Split, Self::Peers];
 
     /// The counter that a store increments when it applies such a change.
-    fn counter(self) -> &'static str {
+    pub fn counter(self) -> &'static str {
         match self {
             Self::Merge => "braid_raft_merges_total",
             Self::Split => "braid_raft_splits_total",

@@ -11,7 +11,6 @@ use braid_proto::etcd::etcdserverpb::WatchRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use braid_proto::key::KeyRange;
 use braid_proto::world;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
@@ -21,6 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::Setup;
 use crate::computers::{self, Outcome};
 use crate::net::Address;
+use crate::planted::Bug;
 use crate::scene::Scene;
 use crate::server::{CLIENT_PORT, name};
 
@@ -64,15 +64,16 @@ pub struct Book {
     pub favourite: Option<Address>,
     /// Whether entries may be applied so late that leaders do not answer in time.
     pub applies_late: bool,
-    /// Whether work is done in tiny steps, each of which may be late. Transactions then wait seconds for the few locks that a region may
-    /// have, and a watch may need minutes to catch up.
+    /// Whether a region may have only a few locks, and deletes only a few keys at a time under them. Transactions then wait seconds.
+    pub locks_are_scarce: bool,
+    /// Whether work is done in tiny steps, each of which may be late. A watch may need minutes to catch up then.
     pub crawls: bool,
     /// The real state of the cluster.
     pub scene: Rc<Scene>,
     /// Wrong reports, and requests that waited without a reason.
     pub untrue: Rc<RefCell<Vec<Violation>>>,
-    /// Keys that requests without an answer may have locked, in regions that are lost or not.
-    pub doubtful: Rc<RefCell<Vec<KeyRange>>>,
+    /// The planted bug.
+    pub bug: Option<Bug>,
 }
 
 fn now() -> Moment {
@@ -150,9 +151,9 @@ impl Book {
             Request::Compact(_) => false,
             Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => true,
         };
-        let (keys, steady) = (liveness::keys(&request), self.scene.steady(computers::elapsed()));
+        let steady = self.scene.steady(computers::elapsed());
         let asked = self.record.borrow_mut().asks(client, now(), request.clone());
-        let answer = match timeout(PATIENCE, call(channel.clone(), request)).await {
+        let answer = match timeout(PATIENCE, call(channel.clone(), request.clone())).await {
             Ok(answer) => answer,
             Err(_) => Answer::refused(&Status::deadline_exceeded("no answer in time")),
         };
@@ -160,7 +161,7 @@ impl Book {
         if took_the_present && answer == Answer::refused(&Status::from(error::COMPACTED)) {
             self.violated("untrue words", "a request that names no revision is told that it is compacted".to_owned());
         }
-        self.judge_patience(keys, steady, &answer);
+        self.judge_patience(&request, steady, &answer);
         if answer.revision().is_none() {
             sleep(PAUSE).await;
             *channel = self.connect(random);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use braid_judges::Moment;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-use crate::{ambush, computers, crash};
+use crate::{ambush, computers, crash, destructions};
 
 /// Records them.
 #[derive(Default)]
@@ -39,9 +39,10 @@ impl Recorder for Counters {
         // The servers look a counter up each time they increment it.
         crash::cue(key.name());
         ambush::cue(key.name());
+        destructions::cue(key.name());
         match key.name() {
             "braid_revision_holes_total" => Counter::from_arc(Arc::clone(&self.holes)),
-            "braid_store_lease_revocation_retries_total" if key.labels().any(|label| label.value() == "lost") => {
+            "braid_store_lease_partial_revocations_total" => {
                 self.lost_regions.borrow_mut().push(computers::elapsed().into());
                 Counter::noop()
             }

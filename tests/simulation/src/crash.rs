@@ -14,11 +14,11 @@ use braid_store::engine::{EVENTS, StoredKey};
 
 use crate::net::{self, Address};
 use crate::server::{Folder, name};
-use crate::{computers, files};
+use crate::{computers, destructions, files};
 
 /// Counters that a host increments when it begins work that its next start has to finish: installing a raft snapshot, destroying a peer.
 /// The work takes only a few writes, so a crash at a random write almost never interrupts it.
-pub const CUES: [&str; 2] = ["braid_raft_snapshots_received_total", "braid_raft_peers_destroyed_total"];
+pub const CUES: [&str; 2] = ["braid_raft_snapshots_received_total", destructions::DESTROYED];
 
 /// Stands for the small files, which are on neither of a folder's disks. The moments before and after a sync count as their writes.
 pub const FILES: usize = 2;

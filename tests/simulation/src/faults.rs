@@ -282,10 +282,13 @@ impl Faults {
             self.deal(&mut on, server);
         }
         if let Some(ahead) = self.ambush.as_mut().and_then(|ambush| ambush.springs(now)) {
-            let others: Vec<Address> = (1..=on.machines.len() as u64).filter(|server| *server != ahead).collect();
+            let mut others: Vec<Address> = (1..=on.machines.len() as u64).filter(|server| *server != ahead).collect();
+            // Only the first one may be taken down.
+            let first = self.random.below(others.len() as u64) as usize;
+            others.rotate_left(first);
             let hit = match self.random.below(4) {
                 0 => vec![ahead],
-                1 => vec![others[self.random.below(others.len() as u64) as usize]],
+                1 => vec![others[0]],
                 _ => others,
             };
             hit.into_iter().for_each(|server| self.deal(&mut on, server));

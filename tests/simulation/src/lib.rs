@@ -21,6 +21,7 @@ mod clock;
 pub mod computers;
 mod counters;
 mod crash;
+mod destructions;
 pub mod faults;
 mod files;
 mod holes;

@@ -4,9 +4,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use braid_proto::error;
 use braid_proto::pb::{
-    NotLeader, NumberAnswer, NumberRequest, Refusal, RegionRequest, RegionResponse, WatchFeed, WatchNews, WatchOrder,
-    refusal, region_request, region_response, watch_news,
+    BalanceResponse, HealthResponse, NotLeader, NumberAnswer, NumberRequest, Refusal, RegionRequest, RegionResponse,
+    StoreListResponse, WatchFeed, WatchNews, WatchOrder, refusal, region_request, region_response, watch_news,
 };
 use braid_proto::service::{BoxFuture, NumberService, RegionService};
 use braid_proto::world;
@@ -26,11 +27,11 @@ const HOARDED_BYTES: usize = 256 << 10;
 /// What is wrong with the servers of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// The sequencer skips some numbers and gives them out later (rule N1).
+    /// The sequencer skips some numbers and gives them out later (rule R2).
     NumbersAhead,
     /// It answers a question for the newest revision with an older one (rule N3).
     OldBound,
-    /// A read gets the response to an earlier one (rule Q2).
+    /// A read gets the response to an earlier one (rule R5).
     OldRead,
     /// A put is acknowledged without being done.
     Unwritten,
@@ -48,11 +49,21 @@ pub enum Bug {
     LockTwice,
     /// A store leaks memory for every request.
     Hoards,
+    /// A put is never answered.
+    Hangs,
+    /// A put is refused with "no leader", although its region has one.
+    Refuses,
+    /// `health` reports nothing, while regions are lost.
+    AlwaysHealthy,
+    /// Every store is listed as drained.
+    AlwaysEmpty,
+    /// `rebalance` says "balanced", while stores are down.
+    AlwaysBalanced,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 16] = [
         Self::NumbersAhead,
         Self::OldBound,
         Self::OldRead,
@@ -64,7 +75,17 @@ impl Bug {
         Self::ShortRange,
         Self::LockTwice,
         Self::Hoards,
+        Self::Hangs,
+        Self::Refuses,
+        Self::AlwaysHealthy,
+        Self::AlwaysEmpty,
+        Self::AlwaysBalanced,
     ];
+
+    /// Whether it is looked for in a cluster with servers that are down for long.
+    pub fn needs_outage(self) -> bool {
+        matches!(self, Self::Hangs | Self::Refuses | Self::AlwaysHealthy | Self::AlwaysEmpty | Self::AlwaysBalanced)
+    }
 
     /// What [`found`] has when the bug shows.
     pub fn symptom(self) -> &'static str {
@@ -80,6 +101,8 @@ impl Bug {
             Self::HastyPromise => "panic",
             Self::ShortRange => "stale read",
             Self::Hoards => "memory",
+            Self::Hangs | Self::Refuses => "kept waiting",
+            Self::AlwaysHealthy | Self::AlwaysEmpty | Self::AlwaysBalanced => "untrue words",
         }
     }
 }
@@ -92,6 +115,34 @@ pub fn found(report: &Report) -> BTreeSet<&'static str> {
 
 fn shows() -> bool {
     world::draw().is_multiple_of(SELDOM)
+}
+
+/// A response to an administrator.
+pub trait Words {
+    /// What a server with `bug` says instead.
+    #[must_use]
+    fn falsified(self, bug: Option<Bug>) -> Self;
+}
+
+impl Words for HealthResponse {
+    fn falsified(self, bug: Option<Bug>) -> Self {
+        if bug == Some(Bug::AlwaysHealthy) { Self { findings: Vec::new(), ..self } } else { self }
+    }
+}
+
+impl Words for StoreListResponse {
+    fn falsified(mut self, bug: Option<Bug>) -> Self {
+        if bug == Some(Bug::AlwaysEmpty) {
+            self.stores.iter_mut().for_each(|store| store.drain.get_or_insert_default().replicas_left = 0);
+        }
+        self
+    }
+}
+
+impl Words for BalanceResponse {
+    fn falsified(self, bug: Option<Bug>) -> Self {
+        Self { balanced: self.balanced || bug == Some(Bug::AlwaysBalanced), ..self }
+    }
 }
 
 /// A sequencer with a bug.
@@ -154,6 +205,14 @@ impl Regions {
 
 impl RegionService for Regions {
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
+        match (self.bug, &request.op) {
+            (Bug::Hangs, Some(region_request::Op::Put(_))) if shows() => return Box::pin(std::future::pending()),
+            (Bug::Refuses, Some(region_request::Op::Put(_))) if shows() => {
+                let result = Some(region_response::Result::Error(error::NO_LEADER.into()));
+                return Box::pin(std::future::ready(RegionResponse { result }));
+            }
+            _ => {}
+        }
         let label = request.op.as_ref().and_then(|op| self.label(op));
         let known = label.as_ref().and_then(|label| self.known.lock().get(label).cloned());
         if let Some(known) = known.filter(|_| self.bug != Bug::DoneTwice && shows()) {

@@ -168,10 +168,11 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
         bare: None,
         favourite: None,
         applies_late: false,
+        locks_are_scarce: false,
         crawls: false,
         scene: Rc::default(),
         untrue: Rc::default(),
-        doubtful: Rc::default(),
+        bug: None,
     };
     let keys = universe().into_iter().filter_map(|key| String::from_utf8(key.into()).ok()).collect();
     let administrator = async {

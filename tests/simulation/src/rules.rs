@@ -2,13 +2,30 @@
 
 use crate::planted::Bug;
 use crate::situations::{
-    broken_connections, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hasty, late_leases, late_numbers,
-    late_rows, late_shares, leases, long_reads, no_room, one_way, outage, overtaken, power_cuts, restarts, stuck,
+    broken_connections, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hasty, inherited_leases,
+    late_leases, late_numbers, late_rows, late_shares, leases, long_reads, no_room, one_way, outage, overtaken,
+    power_cuts, restarts, stuck,
 };
 use crate::{Setup, programs, run};
 
 /// The number of requests in a seed's programs.
 const REQUESTS: u64 = 300;
+
+/// Texts of which a finding must contain one. Which of several a seed shows depends on who reads first.
+type Symptoms = &'static [&'static str];
+
+/// A client is shown data that does not fit its revision.
+const WRONG: Symptoms =
+    &["wrong answer", "wrong list", "stale read", "lost write", "repeated write", "split transaction", "snapshot:"];
+const HOLES: Symptoms = &["uncounted holes"];
+const WAITS: Symptoms = &["clients still wait"];
+const TWO_LEADERS: Symptoms = &["two leases"];
+/// A replica finds that a write was evaluated on other data than it has.
+const SUPERSEDES: Symptoms = &["supersedes"];
+/// A region deletes a key that it does not have.
+const NO_SUCH_KEY: &str = "a key is removed from a bucket that has none";
+/// A random program gets another response than from the model.
+const UNLIKE_ETCD: &str = "the cluster differs";
 
 /// One rule.
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +36,8 @@ pub struct Rule {
     pub breach: Breach,
     /// Makes the situation frequent in which the breach matters. `None`: it is frequent anyway.
     situation: Option<fn(Setup) -> Setup>,
+    /// What shows that it is broken.
+    symptoms: Symptoms,
     /// The seed with which the search for it begins.
     first: u64,
 }
@@ -32,77 +51,77 @@ pub enum Breach {
     Part(Bug),
 }
 
-const fn line(name: &'static str) -> Rule {
-    Rule { name, breach: Breach::Line, situation: None, first: 1 }
+const fn line(name: &'static str, symptoms: Symptoms) -> Rule {
+    Rule { name, breach: Breach::Line, situation: None, symptoms, first: 1 }
 }
 
-const fn part(name: &'static str, bug: Bug) -> Rule {
-    Rule { name, breach: Breach::Part(bug), situation: None, first: 1 }
+const fn part(name: &'static str, bug: Bug, symptoms: Symptoms) -> Rule {
+    Rule { name, breach: Breach::Part(bug), situation: None, symptoms, first: 1 }
 }
 
 /// A rule that only matters in a situation that is rare.
-const fn rare(name: &'static str, situation: fn(Setup) -> Setup) -> Rule {
-    Rule { name, breach: Breach::Line, situation: Some(situation), first: 1 }
+const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Symptoms) -> Rule {
+    Rule { name, breach: Breach::Line, situation: Some(situation), symptoms, first: 1 }
 }
 
-/// All rules, each with the first seed that has noticed its breach.
+/// All rules, each with its symptoms, and the first seed that has noticed its breach.
 pub const RULES: [Rule; 56] = [
-    line("R1"),
-    part("R2", Bug::NumbersAhead),
-    rare("R3", restarts),
-    line("R4"),
-    part("R5", Bug::OldRead),
-    line("R6"),
-    line("N1"),
-    rare("N2", late_numbers),
-    part("N3", Bug::OldBound),
-    line("N4").since(5),
-    rare("N5", broken_connections),
-    line("N6"),
-    line("N7").since(3),
-    part("O1", Bug::DoneTwice),
-    line("O2").since(3),
-    rare("O3", no_room),
-    rare("O4", hasty).since(58),
-    line("O5").since(6),
-    line("O6"),
-    rare("O7", deposed),
-    rare("O8", cut_off),
-    rare("Q1", late_numbers),
-    rare("Q2", cut_off).since(3),
-    rare("Q3", late_rows).since(2),
-    rare("Q4", stuck),
-    rare("Q5", overtaken).since(4),
-    rare("Q6", long_reads).since(3),
-    rare("M1", crowded),
-    line("M2"),
-    rare("M3", one_way),
-    line("M4"),
-    part("M5", Bug::LockTwice).since(3),
-    rare("M6", ended).since(3),
-    line("M7"),
-    line("M8").since(40),
-    line("M9"),
-    part("F1", Bug::HastyPromise),
-    line("F2"),
-    line("F3").since(14),
-    rare("F4", late_shares),
-    part("F5", Bug::LostEvent),
-    rare("F6", late_numbers).since(2),
-    rare("S1", cut_locks).since(5),
-    rare("S2", stuck),
-    rare("S3", cut_locks).since(5),
-    line("S4").since(3),
-    line("K1").since(5),
-    rare("K2", outage),
-    rare("L1", leases),
-    rare("L2", late_leases),
-    rare("L3", leases).since(2),
-    line("L4").since(3),
-    rare("C1", power_cuts),
-    line("C2"),
-    line("C3"),
-    rare("A1", changing_rights),
+    line("R1", &["repeated write", "repeated revision"]),
+    part("R2", Bug::NumbersAhead, &["real time"]).since(5),
+    rare("R3", restarts, HOLES),
+    line("R4", &["snapshot:", UNLIKE_ETCD]),
+    part("R5", Bug::OldRead, &["real time"]).since(2),
+    line("R6", &["frontier_heard"]),
+    line("N1", &["real time"]),
+    rare("N2", late_numbers, &["frontier_said"]),
+    part("N3", Bug::OldBound, &["real time"]).since(6),
+    line("N4", WAITS).since(5),
+    rare("N5", broken_connections, HOLES),
+    line("N6", &["uncounted holes", UNLIKE_ETCD]),
+    line("N7", &["which nobody has reached"]).since(3),
+    part("O1", Bug::DoneTwice, &["repeated write"]),
+    line("O2", &["lost write", "cannot be merged"]).since(4),
+    rare("O3", no_room, SUPERSEDES),
+    rare("O4", hasty, WRONG).since(58),
+    line("O5", &["wrong answer"]).since(4),
+    line("O6", SUPERSEDES),
+    rare("O7", deposed, TWO_LEADERS),
+    rare("O8", cut_off, TWO_LEADERS),
+    rare("Q1", late_numbers, &["real time"]),
+    rare("Q2", cut_off, WRONG),
+    rare("Q3", late_rows, &["frontier_read"]),
+    rare("Q4", stuck, &["is missing at the same server"]),
+    rare("Q5", overtaken, &["is told that it is compacted"]).since(4),
+    rare("Q6", long_reads, WRONG).since(21),
+    rare("M1", crowded, WRONG),
+    line("M2", SUPERSEDES),
+    rare("M3", one_way, WRONG).since(2),
+    line("M4", &["split transaction"]),
+    part("M5", Bug::LockTwice, WRONG).since(2),
+    rare("M6", ended, WAITS).since(13),
+    line("M7", &["split transaction", "frontier_said"]).since(3),
+    line("M8", WRONG).since(3),
+    line("M9", &["wrong answer", UNLIKE_ETCD]),
+    part("F1", Bug::HastyPromise, &["frontier_heard"]),
+    line("F2", &["frontier_said"]),
+    line("F3", &["frontier_heard", "lost event"]).since(14),
+    rare("F4", late_shares, &["lost event"]),
+    part("F5", Bug::LostEvent, &["lost event"]),
+    rare("F6", late_numbers, &["lost event"]).since(2),
+    rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]).since(5),
+    rare("S2", stuck, TWO_LEADERS),
+    rare("S3", cut_locks, &["split transaction", NO_SUCH_KEY]).since(5),
+    line("S4", &["cannot be merged"]).since(4),
+    line("K1", &["destroyed replica"]).since(5),
+    rare("K2", outage, &["has no quorum without it"]),
+    rare("L1", leases, &["only some keys of lease"]),
+    rare("L2", late_leases, &["had ended at"]),
+    rare("L3", leases, &["before its time"]).since(2),
+    rare("L4", inherited_leases, &["before its time"]).since(3),
+    rare("C1", power_cuts, &["forgotten boundary"]),
+    line("C2", &["compaction:", UNLIKE_ETCD]),
+    line("C3", &[UNLIKE_ETCD]),
+    rare("A1", changing_rights, &["rights:"]).since(5),
 ];
 
 impl Rule {
@@ -115,29 +134,32 @@ impl Rule {
         (self.first..self.first + seeds).find_map(|seed| Some((seed, self.noticed(seed)?)))
     }
 
-    /// What `seed` finds in the cluster that makes this rule's situation frequent, if the rule is kept: nothing, or a fault of the product.
+    /// What `seed` finds in the same clusters if the rule is kept: nothing, or a fault of the product.
     pub fn kept(&self, seed: u64) -> Option<String> {
-        let report = run((self.situation?)(Setup::of(seed)));
-        (!report.is_well()).then(|| report.to_string())
+        self.find(seed, false, |findings| !findings.is_empty())
     }
 
-    /// What `seed` finds in a cluster that breaks the rule, or by asking it random programs; `None`: nothing.
+    /// What `seed` finds in clusters that break the rule; `None`: none of its symptoms.
     pub fn noticed(&self, seed: u64) -> Option<String> {
-        if let Breach::Part(bug) = self.breach {
-            return Some(run(Setup::with(bug, seed)))
-                .filter(|report| !report.is_well())
-                .map(|report| report.to_string());
-        }
-        let broken = Some(self.name);
-        if let Some(situation) = self.situation {
-            let report = run(Setup { broken, ..situation(Setup::of(seed)) });
-            return (!report.is_well()).then(|| report.to_string());
-        }
-        let report = run(Setup { broken, ..Setup::of(seed) });
-        if !report.is_well() {
+        self.find(seed, true, |findings| self.symptoms.iter().any(|symptom| findings.contains(symptom)))
+    }
+
+    /// Runs this rule's cluster, and then random programs if these may show the breach. Returns the first report whose findings count.
+    fn find(&self, seed: u64, is_broken: bool, counts: impl Fn(&str) -> bool) -> Option<String> {
+        let broken = is_broken.then_some(self.name);
+        let setup = match (self.breach, self.situation) {
+            (Breach::Part(bug), _) => Setup { bug: is_broken.then_some(bug), ..Setup::with(bug, seed) },
+            (Breach::Line, Some(situation)) => Setup { broken, ..situation(Setup::of(seed)) },
+            (Breach::Line, None) => Setup { broken, ..Setup::of(seed) },
+        };
+        let report = run(setup);
+        if counts(&report.findings()) {
             return Some(report.to_string());
         }
+        if !self.symptoms.contains(&UNLIKE_ETCD) {
+            return None;
+        }
         let report = programs::run(&programs::Setup { broken, ..programs::Setup::of(seed, REQUESTS) });
-        report.outcome.is_err().then(|| report.to_string())
+        report.outcome.as_ref().is_err_and(|why| counts(why)).then(|| report.to_string())
     }
 }

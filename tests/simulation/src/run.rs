@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use crate::client::Book;
 use crate::computers::{Computers, Outcome};
 use crate::counters::Counters;
+use crate::destructions::Destructions;
 use crate::faults::{Faults, Struck};
 use crate::leases::Leases;
 use crate::scene::Scene;
@@ -33,6 +34,8 @@ use crate::{chance, crash, holes, machine, memory, net, panics, work};
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The same if messages to a server are late, or disks or threads are slow. A transaction over several regions then takes a second.
 const PATIENCE_LATE: Duration = Duration::from_secs(120);
+/// The same if the cluster [crawls](Book::crawls).
+const PATIENCE_CRAWLING: Duration = Duration::from_secs(360);
 /// Far more real time than one step of a simulation takes, even on a busy machine.
 const ENDLESS: Duration = Duration::from_secs(60);
 /// Faults end after this time, even if clients have not finished.
@@ -60,6 +63,12 @@ impl Report {
     pub fn is_well(&self) -> bool {
         self.violations.is_empty() && self.stuck.is_none()
     }
+
+    /// Describes what is wrong, each thing on new lines.
+    pub fn findings(&self) -> String {
+        let stuck = self.stuck.iter().map(|why| format!("  no progress: {why}\n"));
+        self.violations.iter().map(|violation| format!("  {violation}\n")).chain(stuck).collect()
+    }
 }
 
 impl fmt::Display for Report {
@@ -69,14 +78,7 @@ impl fmt::Display for Report {
             "seed {}: {:?} simulated, {} faults, trace {:016x}",
             self.setup.seed, self.lasted, self.faults, self.trace
         )?;
-        for violation in &self.violations {
-            writeln!(f, "  {violation}")?;
-        }
-        match &self.stuck {
-            Some(why) => writeln!(f, "  no progress: {why}\n  {:?}", self.setup),
-            None if !self.violations.is_empty() => writeln!(f, "  {:?}", self.setup),
-            None => Ok(()),
-        }
+        if self.is_well() { Ok(()) } else { writeln!(f, "{}  {:?}", self.findings(), self.setup) }
     }
 }
 
@@ -129,16 +131,18 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let machines = start_servers(&mut computers, &setup, dir.path());
     book.scene.set(machines.clone());
     Faults::before_first_start(&setup, &machines);
-    let (mut faults, mut leases) = (Faults::new(&setup), Leases::default());
+    let (mut faults, mut leases, mut destructions) = (Faults::new(&setup), Leases::default(), Destructions::default());
     let troubles = TROUBLES + setup.outage.map_or(Duration::ZERO, |outage| outage.length);
-    let look = |computers: &Computers<'_>| leases.look(computers, &machines);
-    let is_slow = setup.late.is_some() || !setup.slow_disks.is_empty() || book.applies_late;
-    let patience = if is_slow { PATIENCE_LATE } else { PATIENCE };
+    let look = |computers: &Computers<'_>| {
+        leases.look(computers, &machines);
+        destructions.look(&book.scene);
+    };
+    let patience = patience(&setup, &book);
     let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), patience, look);
     let (lasted, dealt) = (computers.elapsed(), faults.dealt);
     let kept = memory::judge(setup.processes());
     drop(computers);
-    let (truth, has_ended) = (book.scene.truth(), book.scene.has_ended());
+    let (destroyed, has_ended) = (destructions.found(&book.scene), book.scene.has_ended());
     unmount_all();
     let mut record = Rc::into_inner(book.record).expect("all clients have gone").into_inner();
     counters.lost_regions().into_iter().for_each(|at| record.lost_region(at));
@@ -150,8 +154,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     violations.extend(leases.found().map(|text| Violation { property: "two leases", text }));
     let forgotten = crash::forgotten().into_iter();
     violations.extend(forgotten.map(|text| Violation { property: "forgotten boundary", text }));
-    let destroyed = truth.wrongly_destroyed().into_iter();
-    violations.extend(destroyed.map(|text| Violation { property: "destroyed replica", text }));
+    violations.extend(destroyed.into_iter().map(|text| Violation { property: "destroyed replica", text }));
     let mut report = Report { setup, violations, stuck: ended.err(), lasted, faults: dealt, trace };
     if report.stuck.is_none() {
         let hidden = holes::hidden(record.history());
@@ -166,6 +169,14 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
         }
     }
     report
+}
+
+fn patience(setup: &Setup, book: &Book) -> Duration {
+    if book.crawls {
+        return PATIENCE_CRAWLING;
+    }
+    let is_slow = setup.late.is_some() || !setup.slow_disks.is_empty() || book.applies_late;
+    if is_slow { PATIENCE_LATE } else { PATIENCE }
 }
 
 fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Vec<Arc<Machine>> {
@@ -216,10 +227,11 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         bare: setup.bare_server(),
         favourite: setup.favourite,
         applies_late,
+        locks_are_scarce: setup.small,
         crawls: applies_late && setup.small,
         scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disks.first().map(|(slow, _)| *slow)))),
         untrue: Rc::default(),
-        doubtful: Rc::default(),
+        bug: setup.bug,
     };
     let clients = FuturesUnordered::<LocalBoxFuture<'static, Outcome>>::new();
     if setup.rights {

@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::key::KeyRange;
-use braid_proto::pb::Region;
+use braid_host::memory::Replica;
+use braid_proto::key::{KeyRange, user_key};
+use braid_proto::pb::{Region, StoredLock};
+use braid_store::engine::LOCKS;
+use prost::Message as _;
 
 use crate::net::Address;
 use crate::server::Machine;
@@ -22,7 +25,8 @@ const SETTLED: Duration = Duration::from_secs(10);
 pub struct Scene {
     machines: RefCell<Vec<Arc<Machine>>>,
     gone: RefCell<BTreeMap<Address, Duration>>,
-    /// Servers whose folder has changed since all were last there and steady. Their members need a leader to get their votes back.
+    /// Servers whose folder has ever changed. Their members need a leader to get their votes back, so they may have none while others are
+    /// gone.
     refitted: RefCell<BTreeSet<Address>>,
     /// The number of cut links and frozen servers. Requests to them hang.
     silent: Cell<i64>,
@@ -123,25 +127,44 @@ impl Scene {
         steady.then(|| Steady(self.changed.get()))
     }
 
-    /// Whether requests for `keys` have what they need: a majority of placement's group, and of each of their regions. The cluster
-    /// must be steady.
+    /// Whether requests for `keys` have what they need: a majority of placement's group, of each of their regions, and of the primary of
+    /// each lock on them. The cluster must be steady.
     pub fn serves(&self, keys: &[KeyRange]) -> bool {
-        let members = self.machines.borrow().iter().filter(|machine| machine.has_member()).count();
-        let mut voteless: BTreeSet<Address> = self.gone.borrow().keys().copied().collect();
-        match voteless.is_empty() {
-            true => self.refitted.borrow_mut().clear(),
-            false => voteless.extend(self.refitted.borrow().iter()),
-        }
-        voteless.into_iter().filter(|server| self.is_member(*server)).count() * 2 < members && !self.has_lost_any(keys)
+        let mut missing = self.lost_ranges();
+        let is_stuck = |lock: &StoredLock| missing.iter().any(|lost| lost.contains(&lock.primary));
+        let locked: Vec<_> = self.locks().into_iter().filter(is_stuck).flat_map(|lock| lock.ranges).collect();
+        missing.extend(locked.into_iter().map(|range| KeyRange { start: range.start, end: range.end }));
+        self.has_placement() && !missing.iter().any(|missing| keys.iter().any(|keys| keys.overlaps(missing)))
     }
 
-    /// Whether one of the regions of `keys` is without a majority.
-    pub fn has_lost_any(&self, keys: &[KeyRange]) -> bool {
+    /// The same for all keys of the region that has the clients' `key`.
+    pub fn serves_region_of(&self, key: &str) -> bool {
+        let (truth, key) = (self.truth(), user_key(key.as_bytes()));
+        self.serves(&truth.regions.values().map(Region::range).filter(|range| range.contains(&key)).collect::<Vec<_>>())
+    }
+
+    fn has_placement(&self) -> bool {
+        let members = self.machines.borrow().iter().filter(|machine| machine.has_member()).count();
+        let mut voteless: BTreeSet<Address> = self.gone.borrow().keys().copied().collect();
+        if !voteless.is_empty() {
+            voteless.extend(self.refitted.borrow().iter());
+        }
+        voteless.into_iter().filter(|server| self.is_member(*server)).count() * 2 < members
+    }
+
+    /// The ranges of the regions without a majority.
+    fn lost_ranges(&self) -> Vec<KeyRange> {
         let servers = self.servers_by_store();
         let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
-        let truth = self.truth();
-        let mut lost = truth.without_quorum(is_gone).map(Region::range);
-        lost.any(|lost| keys.iter().any(|keys| keys.overlaps(&lost)))
+        self.truth().without_quorum(is_gone).map(Region::range).collect()
+    }
+
+    /// The locks on the disks of the running servers.
+    fn locks(&self) -> Vec<StoredLock> {
+        let machines = self.machines.borrow();
+        let running = machines.iter().filter(|machine| self.gone_since(machine.number).is_none());
+        let rows = running.flat_map(|machine| machine.folder.lock().disks[1].rows(LOCKS));
+        rows.map(|(_, lock)| StoredLock::decode(&*lock).expect("the row of a lock")).collect()
     }
 
     /// Since when a server has been away.
@@ -161,10 +184,13 @@ impl Scene {
         self.machines.borrow().iter().filter_map(store).collect()
     }
 
+    /// The replicas that are or were on the stores' disks.
+    pub fn replicas(&self) -> Vec<Replica> {
+        self.machines.borrow().iter().flat_map(|machine| machine.folder.lock().disks[1].replicas()).collect()
+    }
+
     /// What is on the stores' disks now.
     pub fn truth(&self) -> Truth {
-        let disks =
-            self.machines.borrow().iter().map(|machine| machine.folder.lock().disks[1].clone()).collect::<Vec<_>>();
-        Truth::of(disks.iter())
+        Truth::from(self.replicas())
     }
 }

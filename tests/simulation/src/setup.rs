@@ -10,6 +10,7 @@ use crate::faults::{ALWAYS, Away, Kind, Outage};
 use crate::net::{Address, Late};
 use crate::planted::Bug;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
+use crate::situations::long_outage;
 
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
@@ -103,6 +104,8 @@ pub const MINUTE: Duration = Duration::from_secs(60);
 pub const SHORT_MINUTE: Duration = Duration::from_secs(3);
 /// Tests depend on what happens with the seeds up to this one, so these keep the defaults of `Setup::draw_more`.
 const PINNED_SEEDS: u64 = 60;
+/// Multiples of this have a [`long_outage`]. None of the seeds that tests have recorded is one.
+const LONG_OUTAGES: u64 = 11;
 
 impl Setup {
     /// What `seed` decides.
@@ -199,6 +202,9 @@ impl Setup {
         self.file_crashes = random.below(5) == 0;
         self.range_compares = random.below(2) == 0;
         self.ambush = Change::ALL.get(random.below(8) as usize).copied().filter(|_| self.orders.is_some());
+        if self.seed.is_multiple_of(LONG_OUTAGES) {
+            *self = long_outage(self.clone());
+        }
     }
 
     /// The server that has only its placement member, if there is one.
@@ -211,14 +217,15 @@ impl Setup {
         self.servers + if self.separate { 2 } else { 0 }
     }
 
-    /// A cluster with a planted bug and no faults. `seed` decides the rest.
+    /// A cluster with a planted bug, and no faults except an outage that the bug needs. `seed` decides the rest.
     pub fn with(bug: Bug, seed: u64) -> Self {
         let calm = Self { clients: 4, requests: 60, watchers: 2, latency: Duration::from_millis(3), ..Self::of(seed) };
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
         let calm = Self { ambush: None, ..calm };
-        Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, bug: Some(bug), ..calm }
+        let calm = Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
+        Self { bug: Some(bug), ..if bug.needs_outage() { long_outage(calm) } else { calm } }
     }
 
     /// Prefixes of the keys that clients use.

@@ -138,6 +138,21 @@ pub fn outage(setup: Setup) -> Setup {
     Setup { servers: 5, outage, minute: SHORT_MINUTE, orders: None, ..busy(setup) }
 }
 
+/// Two of five servers are down, nothing else fails, and clients keep asking. Waits are judged only after ten seconds like this. Before,
+/// orders spread the regions, so that some lose their quorum and others do not.
+pub fn long_outage(setup: Setup) -> Setup {
+    let from = Duration::from_millis(2_000 + setup.seed % 3_000);
+    let setup = Setup { orders: setup.orders.or(Some(Duration::from_millis(100))), ..setup };
+    let outage = Some(Outage { left: 3, from, length: Duration::from_secs(40) });
+    let steady = Setup { faults: None, ambush: None, late: None, slow_disks: Vec::new(), rights: false, ..setup };
+    Setup { servers: 5, outage, separate: false, requests: 30, rest: Duration::from_millis(1_500), ..steady }
+}
+
+/// The regions with the records of leases get new leaders.
+pub fn inherited_leases(setup: Setup) -> Setup {
+    Setup { faults: Some(Duration::from_millis(1_500)), only: Some(Kind::Stop), ..leases(setup) }
+}
+
 /// A client uses leases for a long time.
 pub fn leases(setup: Setup) -> Setup {
     Setup { leases: true, rest: Duration::from_millis(100), ..busy(setup) }

@@ -1,25 +1,38 @@
 //! What is really on the disks of a simulated cluster, whatever servers report: the newest configuration of each region, and which replicas
-//! were destroyed. Pure, except for [`Truth::of`].
+//! were destroyed. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_host::memory::{MemoryDisk, Replica};
+use braid_host::memory::Replica;
 use braid_proto::id::{PeerId, RegionId, StoreId};
-use braid_proto::pb::Region;
+use braid_proto::pb::{Peer, Region};
+
+/// Who votes in the new and in the old set of voters. Unless the peers are being changed, both are the same.
+const VOTES: [fn(&Peer) -> bool; 2] = [|peer| !peer.learner, |peer| peer.learner == peer.changing];
 
 /// Each region as its most advanced peer has applied it. Regions that were merged into others are left out.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Truth {
     /// By their ids.
     pub regions: BTreeMap<u64, Region>,
-    /// Peers that were destroyed, by their ids: the region of each.
-    destroyed: BTreeMap<u64, u64>,
+    /// The ids of the regions that were merged into others.
+    ended: BTreeSet<u64>,
+    /// Peers that were destroyed, by their ids: the region as each had applied it.
+    destroyed: BTreeMap<u64, Region>,
 }
 
 impl Truth {
-    /// Reads these disks.
-    pub fn of<'a>(disks: impl Iterator<Item = &'a MemoryDisk>) -> Self {
-        Self::from(disks.flat_map(MemoryDisk::replicas).collect::<Vec<_>>())
+    /// Adds what these replicas know.
+    pub fn learn(&mut self, replicas: Vec<Replica>) {
+        for Replica { region, is_gone, destroyed, absorbed } in replicas {
+            self.ended.extend(absorbed);
+            if let Some(peer) = destroyed {
+                self.destroyed.insert(peer.id, region);
+            } else if !is_gone && self.regions.get(&region.id).is_none_or(|known| age(known) < age(&region)) {
+                self.regions.insert(region.id, region);
+            }
+        }
+        self.regions.retain(|id, _| !self.ended.contains(id));
     }
 
     /// The regions that have a peer on `store`.
@@ -27,22 +40,28 @@ impl Truth {
         self.regions.values().filter(move |region| region.peers.iter().any(|peer| peer.store_id == store))
     }
 
-    /// Regions of which a majority of voters is on stores for which `is_away` holds.
+    /// Regions of which a majority of the new or of the old voters is on stores for which `is_away` holds.
     pub fn without_quorum(&self, is_away: impl Fn(u64) -> bool) -> impl Iterator<Item = &Region> {
         self.regions.values().filter(move |region| {
-            let voters = || region.peers.iter().filter(|peer| !peer.learner);
-            voters().filter(|peer| is_away(peer.store_id)).count() * 2 >= voters().count()
+            VOTES.into_iter().any(|votes| {
+                let voters = || region.peers.iter().filter(|peer| votes(peer));
+                voters().filter(|peer| is_away(peer.store_id)).count() * 2 >= voters().count()
+            })
         })
     }
 
-    /// Describes the destroyed replicas that their regions still depend on. Not learners: one may apply its removal before the
-    /// others do.
+    /// Describes the destroyed replicas that their regions still have.
     pub fn wrongly_destroyed(&self) -> Vec<String> {
-        let counts = |(peer, region): (&u64, &u64)| {
-            let now = self.regions.get(region)?;
-            let found = now.peers.iter().find(|known| known.id == *peer && !known.learner)?;
-            let (peer, store, epoch) = (PeerId(*peer), StoreId(found.store_id), now.epoch.unwrap_or_default());
-            Some(format!("{peer} on {store} was destroyed, and {} at {epoch} counts on it", RegionId(*region)))
+        let counts = |(id, last): (&u64, &Region)| {
+            let now = self.regions.get(&last.id)?;
+            let found = now.peer(PeerId(*id))?;
+            // Only learners are removed, and one may apply its removal before the others do.
+            let was_learner = last.peer(PeerId(*id)).is_some_and(|peer| peer.learner && !peer.changing);
+            if was_learner && age(last) >= age(now) {
+                return None;
+            }
+            let (peer, store, epoch) = (PeerId(*id), StoreId(found.store_id), now.epoch.unwrap_or_default());
+            Some(format!("{peer} on {store} was destroyed, and {} at {epoch} counts on it", RegionId(now.id)))
         };
         self.destroyed.iter().filter_map(counts).collect()
     }
@@ -50,23 +69,20 @@ impl Truth {
 
 impl From<Vec<Replica>> for Truth {
     fn from(replicas: Vec<Replica>) -> Self {
-        let ended: BTreeSet<u64> = replicas.iter().flat_map(|replica| &replica.absorbed).copied().collect();
-        let destroyed = replicas.iter().filter_map(|replica| Some((replica.destroyed.as_ref()?.id, replica.region.id)));
-        let destroyed = destroyed.collect();
-        let mut regions = BTreeMap::<u64, Region>::new();
-        for Replica { region, .. } in replicas.into_iter().filter(|replica| !replica.is_gone) {
-            let age = |region: &Region| region.epoch.map(|epoch| (epoch.version, epoch.conf_ver));
-            if !ended.contains(&region.id) && regions.get(&region.id).is_none_or(|known| age(known) < age(&region)) {
-                regions.insert(region.id, region);
-            }
-        }
-        Self { regions, destroyed }
+        let mut truth = Self::default();
+        truth.learn(replicas);
+        truth
     }
+}
+
+/// Orders the configurations of one region.
+fn age(region: &Region) -> Option<(u64, u64)> {
+    region.epoch.map(|epoch| (epoch.version, epoch.conf_ver))
 }
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{Peer, RegionEpoch};
+    use braid_proto::pb::RegionEpoch;
 
     use super::*;
 
@@ -92,6 +108,36 @@ mod tests {
 
         let truth = Truth::from(vec![old.clone(), destroyed(old, 71)]);
         assert_eq!(truth.wrongly_destroyed(), ["p71 on s1 was destroyed, and r7 at e1.1 counts on it"]);
+    }
+
+    /// Region 7 on four stores, of which the third has a learner, or a voter that is `changing` into one.
+    fn with_learner(conf_ver: u64, changing: bool) -> Replica {
+        let mut replica = replica(7, conf_ver, &[1, 2, 3, 4]);
+        replica.region.peers[2] = Peer { changing, ..Peer::learner(73, 3) };
+        replica.region.peers[3].changing = changing;
+        replica
+    }
+
+    #[test]
+    fn only_a_learner_that_is_not_behind_may_be_the_first_to_know_of_its_removal() {
+        let is_wrong = |others, last| !Truth::from(vec![others, destroyed(last, 73)]).wrongly_destroyed().is_empty();
+        assert!(!is_wrong(with_learner(4, false), with_learner(4, false)));
+        assert!(!is_wrong(with_learner(3, true), with_learner(4, false)));
+        assert!(is_wrong(with_learner(5, false), with_learner(4, false)));
+        assert!(is_wrong(with_learner(3, true), with_learner(3, true)), "it still votes");
+    }
+
+    #[test]
+    fn a_region_needs_its_old_voters_until_a_change_has_ended() {
+        let lost = |replica| Truth::from(vec![replica]).without_quorum(|store| [2, 3].contains(&store)).count();
+        assert_eq!([with_learner(3, true), with_learner(4, false)].map(lost), [1, 0]);
+    }
+
+    #[test]
+    fn a_removal_counts_although_a_power_failure_has_undone_it_on_its_only_disk() {
+        let mut truth = Truth::from(vec![replica(7, 3, &[2, 3, 4])]);
+        truth.learn(vec![replica(7, 1, &[1, 2, 3]), destroyed(replica(7, 1, &[1, 2, 3]), 71)]);
+        assert_eq!(truth.wrongly_destroyed(), Vec::<String>::new());
     }
 
     #[test]

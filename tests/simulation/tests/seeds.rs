@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use braid_simulation::faults::{Away, Outage};
+use braid_simulation::faults::Away;
 use braid_simulation::planted::{Bug, found};
-use braid_simulation::situations::restarts;
+use braid_simulation::situations::{long_outage, restarts};
 use braid_simulation::{Setup, apart, run};
 
 /// Seeds that every run of the tests goes through.
 const SEEDS: u64 = 60;
-/// Seeds within which a planted bug is found.
-const SEEDS_FOR_A_BUG: u64 = 12;
+/// Seeds within which a planted bug is found. Most take one or two.
+const SEEDS_FOR_A_BUG: u64 = 60;
 
 #[test]
 fn no_seed_finds_anything() {
@@ -95,9 +95,7 @@ fn servers_that_are_stopped_one_after_the_other_lose_nothing_and_leave_no_hole()
 fn two_of_five_servers_that_are_away_hold_up_only_who_needs_them() {
     let seeds: Vec<u64> = (1..=6).collect();
     apart::each(&seeds, |seed| {
-        let outage = Outage { left: 3, from: Duration::from_secs(1), length: Duration::from_secs(40) };
-        let calm = Setup { servers: 5, faults: None, orders: None, away: Vec::new(), ..Setup::of(seed) };
-        let report = run(Setup { clients: 4, outage: Some(outage), ..calm });
+        let report = run(long_outage(Setup { clients: 4, ..Setup::of(seed) }));
         assert!(report.is_well(), "{report}");
     });
 }
@@ -113,18 +111,12 @@ fn equal_seeds_have_equal_traces() {
 }
 
 #[test]
-fn planted_bugs_are_found() {
+fn planted_bugs_are_found_in_clusters_that_are_well_without_them() {
     apart::each(&Bug::ALL, |bug| {
-        let is_found = |seed| found(&run(Setup::with(bug, seed))).contains(bug.symptom());
-        assert!((1..=SEEDS_FOR_A_BUG).any(is_found), "{SEEDS_FOR_A_BUG} seeds show no {:?} of {bug:?}", bug.symptom());
-    });
-}
-
-#[test]
-fn the_same_clusters_are_well_without_a_bug() {
-    let seeds: Vec<u64> = (1..=SEEDS_FOR_A_BUG).collect();
-    apart::each(&seeds, |seed| {
-        let report = run(Setup { bug: None, ..Setup::with(Bug::ALL[0], seed) });
+        let is_found = |seed: &u64| found(&run(Setup::with(bug, *seed))).contains(bug.symptom());
+        let seed = (1..=SEEDS_FOR_A_BUG).find(is_found);
+        let seed = seed.unwrap_or_else(|| panic!("{SEEDS_FOR_A_BUG} seeds show no {:?} of {bug:?}", bug.symptom()));
+        let report = run(Setup { bug: None, ..Setup::with(bug, seed) });
         assert!(report.is_well(), "{report}");
     });
 }

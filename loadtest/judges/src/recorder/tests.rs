@@ -190,7 +190,7 @@ fn leases_end_whole_and_in_time() {
         story.record.lost_region(Moment(seconds * SECOND));
         story
     };
-    lost_at(15).finds(&[]);
+    lost_at(12).finds(&[]);
     for unrelated in [3, 60] {
         lost_at(unrelated).finds(&["lease: only some keys of lease 7 were deleted at @4, but not b"]);
     }

@@ -68,8 +68,8 @@ impl<'a> Ends<'a> {
     fn may_leave_out(&self, lease: i64, revision: i64) -> bool {
         let begun = self.terms.get(&lease).map(|term| term.revoked.map_or(term.due, |revoked| revoked.min(term.due)));
         let shown = self.shown_by(revision);
-        // A server reports the region after it has deleted the other keys.
-        let has_met_one = self.lost_regions.range(begun.unwrap_or_default()..).any(|at| *at <= shown + LEFT_OUT);
+        // A server reports the region before it deletes the other keys.
+        let has_met_one = self.lost_regions.range(begun.unwrap_or_default()..).any(|at| *at <= shown);
         has_met_one || begun.is_some_and(|begun| shown != Moment::NEVER && shown.after(begun) >= LEFT_OUT)
     }
 

@@ -10,12 +10,14 @@ use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::{
     BalanceRequest, HealthRequest, HealthResponse, StoreListRequest, StoreRemoveRequest, StoreState,
 };
+use futures::future::join;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{Book, PATIENCE, PAUSE};
 use crate::computers::{self, Outcome};
+use crate::planted::Words as _;
 
 /// Its client id in the record.
 const CLIENT: u32 = 101;
@@ -30,13 +32,34 @@ const NOTICED: Duration = Duration::from_secs(12);
 const REPORTED: Duration = Duration::from_secs(3);
 /// How long a repaired cluster may take until `health` reports no errors.
 const RECOVERED: Duration = Duration::from_secs(90);
+/// The same if it [crawls](Book::crawls).
+const RECOVERED_CRAWLING: Duration = Duration::from_secs(270);
 
 impl Book {
-    /// Asks from time to time, until the main clients have finished.
+    /// Asks from time to time, until the main clients have finished and the faults have ended.
     pub async fn audit(self, seed: u64) -> Outcome {
+        self.begins().await;
+        join(self.ask_anything(seed), self.ask_about_outage(seed)).await;
+        *self.beside.borrow_mut() -= 1;
+        Ok(())
+    }
+
+    /// Asks for the reports that must mention a server which has been down for long, while there is one.
+    async fn ask_about_outage(&self, seed: u64) {
+        let mut random = Random::new(seed, 12_001);
+        while !*self.healed.borrow() {
+            sleep(PAUSE).await;
+            let is_noticed = |since| since + NOTICED < computers::elapsed();
+            if (1..=self.servers).filter_map(|server| self.scene.gone_since(server)).any(is_noticed) {
+                self.check_health(self.connect(&mut random)).await;
+                self.check_balance(self.connect(&mut random)).await;
+            }
+        }
+    }
+
+    async fn ask_anything(&self, seed: u64) {
         let mut random = Random::new(seed, 12_000);
         let mut may_remove = self.servers > 3;
-        self.begins().await;
         while *self.busy.borrow() > 0 {
             sleep(Duration::from_millis(200 + random.below(1_500))).await;
             let channel = self.connect(&mut random);
@@ -49,8 +72,6 @@ impl Book {
                 _ => self.read_own_write(channel, &mut random).await,
             }
         }
-        *self.beside.borrow_mut() -= 1;
-        Ok(())
     }
 
     /// Checks that an acknowledged write is visible at the same process, even to a serializable read (rule Q4).
@@ -64,10 +85,10 @@ impl Book {
         let header = read.header.as_ref().map_or(0, |header| header.revision);
         let found = read.kvs.first().map_or(0, |kv| kv.mod_revision);
         // A replica has everything up to the revision in its header, whatever happens. Only that revision may be old, for a while after a
-        // leader did not answer in time.
+        // leader did not answer in time, and while any lock in the region waits for a lost one.
         let (lacks, is_old) = (found < written, header < written);
-        let may_be_old = self.applies_late || !self.scene.is_calm(asked);
-        if lacks != is_old || lacks && !may_be_old {
+        let may_be_old = || self.applies_late || !self.scene.is_calm(asked) || !self.scene.serves_region_of(OWN);
+        if lacks != is_old || lacks && !may_be_old() {
             let text =
                 format!("what was written at @{written} is missing at the same server: @{found}, header @{header}");
             self.violated("stale read", text);
@@ -88,7 +109,7 @@ impl Book {
     async fn check_health(&self, channel: Channel) {
         let asked = computers::elapsed();
         let Ok(health) = health(channel).await else { return };
-        if risks(&health).next().is_some() {
+        if risks(&health.falsified(self.bug)).next().is_some() {
             return;
         }
         let truth = self.scene.truth();
@@ -106,7 +127,7 @@ impl Book {
         let before = self.scene.truth();
         let listed = AdminClient::new(channel).store_list(StoreListRequest::default()).await;
         let (Ok(listed), now) = (listed, self.scene.truth()) else { return };
-        for state in listed.into_inner().stores {
+        for state in listed.into_inner().falsified(self.bug).stores {
             if state.state == "down" {
                 tracing::debug!(store = state.name, "placement lists a store as down");
             }
@@ -161,7 +182,7 @@ impl Book {
         let asked = computers::elapsed();
         let balance = timeout(PATIENCE, { AdminClient::new(channel) }.balance(BalanceRequest::default())).await;
         let (Ok(Ok(balance)), now) = (balance, self.scene.truth()) else { return };
-        if !balance.into_inner().balanced {
+        if !balance.into_inner().falsified(self.bug).balanced {
             return;
         }
         let is_away = |store| self.scene.has_lost(store, asked.saturating_sub(NOTICED));
@@ -180,16 +201,16 @@ impl Book {
     /// Waits until `health` reports no errors for a cluster whose faults have ended.
     pub(super) async fn see_health(&self, random: &mut Random) {
         let begun = computers::elapsed();
-        let counts = |risk: &String| !(self.crawls && risk.starts_with("watches at") && risk.contains(" for region "));
+        let recovered = if self.crawls { RECOVERED_CRAWLING } else { RECOVERED };
         loop {
             let said = match health(self.connect(random)).await {
-                Ok(health) => risks(&health).filter(counts).collect::<Vec<_>>().join("; "),
+                Ok(health) => risks(&health).collect::<Vec<_>>().join("; "),
                 Err(error) => error.to_string(),
             };
             if said.is_empty() {
                 return;
             }
-            if computers::elapsed() > begun + RECOVERED {
+            if computers::elapsed() > begun + recovered {
                 return self.violated("untrue words", format!("everything is there, and `health` still says: {said}"));
             }
             tracing::debug!(said, "`health` still reports errors");

@@ -3,19 +3,24 @@
 use std::ops::ControlFlow;
 
 use braid_judges::{Answer, Request};
-use braid_proto::key::KeyRange;
+use braid_proto::error;
+use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::span::txn_spans;
-use tonic::Code;
+use braid_store_client::lost;
+use tonic::{Code, Status};
 
 use super::Book;
 use crate::computers;
 use crate::scene::Steady;
 
 /// What a request touches.
-pub fn keys(request: &Request) -> Vec<KeyRange> {
+fn keys(request: &Request) -> Vec<KeyRange> {
     match request {
         Request::Range(range) => vec![KeyRange::user(&range.key, &range.range_end)],
-        Request::Put(put) => vec![KeyRange::user(&put.key, b"")],
+        Request::Put(put) => {
+            let record = (put.lease != 0).then(|| KeyRange::single(lease_key(put.lease)));
+            record.into_iter().chain([KeyRange::user(&put.key, b"")]).collect()
+        }
         Request::DeleteRange(delete) => vec![KeyRange::user(&delete.key, &delete.range_end)],
         Request::Txn(txn) => {
             let mut keys = Vec::new();
@@ -33,24 +38,20 @@ pub fn keys(request: &Request) -> Vec<KeyRange> {
 impl Book {
     /// Whether a request for `keys` has no reason to wait, now or at any time since the cluster became `steady`.
     pub(super) fn must_answer(&self, keys: &[KeyRange], steady: Option<Steady>) -> bool {
-        let is_doubtful = |doubtful: &KeyRange| keys.iter().any(|keys| keys.overlaps(doubtful));
-        let calm = !self.crawls && steady.is_some() && self.scene.steady(computers::elapsed()) == steady;
-        calm && !self.doubtful.borrow().iter().any(is_doubtful) && self.scene.serves(keys)
+        steady.is_some() && self.scene.steady(computers::elapsed()) == steady && self.scene.serves(keys)
     }
 
-    /// Judges a request for `keys` that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
-    pub(super) fn judge_patience(&self, keys: Vec<KeyRange>, steady: Option<Steady>, answer: &Answer) {
+    /// Judges a request that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
+    pub(super) fn judge_patience(&self, request: &Request, steady: Option<Steady>, answer: &Answer) {
         let Answer::Refused { code, message } = answer else { return };
-        let is_late = *code == Code::DeadlineExceeded || message.contains("timed out");
-        if !is_late && !self.scene.has_lost_any(&keys) {
-            return;
-        }
-        if is_late && self.must_answer(&keys, steady) {
+        let is_given_up = lost::is(&Status::new(*code, message)) || message == error::NO_LEADER.message;
+        let is_late = *code == Code::DeadlineExceeded || message.contains("timed out") || is_given_up;
+        let keys = keys(request);
+        let may_lock = matches!(request, Request::Txn(_) | Request::DeleteRange(_));
+        if is_late && !(may_lock && self.locks_are_scarce) && self.must_answer(&keys, steady) {
             let text =
                 format!("everything is there that {keys:?} need, and a request for them was not answered: {message}");
             self.violated("kept waiting", text);
         }
-        // An undecided transaction may keep them locked for as long as a region is lost.
-        self.doubtful.borrow_mut().extend(keys);
     }
 }
