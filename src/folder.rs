@@ -220,7 +220,7 @@ fn make(path: &Path) -> Result<(), FolderError> {
 fn refuse_foreign(path: &Path, is_log: impl Fn(&Path) -> bool) -> Result<(), FolderError> {
     let failed = |source| FolderError::Io { what: "read", path: path.to_owned(), source };
     let has_data = |part: &str| braid_host::owner(&path.join(part)).is_ok_and(|owner| owner.is_some());
-    if [PLACEMENT, STORE].into_iter().any(has_data) {
+    if path.join(founded::FILE).exists() || [PLACEMENT, STORE].into_iter().any(has_data) {
         return Err(FolderError::Nameless(path.to_owned()));
     }
     for entry in fs::read_dir(path).map_err(failed)? {

@@ -82,6 +82,8 @@ pub fn data_dir(args: &MemberArgs, listed: &Listed) -> Result<PathBuf> {
 fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()> {
     let dir = folder.path().join(PLACEMENT);
     if folder.knows_cluster() && !braid_host::is_used(&dir) && membership.others().next().is_none() {
+        // Says so if only the file with its owner is missing.
+        braid_host::owner(&dir)?;
         bail!(
             "{} is missing or empty, and without it the cluster in the data folder cannot be used: put it back, for \
              example by mounting its disk; if it is lost, restore a backup into an empty data folder",

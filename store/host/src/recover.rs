@@ -65,9 +65,10 @@ pub fn begin_use(dir: &Path) -> std::io::Result<()> {
 /// The id of the host that has been opened in `dir`, if there is one.
 ///
 /// # Errors
-/// The file that says so cannot be read, is damaged, or is missing beside a database.
+/// The file that says so cannot be read, is damaged, or is missing beside files of the engines.
 pub fn owner(dir: &Path) -> Result<Option<u64>, OpenError> {
-    if !is_used(dir) && dir.join("kv/CURRENT").exists() {
+    let has_files = |engine: &str| fs::read_dir(dir.join(engine)).is_ok_and(|mut files| files.next().is_some());
+    if !is_used(dir) && (has_files("kv") || has_files("log")) {
         return Err(OpenError::damaged(dir, "the file IDENT is missing"));
     }
     Ok(read_ident(dir)?.map(|ident| ident.host_id))

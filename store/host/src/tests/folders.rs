@@ -68,6 +68,9 @@ fn empty_folders_of_the_engines_are_no_sign_of_use() {
     let dir = tempfile::tempdir().unwrap();
     ["kv", "log", "snap"].iter().for_each(|part| fs::create_dir(dir.path().join(part)).unwrap());
     assert!(!is_used(dir.path()));
+    assert_eq!(owner(dir.path()).unwrap(), None);
+    fs::write(dir.path().join("log/SYNCED"), "").unwrap();
+    assert!(owner(dir.path()).is_err_and(|error| error.to_string().contains("IDENT is missing")));
     begin_use(dir.path()).unwrap();
     assert!(is_used(dir.path()));
     assert_eq!(owner(dir.path()).unwrap(), None);
