@@ -9,7 +9,7 @@ use braid_proto::span::txn_spans;
 use braid_store_client::lost;
 use tonic::{Code, Status};
 
-use super::Book;
+use super::{Book, now};
 use crate::computers;
 use crate::scene::Steady;
 
@@ -46,12 +46,19 @@ impl Book {
         let Answer::Refused { code, message } = answer else { return };
         let is_given_up = lost::is(&Status::new(*code, message)) || message == error::NO_LEADER.message;
         let is_late = *code == Code::DeadlineExceeded || message.contains("timed out") || is_given_up;
-        let keys = keys(request);
+        // A put with a lease that is ending is refused only when all its keys are gone, in whatever region.
+        let keys = if self.has_ending_lease(request) { vec![KeyRange::default()] } else { keys(request) };
         let may_lock = matches!(request, Request::Txn(_) | Request::DeleteRange(_));
         if is_late && !(may_lock && self.locks_are_scarce) && self.must_answer(&keys, steady) {
             let text =
                 format!("everything is there that {keys:?} need, and a request for them was not answered: {message}");
             self.violated("kept waiting", text);
         }
+    }
+
+    fn has_ending_lease(&self, request: &Request) -> bool {
+        let Request::Put(put) = request else { return false };
+        let record = self.record.borrow();
+        record.history().leases.get(&put.lease).is_some_and(|term| term.revoked.is_some() || term.due <= now())
     }
 }
