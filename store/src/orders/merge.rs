@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::ChangeRefused;
+use braid_proto::id::StoreId;
 use braid_proto::pb::{MergeRegionRequest, MergeRegionResponse, Region};
 use braid_store_core::pipeline::{Until, busy, unknown};
 use tokio::sync::oneshot;
@@ -55,6 +56,12 @@ impl Orders {
         };
         if let Some(wrong) = wrong {
             return failed(wrong);
+        }
+        // A peer counts as down only after seconds in one term, and every split begins new ones. Each replica has to confirm the freeze.
+        let mut others =
+            current.peers.iter().map(|peer| StoreId(peer.store_id)).filter(|store| *store != self.store_id);
+        if let Some(silent) = others.find(|store| !self.host.hears(store.0)) {
+            return refused(busy(&format!("{silent} has a peer of {}, and does not answer", region.id())));
         }
         let undrained = |why| match why {
             Undrained::Refused(refusal) => refused(refusal),

@@ -218,8 +218,18 @@ impl Cluster {
             peers: into.peers.clone(),
         };
         let request = MergeRegionRequest { region_id: route.region.0, epoch: Some(route.epoch), target: Some(target) };
-        let answer = self.service(leader).merge_region(tonic::Request::new(request)).await;
-        answer.expect("an answer").into_inner()
+        // Stores that have just started begin no merge until they hear each other.
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            let answer = self.service(leader).merge_region(tonic::Request::new(request.clone())).await;
+            let answer = answer.expect("an answer").into_inner();
+            let reason = answer.refusal.as_ref().and_then(|refusal| refusal.reason.as_ref());
+            let is_early = matches!(reason, Some(refusal::Reason::Busy(busy)) if busy.what.contains("has a peer of"));
+            if !is_early || Instant::now() > deadline {
+                return answer;
+            }
+            sleep(LOOK).await;
+        }
     }
 
     /// Waits until no replica has a lock or a record left.

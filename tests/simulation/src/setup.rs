@@ -104,7 +104,7 @@ pub const MINUTE: Duration = Duration::from_secs(60);
 pub const SHORT_MINUTE: Duration = Duration::from_secs(3);
 /// Tests depend on what happens with the seeds up to this one, so these keep the defaults of `Setup::draw_more`.
 const PINNED_SEEDS: u64 = 60;
-/// Multiples of this have a [`long_outage`]. None of the seeds that tests have recorded is one.
+/// Multiples of this have a [`long_outage`]. No seed that tests had recorded without one is among them.
 const LONG_OUTAGES: u64 = 11;
 
 impl Setup {

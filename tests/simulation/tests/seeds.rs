@@ -53,6 +53,15 @@ fn a_forgotten_replica_makes_way_for_a_new_one() {
     });
 }
 
+/// Regions are split and merged while a store of theirs is down. Each attempt would keep requests waiting until it is cancelled.
+#[test]
+fn no_region_is_frozen_while_one_of_its_stores_is_silent() {
+    apart::each(&[8_343_544, 8_348_747], |seed| {
+        let report = run(Setup::of(seed));
+        assert!(report.is_well(), "{report}");
+    });
+}
+
 /// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its folder.
 fn without_folders(seed: u64, away: &[(u64, u64, u64)]) -> Setup {
     let millis = Duration::from_millis;
