@@ -1,5 +1,5 @@
-//! Everything that a process takes from its machine, except the engines: time, randomness, connections, other threads, syncs. All code gets
-//! them here, so that a simulation, which runs a whole cluster in one thread and from one seed, can replace them.
+//! Everything that a process takes from its machine, except the engines: time, randomness, connections, other threads, syncs, free space. All
+//! code gets them here, so that a simulation, which runs a whole cluster in one thread and from one seed, can replace them.
 //!
 //! ```text
 //!   raft host, store, placement, proxy ──► world ──┬─► the machine
@@ -15,6 +15,7 @@ use std::cell::RefCell;
 use std::fs::File;
 use std::io;
 use std::panic::Location;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,6 +44,11 @@ pub trait Simulated {
     /// See [`sync`].
     fn sync(&self, file: &File) -> io::Result<()> {
         file.sync_all()
+    }
+
+    /// See [`disk`]. `None`: the machine's disk counts.
+    fn disk(&self) -> Option<DiskBytes> {
+        None
     }
 
     /// How long work on another thread takes, including the wait for that thread.
@@ -168,6 +174,31 @@ pub fn connect_lazily(endpoint: Endpoint) -> Channel {
 /// The disk has failed.
 pub fn sync(file: &File) -> io::Result<()> {
     here().map_or_else(|| file.sync_all(), |simulated| simulated.sync(file))
+}
+
+/// The size of a file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskBytes {
+    /// All of it.
+    pub total: u64,
+    /// What is unused.
+    pub free: u64,
+    /// The part of that which this process may use.
+    pub available: u64,
+}
+
+/// The size of the file system that holds `path`.
+///
+/// # Errors
+/// `path` cannot be reached.
+pub fn disk(path: &Path) -> io::Result<DiskBytes> {
+    if let Some(simulated) = here().and_then(|simulated| simulated.disk()) {
+        return Ok(simulated);
+    }
+    let fs = rustix::fs::statvfs(path)?;
+    let [total, free, available] =
+        [fs.f_blocks, fs.f_bfree, fs.f_bavail].map(|blocks| blocks.saturating_mul(fs.f_frsize));
+    Ok(DiskBytes { total, free, available })
 }
 
 /// A limit on how much is done or stored at once. On a machine it is `usual`. A simulation may return a small one, so that a little data is

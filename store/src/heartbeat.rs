@@ -12,7 +12,7 @@ use braid_proto::pb::{
     Domain, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
     StoreStats, UnledReplica,
 };
-use braid_proto::{certificate, elections, invariant};
+use braid_proto::{certificate, elections, invariant, world};
 use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -24,7 +24,7 @@ use crate::reclaim::Reclaimer;
 use crate::region::Shared;
 use crate::regions::Regions;
 use crate::reports::{self, Reports};
-use braid_proto::world;
+use crate::space::free_bytes;
 
 #[cfg(test)]
 mod tests;
@@ -235,7 +235,7 @@ impl Heartbeat {
 
     /// Free bytes on the disk of the data, whatever the quota is. 0: they cannot be read, which [`Self::look_for_room`] has logged.
     fn disk_free(&self) -> u64 {
-        rustix::fs::statvfs(self.host.db().path()).map_or(0, |disk| disk.f_bavail * disk.f_frsize)
+        free_bytes(self.host.db().path()).unwrap_or_default()
     }
 
     /// Checks how full the store is. If the quota is reached, this frees space in the background.

@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use braid_host::Host;
 use braid_proto::etcd::EMPTY_BYTES;
 use braid_proto::pb::store_stats::Full;
+use braid_proto::world::{self, DiskBytes};
 use parking_lot::Mutex;
 
 use crate::engine::Memtables;
@@ -260,16 +261,14 @@ struct Disk {
 
 impl Disk {
     /// The disk that holds `dir`.
-    fn at(dir: &Path) -> rustix::io::Result<Self> {
-        let fs = rustix::fs::statvfs(dir)?;
-        Ok(Self::of(fs.f_blocks, fs.f_bfree, fs.f_bavail, fs.f_frsize))
+    fn at(dir: &Path) -> std::io::Result<Self> {
+        world::disk(dir).map(Self::of)
     }
 
-    /// From `statvfs`'s counts of blocks. What the file system holds back (`free` less `available`) does not count as capacity, because the
-    /// disk would then look fuller than it is.
-    fn of(blocks: u64, free: u64, available: u64, block_bytes: u64) -> Self {
-        let held_back = free.saturating_sub(available);
-        Self { capacity: blocks.saturating_sub(held_back) * block_bytes, available: available * block_bytes }
+    /// What the file system holds back (`free` less `available`) does not count as capacity, because the disk would then look fuller than
+    /// it is.
+    fn of(DiskBytes { total, free, available }: DiskBytes) -> Self {
+        Self { capacity: total.saturating_sub(free.saturating_sub(available)), available }
     }
 
     /// The part of it for a store that has `used` bytes of data and a quota (0: none).
@@ -287,7 +286,7 @@ mod tests {
 
     #[test]
     fn what_is_held_back_and_what_a_quota_forbids_is_no_room() {
-        let disk = Disk::of(100, 60, 20, 4);
+        let disk = Disk::of(DiskBytes { total: 400, free: 240, available: 80 });
         assert_eq!(disk, Disk { capacity: 240, available: 80 });
         assert_eq!(disk.within(0, 500), disk);
         assert_eq!(disk.within(100, 30), Disk { capacity: 100, available: 70 });

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::KeyVersion;
+use braid_proto::world;
 use prost::Message;
 
 use super::schema::Place;
@@ -208,8 +209,7 @@ struct NewRun {
 
 impl NewRun {
     fn begin(Folder { path, free_bytes_kept }: &Folder, bytes: u64) -> io::Result<Self> {
-        let disk = rustix::fs::statvfs(path)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let free = world::disk(path)?.available;
         if free < free_bytes_kept.saturating_add(bytes) {
             let what = format!(
                 "it is sorted in {}, whose disk has {} MiB free, of which {} MiB are reserved; free some space, or \

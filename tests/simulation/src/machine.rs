@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use braid_judges::Random;
 use braid_proto::service::BoxFuture;
-use braid_proto::world::{self, Simulated};
+use braid_proto::world::{self, DiskBytes, Simulated};
 use hyper_util::rt::TokioIo;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
@@ -32,6 +32,9 @@ const USUAL_DELAY_MS: u64 = 8;
 
 /// The maximum of a small limit.
 const SMALL_MAX: u64 = 8;
+
+/// Every machine's disk: half of a terabyte is free.
+const DISK: DiskBytes = DiskBytes { total: 1 << 40, free: 1 << 39, available: 1 << 39 };
 
 struct Machines {
     dice: RefCell<SmallRng>,
@@ -115,6 +118,10 @@ impl Simulated for Machines {
         files::sync(file)?;
         crash::syncs_file();
         Ok(())
+    }
+
+    fn disk(&self) -> Option<DiskBytes> {
+        Some(DISK)
     }
 
     /// Half of the time a thread is free at once. Occasionally the wait is long.
