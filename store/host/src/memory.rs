@@ -37,18 +37,19 @@ pub struct MemoryDisk {
 }
 
 thread_local! {
-    static DISKS: RefCell<BTreeMap<PathBuf, MemoryDisk>> = const { RefCell::new(BTreeMap::new()) };
+    /// `None`: the process that mounted the disk has ended.
+    static DISKS: RefCell<BTreeMap<PathBuf, Option<MemoryDisk>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 impl MemoryDisk {
     /// From now on, hosts that this thread opens in `dir` keep their data here.
     pub fn mount(&self, dir: &Path) {
-        DISKS.with_borrow_mut(|disks| _ = disks.insert(dir.to_owned(), self.clone()));
+        DISKS.with_borrow_mut(|disks| _ = disks.insert(dir.to_owned(), Some(self.clone())));
     }
 
-    /// The disk that was mounted at `dir`.
+    /// The disk that was mounted at `dir`. The caller unwinds if its process has ended.
     pub(crate) fn at(dir: &Path) -> Option<Self> {
-        DISKS.with_borrow(|disks| disks.get(dir).cloned())
+        DISKS.with_borrow(|disks| disks.get(dir).cloned()).map(|disk| disk.unwrap_or_else(|| end_process()))
     }
 
     /// Ends the process that uses this disk right after so many more writes to its log or rows, or after so many `synced` ones: the last
@@ -58,8 +59,7 @@ impl MemoryDisk {
         let counted = Arc::clone(&count);
         let witness = Arc::new(move |is_synced: bool| {
             if (is_synced || !synced) && counted.fetch_add(1, Ordering::SeqCst) + 1 == writes {
-                // This is not a failure, so the panic hook is skipped.
-                panic::resume_unwind(Box::new("the disk's process has ended"));
+                end_process();
             }
         });
         self.watch(witness);
@@ -97,6 +97,21 @@ impl MemoryDisk {
         self.log.fail_power(kept(self.log.unsynced()));
         self.rows.fail_power(kept(self.rows.unsynced()));
     }
+}
+
+/// The process that has mounted disks in `folder` has ended, although some of its tasks still run. They cannot open these disks, as a new
+/// process would, until they are mounted again.
+pub fn eject(folder: &Path) {
+    DISKS.with_borrow_mut(|disks| {
+        for (_, disk) in disks.iter_mut().filter(|(dir, _)| dir.starts_with(folder)) {
+            *disk = None;
+        }
+    });
+}
+
+/// This is not a failure, so the panic hook is skipped.
+fn end_process() -> ! {
+    panic::resume_unwind(Box::new("the disk's process has ended"))
 }
 
 /// Forgets all disks of this thread.

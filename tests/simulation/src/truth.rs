@@ -4,11 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_host::memory::Replica;
+use braid_host::{votes_new, votes_old};
 use braid_proto::id::{PeerId, RegionId, StoreId};
-use braid_proto::pb::{Peer, Region};
-
-/// Who votes in the new and in the old set of voters. Unless the peers are being changed, both are the same.
-const VOTES: [fn(&Peer) -> bool; 2] = [|peer| !peer.learner, |peer| peer.learner == peer.changing];
+use braid_proto::pb::Region;
 
 /// Each region as its most advanced peer has applied it. Regions that were merged into others are left out.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -43,7 +41,7 @@ impl Truth {
     /// Regions of which a majority of the new or of the old voters is on stores for which `is_away` holds.
     pub fn without_quorum(&self, is_away: impl Fn(u64) -> bool) -> impl Iterator<Item = &Region> {
         self.regions.values().filter(move |region| {
-            VOTES.into_iter().any(|votes| {
+            [votes_new, votes_old].into_iter().any(|votes| {
                 let voters = || region.peers.iter().filter(|peer| votes(peer));
                 voters().filter(|peer| is_away(peer.store_id)).count() * 2 >= voters().count()
             })
@@ -82,7 +80,7 @@ fn age(region: &Region) -> Option<(u64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::RegionEpoch;
+    use braid_proto::pb::{Peer, RegionEpoch};
 
     use super::*;
 

@@ -62,6 +62,15 @@ fn no_region_is_frozen_while_one_of_its_stores_is_silent() {
     });
 }
 
+/// A process dies while its placement member syncs a file. Its store is about to be opened in the same turn.
+#[test]
+fn a_process_that_has_ended_opens_no_disk() {
+    apart::each(&[8_372_651], |seed| {
+        let report = run(Setup::of(seed));
+        assert!(report.is_well(), "{report}");
+    });
+}
+
 /// A calm cluster by `seed`, in which each of these servers (number, from, to in milliseconds) is without its folder.
 fn without_folders(seed: u64, away: &[(u64, u64, u64)]) -> Setup {
     let millis = Duration::from_millis;
