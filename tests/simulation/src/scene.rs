@@ -167,6 +167,15 @@ impl Scene {
         rows.map(|(_, lock)| StoredLock::decode(&*lock).expect("the row of a lock")).collect()
     }
 
+    /// The same locks, for a person who looks for the reason of a wait.
+    pub fn describe_locks(&self) -> BTreeSet<String> {
+        let describe = |lock: StoredLock| {
+            let ranges: Vec<_> = lock.ranges.iter().map(|range| &range.start..&range.end).collect();
+            format!("{ranges:?} with the primary {:?} at @{}", lock.primary, lock.revision).replace('"', "'")
+        };
+        self.locks().into_iter().map(describe).collect()
+    }
+
     /// Since when a server has been away.
     pub fn gone_since(&self, server: Address) -> Option<Duration> {
         self.gone.borrow().get(&server).copied()

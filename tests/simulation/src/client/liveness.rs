@@ -50,8 +50,9 @@ impl Book {
         let keys = if self.has_ending_lease(request) { vec![KeyRange::default()] } else { keys(request) };
         let may_lock = matches!(request, Request::Txn(_) | Request::DeleteRange(_));
         if is_late && !(may_lock && self.locks_are_scarce) && self.must_answer(&keys, steady) {
+            let (at, locks) = (computers::elapsed(), self.scene.describe_locks());
             let text =
-                format!("everything is there that {keys:?} need, and a request for them was not answered: {message}");
+                format!("at {at:?}, {request:?} has what it needs, and was not answered: {message}; locks: {locks:?}");
             self.violated("kept waiting", text);
         }
     }
