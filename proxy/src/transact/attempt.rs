@@ -12,11 +12,11 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::invariant::{Invariant, broken};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Change, DecideRequest, DecideResponse, Share, region_request, region_response};
+use braid_proto::pb::{Change, Share, region_request, region_response};
 use braid_proto::world;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;
-use braid_store_client::locks::{GrantedLock, Locks};
+use braid_store_client::locks::{GrantedLock, Locks, NotDecided};
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_core::eval::{self, Context, Evaluated, Leases, Request, WaitFor};
 use braid_store_core::overlay::Overlay;
@@ -389,25 +389,16 @@ pub async fn parts(shared: &Shared, plan: &Plan, patience: Patience) -> Result<V
 }
 
 /// Sends the decision to the primary. From then on the transaction belongs to the primary, whatever the response is.
-pub async fn decide(shared: &Shared, mut locks: Locks, shares: Vec<Share>, patience: Patience) -> Result<i64, Failed> {
-    let primary = locks.primary().clone();
-    let op = region_request::Op::Decide(DecideRequest { txn: Some(locks.txn()), shares });
-    let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-    locks.decided();
-    match shared.regions.ask(ask, patience).await {
-        Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => {
-            shared.lock_terms.happened(locks.txn());
-            Ok(revision)
-        }
-        // The primary has given the transaction up, so it will never be committed, and others need not wait for the outcome.
-        Ok(region_response::Result::Decide(_)) => {
-            locks.give_up().await;
-            Err(Failed::Again("over"))
-        }
-        Ok(other) => Err(unexpected(other).into()),
-        Err(NoAnswer::Failed(status)) => Err(status.into()),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => Err(too_large().into()),
-    }
+pub async fn decide(shared: &Shared, locks: Locks, shares: Vec<Share>, patience: Patience) -> Result<i64, Failed> {
+    let txn = locks.txn();
+    let revision = locks.decide(shares, patience).await.map_err(|why| match why {
+        NotDecided::Over => Failed::Again("over"),
+        NotDecided::TooLarge => too_large().into(),
+        NotDecided::Answer(other) => unexpected(other).into(),
+        NotDecided::Unknown(status) => status.into(),
+    })?;
+    shared.lock_terms.happened(txn);
+    Ok(revision)
 }
 
 /// Divides the changes, whose indexes are their sub-revisions, into the shares of the locks.

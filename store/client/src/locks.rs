@@ -13,8 +13,10 @@
 //! 4. If many transactions want the same keys, step 1 only gets in the way of the one that has the primary. So it is skipped for a while.
 //! 5. If a region must learn of a lease first, or says that the transaction would change nothing, release everything and tell the caller,
 //!    which deals with that and starts again.
+//! 6. A region does not let a transaction with other locks wait for something that may last. Then release everything, wait for that
+//!    region's keys alone, and tell the caller to start again.
 //!
-//! Meanwhile, the primary gets signs of life. What happens under the locks is up to the caller.
+//! Meanwhile, the primary gets signs of life. The caller finds out what changes under the locks, and ends with [`Locks::decide`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +26,8 @@ use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
-    HoldRequest, LockRange, LockRead, LockRequest, LockResponse, LockToken, LockedData, OutcomeRequest, ReleaseRequest,
-    TxnId, outcome_response, region_request, region_response,
+    DecideRequest, DecideResponse, HoldRequest, LockRange, LockRead, LockRequest, LockResponse, LockToken, LockedData,
+    OutcomeRequest, ReleaseRequest, Share, TxnId, outcome_response, region_request, region_response,
 };
 use braid_proto::world;
 use bytes::Bytes;
@@ -104,16 +106,30 @@ pub enum NotLocked {
     Failed(Status),
 }
 
-/// The locks of one attempt. Dropping this releases them, unless the transaction was decided.
+/// Why a decision was not confirmed.
+#[derive(Debug)]
+pub enum NotDecided {
+    /// The primary has aborted the transaction. It never happens, and its locks are released.
+    Over,
+    /// It changes more than a region accepts. Likewise.
+    TooLarge,
+    /// The primary has returned an error, or the wrong kind of answer.
+    Answer(region_response::Result),
+    /// The primary has not answered. The transaction may have happened.
+    Unknown(Status),
+}
+
+/// The locks of one attempt. Dropping this releases them.
 pub struct Locks {
     regions: Arc<RegionClient>,
     txn: TxnId,
     /// Before the first lock was requested.
     begun: Moment,
     primary: Bytes,
-    /// A key in each region where a lock may be held or waited for.
+    /// A key in each region where a lock may be held or waited for, and may be released from here.
     asked: Vec<Bytes>,
-    decided: bool,
+    /// The primary's lock, while it is unknown whether the primary has got the decision.
+    in_doubt: Option<LockToken>,
     holding: Option<JoinHandle<()>>,
 }
 
@@ -171,7 +187,7 @@ impl Locks {
             begun: Moment::now(),
             primary: parts[0].key().clone(),
             asked: Vec::new(),
-            decided: false,
+            in_doubt: None,
             holding: None,
         }
     }
@@ -179,11 +195,6 @@ impl Locks {
     /// The transaction's id.
     pub fn txn(&self) -> TxnId {
         self.txn
-    }
-
-    /// The primary's key.
-    pub fn primary(&self) -> &Bytes {
-        &self.primary
     }
 
     /// Whether the primary has not aborted the transaction, so that nothing under the locks has changed since they were granted. It does
@@ -205,21 +216,42 @@ impl Locks {
         }
     }
 
-    /// A decision is about to be sent. From now on, nothing is released from here.
-    pub fn decided(&mut self) {
-        self.decided = true;
+    /// Sends the decision to the primary, and returns the transaction's revision. There is a share for each lock, in key order.
+    ///
+    /// If there is no answer, or the future is dropped, the transaction may have happened, and its shares need their locks. So only the
+    /// primary's lock is released, which has no effect after a decision. Otherwise the keys would stay locked until the primary has missed
+    /// its signs of life.
+    ///
+    /// # Errors
+    /// See [`NotDecided`].
+    pub async fn decide(mut self, shares: Vec<Share>, patience: Patience) -> Result<i64, NotDecided> {
+        let asked = std::mem::take(&mut self.asked);
+        self.in_doubt = only_lock_of_primary(&shares);
+        let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares });
+        let ask = Ask { anchor: &self.primary, within: |_: &_| true, op: &op };
+        let why = match self.regions.ask(ask, patience).await {
+            Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => {
+                self.in_doubt = None;
+                return Ok(revision);
+            }
+            Ok(region_response::Result::Decide(_)) => NotDecided::Over,
+            Err(NoAnswer::Spread | NoAnswer::TooLarge) => NotDecided::TooLarge,
+            Ok(other) => return Err(NotDecided::Answer(other)),
+            Err(NoAnswer::Failed(status)) => return Err(NotDecided::Unknown(status)),
+        };
+        (self.asked, self.in_doubt) = (asked, None);
+        self.give_up().await;
+        Err(why)
     }
 
     /// Releases everything, and waits until that is done.
     pub async fn release(mut self, patience: Patience) {
-        self.decided = true;
         release(Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.asked), patience).await;
     }
 
     /// Releases everything. When this returns, the requests to all regions have been sent, so later ones arrive after them. It does not
     /// wait for the answers.
     pub async fn give_up(mut self) {
-        self.decided = true;
         let (txn, asked) = (self.txn, std::mem::take(&mut self.asked));
         if asked.is_empty() {
             return;
@@ -302,7 +334,12 @@ impl Drop for Locks {
         if let Some(holding) = self.holding.take() {
             holding.abort();
         }
-        if !self.decided && !self.asked.is_empty() {
+        if let Some(token) = self.in_doubt {
+            let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
+            let patience = Patience::within(RELEASE_PATIENCE);
+            tokio::spawn(async move { tell(&regions, txn, Some(token), &primary, patience).await });
+        }
+        if !self.asked.is_empty() {
             let (regions, txn, asked) = (Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.asked));
             tokio::spawn(release(regions, txn, asked, Patience::within(RELEASE_PATIENCE)));
         }
@@ -319,6 +356,12 @@ impl Part {
     fn lies_in(&self, range: &KeyRange) -> bool {
         self.ranges.iter().all(|lock| range.contains_range(&key_range(lock)))
     }
+}
+
+/// The primary's lock, unless its region has granted another one: a store of an older version would release that one with it.
+fn only_lock_of_primary(shares: &[Share]) -> Option<LockToken> {
+    let mut tokens = shares.iter().filter_map(|share| share.token);
+    tokens.next().filter(|primary| tokens.all(|other| other.region_id != primary.region_id))
 }
 
 /// Releases what `txn` has locked, or is about to lock, in the regions of `keys`.

@@ -17,7 +17,7 @@
 //!
 //! The leader of the record's region marks the lease's record before this and removes it afterwards. It also repeats everything until it is
 //! done. Every step can be repeated: from step 1 on, the set of keys only shrinks, and what has already happened is not found again. If the
-//! future is dropped, its locks are released, unless the decision was already sent.
+//! future is dropped, its locks are released, unless the primary already has the decision.
 //!
 //! A key is deleted only if it still has the lease when it is locked: between steps 1 and 2 others may have overwritten or deleted it. If
 //! no key is certainly left then, the regions are asked again: a decision that deletes nothing would leave a hole (rule R3), and the
@@ -29,13 +29,13 @@ use braid_proto::error;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
-    AttachedKeysRequest, AttachedKeysResponse, Change, DecideRequest, DecideResponse, DetachLeaseRequest,
-    DetachLeaseResponse, LockRange, LockRead, Share, Wipe, region_request, region_response,
+    AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, DetachLeaseResponse, LockRange, LockRead,
+    Share, Wipe, region_request, region_response,
 };
 use braid_proto::world;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::{Patience, lost_after};
-use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotLocked, Part};
+use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
 use braid_store_client::lost;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
@@ -219,7 +219,7 @@ impl Revocation<'_> {
             locks.release(self.patience).await;
             return Err(Failed::Again("nothing_left", error::TIMEOUT.into()));
         }
-        self.decide(locks, shares).await
+        Ok(locks.decide(shares, self.patience).await?)
     }
 
     /// Whether a locked range still has a key of the lease between its ends. Its region lists them again, now that nobody can change them.
@@ -281,27 +281,16 @@ impl Revocation<'_> {
             Err(NoAnswer::Failed(why)) => Err(Failed::Again("unanswered", why)),
         }
     }
+}
 
-    /// Sends the decision to the primary. From then on the primary is responsible for it, even if its answer is lost.
-    async fn decide(&self, mut locks: Locks, shares: Vec<Share>) -> Result<i64, Failed> {
-        let primary = locks.primary().clone();
-        let op = region_request::Op::Decide(DecideRequest { txn: Some(locks.txn()), shares });
-        let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-        locks.decided();
-        match self.cluster.ask(ask, self.patience).await {
-            Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => Ok(revision),
-            // The primary has aborted the transaction, so it never happens, and the locks can be released at once.
-            Ok(region_response::Result::Decide(_)) => {
-                locks.release(self.patience).await;
-                Err(Failed::Again("over", error::TIMEOUT.into()))
-            }
-            Ok(other) => Err(Failed::With(unexpected(other))),
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
-                locks.release(self.patience).await;
-                Err(Failed::TooLarge)
-            }
+impl From<NotDecided> for Failed {
+    fn from(why: NotDecided) -> Self {
+        match why {
+            NotDecided::Over => Self::Again("over", error::TIMEOUT.into()),
+            NotDecided::TooLarge => Self::TooLarge,
+            NotDecided::Answer(answer) => Self::With(unexpected(answer)),
             // If it happens after all, the next attempt finds the keys deleted, or still locked until they are.
-            Err(NoAnswer::Failed(why)) => Err(Failed::Again("unknown", why)),
+            NotDecided::Unknown(why) => Self::Again("unknown", why),
         }
     }
 }

@@ -10,12 +10,9 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
-use braid_proto::pb::{
-    Change, DecideRequest, DecideResponse, LockRange, LockRead, ReadRequest, Share, region_request, region_response,
-};
+use braid_proto::pb::{Change, LockRange, LockRead, ReadRequest, Share, region_request, region_response};
 use braid_store_client::deadline::Patience;
-use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotLocked, Part};
-use braid_store_client::regions::Ask;
+use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -242,7 +239,7 @@ async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i6
             }
         }
     }
-    let (mut locks, taken) = match Locks::take(&world.client, terms, &parts, patience).await {
+    let (locks, taken) = match Locks::take(&world.client, terms, &parts, patience).await {
         Ok(taken) => taken,
         Err(NotLocked::Again(_)) => {
             sleep(LOOK).await;
@@ -260,21 +257,10 @@ async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i6
         log.lock().tried.insert((key.to_owned(), value.clone()));
     }
     let shares = shares(&taken, &value);
-    let op = region_request::Op::Decide(DecideRequest { txn: Some(locks.txn()), shares });
-    let primary = locks.primary().clone();
-    let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-    locks.decided();
-    match world.client.ask(ask, patience).await {
-        Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => {
-            Some((world.sequencer.uses(revision), value))
-        }
-        Ok(region_response::Result::Decide(_)) => {
-            locks.release(patience).await;
-            None
-        }
-        // The transaction may have happened. Then its shares need the other locks.
-        Err(_) => None,
-        Ok(other) => panic!("{other:?}"),
+    match locks.decide(shares, patience).await {
+        Ok(revision) => Some((world.sequencer.uses(revision), value)),
+        Err(NotDecided::Over | NotDecided::Unknown(_)) => None,
+        Err(other) => panic!("{other:?}"),
     }
 }
 

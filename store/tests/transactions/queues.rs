@@ -7,13 +7,10 @@ use std::time::Duration;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
-use braid_proto::pb::{
-    Change, DecideRequest, DecideResponse, LockRange, LockRead, Share, region_request, region_response,
-};
+use braid_proto::pb::{Change, LockRange, LockRead, Share};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
-use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotLocked, Part};
-use braid_store_client::regions::Ask;
+use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
 use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -57,7 +54,7 @@ impl Process {
 
     /// Raises the value of every key. `None`: that certainly did not happen, or the outcome is unknown.
     async fn raise(&self, name: &str) -> Option<i64> {
-        let (mut locks, taken) = match self.lock(name).await {
+        let (locks, taken) = match self.lock(name).await {
             Ok(taken) => taken,
             // A leader is gone, or there is another one.
             Err(NotLocked::Again(_) | NotLocked::Failed(_)) => return None,
@@ -80,20 +77,10 @@ impl Process {
             wipes: Vec::new(),
         };
         let shares = (0..).zip(taken.iter().zip(&found)).map(share).collect();
-        let op = region_request::Op::Decide(DecideRequest { txn: Some(locks.txn()), shares });
-        let primary = locks.primary().clone();
-        let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-        locks.decided();
-        match self.way.ask(ask, Patience::within(PATIENCE)).await {
-            Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => {
-                Some(self.world.sequencer.uses(revision))
-            }
-            Ok(region_response::Result::Decide(_)) => {
-                locks.give_up().await;
-                None
-            }
-            Err(_) => None,
-            Ok(other) => panic!("{other:?}"),
+        match locks.decide(shares, Patience::within(PATIENCE)).await {
+            Ok(revision) => Some(self.world.sequencer.uses(revision)),
+            Err(NotDecided::Over | NotDecided::Unknown(_)) => None,
+            Err(other) => panic!("{other:?}"),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Follows the steps in the documentation of the parent module, for one transaction.
 
+use std::slice;
 use std::sync::Arc;
 
 use braid_proto::pb::TxnId;
@@ -153,11 +154,25 @@ impl<'a> Taking<'a> {
             }
             // An earlier copy of the request may have arrived after all, and its lock may be in the way.
             LockAnswer::Conflict | LockAnswer::Taken { .. } => {
-                return Err(self.given_up(NotLocked::Again("conflict")).await);
+                let why = self.given_up(NotLocked::Again("conflict")).await;
+                if at > 0 {
+                    Box::pin(self.wait_alone(part)).await?;
+                }
+                return Err(why);
             }
         };
         self.locks.asked.pop();
         Err(self.given_up(why).await)
+    }
+
+    /// Waits until the keys of `part` are free, without holding any lock meanwhile.
+    async fn wait_alone(&self, part: &Part) -> Result<(), NotLocked> {
+        let part = Part { reads: Vec::new(), attaches: Vec::new(), compares: Vec::new(), ..part.clone() };
+        let mut alone = Locks::new(self.regions, slice::from_ref(&part));
+        alone.asked.push(part.key().clone());
+        alone.ask(&part, How::Wait, self.patience).await?;
+        alone.give_up().await;
+        Ok(())
     }
 
     /// Releases everything, and starts again under another id.

@@ -30,6 +30,8 @@ struct Script {
     elections: u64,
     /// The next answers to lock requests, whichever region gets them.
     lines: VecDeque<Line>,
+    /// The answer to a decision; `None`: there is none.
+    decision: Option<DecideResponse>,
     asked: Vec<String>,
     txns: Vec<TxnId>,
 }
@@ -71,6 +73,10 @@ impl RegionService for Store {
                 script.asked.push(format!("r{region} release{one}"));
                 region_response::Result::Release(ReleaseResponse {})
             }
+            region_request::Op::Decide(_) => {
+                let Some(decision) = script.decision else { return Box::pin(std::future::pending()) };
+                region_response::Result::Decide(decision)
+            }
             region_request::Op::Outcome(_) => {
                 script.asked.push(format!("r{region} outcome"));
                 region_response::Result::Outcome(OutcomeResponse::default())
@@ -111,17 +117,18 @@ impl World {
     }
 
     async fn take_parts(&self, parts: &[Part]) -> Result<(Locks, Vec<GrantedLock>), NotLocked> {
-        Locks::take(&self.regions, &self.terms, parts, Patience::within(Duration::from_secs(5))).await
+        Locks::take(&self.regions, &self.terms, parts, patience()).await
     }
 
     /// Locks all three regions, and returns what they were asked.
     async fn take_all(&self, lines: impl IntoIterator<Item = Line>) -> Vec<String> {
         self.store.0.lock().lines.extend(lines);
-        let (mut locks, taken) =
+        let (locks, taken) =
             self.take_parts(&[part(1, "a", &[]), part(2, "n", &[]), part(3, "u", &[])]).await.expect("locked");
         assert_eq!(taken.iter().map(|lock| lock.token.region_id).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!(self.store.0.lock().lines.len(), 0, "the whole script was used");
-        locks.decided();
+        self.store.0.lock().decision = Some(DecideResponse { over: false, revision: 9 });
+        assert_eq!(locks.decide(shares(&taken), patience()).await.expect("decided"), 9);
         self.asked()
     }
 
@@ -143,6 +150,15 @@ fn part(region: u64, key: &'static str, leases: &[i64]) -> Part {
     let ranges = vec![LockRange { start, end, exclusive: true }];
     let (reads, attaches, compares) = (Vec::new(), leases.to_vec(), Vec::new());
     Part { region: RegionId(region), ranges, reads, puts: true, attaches, compares }
+}
+
+fn patience() -> Patience {
+    Patience::within(Duration::from_secs(5))
+}
+
+/// Shares that change nothing.
+fn shares(taken: &[GrantedLock]) -> Vec<Share> {
+    taken.iter().map(|lock| Share { key: lock.key.clone(), token: Some(lock.token), ..Share::default() }).collect()
 }
 
 /// Another client's transaction.
@@ -291,9 +307,43 @@ async fn the_primary_is_asked_about_locks_only_if_they_may_be_gone() {
         }
         let (locks, _) = world.take().await.expect("both are locked");
         world.asked();
-        let stand = locks.stand(&world.terms, Patience::within(Duration::from_secs(5))).await.expect("answered");
+        let stand = locks.stand(&world.terms, patience()).await.expect("answered");
         let expected: &[&str] = if has_clocks { &[] } else { &["r1 outcome"] };
         assert_eq!(stand, has_clocks);
         assert_eq!(world.asked(), expected);
+    }
+}
+
+#[tokio::test]
+async fn keys_that_stay_locked_are_waited_for_without_other_locks() {
+    let world = World::new([Line::Locked, Line::Conflict, Line::Conflict, Line::Locked]);
+    assert!(matches!(world.take().await, Err(NotLocked::Again("conflict"))));
+    let with_others = ["r1 lock wait [7]", "r2 lock [7, 8]", "r2 lock wait [7, 8]", "r1 release", "r2 release"];
+    assert_eq!(world.asked(), [&with_others[..], &["r2 lock wait", "r2 release"]].concat());
+    let txns = world.store.0.lock().txns.clone();
+    assert_ne!(txns[2], txns[3], "a late release finds nothing");
+}
+
+#[tokio::test]
+async fn an_aborted_transaction_releases_everything() {
+    let world = World::new([]);
+    let (locks, taken) = world.take().await.expect("both are locked");
+    world.asked();
+    world.store.0.lock().decision = Some(DecideResponse { over: true, revision: 0 });
+    assert!(matches!(locks.decide(shares(&taken), patience()).await, Err(NotDecided::Over)));
+    assert_eq!(world.asked(), ["r1 release", "r2 release"]);
+}
+
+/// The decision may have arrived, so the other locks must stay. The second pair of locks is in one region.
+#[tokio::test]
+async fn a_decision_that_is_dropped_releases_only_the_primary() {
+    for (second, released) in [(part(2, "n", &[]), &["r1 release one"][..]), (part(1, "b", &[]), &[])] {
+        let world = World::new([]);
+        let (locks, taken) = world.take_parts(&[part(1, "a", &[]), second]).await.expect("both are locked");
+        world.asked();
+        assert!(futures::poll!(Box::pin(locks.decide(shares(&taken), patience()))).is_pending());
+        // A task releases it, and this runtime runs all others before it returns to the test.
+        tokio::task::yield_now().await;
+        assert_eq!(world.asked(), released);
     }
 }

@@ -34,7 +34,7 @@ mod wiping;
 pub use deciding::fill_row;
 pub use denied::Denied;
 pub use lock::Lock;
-pub use locks::{ASK_TICKS, LOCKS_MAX, LockTable, SILENT_TICKS_MAX};
+pub use locks::{ASK_TICKS, LOCKS_MAX, LockTable, OVERDUE_TICKS, SILENT_TICKS_MAX};
 use taking::{MayLock, wanted};
 #[cfg(test)]
 pub use wiping::WIPE_KEYS;
@@ -244,6 +244,9 @@ impl<R, W> Reign<R, W> {
                 let (txn, primary) = (lock.row.txn.unwrap_or_default(), lock.row.primary.clone());
                 effects.push(Effect::Ask { token: lock.token(), txn, primary });
             }
+        }
+        if self.locks.any(|lock| lock.age == OVERDUE_TICKS && lock.is_overdue()) {
+            self.queue.unpark();
         }
         self.schedule_steps();
         if self.locks.any(|lock| lock.is_over() || lock.is_done()) {

@@ -14,7 +14,7 @@ use braid_proto::pb::{LockRange, LockToken, StoredLock, Wipe};
 use braid_proto::world;
 use bytes::Bytes;
 
-use super::locks::SILENT_TICKS_MAX;
+use super::locks::{OVERDUE_TICKS, SILENT_TICKS_MAX};
 
 /// The maximum number of ticks until a step is repeated that could not read the data.
 const PUT_OFF_TICKS_MAX: u32 = 120;
@@ -110,6 +110,11 @@ impl Lock {
     /// Whether its transaction may still be aborted.
     pub fn is_undecided(&self) -> bool {
         self.row.revision == 0 && self.ended.is_none() && self.next.is_none()
+    }
+
+    /// Whether it has been undecided for so long that it may remain.
+    pub fn is_overdue(&self) -> bool {
+        self.is_undecided() && self.age >= OVERDUE_TICKS
     }
 
     /// Whether its transaction is over without a decision. Only the primary ends it by itself, if the coordinator is silent for too long

@@ -15,6 +15,8 @@ use super::wants::Wants;
 pub const SILENT_TICKS_MAX: u32 = 6;
 /// A participant asks the primary for the outcome of a transaction after this many ticks, and repeats the question in the same interval.
 pub const ASK_TICKS: u32 = 2;
+/// A lock that is still undecided after this many ticks is overdue. Its coordinator may be dead, or its primary lost.
+pub const OVERDUE_TICKS: u32 = 2 * ASK_TICKS;
 /// The maximum number of locks in one region. Beyond it, new ones are refused as busy.
 pub const LOCKS_MAX: usize = 4_096;
 /// So many of the oldest locks are compared with a request directly. Often there are no more, or one of them is in the way.
@@ -120,6 +122,11 @@ impl LockTable {
     /// Whether `passes` is true for all locks that block work on `spans` (true: writes).
     pub fn hinder_only(&self, spans: &[(KeyRange, bool)], passes: impl Fn(&Lock) -> bool) -> bool {
         self.met_by(spans).filter(|lock| lock.blocks()).all(passes)
+    }
+
+    /// Whether work on `spans` (true: writes) has to wait for a lock that may never end.
+    pub fn stall(&self, spans: &[(KeyRange, bool)]) -> bool {
+        !self.hinder_only(spans, |lock| !lock.is_overdue())
     }
 
     /// Whether a transaction may still attach `lease` to keys here.

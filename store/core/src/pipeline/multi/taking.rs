@@ -4,6 +4,9 @@
 //! There are two kinds of lock requests. Some wait, in order of arrival, and are evaluated again when a lock ends. The others are answered
 //! at once, with one exception: they also wait if everything in their way belongs to transactions that have happened. Such locks end
 //! without any further action, so waiting for them cannot cause a deadlock, no matter which other locks the waiting transaction holds.
+//!
+//! An overdue lock may remain as long as its primary is lost, and must delay only those that need its keys. So only the first lock of a
+//! transaction waits for it, and a request that waits for it delays no other.
 
 use std::cell::LazyCell;
 use std::ops::ControlFlow;
@@ -60,6 +63,8 @@ impl<R, W> Evaluator<'_, R, W> {
         let (locks, is_open) = (&self.reign.locks, self.reign.barrier.is_none());
         let decided =
             |lock: &Lock| lock.known.is_some() || lock.row.txn.is_some_and(|txn| request.decided.contains(&txn));
+        let has_overdue = LazyCell::new(|| locks.any(Lock::is_overdue));
+        let is_stalled = |accesses: &[(KeyRange, bool)]| *has_overdue && locks.stall(accesses);
         let wants = LazyCell::new(|| Wants::of(wanted));
         // A request that waits for the barrier is overtaken: the barrier may be waiting for this transaction.
         let is_kept_out = |parked: &Parked<R>| match &parked.queued.work {
@@ -73,12 +78,16 @@ impl<R, W> Evaluator<'_, R, W> {
         let goes_on =
             LazyCell::new(|| locks.any(|lock| lock.stands() && lock.row.txn == request.txn && is_lower(lock)));
         // Otherwise, requests that wait for a lock must not be overtaken, because this one could keep them waiting forever.
-        let is_before = |parked: &&Parked<R>| wants.meet(&parked.accesses) && !*goes_on && !is_kept_out(parked);
+        let is_before = |parked: &&Parked<R>| {
+            wants.meet(&parked.accesses) && !*goes_on && !is_kept_out(parked) && !is_stalled(&parked.accesses)
+        };
         let mut waiters = self.reign.queue.parked().filter(is_before).peekable();
         let clear = is_open && !locks.hinder(wanted) && waiters.peek().is_none();
         match clear {
             true if self.comes_too_late(request) => MayLock::Not,
             true => MayLock::Now,
+            false if request.wait && first == Some(&request.primary) => MayLock::Later,
+            false if is_stalled(wanted) => MayLock::Not,
             false if request.wait => MayLock::Later,
             // The transaction may hold locks that others wait for, so waiting for these others could cause a deadlock. It waits neither for
             // an undecided lock, nor behind a request that is about to get one.

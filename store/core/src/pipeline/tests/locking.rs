@@ -15,6 +15,7 @@ use crate::placeholder::OWN;
 mod barriers;
 mod bounds;
 mod ends;
+mod overdue;
 mod stalls;
 mod waiting;
 
