@@ -297,6 +297,11 @@ impl Store {
         self.regions.all().iter().map(|region| region.data().locks().len()).sum()
     }
 
+    /// Whether the store `other` has answered this one just now.
+    pub fn hears(&self, other: StoreId) -> bool {
+        self.host.hears(other.0)
+    }
+
     /// Stops the store: hands over its leaders, ends the heartbeats, writes logs and data, and joins the threads.
     pub async fn shutdown(self) {
         self.orders.hand_over_all(HAND_OVER).await;

@@ -381,6 +381,22 @@ async fn a_merge_that_cannot_happen_freezes_nobody() {
     assert_eq!(merge(&cluster, 'u', 'n').await.id, 2);
 }
 
+/// Its peers do not count as down yet.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_has_just_fallen_silent_prevents_a_freeze() {
+    let mut cluster = Cluster::start().await;
+    let world = Arc::clone(&cluster.world);
+    cluster.kill(3).await;
+    cluster.is_unheard(3).await;
+    let before = world.leader(&anchor('n')).await.0.epoch;
+    let refused = cluster.order_merge('n', 'a').await.refusal.and_then(|refusal| refusal.reason);
+    let Some(refusal::Reason::Busy(busy)) = refused else { panic!("{refused:?}") };
+    assert_eq!(busy.what, "s3 has a peer of r2, and does not answer");
+    assert_eq!(world.leader(&anchor('n')).await.0.epoch, before, "it was not frozen");
+    cluster.heal().await;
+    assert_eq!(merge(&cluster, 'n', 'a').await.id, 1);
+}
+
 /// A transaction is over. Its primary was in the source, and the target has not heard of the outcome: only the frozen region can tell.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_target_learns_from_the_frozen_source_what_became_of_a_transaction() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use braid_host::ChangeRefused;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{MergeRegionRequest, MergeRegionResponse, Region};
+use braid_proto::pb::{MergeRegionRequest, MergeRegionResponse, Refusal, Region};
 use braid_store_core::pipeline::{Until, busy, unknown};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -57,11 +57,8 @@ impl Orders {
         if let Some(wrong) = wrong {
             return failed(wrong);
         }
-        // A peer counts as down only after seconds in one term, and every split begins new ones. Each replica has to confirm the freeze.
-        let mut others =
-            current.peers.iter().map(|peer| StoreId(peer.store_id)).filter(|store| *store != self.store_id);
-        if let Some(silent) = others.find(|store| !self.host.hears(store.0)) {
-            return refused(busy(&format!("{silent} has a peer of {}, and does not answer", region.id())));
+        if let Some(silent) = self.silent_store(&current) {
+            return refused(silent);
         }
         let undrained = |why| match why {
             Undrained::Refused(refusal) => refused(refusal),
@@ -74,6 +71,10 @@ impl Orders {
             Ok(drained) => drained,
             Err(why) => return undrained(why),
         };
+        if let Some(silent) = self.silent_store(&current) {
+            region.release(barrier);
+            return refused(silent);
+        }
         let (sender, receiver) = oneshot::channel();
         region.handle().propose_freeze(term, target.clone(), Box::new(move |ended| _ = sender.send(ended)));
         match region.outcome(barrier, receiver, PATIENCE).await {
@@ -85,6 +86,14 @@ impl Orders {
             Some(Err(ChangeRefused::Invalid(why))) => failed(why),
             Some(Err(ChangeRefused::Unknown)) | None => refused(unknown("the merge was begun, and may still happen")),
         }
+    }
+
+    /// The refusal if a store of `region` does not answer just now. It could not confirm the freeze, and nobody would serve the keys until
+    /// the merge is cancelled. Its peer counts as down only after seconds in one term, and every split begins new terms.
+    fn silent_store(&self, region: &Region) -> Option<Refusal> {
+        let mut stores = region.peers.iter().map(|peer| StoreId(peer.store_id));
+        let silent = stores.find(|store| *store != self.store_id && !self.host.hears(store.0))?;
+        Some(busy(&format!("{silent} has a peer of {}, and does not answer", region.region_id())))
     }
 
     /// Waits for the outcome for a region that is frozen to be merged into `target`.

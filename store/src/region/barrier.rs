@@ -157,7 +157,7 @@ impl RegionPeer {
     }
 
     /// Ends a barrier.
-    fn release(&self, barrier: BarrierId) {
+    pub fn release(&self, barrier: BarrierId) {
         self.with(|pipeline, _| pipeline.end_barrier(barrier));
     }
 

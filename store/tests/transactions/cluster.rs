@@ -207,7 +207,22 @@ impl Cluster {
     }
 
     /// Merges the region of `source` into that of `target`, as if placement had ordered it. Nobody is told about the result.
+    /// The order is repeated while it is refused for a silent store, as it is just after the stores have started.
     pub async fn merge(&self, source: char, target: char) -> MergeRegionResponse {
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            let answer = self.order_merge(source, target).await;
+            let reason = answer.refusal.as_ref().and_then(|refusal| refusal.reason.as_ref());
+            let is_early = matches!(reason, Some(refusal::Reason::Busy(busy)) if busy.what.contains("has a peer of"));
+            if !is_early || Instant::now() > deadline {
+                return answer;
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Gives that order once.
+    pub async fn order_merge(&self, source: char, target: char) -> MergeRegionResponse {
         let (into, _) = self.world.leader(&anchor(target)).await;
         let (route, leader) = self.world.leader(&anchor(source)).await;
         let target = Region {
@@ -218,16 +233,14 @@ impl Cluster {
             peers: into.peers.clone(),
         };
         let request = MergeRegionRequest { region_id: route.region.0, epoch: Some(route.epoch), target: Some(target) };
-        // Stores that have just started begin no merge until they hear each other.
+        self.service(leader).merge_region(tonic::Request::new(request)).await.expect("an answer").into_inner()
+    }
+
+    /// Waits until the running stores have noticed that store `id` is silent.
+    pub async fn is_unheard(&self, id: u64) {
         let deadline = Instant::now() + DEADLINE;
-        loop {
-            let answer = self.service(leader).merge_region(tonic::Request::new(request.clone())).await;
-            let answer = answer.expect("an answer").into_inner();
-            let reason = answer.refusal.as_ref().and_then(|refusal| refusal.reason.as_ref());
-            let is_early = matches!(reason, Some(refusal::Reason::Busy(busy)) if busy.what.contains("has a peer of"));
-            if !is_early || Instant::now() > deadline {
-                return answer;
-            }
+        while self.stores.iter().flatten().any(|open| open.store.hears(StoreId(id))) {
+            assert!(Instant::now() < deadline, "store {id} is still heard");
             sleep(LOOK).await;
         }
     }
