@@ -226,7 +226,7 @@ impl Locks {
     /// See [`NotDecided`].
     pub async fn decide(mut self, shares: Vec<Share>, patience: Patience) -> Result<i64, NotDecided> {
         let asked = std::mem::take(&mut self.asked);
-        self.in_doubt = only_lock_of_primary(&shares);
+        self.in_doubt = self.only_lock_of_primary(&shares);
         let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares });
         let ask = Ask { anchor: &self.primary, within: |_: &_| true, op: &op };
         let why = match self.regions.ask(ask, patience).await {
@@ -242,6 +242,15 @@ impl Locks {
         (self.asked, self.in_doubt) = (asked, None);
         self.give_up().await;
         Err(why)
+    }
+
+    /// The primary's lock, unless its region may have another one: a store of an older version would release that one with it.
+    fn only_lock_of_primary(&self, shares: &[Share]) -> Option<LockToken> {
+        let (primary, route) = (shares.first()?.token?, self.regions.router.known(&self.primary)?);
+        let is_beside = |other: &Share| {
+            route.range.contains(&other.key) || other.token.is_some_and(|other| other.region_id == primary.region_id)
+        };
+        (!shares[1..].iter().any(is_beside)).then_some(primary)
     }
 
     /// Releases everything, and waits until that is done.
@@ -356,12 +365,6 @@ impl Part {
     fn lies_in(&self, range: &KeyRange) -> bool {
         self.ranges.iter().all(|lock| range.contains_range(&key_range(lock)))
     }
-}
-
-/// The primary's lock, unless its region has granted another one: a store of an older version would release that one with it.
-fn only_lock_of_primary(shares: &[Share]) -> Option<LockToken> {
-    let mut tokens = shares.iter().filter_map(|share| share.token);
-    tokens.next().filter(|primary| tokens.all(|other| other.region_id != primary.region_id))
 }
 
 /// Releases what `txn` has locked, or is about to lock, in the regions of `keys`.

@@ -2,7 +2,8 @@
 //!
 //! A request that may be repeated is sent to another store at once, and the first answer counts: if the silent store is only busy, it has
 //! already done most of the work. For a write, nobody knows whether it was executed, or will be when the store continues. So it waits until
-//! another store leads the region. Before that, nobody can tell that there will be no answer in time.
+//! another store leads the region. Before that, nobody can tell that there will be no answer in time. A request for a lock also ends when
+//! the region counts as lost: its transaction has other locks, and can start again.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use tokio::time::sleep;
 
 use super::{Ask, NoAnswer, RegionClient, refusal_for, result_of, unknown_store};
 use crate::deadline::Patience;
+use crate::lost;
 use crate::retry::Kind;
 use crate::route::Route;
 use crate::stores::{Answering, Word};
@@ -89,36 +91,45 @@ impl RegionClient {
                 *in_hand = Some(InHand { store, answer: Box::pin(rest.by(patience.deadline)) });
                 Ok(silence())
             }
-            Some(Word::Silence(rest)) => Box::pin(self.outlast(rest, question.key, store, patience)).await,
+            Some(Word::Silence(rest)) => Box::pin(self.outlast(rest, question, store, patience)).await,
             None => result_of(None),
         }
     }
 
-    /// `silent` has fallen silent before it has answered a write. Waits for the answer until another store leads the region of `key`.
+    /// `silent` has fallen silent before it has answered a write. Waits for the answer until another store leads the region.
     async fn outlast(
         &self,
         answering: Answering,
-        key: &[u8],
+        question: Question<'_>,
         silent: StoreId,
         patience: Patience,
     ) -> Result<region_response::Result, NoAnswer> {
         tokio::select! {
             biased;
             answer = answering.by(patience.deadline) => result_of(answer),
-            () = self.succession(key, silent, patience) => Ok(silence()),
+            ended = self.succession(question, silent, patience) => ended.map(|()| silence()),
         }
     }
 
-    /// Returns when a store other than `silent` has answered as the leader of the region of `key`.
-    fn succession<'a>(&'a self, key: &'a [u8], silent: StoreId, patience: Patience) -> BoxFuture<'a, ()> {
+    /// Returns when a store other than `silent` has answered as the leader of the region.
+    fn succession<'a>(
+        &'a self,
+        question: Question<'a>,
+        silent: StoreId,
+        patience: Patience,
+    ) -> BoxFuture<'a, Result<(), NoAnswer>> {
+        let (key, is_lock) = (question.key, matches!(question.op, region_request::Op::Lock(_)));
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
         Box::pin(async move {
             loop {
                 let ask = Ask { anchor: key, within: |_: &_| true, op: &op };
-                let led = self.ask(ask, patience).await.is_ok();
+                let led = match self.ask(ask, patience).await {
+                    Err(NoAnswer::Failed(why)) if is_lock && lost::is(&why) => return Err(NoAnswer::Failed(why)),
+                    answer => answer.is_ok(),
+                };
                 let leader = self.router.known(key).and_then(|route| route.leader());
                 if led && leader.is_some_and(|leader| leader != silent) {
-                    return;
+                    return Ok(());
                 }
                 // The silent store has recovered and still leads, so its answer is on its way.
                 sleep(LOOK).await;

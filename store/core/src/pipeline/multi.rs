@@ -121,6 +121,9 @@ impl<R, W> Pipeline<R, W> {
     pub fn on_outcome(&mut self, token: LockToken, outcome: TxnOutcome, read_at: i64) {
         let Some(reign) = self.state.reign_mut() else { return };
         let Some(lock) = reign.locks.get_mut(token) else { return };
+        if !lock.is_record() {
+            lock.silent = 0;
+        }
         match outcome {
             TxnOutcome::Over if lock.is_undecided() => {
                 lock.over = true;
@@ -245,7 +248,7 @@ impl<R, W> Reign<R, W> {
                 effects.push(Effect::Ask { token: lock.token(), txn, primary });
             }
         }
-        if self.locks.any(|lock| lock.age == OVERDUE_TICKS && lock.is_overdue()) {
+        if self.locks.any(|lock| lock.silent == OVERDUE_TICKS && lock.is_overdue()) {
             self.queue.unpark();
         }
         self.schedule_steps();

@@ -10,9 +10,9 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::region_store_server::{RegionStore, RegionStoreServer};
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, FrontierResponse,
-    MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Region, RegionEpoch, RegionRequest, RegionResponse,
-    RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse, Store, TaggedRequest, TaggedResponse,
-    TransferLeaderRequest, TransferLeaderResponse,
+    LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Region, RegionEpoch, RegionRequest,
+    RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse, Store, TaggedRequest,
+    TaggedResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use futures::StreamExt as _;
@@ -197,4 +197,16 @@ async fn the_first_answer_of_a_store_that_was_busy_counts() {
     let (answer, ()) = tokio::join!(read, speaks);
     assert!(matches!(answer, Ok(region_response::Result::Frontier(_))), "{answer:?}");
     assert_eq!(busy.asked.load(Ordering::SeqCst), 1, "it is asked once");
+}
+
+/// Its transaction would keep its other locks until there is another leader.
+#[tokio::test]
+async fn a_lock_on_its_way_to_a_frozen_leader_is_given_up_with_the_region() {
+    let (regions, _) = led_by(&Frozen::default()).await;
+    let op = region_request::Op::Lock(LockRequest::default());
+    let patience = Patience { lost_after: Some(Duration::from_millis(200)), ..Patience::within(LONG) };
+    match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, patience).await {
+        Err(NoAnswer::Failed(status)) => assert!(lost::is(&status), "{status}"),
+        other => panic!("{other:?}"),
+    }
 }

@@ -11,10 +11,10 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{AttachedKeysResponse, Change, DetachLeaseResponse, region_response};
 use bytes::Bytes;
 
-use crate::eval::looks_at_once;
+use crate::eval::{LOOKS_MAX, looks_at_once};
 use crate::pipeline::answers::too_large;
 use crate::pipeline::evaluate::Evaluator;
-use crate::pipeline::multi::{is_wipe_full, wiped_at_once};
+use crate::pipeline::multi::{Lock, is_wipe_full, wiped_at_once};
 use crate::pipeline::queue::Queued;
 use crate::pipeline::unproposed::{Item, Numbering};
 use crate::placeholder::{BEFORE, OWN};
@@ -79,7 +79,13 @@ impl<R, W> Evaluator<'_, R, W> {
             return Ok(());
         }
         let found = AttachedKeysResponse { revision: BEFORE, ..listing.found };
-        if !close {
+        if close {
+            // The revocation then goes on without this region, as if it were lost, instead of waiting with all the others.
+            if let Some(accesses) = self.stalled(&found) {
+                self.reign.queue.park(head, accesses);
+                return Ok(());
+            }
+        } else {
             // A transaction that is decided elsewhere may have changed them.
             let spans = found.keys.iter().map(|key| KeyRange::single(key.clone())).collect();
             let Some(free) = self.park_if(head, id, spans, false) else { return Ok(()) };
@@ -88,6 +94,21 @@ impl<R, W> Evaluator<'_, R, W> {
         let rests_on = self.reign.overlay.newest_write();
         self.push_bound(head.to, region_response::Result::AttachedKeys(found), rests_on);
         Ok(())
+    }
+
+    /// What a revocation would lock to delete the `found` keys, if an overdue lock is in the way there.
+    fn stalled(&self, found: &AttachedKeysResponse) -> Option<Vec<(KeyRange, bool)>> {
+        let locks = &self.reign.locks;
+        if !locks.any(Lock::is_overdue) {
+            return None;
+        }
+        let accesses: Vec<_> = match found.keys.len() as i64 == found.count && found.keys.len() <= LOOKS_MAX {
+            true => found.keys.iter().map(|key| (KeyRange::single(key.clone()), true)).collect(),
+            false => {
+                vec![(KeyRange { start: found.first.clone(), end: KeyRange::single(found.last.clone()).end }, true)]
+            }
+        };
+        locks.stall(&accesses).then_some(accesses)
     }
 
     /// Deletes the keys that have the lease.
@@ -168,7 +189,9 @@ impl<R, W> Evaluator<'_, R, W> {
         if !is_hindered {
             return Some(head);
         }
-        self.reign.queue.park(head, accesses);
+        // It may wait for long, so it does not keep others from its keys. The end of such a lock wakes all parked work.
+        let is_stalled = attaching && locks.any(|lock| lock.is_overdue() && lock.row.attaches.contains(&id));
+        self.reign.queue.park(head, if is_stalled { Vec::new() } else { accesses });
         None
     }
 }

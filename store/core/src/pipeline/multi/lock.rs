@@ -44,7 +44,8 @@ pub struct Lock {
     pub to_carry: Vec<LockToken>,
     /// The number of ticks since the lock was created, or since this term began.
     pub age: u32,
-    /// The number of ticks since the last sign of life of the coordinator. If there was none, the same as `age`.
+    /// The number of ticks since the last sign of life: of the coordinator for a record, otherwise of the primary. If there was none, the
+    /// same as `age`.
     pub silent: u32,
     /// The keys that are locked, exclusively or shared. For a record, those that were locked until the transaction was decided.
     exclusive: KeySet,
@@ -112,9 +113,9 @@ impl Lock {
         self.row.revision == 0 && self.ended.is_none() && self.next.is_none()
     }
 
-    /// Whether it has been undecided for so long that it may remain.
+    /// Whether it may remain, because its primary does not answer.
     pub fn is_overdue(&self) -> bool {
-        self.is_undecided() && self.age >= OVERDUE_TICKS
+        self.is_undecided() && !self.is_record() && self.silent >= OVERDUE_TICKS
     }
 
     /// Whether its transaction is over without a decision. Only the primary ends it by itself, if the coordinator is silent for too long

@@ -15,7 +15,7 @@ use super::wants::Wants;
 pub const SILENT_TICKS_MAX: u32 = 6;
 /// A participant asks the primary for the outcome of a transaction after this many ticks, and repeats the question in the same interval.
 pub const ASK_TICKS: u32 = 2;
-/// A lock that is still undecided after this many ticks is overdue. Its coordinator may be dead, or its primary lost.
+/// A participant's lock is overdue if its primary has not answered for this many ticks.
 pub const OVERDUE_TICKS: u32 = 2 * ASK_TICKS;
 /// The maximum number of locks in one region. Beyond it, new ones are refused as busy.
 pub const LOCKS_MAX: usize = 4_096;

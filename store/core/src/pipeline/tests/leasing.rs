@@ -11,6 +11,7 @@ use crate::eval::LOOKS_MAX;
 use crate::pipeline::leases::{EXPIRING_MAX, Keep, TURN_KEYS, checkpoint_ms, extension_ms, lease_keys_at_once};
 use crate::pipeline::{LeaseWork, Registered, Until};
 
+mod overdue;
 mod unreadable;
 
 const SECOND: u64 = 1_000;

@@ -52,3 +52,17 @@ fn the_first_lock_of_a_transaction_waits_for_an_overdue_one_and_delays_nobody() 
     script.settle();
     assert!(script.lock_answer(2).expect("answered").token.is_some());
 }
+
+/// A transaction may take long. Those behind it keep their places.
+#[test]
+fn a_lock_whose_primary_answers_is_not_overdue() {
+    let (mut script, token) = with_lock();
+    script.work(2, lock(OTHER, "a", &["k"], true));
+    for _ in 0..3 * OVERDUE_TICKS {
+        script.tick();
+        script.pipeline.on_outcome(token, TxnOutcome::Later, 0);
+    }
+    script.work(3, Work::GiveBack(token));
+    script.settle();
+    assert!(script.lock_answer(2).expect("answered").token.is_some());
+}
