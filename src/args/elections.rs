@@ -12,6 +12,8 @@ use super::etcd::Remark;
 const TIMEOUT_MAX: Duration = Duration::from_secs(50);
 /// The longest heartbeat interval: five of them fit into the longest timeout.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
+/// The longest round trip in milliseconds over which the leader of placement keeps its lease.
+const ROUND_TRIP_MAX_MS: u64 = 450;
 
 /// When servers replace a leader that they do not hear.
 #[derive(Args, Clone, Copy, Debug)]
@@ -36,7 +38,7 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 
 impl ElectionArgs {
     /// The meaning of both flags together, and a message if other times are used than the given ones. etcd does not start with some of
-    /// those, but earlier versions of braid did, whatever was given.
+    /// those, but earlier versions of braid did, whatever was given. Otherwise there is a warning if the servers seem too far apart.
     pub fn read(self) -> (Elections, Option<Remark>) {
         let given = [self.heartbeat_interval, self.election_timeout];
         let [heartbeat, timeout] = given.map(Duration::from_millis);
@@ -48,7 +50,13 @@ impl ElectionArgs {
                  least five heartbeat intervals, and at most 50000; the interval must be at least 100"
             ))
         };
-        (used, (given != [heartbeat, timeout]).then(remark))
+        let far = || {
+            Remark::warning(format!(
+                "--heartbeat-interval={heartbeat} suggests very distant servers. braid answers no requests unless a majority of placement's \
+                 members is within a round trip of {ROUND_TRIP_MAX_MS} ms"
+            ))
+        };
+        (used, (given != [heartbeat, timeout]).then(remark).or_else(|| (heartbeat > ROUND_TRIP_MAX_MS).then(far)))
     }
 }
 
@@ -70,6 +78,14 @@ mod tests {
         assert_eq!(read(""), ([100, 1_000], None));
         assert_eq!(read("--heartbeat-interval=100 --election-timeout=1000"), ([100, 1_000], None));
         assert_eq!(read("--heartbeat-interval=250 --election-timeout=50000"), ([250, 50_000], None));
+    }
+
+    #[test]
+    fn an_interval_for_a_longer_round_trip_than_leases_allow_gets_a_warning() {
+        assert_eq!(read("--heartbeat-interval=450 --election-timeout=4500"), ([450, 4_500], None));
+        let (times, remark) = read("--heartbeat-interval=600 --election-timeout=6000");
+        assert_eq!(times, [600, 6_000]);
+        assert!(remark.is_some_and(|remark| remark.warns && remark.text.contains("round trip of 450 ms")));
     }
 
     #[test]
