@@ -39,9 +39,12 @@ enum Deed {
     AddMember,
     Compact,
     RemoveStore,
+    RemoveMember,
+    Transfer,
+    Scatter,
 }
 
-const DEEDS: [Deed; 10] = [
+const DEEDS: [Deed; 13] = [
     Deed::Create,
     Deed::CreateFull,
     Deed::Prune,
@@ -52,6 +55,9 @@ const DEEDS: [Deed; 10] = [
     Deed::AddMember,
     Deed::Compact,
     Deed::RemoveStore,
+    Deed::RemoveMember,
+    Deed::Transfer,
+    Deed::Scatter,
 ];
 
 /// A command, and what is true once it has succeeded.
@@ -106,6 +112,34 @@ impl Office {
         command
     }
 
+    fn member(&self, args: &[&str]) -> Command {
+        let mut command = self.etcdctl.command();
+        command.arg("member").args(args);
+        command
+    }
+
+    /// The members that were added and have not started: their ids, and their lines of the list.
+    fn unstarted(&self) -> Vec<(String, String)> {
+        let lines = self.etcdctl.lines(&["member", "list"]).into_iter().filter(|line| line.contains("unstarted"));
+        lines.map(|line| (line.split(',').next().expect("an id").to_owned(), line)).collect()
+    }
+
+    fn region_at(&self, key: &str) -> Value {
+        self.cluster.admin(&["region", "at-key", key])["region"].clone()
+    }
+
+    /// Makes a region that no other order names. Returns its first key.
+    fn own_region(&self, number: u64) -> String {
+        let [start, end] = ["a", "z"].map(|letter| format!("own/{number:03}/{letter}"));
+        for key in [&start, &end] {
+            wait_for(&format!("a split at {key}"), || {
+                self.cluster.admin_output(&["region", "split", key]);
+                (self.region_at(key)["start"]["key"] == key.as_str()).then_some(())
+            });
+        }
+        start
+    }
+
     /// The newest revision.
     fn now(&self) -> i64 {
         self.etcdctl.json(&["get", "nothing"])["header"]["revision"].as_i64().expect("a revision")
@@ -151,19 +185,14 @@ impl Office {
             Deed::RemoveStore => self.remove_store(number),
             Deed::AddMember => {
                 let (name, url) = (format!("new-{number}"), free_url());
-                let command = {
-                    let name = name.clone();
-                    move || {
-                        let mut command = self.etcdctl.command();
-                        command.args(["member", "add", &name, &format!("--peer-urls={url}")]);
-                        command
-                    }
-                };
-                // One that has not started has no name yet.
-                let is_true =
-                    move || self.etcdctl.lines(&["member", "list"]).iter().any(|line| line.contains("unstarted"));
+                let flag = format!("--peer-urls={url}");
+                let command = move || self.member(&["add", &name, &flag]);
+                let is_true = move || self.unstarted().iter().any(|(_, line)| line.contains(&url));
                 Order { deed, command: Box::new(command), is_true: Box::new(is_true) }
             }
+            Deed::RemoveMember => self.remove_member(number),
+            Deed::Transfer => self.transfer(number),
+            Deed::Scatter => self.scatter(number),
             Deed::Compact => {
                 self.etcdctl.put("zoo", "next");
                 let revision = self.now();
@@ -213,10 +242,7 @@ impl Office {
     fn merge(&self, number: u64) -> Order<'_> {
         let key = format!("zoo/{number:03}");
         must_succeed(&output(&mut self.admin(&["region", "split", &key]), b""));
-        let id_at = |key: &str| {
-            let region = self.cluster.admin(&["region", "at-key", key])["region"]["id"].as_u64();
-            region.expect("an id").to_string()
-        };
+        let id_at = |key: &str| self.region_at(key)["id"].as_u64().expect("an id").to_string();
         let (left, right) = (id_at("zoo"), id_at(&key));
         let command = move || self.admin(&["region", "merge", &right, "--into", &left, "--wait"]);
         let is_true = move || self.regions().iter().all(|region| region["start"]["key"] != key.as_str());
@@ -265,11 +291,56 @@ impl Office {
         Order { deed: Deed::RemoveStore, command: Box::new(command), is_true: Box::new(is_true) }
     }
 
+    /// Only one member at a time can be without a start, so two such orders remove the same one.
+    fn remove_member(&self, number: u64) -> Order<'_> {
+        let (id, _) = wait_for("a member that has not started", || {
+            self.unstarted().pop().or_else(|| {
+                output(
+                    &mut self.member(&["add", &format!("new-{number}"), &format!("--peer-urls={}", free_url())]),
+                    b"",
+                );
+                None
+            })
+        });
+        let command = {
+            let id = id.clone();
+            move || self.member(&["remove", &id])
+        };
+        let is_true = move || self.unstarted().iter().all(|(other, _)| *other != id);
+        Order { deed: Deed::RemoveMember, command: Box::new(command), is_true: Box::new(is_true) }
+    }
+
+    /// The new leader is not on the store that [`Self::drain`] empties, which has the highest id.
+    fn transfer(&self, number: u64) -> Order<'_> {
+        let key = self.own_region(number);
+        let region = wait_for("a leader", || Some(self.region_at(&key)).filter(|new| new["leader_store"].is_u64()));
+        let stores = region["peers"].as_array().expect("peers").iter().filter_map(|peer| peer["store"].as_u64());
+        let to = stores.filter(|store| region["leader_store"] != *store).min().expect("a follower");
+        let command =
+            move || self.admin(&["region", "transfer-leader", &region["id"].to_string(), "--to", &to.to_string()]);
+        let is_true = move || self.region_at(&key)["leader_store"] == to;
+        Order { deed: Deed::Transfer, command: Box::new(command), is_true: Box::new(is_true) }
+    }
+
+    /// Wherever the region goes, its move ends with three voters and its key.
+    fn scatter(&self, number: u64) -> Order<'_> {
+        let key = self.own_region(number);
+        self.etcdctl.put(&key, "good");
+        let id = self.region_at(&key)["id"].to_string();
+        let is_true = move || {
+            let region = self.region_at(&key);
+            let learners: Vec<_> =
+                region["peers"].as_array().expect("peers").iter().map(|peer| &peer["learner"]).collect();
+            region["operator"].is_null() && learners == [false; 3] && self.etcdctl.get(&key) == [&key, "good"]
+        };
+        let command = move || self.admin(&["region", "scatter", &id]);
+        Order { deed: Deed::Scatter, command: Box::new(command), is_true: Box::new(is_true) }
+    }
+
     /// Takes back what would be in the way of the next pair.
     fn tidy(&self) {
-        for line in self.etcdctl.lines(&["member", "list"]).iter().filter(|line| line.contains("unstarted")) {
-            let id = line.split(',').next().expect("an id");
-            self.etcdctl.lines(&["member", "remove", id, "--command-timeout=60s"]);
+        for (id, _) in self.unstarted() {
+            self.etcdctl.lines(&["member", "remove", &id, "--command-timeout=60s"]);
         }
         for store in self.stores() {
             if !store["drain"].is_null() {
@@ -304,8 +375,12 @@ fn carry_out(orders: &[Order<'_>; 2]) {
             assert_eq!(done.status.code(), Some(1), "{:?} refuses: {}", order.deed, said(&done));
             wait_for(&format!("{:?} to be possible by itself", order.deed), || {
                 let again = output(&mut (order.command)(), b"");
-                // A removal whose answer was lost cannot be repeated.
-                let was_done = order.deed == Deed::RemoveStore && said(&again).contains(REMOVED);
+                // A removal that has happened cannot be repeated.
+                let was_done = match order.deed {
+                    Deed::RemoveStore => said(&again).contains(REMOVED),
+                    Deed::RemoveMember => said(&again).contains("member not found"),
+                    _ => false,
+                };
                 (again.status.success() || was_done).then_some(())
             });
         }
