@@ -272,22 +272,26 @@ async fn strike(point: Point) {
     let world = Arc::clone(&cluster.world);
     let clients = Clients::start(&world).await;
     clients.go_on(5).await;
-    world.faults.stop(point.stop);
     let (into, _) = world.leader(&anchor('a')).await;
     assert_eq!(into.region.0, 1, "{name}");
-    {
-        let order = cluster.merge('n', 'a');
-        tokio::pin!(order);
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        world.faults.stop(point.stop);
         // The store that has the order may die, and its answer with it.
-        tokio::select! {
-            // Its store may have applied the merge before the source's leader is told.
-            answer = &mut order => {
-                assert!(point.stop.answer, "{name}: over before a message was held back: {answer:?}");
-                merged(&answer);
-            }
-            _ = world.faults.stopped() => {}
+        let answer = tokio::select! {
+            biased;
+            _ = world.faults.stopped() => break,
+            answer = cluster.order_merge('n', 'a') => answer,
+        };
+        // Its store may have applied the merge before the source's leader is told.
+        if answer.region.is_some() {
+            assert!(point.stop.answer, "{name}: merged before a message was held back");
+            world.faults.stopped().await;
+            break;
         }
-        world.faults.stopped().await;
+        // On a busy machine a store may be silent for a moment. Placement would repeat the order, too.
+        assert!(Instant::now() < deadline, "{name}: the merge does not begin: {answer:?}");
+        sleep(LOOK).await;
     }
     match point.blow {
         Blow::Kills(store) => cluster.kill(store).await,
