@@ -188,6 +188,8 @@ impl Book {
             _ = timeout(length, async {
                 let mut told = WatchClient::new(channel).watch(requests).await?.into_inner();
                 while let Some(response) = told.message().await? {
+                    let last = response.events.last().and_then(|event| Some(event.kv.as_ref()?.mod_revision));
+                    tracing::trace!(?watch, last, compacted = response.compact_revision, "a watch has a response");
                     self.record.borrow_mut().told(watch, now(), response);
                 }
                 Ok::<_, Status>(())

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::memory::Replica;
+use braid_host::memory::{MemoryDisk, Replica};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Region, StoredLock};
 use braid_store::engine::LOCKS;
@@ -152,18 +152,27 @@ impl Scene {
         voteless.into_iter().filter(|server| self.is_member(*server)).count() * 2 < members
     }
 
-    /// The ranges of the regions without a majority.
+    /// The ranges of the regions without a majority. Running replicas may not know of the last change of peers. Then they need a majority
+    /// of the previous ones.
     fn lost_ranges(&self) -> Vec<KeyRange> {
         let servers = self.servers_by_store();
         let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
-        self.truth().without_quorum(is_gone).map(Region::range).collect()
+        let known = Truth::from(self.of_running(MemoryDisk::replicas));
+        let truth = self.truth();
+        let unaware = known.without_quorum(is_gone).filter_map(|region| truth.regions.get(&region.id));
+        truth.without_quorum(is_gone).chain(unaware).map(Region::range).collect()
+    }
+
+    /// What `read` finds on the disks of the running stores.
+    fn of_running<T>(&self, read: impl Fn(&MemoryDisk) -> Vec<T>) -> Vec<T> {
+        let machines = self.machines.borrow();
+        let running = machines.iter().filter(|machine| self.gone_since(machine.number).is_none());
+        running.flat_map(|machine| read(&machine.folder.lock().disks[1])).collect()
     }
 
     /// The locks on the disks of the running servers.
     fn locks(&self) -> Vec<StoredLock> {
-        let machines = self.machines.borrow();
-        let running = machines.iter().filter(|machine| self.gone_since(machine.number).is_none());
-        let rows = running.flat_map(|machine| machine.folder.lock().disks[1].rows(LOCKS));
+        let rows = self.of_running(|disk| disk.rows(LOCKS)).into_iter();
         rows.map(|(_, lock)| StoredLock::decode(&*lock).expect("the row of a lock")).collect()
     }
 
