@@ -8,6 +8,7 @@ use braid_proto::error;
 use braid_store_client::deadline::Patience;
 use braid_store_client::locks::{self, GrantedLock, Locks, NotLocked};
 use braid_store_client::lost;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::Failed;
@@ -26,6 +27,7 @@ pub async fn take(
     puts: bool,
     patience: Patience,
 ) -> Result<(Locks, Vec<GrantedLock>), Failed> {
+    let begun = Instant::now();
     for part in parts {
         shared.regions.ready(&part.route, patience).await?;
     }
@@ -38,7 +40,8 @@ pub async fn take(
         compares: part.compares.clone(),
     };
     let parts: Vec<locks::Part> = parts.iter().map(part).collect();
-    let brief = Patience { lost_after: Some(HELD_UP), ..patience };
+    // A region that has just taken long to answer is only slow. It gets as long again, or no attempt would ever succeed.
+    let brief = Patience { lost_after: Some(HELD_UP + begun.elapsed()), ..patience };
     Ok(Locks::take(&shared.regions, &shared.lock_terms, &parts, brief).await?)
 }
 

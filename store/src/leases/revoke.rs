@@ -23,7 +23,9 @@
 //! no key is certainly left then, the regions are asked again: a decision that deletes nothing would leave a hole (rule R3), and the
 //! revision in the answer must not be older than those of the other writes.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::id::RegionId;
@@ -45,7 +47,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use thiserror::Error;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 /// Up to this many keys of one region are locked one by one, so that others can use the keys between them.
@@ -61,6 +63,8 @@ const SMALL_KEYS_MAX: i64 = 32;
 /// Large revocations of one store that lock keys at the same time. Each writes its keys to the log several times. Without a limit,
 /// other writes would queue behind hundreds of them when the leases of Kubernetes' events expire together.
 pub const LARGE_MAX: usize = 4;
+/// After this time a revocation continues without its turn. It may be waiting for a lock that remains as long as a region is lost.
+const TURN_MAX: Duration = Duration::from_secs(2);
 
 /// The revocation was not completed in time, or a region gave a wrong answer or none. Nothing is forgotten: the next attempt finds what is
 /// left.
@@ -195,9 +199,15 @@ impl Revocation<'_> {
     /// Deletes the keys of a large revocation. Its wait for a turn does not count, or in a long queue none would have time left.
     async fn delete_in_turn(&self, closed: &[Closed], wide: bool) -> Result<i64, Failed> {
         let begun = Instant::now();
-        let _turn = self.large.acquire().await;
+        let turn = self.large.acquire().await;
         let patience = Patience { deadline: self.patience.deadline + begun.elapsed(), ..self.patience };
-        Revocation { patience, ..*self }.delete(closed, wide).await
+        let revocation = Revocation { patience, ..*self };
+        let mut deleting = pin!(revocation.delete(closed, wide));
+        if let Ok(deleted) = timeout(TURN_MAX, &mut deleting).await {
+            return deleted;
+        }
+        drop(turn);
+        deleting.await
     }
 
     /// Deletes the keys in the regions that have closed the lease.

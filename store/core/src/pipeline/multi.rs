@@ -121,6 +121,9 @@ impl<R, W> Pipeline<R, W> {
     pub fn on_outcome(&mut self, token: LockToken, outcome: TxnOutcome, read_at: i64) {
         let Some(reign) = self.state.reign_mut() else { return };
         let Some(lock) = reign.locks.get_mut(token) else { return };
+        if lock.is_overdue() {
+            reign.queue.unpark();
+        }
         if !lock.is_record() {
             lock.silent = 0;
         }

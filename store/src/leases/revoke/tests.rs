@@ -98,6 +98,23 @@ async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
     assert_eq!(world.keys(), ["o"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_revocation_that_is_held_up_passes_its_turn_on() {
+    let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
+    (0..=SMALL_KEYS_MAX).for_each(|number| world.put(&format!("k{number}"), LEASE));
+    let mut many = pin!(carry_out(&world.cluster, &world.terms, &large, LEASE, &all, Patience::within(4 * TURN_MAX)));
+    assert!(timeout(TURN_MAX, &mut many).await.is_err(), "it waits for a turn");
+    world.state().lost.insert(2);
+    large.add_permits(1);
+    for (time, free) in [(TURN_MAX / 2, 0), (TURN_MAX, 1)] {
+        assert!(timeout(time, &mut many).await.is_err());
+        assert_eq!(large.available_permits(), free);
+    }
+    world.state().lost.clear();
+    many.await.expect("it continues");
+    assert_eq!(world.keys(), ["o"]);
+}
+
 #[tokio::test]
 async fn once_a_term_is_known_all_is_locked_at_once() {
     let world = two_regions();

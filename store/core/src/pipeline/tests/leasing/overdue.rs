@@ -46,3 +46,16 @@ fn keys_under_it_are_not_listed_for_a_revocation() {
         assert_eq!(script.answered(4).is_some(), !is_listed, "{locked}");
     }
 }
+
+/// Otherwise the revocation would skip this region, although nothing is lost any more.
+#[test]
+fn they_are_listed_as_soon_as_the_primary_answers_again() {
+    let mut script = with_overdue_lock("a", Vec::new());
+    script.work(4, LeaseWork::Keys { id: 7, close: true }.into());
+    let asked = |effect: &Effect<u32, u32>| if let Effect::Ask { token, .. } = effect { Some(*token) } else { None };
+    let token = script.effects.iter().find_map(asked).expect("the primary was asked");
+    script.pipeline.on_outcome(token, TxnOutcome::Later, 0);
+    script.pump();
+    script.go_on(20);
+    assert!(matches!(script.answer(4), region_response::Result::AttachedKeys(keys) if keys.count == 1));
+}
