@@ -23,6 +23,7 @@ use crate::net::Address;
 use crate::planted::Bug;
 use crate::scene::Scene;
 use crate::server::{CLIENT_PORT, name};
+use crate::setup::MINUTE;
 
 mod administrator;
 mod auditor;
@@ -181,6 +182,10 @@ impl Book {
             let channel = connect_to(&server);
             let length = Duration::from_millis(200 + random.below(4_000));
             let watch = self.record.borrow_mut().watches(&server, create.clone());
+            // After a split it may lag for longer than events outlast a compaction, if that time is shortened.
+            if self.crawls && world::span(MINUTE) < MINUTE {
+                self.record.borrow_mut().struck(&server);
+            }
             let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
             let requests = futures::stream::once(std::future::ready(request));
             // The stream of requests stays open as long as the watch is wanted.
