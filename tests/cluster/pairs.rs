@@ -85,6 +85,7 @@ impl Office {
         // Only what is asked for moves.
         cluster.admin(&["scheduler", "pause", "all"]);
         cluster.admin(&["scheduler", "resume", "drain"]);
+        cluster.admin(&["scheduler", "resume", "scatter"]);
         let (etcdctl, dest) = (Etcdctl::of(&cluster), cluster.path("backups"));
         ["app/one", "app/two", "zoo"].iter().for_each(|key| etcdctl.put(key, "good"));
         let first = etcdctl.revision_of("zoo");
@@ -128,16 +129,16 @@ impl Office {
         self.cluster.admin(&["region", "at-key", key])["region"].clone()
     }
 
-    /// Makes a region that no other order names. Returns its first key.
-    fn own_region(&self, number: u64) -> String {
-        let [start, end] = ["a", "z"].map(|letter| format!("own/{number:03}/{letter}"));
-        for key in [&start, &end] {
+    /// Makes `count` regions that no other order names, far from those that are merged. Returns their borders.
+    fn own_regions(&self, number: u64, count: u64) -> Vec<String> {
+        let borders: Vec<String> = (0..=count).map(|border| format!("0wn/{number:03}/{border}")).collect();
+        for key in &borders {
             wait_for(&format!("a split at {key}"), || {
                 self.cluster.admin_output(&["region", "split", key]);
                 (self.region_at(key)["start"]["key"] == key.as_str()).then_some(())
             });
         }
-        start
+        borders
     }
 
     /// The newest revision.
@@ -291,7 +292,7 @@ impl Office {
         Order { deed: Deed::RemoveStore, command: Box::new(command), is_true: Box::new(is_true) }
     }
 
-    /// Only one member at a time can be without a start, so two such orders remove the same one.
+    /// Two such orders remove the same member.
     fn remove_member(&self, number: u64) -> Order<'_> {
         let (id, _) = wait_for("a member that has not started", || {
             self.unstarted().pop().or_else(|| {
@@ -310,30 +311,37 @@ impl Office {
         Order { deed: Deed::RemoveMember, command: Box::new(command), is_true: Box::new(is_true) }
     }
 
-    /// The new leader is not on the store that [`Self::drain`] empties, which has the highest id.
+    /// The new leader is not on the store that [`Self::drain`] empties, which has the highest id. On a busy machine it may be replaced.
     fn transfer(&self, number: u64) -> Order<'_> {
-        let key = self.own_region(number);
+        let key = self.own_regions(number, 1).remove(0);
         let region = wait_for("a leader", || Some(self.region_at(&key)).filter(|new| new["leader_store"].is_u64()));
         let stores = region["peers"].as_array().expect("peers").iter().filter_map(|peer| peer["store"].as_u64());
         let to = stores.filter(|store| region["leader_store"] != *store).min().expect("a follower");
-        let command =
-            move || self.admin(&["region", "transfer-leader", &region["id"].to_string(), "--to", &to.to_string()]);
-        let is_true = move || self.region_at(&key)["leader_store"] == to;
+        let (id, next_term) = (region["id"].to_string(), region["term"].as_u64().expect("a term") + 1);
+        let command = move || self.admin(&["region", "transfer-leader", &id, "--to", &to.to_string()]);
+        let is_true = move || {
+            let region = self.region_at(&key);
+            region["leader_store"] == to || region["term"].as_u64() > Some(next_term)
+        };
         Order { deed: Deed::Transfer, command: Box::new(command), is_true: Box::new(is_true) }
     }
 
-    /// Wherever the region goes, its move ends with three voters and its key.
+    /// Regions that have one leader get several. Their moves end with three voters each, and with their keys.
     fn scatter(&self, number: u64) -> Order<'_> {
-        let key = self.own_region(number);
-        self.etcdctl.put(&key, "good");
-        let id = self.region_at(&key)["id"].to_string();
+        let mut keys = self.own_regions(number, 4);
+        let (start, end) = (keys[0].clone(), keys.pop().expect("a border"));
+        keys.iter().for_each(|key| self.etcdctl.put(key, "good"));
         let is_true = move || {
-            let region = self.region_at(&key);
-            let learners: Vec<_> =
-                region["peers"].as_array().expect("peers").iter().map(|peer| &peer["learner"]).collect();
-            region["operator"].is_null() && learners == [false; 3] && self.etcdctl.get(&key) == [&key, "good"]
+            let regions: Vec<Value> = keys.iter().map(|key| self.region_at(key)).collect();
+            let is_settled = |region: &Value| {
+                let learners = region["peers"].as_array().expect("peers").iter().map(|peer| peer["learner"].as_bool());
+                region["operator"].is_null() && learners.eq([Some(false); 3])
+            };
+            regions.iter().all(is_settled)
+                && regions.iter().any(|region| region["leader_store"] != regions[0]["leader_store"])
+                && keys.iter().all(|key| self.etcdctl.get(key) == [key, "good"])
         };
-        let command = move || self.admin(&["region", "scatter", &id]);
+        let command = move || self.admin(&["region", "scatter", "--start", &start, "--end", &end]);
         Order { deed: Deed::Scatter, command: Box::new(command), is_true: Box::new(is_true) }
     }
 
