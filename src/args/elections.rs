@@ -52,7 +52,7 @@ impl ElectionArgs {
         };
         let far = || {
             Remark::warning(format!(
-                "--heartbeat-interval={heartbeat} suggests very distant servers. braid answers no requests unless a majority of placement's \
+                "--heartbeat-interval={heartbeat} suggests very distant servers. braid accepts no writes unless a majority of placement's \
                  members is within a round trip of {ROUND_TRIP_MAX_MS} ms"
             ))
         };
