@@ -112,10 +112,12 @@ pub enum Pieces {
     Unknown(Bytes),
 }
 
-/// The known regions, which are disjoint, by first key.
+/// The known regions, which are disjoint, by first key. Each is in the table once: callers group keys by their region's id.
 #[derive(Debug, Default)]
 pub struct RouteTable {
     routes: BTreeMap<Bytes, Arc<Route>>,
+    /// The first key of each region.
+    starts: BTreeMap<RegionId, Bytes>,
 }
 
 impl RouteTable {
@@ -146,8 +148,11 @@ impl RouteTable {
     /// Adds a region, and its leader if `leader` is valid. Returns false if the region is empty, or something newer is known.
     pub fn learn(&mut self, region: Region, leader: StoreId) -> bool {
         let route = Route::new(region, leader);
-        let overlapped: Vec<Arc<Route>> = self.overlapping(&route.range).cloned().collect();
-        if let [known] = &overlapped[..]
+        // After a merge and a split, a region may have none of its former keys.
+        let former = self.starts.get(&route.region).map(|start| &self.routes[start]);
+        let elsewhere = former.filter(|former| !former.range.overlaps(&route.range));
+        let rivals: Vec<Arc<Route>> = self.overlapping(&route.range).chain(elsewhere).cloned().collect();
+        if let [known] = &rivals[..]
             && known.region == route.region
             && known.newness() == route.newness()
         {
@@ -160,15 +165,17 @@ impl RouteTable {
             true => known.newness() < route.newness(),
             false => known.epoch.version <= route.epoch.version,
         };
-        if route.range.is_empty() || !overlapped.iter().all(is_older) {
+        if route.range.is_empty() || !rivals.iter().all(is_older) {
             return false;
         }
-        for known in &overlapped {
+        for known in &rivals {
             self.routes.remove(&known.range.start);
+            self.starts.remove(&known.region);
             route.inherit_leader(known);
         }
+        self.starts.insert(route.region, route.range.start.clone());
         self.routes.insert(route.range.start.clone(), Arc::new(route));
-        overlapped.iter().for_each(|known| known.changed.notify_waiters());
+        rivals.iter().for_each(|known| known.changed.notify_waiters());
         true
     }
 

@@ -67,6 +67,16 @@ fn a_merge_replaces_both() {
     check(&["r1 ..m e1.2 s1,s2 > s1", "r2 m.. e1.2 s1,s2 > s2", "r1 .. e1.3 s1,s2 > -"], &["r1 .. e1.3 s1"]);
 }
 
+/// It has absorbed its left neighbour, and was split at the old border. With both routes, a request for keys of both would be taken for one
+/// that fits into the region, and nobody would ever be asked who could correct that.
+#[test]
+fn a_region_that_has_moved_to_other_keys_is_known_only_there() {
+    let (before, after) = ("r2 m.. e1.2 s1 > s1", "r2 ..m e1.4 s1 > -");
+    check(&[before, after], &["r2 ..m e1.4 s1"]);
+    check(&[after, &format!("!{before}")], &["r2 ..m e1.4 -"]);
+    check(&[before, after, "r3 m.. e1.4 s1 > -"], &["r2 ..m e1.4 s1", "r3 m.. e1.4 -"]);
+}
+
 #[test]
 fn a_leader_is_kept_only_while_it_has_a_peer() {
     check(&["r1 .. e1.1 s1,s2,s3 > s3", "r1 .. e2.1 s1,s2,s3,s4 > -"], &["r1 .. e2.1 s3"]);
