@@ -5,7 +5,7 @@ mod world;
 
 use std::time::Duration;
 
-use braid_proto::pb::{AttachedKeysResponse, Refusal, TooLarge, Unknown, refusal};
+use braid_proto::pb::{AttachedKeysResponse, DecideRequest, Refusal, TooLarge, Unknown, refusal};
 use braid_store_client::deadline::Patience;
 
 use super::*;
@@ -291,20 +291,21 @@ async fn a_decision_that_has_happened_is_found_done() {
 }
 
 #[tokio::test]
-async fn a_decision_that_is_still_coming_is_waited_for() {
+async fn a_decision_that_is_still_coming_is_called_off() {
     let world = two_regions();
     world.on("decide", |state, request| {
         state.late.push(request);
         Some(unknown())
     });
-    // The keys are locked until the decision comes.
-    for _ in 0..3 {
+    // The other keys are locked until their region has asked the primary.
+    for _ in 0..5 {
         world.on("lock", |_, _| None);
     }
     world.on("lock", |state, _| {
-        for request in std::mem::take(&mut state.late) {
-            state.serve(request);
-        }
+        let late = state.late.pop().expect("the first decision");
+        let Some(region_request::Op::Decide(DecideRequest { txn, .. })) = late.op else { panic!("{late:?}") };
+        assert!(matches!(state.serve(late), region_response::Result::Decide(answer) if answer.over));
+        state.locks.retain(|held| Some(held.txn) != txn);
         None
     });
     let revision = world.revoke(&[("", "")]).await;
