@@ -326,7 +326,8 @@ impl Office {
         Order { deed: Deed::Transfer, command: Box::new(command), is_true: Box::new(is_true) }
     }
 
-    /// Regions that have one leader get several. Their moves end with three voters each, and with their keys.
+    /// Regions that have one leader get several, unless a drain makes the plan impossible. Their moves end with three voters each, and with
+    /// their keys.
     fn scatter(&self, number: u64) -> Order<'_> {
         let mut keys = self.own_regions(number, 4);
         let (start, end) = (keys[0].clone(), keys.pop().expect("a border"));
@@ -337,8 +338,9 @@ impl Office {
                 let learners = region["peers"].as_array().expect("peers").iter().map(|peer| peer["learner"].as_bool());
                 region["operator"].is_null() && learners.eq([Some(false); 3])
             };
+            let is_spread = regions.iter().any(|region| region["leader_store"] != regions[0]["leader_store"]);
             regions.iter().all(is_settled)
-                && regions.iter().any(|region| region["leader_store"] != regions[0]["leader_store"])
+                && (is_spread || self.stores().iter().any(|store| !store["drain"].is_null()))
                 && keys.iter().all(|key| self.etcdctl.get(key) == [key, "good"])
         };
         let command = move || self.admin(&["region", "scatter", "--start", &start, "--end", &end]);
