@@ -260,7 +260,9 @@ async fn an_unknown_decision_is_told_and_never_made_again() {
     cluster.world.script_after(1, 1, Script::DoAndRefuse(Reason::Unknown(Unknown { why: "gone".to_owned() })));
     let spread = TxnRequest { success: vec![put_op("a", "1"), put_op("x", "1")], ..Default::default() };
     fails_as(client.txn(spread).await, error::TIMEOUT_LEADER_FAIL);
-    assert_eq!(cluster.world.take_calls(), ["s1 r1 lock", "s2 r2 lock", "s1 r1 decide"]);
+    // The primary's lock is released in the background. The other one must stay for its share.
+    let calls: Vec<_> = cluster.world.take_calls().into_iter().filter(|call| call != "s1 r1 release").collect();
+    assert_eq!(calls, ["s1 r1 lock", "s2 r2 lock", "s1 r1 decide"]);
     assert_eq!(cluster.world.bound().0, 2, "it has happened once");
 }
 
