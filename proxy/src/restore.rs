@@ -311,11 +311,12 @@ impl<'s> Restoring<'s> {
         Ok(())
     }
 
+    /// Groups changes by their routes, older versions first. A region may get other keys between two lookups.
     async fn by_region(
         &mut self,
         txns: Vec<RestoredTxn>,
-    ) -> Result<BTreeMap<RegionId, (Arc<Route>, Vec<RestoredTxn>)>, Status> {
-        let mut parts = BTreeMap::<RegionId, (Arc<Route>, Vec<RestoredTxn>)>::new();
+    ) -> Result<BTreeMap<(u64, RegionId), (Arc<Route>, Vec<RestoredTxn>)>, Status> {
+        let mut parts = BTreeMap::<_, (Arc<Route>, Vec<RestoredTxn>)>::new();
         let mut last: Option<Arc<Route>> = None;
         for RestoredTxn { revision, changes } in txns {
             for change in changes {
@@ -331,7 +332,9 @@ impl<'s> Restoring<'s> {
                         ranges.push(range);
                     }
                 }
-                let (_, txns) = parts.entry(route.region).or_insert_with(|| (Arc::clone(&route), Vec::new()));
+                let (_, txns) = parts
+                    .entry((route.epoch.version, route.region))
+                    .or_insert_with(|| (Arc::clone(&route), Vec::new()));
                 match txns.last_mut().filter(|last| last.revision == revision) {
                     Some(txn) => txn.changes.push(change),
                     None => txns.push(RestoredTxn { revision, changes: vec![change] }),
