@@ -20,7 +20,7 @@ use braid_proto::pb::checked_region::Verdict;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
     CheckedRegion, CheckedReplica, HashRequest, HashResponse, Refusal, Region, RegionCheckRequest, RegionCheckResponse,
-    RegionListRequest, RouteRequest, region_request, region_response,
+    RouteRequest, region_request, region_response,
 };
 use braid_store_client::bound;
 use braid_store_client::deadline::Patience;
@@ -55,7 +55,7 @@ pub async fn check(
     let only = RegionId(request.region_id);
     let span = match only.is_valid() {
         false => KeyRange::default(),
-        true => match range_of(shared, only, patience).await? {
+        true => match shared.regions.router.locate(only, patience.deadline).await.map_err(refusal)? {
             Some(range) => range,
             None => return Ok(RegionCheckResponse { failed: "there is no such region".to_owned(), regions: vec![] }),
         },
@@ -63,14 +63,6 @@ pub async fn check(
     let mut regions = check_span(shared, span, 0, patience).await?;
     regions.retain(|checked| !only.is_valid() || checked.region.as_ref().is_some_and(|region| region.id == only.0));
     Ok(RegionCheckResponse { regions, failed: String::new() })
-}
-
-/// The key range of a region, according to placement.
-async fn range_of(shared: &Shared, region: RegionId, patience: Patience) -> Result<Option<KeyRange>, Status> {
-    let request = RegionListRequest { region_id: region.0, ..RegionListRequest::default() };
-    let list = shared.placement.region_list(request, patience.deadline).await.map_err(refusal)?;
-    let mut regions = list.regions.into_iter().filter_map(|state| state.report?.region);
-    Ok(regions.find(|found| found.id == region.0).map(|found| found.range()))
 }
 
 /// Loads placement's knowledge of the regions and stores in `span`. Newer information from stores is kept.

@@ -6,7 +6,8 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, wait_for};
+use crate::harness::{Cluster, stop, wait_for};
+use crate::partial_folders::copy;
 
 const REGIONS: usize = 2;
 /// What a server says that makes its replicas anew.
@@ -126,4 +127,39 @@ fn a_damaged_log_and_a_damaged_table_cost_no_acknowledged_write_and_are_made_goo
     let third = whole(&cluster);
     assert!(new_peers(&second, &third) >= REGIONS, "{second:?} {third:?}");
     assert_eq!(others.get("k"), ["k", VALUE]);
+}
+
+/// The folder is from before its region absorbed the left neighbour, and was split at the old border again.
+#[test]
+fn a_replica_is_rebuilt_although_its_region_has_none_of_its_former_keys() {
+    let mut cluster = Cluster::split(1, 3, 1, &["--initial-split-keys", "g"], &[]);
+    cluster.admin(&["scheduler", "pause", "merge"]);
+    let first = whole(&cluster);
+    let (folder, old) = (cluster.path("store-3/store"), cluster.path("old"));
+    // Now the store has both replicas, and has joined the first term of each.
+    wait_for("all replicas to agree", || ask(&cluster, &["region", "check"]));
+    assert!(stop(cluster.process("store-3")).success());
+    copy(folder.as_ref(), old.as_ref(), true);
+    cluster.process("store-3").restart().expect("it starts again");
+
+    let id_at = |cluster: &Cluster, key| cluster.admin(&["region", "at-key", key])["region"]["id"].to_string();
+    let (left, right) = (id_at(&cluster, "a"), id_at(&cluster, "h"));
+    wait_for("the merge", || {
+        ask(&cluster, &["region", "merge", &left, "--into", &right, "--wait"]);
+        (id_at(&cluster, "a") == right).then_some(())
+    });
+    wait_for("the split", || {
+        ask(&cluster, &["region", "split", "g"]);
+        (id_at(&cluster, "h") != right).then_some(())
+    });
+
+    assert!(stop(cluster.process("store-3")).success());
+    fs::remove_dir_all(&folder).expect("it can be removed");
+    fs::rename(&old, &folder).expect("it can be put back");
+    fs::write(Path::new(&folder).join("DAMAGED"), "Corruption: made by a test").expect("it can be written");
+    cluster.process("store-3").restart().expect("it starts again");
+    wait_for("the moved region to have a new peer", || {
+        let region = ask(&cluster, &["region", "at-key", "a"])?;
+        region["region"]["peers"].as_array()?.iter().any(|peer| !first.contains(&peer["id"])).then_some(())
+    });
 }

@@ -15,7 +15,7 @@ fn refusal(cluster: &mut Cluster, name: &str) -> String {
 }
 
 /// Copies the folders below `from`, and the files only if `with_files`.
-fn copy(from: &Path, to: &Path, with_files: bool) {
+pub fn copy(from: &Path, to: &Path, with_files: bool) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let (from, to) = (entry.path(), to.join(entry.file_name()));

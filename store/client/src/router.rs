@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::id::StoreId;
+use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{Region, RouteRequest};
+use braid_proto::pb::{Region, RegionListRequest, RouteRequest};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use thiserror::Error;
@@ -110,6 +110,19 @@ impl Router {
     /// If placement does not answer before the deadline, or has no region for the key.
     pub async fn refresh(&self, key: &[u8], deadline: Instant) -> Result<(), NoRoute> {
         self.ask(key, self.answered(), deadline).await
+    }
+
+    /// Asks placement which keys `region` has now. `None`: it knows no such region.
+    ///
+    /// # Errors
+    /// If placement does not answer before the deadline.
+    pub async fn locate(&self, region: RegionId, deadline: Instant) -> Result<Option<KeyRange>, ClientError> {
+        let request = RegionListRequest { region_id: region.0, ..RegionListRequest::default() };
+        let listed = self.placement.region_list(request, deadline).await?.regions;
+        let found = listed.into_iter().filter_map(|state| state.report?.region).find(|found| found.id == region.0);
+        let range = found.as_ref().map(Region::range);
+        self.learn(found.into_iter().collect());
+        Ok(range)
     }
 
     fn answered(&self) -> u64 {

@@ -31,8 +31,8 @@ use braid_proto::pb::{
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
+use braid_store_client::route::Route;
 use braid_store_core::pipeline::busy;
-use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
@@ -174,8 +174,6 @@ struct Unfit {
     region: RegionId,
     /// The region with this peer in it. An older version of the region says nothing about the peer.
     known: Region,
-    /// A key of the region.
-    anchor: Bytes,
     store: StoreId,
     peer: PeerId,
 }
@@ -183,7 +181,7 @@ struct Unfit {
 impl Unfit {
     fn of(region: &Region, peer: PeerId) -> Option<Self> {
         let store = StoreId(region.peer(peer)?.store_id);
-        Some(Self { region: region.region_id(), known: region.clone(), anchor: region.start.clone(), store, peer })
+        Some(Self { region: region.region_id(), known: region.clone(), store, peer })
     }
 
     /// The next change to request from the leader of `region`, which has these peers. `None` if this peer is not one of them.
@@ -223,7 +221,7 @@ async fn remove(cluster: &RegionClient, unfit: &Unfit) -> bool {
 /// Requests the next change. Returns true if nothing is left to change.
 async fn step(cluster: &RegionClient, unfit: &Unfit, attempt: u32) -> Result<bool, String> {
     let patience = Patience::within(PATIENCE);
-    let route = cluster.find(&unfit.anchor, patience).await.map_err(|status| status.message().to_owned())?;
+    let route = route_of(cluster, &unfit.known, patience).await?;
     if route.region == unfit.region && route.epoch.conf_ver < unfit.known.region_epoch().conf_ver {
         // The route may be older than the peer.
         cluster.router.learn(vec![unfit.known.clone()]);
@@ -235,7 +233,7 @@ async fn step(cluster: &RegionClient, unfit: &Unfit, attempt: u32) -> Result<boo
         Ok(None) => return Ok(true),
         Err(why) => {
             // The route may be outdated.
-            cluster.heed(&unfit.anchor, leader, None, attempt, patience).await;
+            cluster.heed(&route.range.start, leader, None, attempt, patience).await;
             return Err(why);
         }
     };
@@ -253,8 +251,22 @@ async fn step(cluster: &RegionClient, unfit: &Unfit, attempt: u32) -> Result<boo
         Ok(ChangePeersResponse { failed, .. }) => (Some(busy(&failed)), Err(failed)),
         Err(why) => (None, Err(format!("{leader}: {why}"))),
     };
-    cluster.heed(&unfit.anchor, leader, refusal, attempt, patience).await;
+    cluster.heed(&route.range.start, leader, refusal, attempt, patience).await;
     ended
+}
+
+/// The route of the region that was once `known`. After a merge and a split it may have none of its former keys. If it has ended, this is
+/// the route of another region.
+async fn route_of(cluster: &RegionClient, known: &Region, patience: Patience) -> Result<Arc<Route>, String> {
+    let find = async |key: &[u8]| cluster.find(key, patience).await.map_err(|status| status.message().to_owned());
+    let route = find(&known.start).await?;
+    if route.region == known.region_id() {
+        return Ok(route);
+    }
+    match cluster.router.locate(known.region_id(), patience.deadline).await.map_err(|why| why.to_string())? {
+        Some(moved) => find(&moved.start).await,
+        None => Ok(route),
+    }
 }
 
 async fn ask(address: Option<String>, request: ChangePeersRequest) -> Result<ChangePeersResponse, String> {

@@ -3,7 +3,7 @@
 //!
 //! The database is authoritative. Each change of a region, or of its peers, is noted in the log shortly after it is durable in the
 //! database. So a note may be older than the database, but it never describes something that did not happen. An older note is good enough:
-//! the region is found by its first key, and is asked to continue without a peer that is named by its id.
+//! the region is found by its first key or its id, and is asked to continue without a peer that is named by its id.
 //!
 //! Earlier versions did not write notes. Their folders get them at the first start of this version.
 
