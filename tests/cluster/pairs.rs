@@ -385,10 +385,11 @@ fn carry_out(orders: &[Order<'_>; 2]) {
             assert_eq!(done.status.code(), Some(1), "{:?} refuses: {}", order.deed, said(&done));
             wait_for(&format!("{:?} to be possible by itself", order.deed), || {
                 let again = output(&mut (order.command)(), b"");
-                // A removal that has happened cannot be repeated.
+                // A removal that has happened cannot be repeated, nor a compaction that a later one has overtaken.
                 let was_done = match order.deed {
                     Deed::RemoveStore => said(&again).contains(REMOVED),
                     Deed::RemoveMember => said(&again).contains("member not found"),
+                    Deed::Compact => said(&again).contains("has been compacted"),
                     _ => false,
                 };
                 (again.status.success() || was_done).then_some(())
