@@ -159,7 +159,7 @@ impl Scene {
         let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
         let known = Truth::from(self.of_running(MemoryDisk::replicas));
         let truth = self.truth();
-        let unaware = known.without_quorum(is_gone).filter_map(|region| truth.regions.get(&region.id));
+        let unaware = known.without_quorum(is_gone).filter(|region| truth.regions.contains_key(&region.id));
         truth.without_quorum(is_gone).chain(unaware).map(Region::range).collect()
     }
 
