@@ -122,7 +122,12 @@ impl<R, W> Evaluator<'_, R, W> {
         // must not wait for itself.
         let (locks, is_full) = (&self.reign.locks, self.reign.locks.len() >= world::limit(LOCKS_MAX));
         if is_full && !locks.any(|lock| lock.row.txn == request.txn) {
-            self.refuse(to, busy("the region has too many locks"));
+            // A refusal is repeated. That is a wait, and the locks here may be waiting for one that was taken out of order.
+            let conflict = LockResponse { conflict: true, ..LockResponse::default() };
+            match request.wait {
+                true => self.refuse(to, busy("the region has too many locks")),
+                false => self.reply(to, region_response::Result::Lock(conflict)),
+            }
             return Ok(());
         }
         // The row of the lock contains them, and raft would refuse an entry that is too large.

@@ -521,8 +521,10 @@ fn a_region_with_all_the_locks_it_may_have_takes_more_of_those_who_hold_them() {
     script.settle();
     let answered = (0..LOCKS_MAX as u32).filter(|id| script.lock_answer(*id).is_some()).count();
     assert_eq!(answered, LOCKS_MAX);
-    script.work(9_001, lock(OTHER, "x", &["x"], false));
+    script.work(9_000, lock(OTHER, "x", &["x"], false));
+    script.work(9_001, lock(OTHER, "x", &["x"], true));
     script.settle();
+    assert!(script.lock_answer(9_000).expect("answered").conflict, "it may hold higher locks, so it must not wait");
     assert!(script.lock_answer(9_001).is_none(), "there are too many locks");
     let (token, _) = script.locked(9_002, lock(txn(7), "0007", &["y"], false));
     assert!(token.seq > 0);
