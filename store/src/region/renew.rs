@@ -150,14 +150,14 @@ pub async fn missed(host: Weak<Host>, shared: Arc<Shared>, mut stop: watch::Rece
             return;
         }
         for (region, peer) in missed {
-            let Some(unfit) = Unfit::of(&region, peer).filter(|unfit| !removed.contains(&unfit.region)) else {
+            let Some(unfit) = Unfit::of(&region, peer).filter(|unfit| !removed.contains(&unfit.region())) else {
                 continue;
             };
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,
                 done = remove(&shared.cluster, &unfit) => if done {
-                    removed.insert(unfit.region);
+                    removed.insert(unfit.region());
                 },
             }
         }
@@ -171,7 +171,6 @@ pub async fn missed(host: Weak<Host>, shared: Arc<Shared>, mut stop: watch::Rece
 
 /// A peer that its region has to remove.
 struct Unfit {
-    region: RegionId,
     /// The region with this peer in it. An older version of the region says nothing about the peer.
     known: Region,
     store: StoreId,
@@ -181,14 +180,15 @@ struct Unfit {
 impl Unfit {
     fn of(region: &Region, peer: PeerId) -> Option<Self> {
         let store = StoreId(region.peer(peer)?.store_id);
-        Some(Self { region: region.region_id(), known: region.clone(), store, peer })
+        Some(Self { known: region.clone(), store, peer })
     }
 
-    /// The next change to request from the leader of `region`, which has these peers. `None` if this peer is not one of them.
-    fn next(&self, region: RegionId, peers: &[Peer]) -> Result<Option<Change>, String> {
-        if region != self.region {
-            return Err(format!("its keys are in {region}"));
-        }
+    fn region(&self) -> RegionId {
+        self.known.region_id()
+    }
+
+    /// The next change to request from the leader of the region, which has these peers. `None` if this peer is not one of them.
+    fn next(&self, peers: &[Peer]) -> Result<Option<Change>, String> {
         let Some(own) = peers.iter().find(|peer| peer.id == self.peer.0) else { return Ok(None) };
         if own.learner {
             return Ok(Some(Change::RemoveStore(self.store.0)));
@@ -201,34 +201,47 @@ impl Unfit {
     }
 }
 
-/// Asks until the region has removed the peer. Returns false if it does not do that now.
+/// Asks until the region has removed the peer. Returns false if it does not do that now, or is not found. Callers pause then.
 async fn remove(cluster: &RegionClient, unfit: &Unfit) -> bool {
     // Never closed.
     let _turn = TURNS.acquire().await;
+    let (region, peer) = (unfit.region(), unfit.peer);
     for attempt in 0..QUESTIONS {
-        match step(cluster, unfit, attempt).await {
+        let patience = Patience::within(PATIENCE);
+        let route = match route_of(cluster, &unfit.known, patience).await {
+            Ok(route) => route,
+            Err(why) => {
+                tracing::debug!(%region, %peer, why, "the region of the peer is not found");
+                return false;
+            }
+        };
+        match step(cluster, unfit, &route, attempt, patience).await {
             Ok(true) => {
-                tracing::info!(region = %unfit.region, peer = %unfit.peer, "the region has removed this store's peer");
+                tracing::info!(%region, %peer, "the region has removed this store's peer");
                 return true;
             }
             Ok(false) => {}
-            Err(why) => tracing::debug!(region = %unfit.region, peer = %unfit.peer, why, "the region keeps the peer"),
+            Err(why) => tracing::debug!(%region, %peer, why, "the region keeps the peer"),
         }
     }
     false
 }
 
 /// Requests the next change. Returns true if nothing is left to change.
-async fn step(cluster: &RegionClient, unfit: &Unfit, attempt: u32) -> Result<bool, String> {
-    let patience = Patience::within(PATIENCE);
-    let route = route_of(cluster, &unfit.known, patience).await?;
-    if route.region == unfit.region && route.epoch.conf_ver < unfit.known.region_epoch().conf_ver {
+async fn step(
+    cluster: &RegionClient,
+    unfit: &Unfit,
+    route: &Route,
+    attempt: u32,
+    patience: Patience,
+) -> Result<bool, String> {
+    if route.epoch.conf_ver < unfit.known.region_epoch().conf_ver {
         // The route may be older than the peer.
         cluster.router.learn(vec![unfit.known.clone()]);
         return Ok(false);
     }
-    let leader = cluster.likely_leader(&route, attempt);
-    let change = match unfit.next(route.region, &route.peers) {
+    let leader = cluster.likely_leader(route, attempt);
+    let change = match unfit.next(&route.peers) {
         Ok(Some(change)) => change,
         Ok(None) => return Ok(true),
         Err(why) => {
@@ -237,7 +250,7 @@ async fn step(cluster: &RegionClient, unfit: &Unfit, attempt: u32) -> Result<boo
             return Err(why);
         }
     };
-    let request = ChangePeersRequest { region_id: unfit.region.0, epoch: Some(route.epoch), change: Some(change) };
+    let request = ChangePeersRequest { region_id: route.region.0, epoch: Some(route.epoch), change: Some(change) };
     let (refusal, ended) = match ask(cluster.address(leader), request).await {
         Ok(ChangePeersResponse { region: Some(region), refusal: None, .. }) => {
             // The next change is for the region as it is now.
@@ -255,17 +268,21 @@ async fn step(cluster: &RegionClient, unfit: &Unfit, attempt: u32) -> Result<boo
     ended
 }
 
-/// The route of the region that was once `known`. After a merge and a split it may have none of its former keys. If it has ended, this is
-/// the route of another region.
+/// The route of the region that was once `known`. After a merge and a split it may have none of its former keys.
 async fn route_of(cluster: &RegionClient, known: &Region, patience: Patience) -> Result<Arc<Route>, String> {
     let find = async |key: &[u8]| cluster.find(key, patience).await.map_err(|status| status.message().to_owned());
     let route = find(&known.start).await?;
     if route.region == known.region_id() {
         return Ok(route);
     }
-    match cluster.router.locate(known.region_id(), patience.deadline).await.map_err(|why| why.to_string())? {
-        Some(moved) => find(&moved.start).await,
-        None => Ok(route),
+    let moved = cluster.router.locate(known.region_id(), patience.deadline).await.map_err(|why| why.to_string())?;
+    let route = match moved {
+        Some(moved) => find(&moved.start).await?,
+        None => route,
+    };
+    match route.region == known.region_id() {
+        true => Ok(route),
+        false => Err(format!("its keys are in {}", route.region)),
     }
 }
 
@@ -298,12 +315,11 @@ mod tests {
         let three = [Peer::voter(71, 1), Peer::voter(72, 2), Peer::voter(73, 3)];
         let region = Region { id: 7, peers: three.to_vec(), ..Region::default() };
         let unfit = Unfit::of(&region, PeerId(72)).expect("it is one of the region's");
-        let next = |peers: &[Peer]| unfit.next(RegionId(7), peers);
+        let next = |peers: &[Peer]| unfit.next(peers);
         let demoted = ChangeVoters { promote: Vec::new(), demote: vec![2] };
         assert_eq!(next(&three), Ok(Some(Change::Voters(demoted))));
         assert_eq!(next(&[three[0], Peer::learner(72, 2)]), Ok(Some(Change::RemoveStore(2))));
         assert_eq!(next(&[three[0], Peer::learner(83, 2)]), Ok(None), "another one is there already");
         assert!(next(&three[..2]).is_err(), "one replica would be left");
-        assert!(unfit.next(RegionId(8), &three).is_err());
     }
 }
