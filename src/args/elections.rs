@@ -38,8 +38,8 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 
 impl ElectionArgs {
     /// The meaning of both flags together, and a message if other times are used than the given ones. etcd does not start with some of
-    /// those, but earlier versions of braid did, whatever was given. Otherwise there is a warning if the servers seem too far apart.
-    pub fn read(self) -> (Elections, Option<Remark>) {
+    /// those, but earlier versions of braid did, whatever was given. There is also a warning if the servers seem too far apart.
+    pub fn read(self) -> (Elections, Vec<Remark>) {
         let given = [self.heartbeat_interval, self.election_timeout];
         let [heartbeat, timeout] = given.map(Duration::from_millis);
         let used = Elections::new(heartbeat.min(HEARTBEAT_MAX), timeout.min(TIMEOUT_MAX));
@@ -56,7 +56,8 @@ impl ElectionArgs {
                  members is within a round trip of {ROUND_TRIP_MAX_MS} ms"
             ))
         };
-        (used, (given != [heartbeat, timeout]).then(remark).or_else(|| (heartbeat > ROUND_TRIP_MAX_MS).then(far)))
+        let remarks = [(given != [heartbeat, timeout]).then(remark), (heartbeat > ROUND_TRIP_MAX_MS).then(far)];
+        (used, remarks.into_iter().flatten().collect())
     }
 }
 
@@ -65,27 +66,35 @@ mod tests {
     use super::*;
     use crate::args::{Command, parse};
 
-    fn read(flags: &str) -> ([u128; 2], Option<Remark>) {
+    fn read(flags: &str) -> ([u128; 2], Vec<Remark>) {
         let line = ["braid", "store", "--placement-endpoints=http://h:1"].into_iter().chain(flags.split_whitespace());
         let cli = parse(line.map(Into::into)).expect("flags that braid has");
         let Command::Store(args) = cli.command else { panic!("another command") };
-        let (elections, remark) = args.process.elections.read();
-        ([elections.heartbeat(), elections.timeout()].map(|time| time.as_millis()), remark)
+        let (elections, remarks) = args.process.elections.read();
+        ([elections.heartbeat(), elections.timeout()].map(|time| time.as_millis()), remarks)
     }
 
     #[test]
     fn the_defaults_are_etcds_and_longer_times_are_used_as_given() {
-        assert_eq!(read(""), ([100, 1_000], None));
-        assert_eq!(read("--heartbeat-interval=100 --election-timeout=1000"), ([100, 1_000], None));
-        assert_eq!(read("--heartbeat-interval=250 --election-timeout=50000"), ([250, 50_000], None));
+        assert_eq!(read(""), ([100, 1_000], vec![]));
+        assert_eq!(read("--heartbeat-interval=100 --election-timeout=1000"), ([100, 1_000], vec![]));
+        assert_eq!(read("--heartbeat-interval=250 --election-timeout=50000"), ([250, 50_000], vec![]));
     }
 
     #[test]
     fn an_interval_for_a_longer_round_trip_than_leases_allow_gets_a_warning() {
-        assert_eq!(read("--heartbeat-interval=450 --election-timeout=4500"), ([450, 4_500], None));
-        let (times, remark) = read("--heartbeat-interval=600 --election-timeout=6000");
-        assert_eq!(times, [600, 6_000]);
-        assert!(remark.is_some_and(|remark| remark.warns && remark.text.contains("round trip of 450 ms")));
+        assert_eq!(read("--heartbeat-interval=450 --election-timeout=4500"), ([450, 4_500], vec![]));
+        for (flags, used) in [
+            ("--heartbeat-interval=600 --election-timeout=6000", [600, 6_000]),
+            ("--heartbeat-interval=600", [600, 3_000]),
+        ] {
+            let (times, remarks) = read(flags);
+            assert_eq!(times, used);
+            assert!(
+                remarks.iter().any(|remark| remark.warns && remark.text.contains("round trip of 450 ms")),
+                "{flags}"
+            );
+        }
     }
 
     #[test]
@@ -108,9 +117,9 @@ mod tests {
             ("--heartbeat-interval=18446744073709551616", [10_000, 50_000]),
             ("--heartbeat-interval=-1", [100, 1_000]),
         ] {
-            let (times, remark) = read(flags);
+            let (times, remarks) = read(flags);
             assert_eq!(times, used, "{flags}");
-            let text = remark.expect(flags).text;
+            let text = &remarks.first().expect(flags).text;
             let start = format!("used instead: --heartbeat-interval={} and --election-timeout={}", used[0], used[1]);
             assert!(text.starts_with(&start), "{text}");
         }
