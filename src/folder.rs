@@ -116,11 +116,11 @@ impl Folder {
             TryLockError::WouldBlock => FolderError::InUse(path.to_owned()),
             TryLockError::Error(source) => failed("lock")(source),
         })?;
-        let space = rustix::fs::statvfs(path).map_err(|error| failed("determine the free space of")(error.into()))?;
+        let space = braid_proto::world::disk(path).map_err(failed("determine the free space of"))?;
         // Read again under the lock, because another process may have written it in the meantime.
         let identity = Identity::read(path)?;
         let needed = if identity.is_some() { FREE_BYTES_KNOWN } else { FREE_BYTES_NEW };
-        check_space(path, space.f_bavail.saturating_mul(space.f_frsize), needed)?;
+        check_space(path, space.available, needed)?;
         Ok(Self { path: path.to_owned(), identity, _lock: lock })
     }
 
