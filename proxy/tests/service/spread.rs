@@ -1,5 +1,7 @@
 //! Tests writes over several regions: the proxy's requests to each, and how it handles the responses.
 
+use std::time::Duration;
+
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op,
@@ -251,6 +253,19 @@ async fn a_transaction_begins_again_if_nobody_knows_whether_it_has_a_lock() {
         assert_eq!(revision(&answer.header), happened);
     }
     assert_eq!(cluster.world.bound().0, 3, "each has happened once");
+}
+
+/// It takes longer for each request than a transaction with locks waits for a silent region.
+#[tokio::test]
+async fn a_transaction_succeeds_on_a_very_slow_store() {
+    let cluster = Cluster::local(&["h"]).await;
+    let mut client = cluster.client().await;
+    clock::ignore_stalls();
+    for _ in 0..100 {
+        cluster.world.script(2, Script::Slow(Duration::from_millis(800)));
+    }
+    let spread = TxnRequest { success: vec![put_op("a", "1"), put_op("x", "1")], ..Default::default() };
+    assert_eq!(revision(&client.txn(spread).await.expect("served").header), 2);
 }
 
 #[tokio::test]

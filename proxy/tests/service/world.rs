@@ -42,6 +42,8 @@ pub enum Script {
     Hang,
     /// Does it when this says so.
     Hold(oneshot::Receiver<()>),
+    /// Does it after this time.
+    Slow(Duration),
 }
 
 /// The whole cluster.
@@ -364,6 +366,13 @@ impl RegionService for FakeStore {
                 let (world, id) = (Arc::clone(&self.world), self.id);
                 return Box::pin(async move {
                     until.await.expect("the test says when");
+                    RegionResponse { result: Some(world.state.lock().serve(id, request)) }
+                });
+            }
+            Some(Script::Slow(takes)) => {
+                let (world, id) = (Arc::clone(&self.world), self.id);
+                return Box::pin(async move {
+                    tokio::time::sleep(takes).await;
                     RegionResponse { result: Some(world.state.lock().serve(id, request)) }
                 });
             }

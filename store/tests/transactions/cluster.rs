@@ -236,11 +236,12 @@ impl Cluster {
         self.service(leader).merge_region(tonic::Request::new(request)).await.expect("an answer").into_inner()
     }
 
-    /// Waits until the running stores have noticed that store `id` is silent.
-    pub async fn is_unheard(&self, id: u64) {
+    /// Waits until all other running stores hear store `id`, or none does.
+    pub async fn is_heard(&self, id: u64, heard: bool) {
         let deadline = Instant::now() + DEADLINE;
-        while self.stores.iter().flatten().any(|open| open.store.hears(StoreId(id))) {
-            assert!(Instant::now() < deadline, "store {id} is still heard");
+        let others = self.stores.iter().zip(1..).filter_map(|(open, other)| open.as_ref().filter(|_| other != id));
+        while others.clone().any(|open| open.store.hears(StoreId(id)) != heard) {
+            assert!(Instant::now() < deadline, "store {id} should be heard: {heard}");
             sleep(LOOK).await;
         }
     }
