@@ -18,7 +18,7 @@
 //!
 //! `braid migrate` does the same step by step while the other cluster is in use ([`RestoreService::restore_steps`]).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use braid_placement_client::{ClientError, Numbers};
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{AuthRoleGrantPermissionRequest, RangeRequest};
-use braid_proto::id::{RegionId, Revision};
+use braid_proto::id::Revision;
 use braid_proto::key::{KeyRange, all_leases, user_key};
 use braid_proto::pb::change_members_request::Change as MembersChange;
 use braid_proto::pb::restoration_server::Restoration;
@@ -58,8 +58,10 @@ use crate::shared::Shared;
 
 mod blank;
 mod divide;
+mod groups;
 mod lanes;
 
+use groups::Groups;
 use lanes::{Lanes, Load, Next};
 
 /// How often a request is sent if its outcome stays unknown, because leaders keep changing.
@@ -271,7 +273,7 @@ impl<'s> Restoring<'s> {
 
     /// Sends transactions with internal keys to their regions.
     async fn spread(&mut self, Load { txns, by_key, once_more }: Load) -> Result<(), Status> {
-        for (route, txns) in self.by_region(txns).await?.into_values() {
+        for (route, txns) in self.by_region(txns).await?.in_order() {
             self.lanes.add(&route.range, Load { txns, by_key, once_more });
         }
         self.send();
@@ -311,12 +313,9 @@ impl<'s> Restoring<'s> {
         Ok(())
     }
 
-    /// Groups changes by their routes, older versions first. A region may get other keys between two lookups.
-    async fn by_region(
-        &mut self,
-        txns: Vec<RestoredTxn>,
-    ) -> Result<BTreeMap<(u64, RegionId), (Arc<Route>, Vec<RestoredTxn>)>, Status> {
-        let mut parts = BTreeMap::<_, (Arc<Route>, Vec<RestoredTxn>)>::new();
+    /// Finds the route of each change.
+    async fn by_region(&mut self, txns: Vec<RestoredTxn>) -> Result<Groups, Status> {
+        let mut groups = Groups::default();
         let mut last: Option<Arc<Route>> = None;
         for RestoredTxn { revision, changes } in txns {
             for change in changes {
@@ -332,17 +331,11 @@ impl<'s> Restoring<'s> {
                         ranges.push(range);
                     }
                 }
-                let (_, txns) = parts
-                    .entry((route.epoch.version, route.region))
-                    .or_insert_with(|| (Arc::clone(&route), Vec::new()));
-                match txns.last_mut().filter(|last| last.revision == revision) {
-                    Some(txn) => txn.changes.push(change),
-                    None => txns.push(RestoredTxn { revision, changes: vec![change] }),
-                }
+                groups.add(&route, revision, change);
                 last = Some(route);
             }
         }
-        Ok(parts)
+        Ok(groups)
     }
 
     /// Completes the restore, and makes the data visible.
