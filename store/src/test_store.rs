@@ -119,7 +119,8 @@ impl TestStore {
 
     /// Sends a request to a region. It is already in the queue when this returns.
     pub fn call(&self, region_id: u64, op: region_request::Op) -> impl Future<Output = RegionResponse> + use<> {
-        let request = RegionRequest { region_id, epoch: Some(EPOCH), timeout_ms: 5_000, op: Some(op) };
+        let request =
+            RegionRequest { region_id, epoch: Some(EPOCH), timeout_ms: 5_000, holds_locks: false, op: Some(op) };
         LocalRegions::new(Arc::clone(&self.regions)).call(request)
     }
 

@@ -68,7 +68,7 @@ async fn ask_as_it_was(world: &World, store: u64, region_id: u64, key: &str) -> 
     let range = braid_proto::etcd::etcdserverpb::RangeRequest { key: clients::text(key), ..Default::default() };
     let read = braid_proto::pb::ReadRequest { range: Some(range), ..Default::default() };
     let op = Some(region_request::Op::Read(read));
-    let request = RegionRequest { region_id, epoch: Some(EPOCH), timeout_ms: 5_000, op };
+    let request = RegionRequest { region_id, epoch: Some(EPOCH), timeout_ms: 5_000, holds_locks: false, op };
     let link = Link { from: CLIENT, to: store, faults: Arc::clone(&world.faults) };
     match braid_proto::service::RegionService::call(&link, request).await.result {
         Some(region_response::Result::Refusal(Refusal { reason })) => reason,
@@ -431,7 +431,7 @@ async fn a_frozen_source_tells_only_its_target_that_a_transaction_is_over() {
         let question = OutcomeRequest { txn: Some(TxnId { high: 1, low: 1 }), read_at: 0, region_id, region_version };
         let frozen = Some(RegionEpoch { version: EPOCH.version + 1, ..EPOCH });
         let op = Some(region_request::Op::Outcome(question));
-        let request = RegionRequest { region_id: 2, epoch: frozen, timeout_ms: 5_000, op };
+        let request = RegionRequest { region_id: 2, epoch: frozen, timeout_ms: 5_000, holds_locks: false, op };
         let mut is_told = false;
         for to in 1..=3 {
             let link = Link { from: CLIENT, to, faults: Arc::clone(&world.faults) };

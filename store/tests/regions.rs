@@ -70,8 +70,13 @@ impl Cluster {
         let mut store = 1;
         loop {
             if let Some(open) = self.stores[store as usize - 1].as_ref() {
-                let request =
-                    RegionRequest { region_id: region, epoch: Some(epoch), timeout_ms: 5_000, op: Some(op.clone()) };
+                let request = RegionRequest {
+                    region_id: region,
+                    epoch: Some(epoch),
+                    timeout_ms: 5_000,
+                    holds_locks: false,
+                    op: Some(op.clone()),
+                };
                 match open.local().call(request).await.result.expect("a result") {
                     region_response::Result::Refusal(Refusal {
                         reason: Some(refusal::Reason::NotLeader(_) | refusal::Reason::Busy(_)),
@@ -107,8 +112,13 @@ impl Cluster {
         let deadline = Instant::now() + DEADLINE;
         while Instant::now() < deadline {
             for id in (1..=3).filter(|id| self.stores[*id as usize - 1].is_some()) {
-                let request =
-                    RegionRequest { region_id: 1, epoch: Some(EPOCH), timeout_ms: 0, op: Some(read("x", "", 0)) };
+                let request = RegionRequest {
+                    region_id: 1,
+                    epoch: Some(EPOCH),
+                    timeout_ms: 0,
+                    holds_locks: false,
+                    op: Some(read("x", "", 0)),
+                };
                 let answer = self.store(id).local().call(request).await;
                 if matches!(answer.result, Some(region_response::Result::Range(_))) {
                     return id;
@@ -347,7 +357,8 @@ async fn a_replica_is_hashed_once_it_has_everything_and_not_before() {
     let newest = cluster.put("last", "v").await;
     let leader = cluster.leader().await;
     let ask = async |store: u64, epoch: RegionEpoch, op| {
-        let request = RegionRequest { region_id: 1, epoch: Some(epoch), timeout_ms: 5_000, op: Some(op) };
+        let request =
+            RegionRequest { region_id: 1, epoch: Some(epoch), timeout_ms: 5_000, holds_locks: false, op: Some(op) };
         cluster.store(store).local().call(request).await.result.expect("a result")
     };
     let whole = ask(leader, EPOCH, hash(newest, b"", b"")).await;

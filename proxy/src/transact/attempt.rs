@@ -94,7 +94,7 @@ pub async fn run(
         Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, patience)).await?;
     match outcome {
         Ok(Evaluation::Write(changes, mut answer)) => {
-            if let Err(status) = apart::past(shared, request, &mut answer, bound, patience).await {
+            if let Err(status) = apart::past(shared, request, &mut answer, bound, patience.under_locks()).await {
                 locks::end(shared, locks, patience).await?;
                 return Err(status.into());
             }
@@ -122,7 +122,7 @@ pub async fn run(
         }
         // A missing lease may have been granted before the locks were taken.
         Err(Failed::With(status)) if is(&status, error::LEASE_NOT_FOUND) => {
-            let changed = known.has_changed(shared, patience).await;
+            let changed = known.has_changed(shared, patience.under_locks()).await;
             locks::end(shared, locks, patience).await?;
             if changed? { Err(Failed::Again("lease")) } else { Err(status.into()) }
         }
@@ -177,6 +177,7 @@ async fn with_locks(
     };
     let (locked, bound) = tokio::join!(locks::take(shared, parts, request.puts(), patience), bound);
     let (locks, mut taken) = locked?;
+    let patience = patience.under_locks();
     let seen = async { Ok::<_, Failed>((bound?, under(shared, parts, &mut taken, false, patience).await?)) };
     let (bound, state) = match seen.await {
         Ok(seen) => seen,

@@ -255,6 +255,17 @@ async fn a_transaction_begins_again_if_nobody_knows_whether_it_has_a_lock() {
     assert_eq!(cluster.world.bound().0, 3, "each has happened once");
 }
 
+/// Connections that are full of requests that wait for its locks still take such a read.
+#[tokio::test]
+async fn a_read_before_the_decision_says_that_there_are_locks() {
+    let cluster = Cluster::local(&["h"]).await;
+    let mut client = cluster.client().await;
+    let past = range_op(RangeRequest { revision: 1, ..range("b", "") });
+    let spread = TxnRequest { success: vec![put_op("a", "1"), put_op("x", "1"), past], ..Default::default() };
+    client.txn(spread).await.expect("served");
+    assert_eq!(cluster.world.take_calls(), ["s1 r1 lock", "s2 r2 lock", "s1 r1 read under locks", "s1 r1 decide"]);
+}
+
 /// It takes longer for each request than a transaction with locks waits for a silent region.
 #[tokio::test]
 async fn a_transaction_succeeds_on_a_very_slow_store() {

@@ -350,7 +350,8 @@ impl RegionService for FakeStore {
     fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
         let mut state = self.world.state.lock();
         let name = op_name(request.op.as_ref());
-        state.calls.push(format!("{} r{} {name}", self.id, request.region_id));
+        let locks = if request.holds_locks { " under locks" } else { "" };
+        state.calls.push(format!("{} r{} {name}{locks}", self.id, request.region_id));
         self.world.reached.send_modify(|reached| *reached += 1);
         if let Some((left, script)) = state.later.remove(&self.id) {
             match left {

@@ -70,6 +70,8 @@ pub struct Patience {
     pub pages_by: Option<Instant>,
     /// See [`Self::renewed`].
     pub step_ms: u32,
+    /// See [`Self::under_locks`].
+    pub holds_locks: bool,
 }
 
 impl Patience {
@@ -84,7 +86,15 @@ impl Patience {
     /// For a request that comes from this process.
     pub fn within(timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
-        Self { deadline, require_leader: false, lost_after: None, leader_by: None, pages_by: None, step_ms: 0 }
+        Self {
+            deadline,
+            require_leader: false,
+            lost_after: None,
+            leader_by: None,
+            pages_by: None,
+            step_ms: 0,
+            holds_locks: false,
+        }
     }
 
     /// The same, but a store that reads a page may take as long as the client with this `metadata` waits.
@@ -119,6 +129,11 @@ impl Patience {
     /// regions. etcd has no error for that, because it never loses only a part of the keys.
     pub fn naming_lost(self) -> Self {
         Self { lost_after: Some(lost_after()), ..self }
+    }
+
+    /// The same while the request has locks. Connections have more [room](braid_proto::room) for it.
+    pub fn under_locks(self) -> Self {
+        Self { holds_locks: true, ..self }
     }
 
     /// The same in a process that most likely does not reach the others. Each step of the request looks for a leader only for a moment, so

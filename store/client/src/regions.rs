@@ -355,6 +355,7 @@ impl RegionClient {
             epoch: Some(route.epoch),
             timeout_ms: patience.left_ms(),
             op: Some(op.clone()),
+            holds_locks: patience.holds_locks,
         };
         self.stores.call(store, request)
     }

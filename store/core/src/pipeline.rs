@@ -88,8 +88,6 @@ use terms::State;
 /// The number of raft entries of one region that may be in flight. Requests that arrive meanwhile join the next entry, so entries grow with
 /// the load. A higher limit lowers the latency on slow disks, but raises the cost of each write.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 2;
-/// The number of requests that may wait for evaluation in one region. Beyond it the region answers "busy".
-pub const QUEUE_MAX: usize = 16_384;
 /// The maximum size of evaluated changes that are not applied yet, in bytes. Beyond it requests wait in the queue.
 pub const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of requests in one entry.
@@ -201,7 +199,7 @@ impl<R, W> Pipeline<R, W> {
         let State::Leading(reign) = &mut self.state else {
             return self.refuse_work(to, &work, (epoch, span_ok), effects);
         };
-        if reign.queued() >= QUEUE_MAX {
+        if reign.queued() >= work.room().limit() {
             return effects.push(refuse(to, busy("the region's queue is full")));
         }
         reign.queue.push(Queued { to: Some(to), epoch: span_ok.then_some(epoch), ..Queued::own(work) });

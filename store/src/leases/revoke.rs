@@ -234,7 +234,7 @@ impl Revocation<'_> {
 
     /// Whether a locked range still has a key of the lease between its ends. Its region lists them again, now that nobody can change them.
     async fn has_keys_within(&self, parts: &[Part]) -> bool {
-        let patience = self.closing_patience();
+        let patience = self.closing_patience().under_locks();
         for part in parts.iter().filter(|part| part.reads[0].count_only) {
             let range = KeyRange { start: part.ranges[0].start.clone(), end: part.ranges[0].end.clone() };
             let listed = self.close_in(Piece { region: part.region, ranges: vec![range.clone()] }, patience).await;

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use braid_proto::pb::{RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse};
+use braid_proto::room::Room;
 use braid_proto::service::RegionService;
 use braid_proto::world;
 use braid_store_core::pipeline::busy;
@@ -21,8 +22,6 @@ use super::ready;
 use crate::in_progress::InProgress;
 use crate::region::refusal;
 
-/// Requests of one connection that may be in progress. More are refused as busy.
-const IN_FLIGHT_MAX: usize = 16_384;
 /// Frames that are ready to be written.
 pub const FRAMES_READY: usize = 2;
 /// Messages that the writer takes at once.
@@ -58,7 +57,7 @@ async fn answer(
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
 ) {
     // There is room for the answers to all requests that may be in progress, so sending one hardly ever waits.
-    let (sender, receiver) = mpsc::channel(IN_FLIGHT_MAX);
+    let (sender, receiver) = mpsc::channel(Room::Ending.limit());
     let in_pieces = first.as_ref().is_some_and(|frame| frame.takes_pieces);
     let writer = tokio::spawn(write(in_pieces, receiver, outgoing.clone()));
     let mut frames = futures::stream::iter(first.map(Ok)).chain(frames).fuse();
@@ -88,7 +87,7 @@ async fn answer(
                 for TaggedRequest { id, request } in frame.requests {
                     let request = request.unwrap_or_default();
                     let timeout_ms = request.timeout_ms;
-                    let answer = match in_progress.len() < IN_FLIGHT_MAX {
+                    let answer = match in_progress.len() < request.room().limit() {
                         true => local.call(request),
                         false => ready(refusal(busy("too many requests of this connection are in progress"))),
                     };

@@ -319,6 +319,7 @@ impl World {
             region_id: route.region.0,
             epoch: Some(route.epoch),
             timeout_ms: patience.as_millis() as u32,
+            holds_locks: false,
             op: Some(op),
         };
         let link = Link { from: CLIENT, to: store, faults: Arc::clone(&self.faults) };

@@ -31,8 +31,6 @@ use super::pulse::{Finding, Pulse};
 use super::{lost, not_sent, refusal_of};
 use crate::trouble::Trouble;
 
-/// How many requests to one store may be in progress. The store has the same limit for each connection.
-pub const IN_FLIGHT_MAX: usize = 16_384;
 /// The most requests in one frame.
 const FRAME_REQUESTS_MAX: usize = 512;
 /// A frame that has reached this many bytes gets no more requests. A single request may exceed it.
@@ -132,7 +130,7 @@ impl Outbox {
         let mut state = self.state.lock();
         let refused = if matches!(state.gate, Gate::Shut | Gate::Silent) {
             Some(not_sent())
-        } else if state.waiting.len() + state.sent.len() >= IN_FLIGHT_MAX {
+        } else if state.waiting.len() + state.sent.len() >= request.room().limit() {
             Some(refusal_of(refusal::Reason::Busy(Busy {
                 what: "too many requests to one store are in progress".to_owned(),
                 retry_after_ms: 20,

@@ -3,6 +3,7 @@
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{self, LeaseRange, LockToken, RegionResponse, Share, TxnId};
+use braid_proto::room::Room;
 use bytes::Bytes;
 
 use super::barrier::BarrierId;
@@ -162,6 +163,21 @@ pub enum Work {
     Restore(pb::RestoreRequest),
     /// Restore keys with their history, as rows. None of them was ever here.
     Load(pb::LoadedRows),
+}
+
+impl Work {
+    /// See [`Room`].
+    pub(super) fn room(&self) -> Room {
+        match self {
+            Self::Lock(lock) => lock.room(),
+            Self::Decide(_) | Self::Release(_) | Self::GiveBack(_) | Self::Commit(_) | Self::Step(_) | Self::Tidy => {
+                Room::Ending
+            }
+            // A revocation may list the keys again under its locks.
+            Self::Lease(LeaseWork::Keys { close: true, .. }) => Room::Owner,
+            Self::Evaluate(_) | Self::Lease(_) | Self::Restore(_) | Self::Load(_) => Room::Usual,
+        }
+    }
 }
 
 impl From<LeaseWork> for Work {

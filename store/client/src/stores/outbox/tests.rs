@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Wake;
 
 use braid_proto::etcd::etcdserverpb::PutRequest;
-use braid_proto::pb::{RegionResponse, region_request, region_response};
+use braid_proto::pb::{DecideRequest, RegionResponse, region_request, region_response};
 
 use super::*;
 use crate::retry::CONNECTION_LOST;
@@ -172,11 +172,16 @@ fn a_request_that_would_end_the_connection_is_refused() {
 }
 
 #[test]
-fn too_many_requests_are_refused_as_busy() {
-    let outbox = Outbox::default();
-    let _kept: Vec<_> = (0..IN_FLIGHT_MAX as u64).map(|region| outbox.push(request(region))).collect();
-    let answer = outbox.push(request(0)).try_recv().expect("answered");
-    assert!(matches!(reason(answer), refusal::Reason::Busy(_)));
+fn too_many_requests_are_refused_as_busy_and_those_that_end_locks_last() {
+    let (outbox, mut kept) = (Outbox::default(), Vec::new());
+    let owner = RegionRequest { holds_locks: true, ..request(1) };
+    let decision = RegionRequest { op: Some(region_request::Op::Decide(DecideRequest::default())), ..request(1) };
+    for (request, taken) in [(request(1), 16_384), (owner, 8_192), (decision, 8_192)] {
+        kept.extend((0..taken).map(|_| outbox.push(request.clone())));
+        assert!(kept.iter_mut().all(|answer| answer.try_recv().is_err()), "they wait to be sent");
+        let answer = outbox.push(request).try_recv().expect("answered");
+        assert!(matches!(reason(answer), refusal::Reason::Busy(_)));
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use braid_proto::pb::{
     Change, CommitRequest, DecideRequest, LockRange, LockRead, LockRequest, LockToken, LockedData, Share, StoredLock,
     TxnId, Wipe,
 };
+use braid_proto::room::Room;
 
 use super::*;
 use crate::eval::LOOKS_MAX;
@@ -224,6 +225,23 @@ fn evaluations_wait_for_locks_in_order_of_arrival() {
         "the compare sees what M has written, and the put comes after that"
     );
     assert_eq!(script.value("a"), Some(("third".to_owned(), 31)));
+}
+
+#[test]
+fn work_that_waits_for_a_lock_leaves_room_for_its_owner() {
+    let mut script = Script::leading(10);
+    let (token, _) = script.locked(1, lock(M, "a", &["k"], true));
+    for _ in 0..Room::Usual.limit() {
+        script.pipeline.submit(2, Work::Evaluate(put("k", "waits")), EPOCH, true, &mut script.effects);
+    }
+    script.pump();
+    script.work(3, lock(OTHER, "x", &["x"], true));
+    let refused = script.answers();
+    assert!(matches!(&refused[..], [only] if only.starts_with("3 ") && only.contains("usy")), "{refused:?}");
+    script.locked(4, lock(M, "a", &["y"], true));
+    script.work(5, commit(30, share(token, "k", vec![change("k", "by M", 0)], vec![0])));
+    script.settle();
+    assert_eq!(script.answers(), ["5 Commit(CommitResponse)"]);
 }
 
 /// H6: a lock does not overtake what was evaluated before it.
