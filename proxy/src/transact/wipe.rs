@@ -72,7 +72,7 @@ async fn wipe(
         // The range is locked, so the keys at the bound are those that will be deleted.
         let (key, range_end) = user_range(span);
         let all = RangeRequest { key, range_end, ..RangeRequest::default() };
-        let prev_kvs = at_bound(shared, all, span, bound, patience).await?;
+        let prev_kvs = at_bound(shared, all, span, bound, patience.under_locks()).await?;
         let revision = decide(shared, locks, shares(&taken, &counts)?, patience).await?;
         return Ok(answer(deleted, revision, prev_kvs));
     }

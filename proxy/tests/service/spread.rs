@@ -305,7 +305,8 @@ async fn a_large_delete_counts_instead_of_listing() {
     let answer = client.delete("k", "l").await.expect("served");
     assert_eq!((answer.deleted, revision(&answer.header)), (5_000, before + 1));
     let calls = cluster.world.take_calls();
-    let locks: Vec<_> = calls.iter().filter(|call| !call.ends_with("count") && !call.ends_with("read")).collect();
+    let locked = calls.iter().skip_while(|call| !call.ends_with("lock"));
+    let locks: Vec<_> = locked.filter(|call| !call.ends_with("under locks")).collect();
     assert_eq!(locks, ["s1 r1 lock", "s2 r2 lock", "s3 r3 lock", "s1 r1 decide"]);
     assert_eq!(answer.prev_kvs.len(), 5_000, "what was there is read under the locks");
     assert_eq!(client.range(range("k", "l")).await.expect("served").count, 0);
