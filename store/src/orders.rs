@@ -99,12 +99,21 @@ impl Orders {
         }
     }
 
-    /// Hands leadership of `region` to the peer on `request.to_store`.
+    /// Hands leadership of `region` to the peer on `request.to_store`. That has to wait for a few seconds if a transaction's coordinator
+    /// may be dead: otherwise its keys would stay locked for as long as leadership keeps moving (rule M4).
     pub async fn transfer_leader(
         &self,
         region: Arc<RegionPeer>,
         request: TransferLeaderRequest,
     ) -> TransferLeaderResponse {
+        if request.to_store != self.store_id.0 && region.pipeline().misses_coordinator() {
+            let refusal = Some(busy(&region.awaits_transactions()));
+            return TransferLeaderResponse { refusal, ..Default::default() };
+        }
+        self.transfer(region, request).await
+    }
+
+    async fn transfer(&self, region: Arc<RegionPeer>, request: TransferLeaderRequest) -> TransferLeaderResponse {
         let target = StoreId(request.to_store);
         let current = region.handle().region();
         let Some(to) = current.peer_on(target).filter(|peer| !peer.learner).map(|peer| PeerId(peer.id)) else {
@@ -147,7 +156,7 @@ impl Orders {
         for target in others {
             let request =
                 TransferLeaderRequest { region_id: current.id, epoch: current.epoch, to_store: target.store_id };
-            let answer = self.transfer_leader(Arc::clone(&region), request).await;
+            let answer = self.transfer(Arc::clone(&region), request).await;
             if answer.refusal.is_none() && answer.failed.is_empty() {
                 return;
             }

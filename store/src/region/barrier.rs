@@ -119,11 +119,16 @@ impl RegionPeer {
         (held.since != Since::Lately).then(|| self.held_by(&held))
     }
 
+    /// Why a new leader refuses orders for a moment.
+    pub fn awaits_transactions(&self) -> String {
+        format!("{} has a new leader, which is waiting for transactions of the previous one", self.id())
+    }
+
     /// Why there is no barrier, and whether that may last.
     fn held_by(&self, held: &Obstacle) -> (String, bool) {
         let id = self.id();
         if held.since != Since::Long {
-            return (format!("{id} has a new leader, which is waiting for transactions of the previous one"), false);
+            return (self.awaits_transactions(), false);
         }
         let other = match &held.elsewhere {
             Elsewhere::Primary(key) => self.shared.cluster.router.known(key).map(|route| route.region),

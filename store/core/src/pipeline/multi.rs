@@ -93,6 +93,13 @@ impl<R, W> Pipeline<R, W> {
         })
     }
 
+    /// Whether a transaction from before this term has given no sign of life in it. Another leader would start counting its silence again.
+    pub fn misses_coordinator(&self) -> bool {
+        let is_missed =
+            |lock: &Lock| lock.made == 0 && lock.silent == lock.age && lock.is_undecided() && lock.is_record();
+        self.state.reign().is_some_and(|reign| reign.locks.any(is_missed))
+    }
+
     /// The outcome of `txn`, whose primary belongs to this region. Only valid while this peer leads, so check that last.
     pub fn outcome(&mut self, txn: TxnId) -> TxnOutcome {
         let reign = match &mut self.state {

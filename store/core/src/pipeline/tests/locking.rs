@@ -385,6 +385,28 @@ fn a_slow_coordinator_keeps_its_locks() {
     assert!(!script.pipeline.hold(OTHER), "the other transaction is unknown");
 }
 
+#[test]
+fn a_new_leader_misses_a_coordinator_until_it_is_heard_or_given_up() {
+    for is_alive in [true, false] {
+        let mut script = Script::leading(10);
+        script.locked(1, lock(M, "a", &["a"], true));
+        script.locked(2, lock(OTHER, "b", &["z"], true));
+        assert!(!script.pipeline.misses_coordinator(), "it has granted the lock itself");
+        script.pipeline.on_follower(Term(6), None, &mut script.effects);
+        let rows = script.rows().into_iter().cloned().collect();
+        script.pipeline.on_leader(Term(7), rows, Vec::new(), &mut script.effects);
+        for _ in 0..SILENT_TICKS_MAX {
+            script.tick();
+            assert!(script.pipeline.misses_coordinator());
+        }
+        match is_alive {
+            true => assert!(script.pipeline.hold(M)),
+            false => script.tick(),
+        }
+        assert!(!script.pipeline.misses_coordinator(), "the other transaction has its primary elsewhere");
+    }
+}
+
 /// H8, M4: a participant does not abort anything by itself. It asks the primary, and acts on the answer.
 #[test]
 fn a_participant_asks_the_primary() {
