@@ -108,10 +108,11 @@ pub fn run(setup: &Setup) -> Report {
 }
 
 fn run_here(setup: Setup) -> Report {
+    // Before the seed applies: finding a free name may take random numbers.
+    let dir = tempfile::tempdir().expect("a temporary folder");
     chance::follows(setup.seed);
     let _machines = machine::enter(&crate::Setup { broken: setup.broken, ..world_of(setup.seed) });
     panics::listen();
-    let dir = tempfile::tempdir().expect("a temporary folder");
     net::begin(setup.seed, 1, 1);
     let mut computers = Computers::new(setup.seed);
     let found = Rc::new(RefCell::new(Err("nobody has answered".to_owned())));

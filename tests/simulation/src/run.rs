@@ -116,6 +116,8 @@ pub fn run(setup: Setup) -> Report {
 
 /// `turns` counts the steps of simulated time.
 fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
+    // Before the seed applies: finding a free name may take random numbers.
+    let dir = tempfile::tempdir().expect("a temporary folder");
     chance::follows(setup.seed);
     let _machines = machine::enter(&setup);
     let counters = Counters::default();
@@ -123,7 +125,6 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     panics::listen();
     work::begin();
     crash::begin();
-    let dir = tempfile::tempdir().expect("a temporary folder");
     net::begin(setup.seed, setup.latency.as_millis() as u64, setup.step.as_millis() as u64);
     net::comes_late(setup.late);
     let mut computers = Computers::new(setup.seed);
