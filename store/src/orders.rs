@@ -106,7 +106,7 @@ impl Orders {
         region: Arc<RegionPeer>,
         request: TransferLeaderRequest,
     ) -> TransferLeaderResponse {
-        if request.to_store != self.store_id.0 && region.pipeline().misses_coordinator() {
+        if request.to_store != self.store_id.0 && region.pipeline().awaits_sign_of_life() {
             let refusal = Some(busy(&region.awaits_transactions()));
             return TransferLeaderResponse { refusal, ..Default::default() };
         }

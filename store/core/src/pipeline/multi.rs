@@ -19,7 +19,7 @@ use super::evaluate::Evaluator;
 use super::queue::Queued;
 use super::reign::Reign;
 use super::terms::State;
-use super::{Effect, Pipeline, Woken, Work};
+use super::{Effect, LONG_TICKS, Pipeline, Woken, Work};
 use crate::view::Damaged;
 
 mod deciding;
@@ -93,11 +93,12 @@ impl<R, W> Pipeline<R, W> {
         })
     }
 
-    /// Whether a transaction from before this term has given no sign of life in it. Another leader would start counting its silence again.
-    pub fn misses_coordinator(&self) -> bool {
-        let is_missed =
-            |lock: &Lock| lock.made == 0 && lock.silent == lock.age && lock.is_undecided() && lock.is_record();
-        self.state.reign().is_some_and(|reign| reign.locks.any(is_missed))
+    /// Whether this leader is about to find out if a transaction from before its term is over. Another leader would start again.
+    pub fn awaits_sign_of_life(&self) -> bool {
+        let is_unheard = |lock: &Lock| lock.made == 0 && lock.silent == lock.age && lock.is_undecided();
+        // A lost primary, or an abort behind a long queue, must not keep leadership here.
+        let is_awaited = |lock: &Lock| is_unheard(lock) && !lock.is_overdue() && lock.age < LONG_TICKS;
+        self.state.reign().is_some_and(|reign| reign.locks.any(is_awaited))
     }
 
     /// The outcome of `txn`, whose primary belongs to this region. Only valid while this peer leads, so check that last.

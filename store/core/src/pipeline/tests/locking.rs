@@ -10,7 +10,7 @@ use braid_proto::room::Room;
 
 use super::*;
 use crate::eval::LOOKS_MAX;
-use crate::pipeline::multi::WIPE_KEYS;
+use crate::pipeline::multi::{OVERDUE_TICKS, WIPE_KEYS};
 use crate::placeholder::OWN;
 
 mod barriers;
@@ -385,25 +385,28 @@ fn a_slow_coordinator_keeps_its_locks() {
     assert!(!script.pipeline.hold(OTHER), "the other transaction is unknown");
 }
 
+/// M4: leadership is not handed over meanwhile.
 #[test]
-fn a_new_leader_misses_a_coordinator_until_it_is_heard_or_given_up() {
-    for is_alive in [true, false] {
-        let mut script = Script::leading(10);
-        script.locked(1, lock(M, "a", &["a"], true));
-        script.locked(2, lock(OTHER, "b", &["z"], true));
-        assert!(!script.pipeline.misses_coordinator(), "it has granted the lock itself");
-        script.pipeline.on_follower(Term(6), None, &mut script.effects);
-        let rows = script.rows().into_iter().cloned().collect();
-        script.pipeline.on_leader(Term(7), rows, Vec::new(), &mut script.effects);
-        for _ in 0..SILENT_TICKS_MAX {
-            script.tick();
-            assert!(script.pipeline.misses_coordinator());
+fn a_new_leader_awaits_signs_of_life_for_a_limited_time() {
+    for (primary, ticks) in [("k", SILENT_TICKS_MAX + 1), ("a", OVERDUE_TICKS)] {
+        for is_heard in [true, false] {
+            let mut script = Script::leading(10);
+            let (token, _) = script.locked(1, lock(M, primary, &["k"], true));
+            assert!(!script.pipeline.awaits_sign_of_life(), "it has granted the lock itself");
+            script.pipeline.on_follower(Term(6), None, &mut script.effects);
+            let rows = script.rows().into_iter().cloned().collect();
+            script.pipeline.on_leader(Term(7), rows, Vec::new(), &mut script.effects);
+            for _ in 1..ticks {
+                script.tick();
+                assert!(script.pipeline.awaits_sign_of_life());
+            }
+            match (is_heard, primary) {
+                (true, "k") => assert!(script.pipeline.hold(M)),
+                (true, _) => script.pipeline.on_outcome(token, TxnOutcome::Later, 0),
+                (false, _) => script.tick(),
+            }
+            assert!(!script.pipeline.awaits_sign_of_life(), "primary {primary}, heard: {is_heard}");
         }
-        match is_alive {
-            true => assert!(script.pipeline.hold(M)),
-            false => script.tick(),
-        }
-        assert!(!script.pipeline.misses_coordinator(), "the other transaction has its primary elsewhere");
     }
 }
 
