@@ -53,6 +53,15 @@ fn a_forgotten_replica_makes_way_for_a_new_one() {
     });
 }
 
+/// A coordinator has died with locks, and the leadership of their primary's region is moved every few seconds.
+#[test]
+fn transfers_keep_no_keys_locked() {
+    apart::each(&[8_471_535], |seed| {
+        let report = run(Setup::of(seed));
+        assert!(report.is_well(), "{report}");
+    });
+}
+
 /// Regions are split and merged while a store of theirs is down. Each attempt would keep requests waiting until it is cancelled.
 #[test]
 fn no_region_is_frozen_while_one_of_its_stores_is_silent() {
