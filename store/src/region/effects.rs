@@ -55,16 +55,19 @@ impl RegionPeer {
     /// Hands entries to raft. Called under the pipeline's lock, so that they come in the order in which they were numbered.
     pub(super) fn propose_all(&self, effects: &mut Effects) {
         for effect in effects {
-            if let Effect::Propose { entry, term, data } = effect {
+            if let Effect::Propose { entry, term, data, numbers } = effect {
                 self.shared.flow.proposed(data.len());
-                self.propose(*entry, *term, std::mem::take(data));
+                self.propose(*entry, *term, std::mem::take(data), *numbers);
             }
         }
     }
 
-    fn propose(&self, entry: EntryId, term: Term, data: Bytes) {
+    fn propose(&self, entry: EntryId, term: Term, data: Bytes, numbers: u64) {
         let me = self.weak();
         let done = Box::new(move |outcome: Outcome| {
+            if outcome != Outcome::Applied {
+                count_holes(numbers);
+            }
             let Some(region) = me.upgrade() else { return };
             match outcome {
                 // On the apply thread, which holds no lock of this region.
@@ -83,8 +86,7 @@ impl RegionPeer {
     }
 
     fn entry_ended(&self, entry: EntryId, end: EntryEnd) {
-        let holes = self.with(|pipeline, effects| pipeline.entry_ended(entry, end, effects));
-        count_holes(holes as u64);
+        self.with(|pipeline, effects| pipeline.entry_ended(entry, end, effects));
         self.tell_frontier();
     }
 
@@ -160,7 +162,8 @@ impl RegionPeer {
     }
 }
 
-/// Counts revisions that no write has, because leadership was lost before they were used (rule R3).
+/// Counts revisions that no write has, because leadership was lost before they were used (rule R3). Those of an entry whose outcome is
+/// unknown count too: no other replica knows of them.
 fn count_holes(holes: u64) {
     if holes > 0 {
         metrics::counter!("braid_revision_holes_total", "cause" => "leadership_lost").increment(holes);

@@ -62,6 +62,15 @@ fn transfers_keep_no_keys_locked() {
     });
 }
 
+/// A leader is cut off with writes in its log, and its replica is removed before it learns their outcome.
+#[test]
+fn a_removed_leader_counts_its_holes() {
+    apart::each(&[8_480_292], |seed| {
+        let report = run(Setup::of(seed));
+        assert!(report.is_well(), "{report}");
+    });
+}
+
 /// Regions are split and merged while a store of theirs is down. Each attempt would keep requests waiting until it is cancelled.
 #[test]
 fn no_region_is_frozen_while_one_of_its_stores_is_silent() {

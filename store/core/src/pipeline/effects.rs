@@ -47,6 +47,8 @@ pub enum Effect<R, W> {
         term: Term,
         /// An encoded [`pb::RegionEntry`].
         data: Bytes,
+        /// How many revisions it has. Unless it is applied, they may be holes (rule R3).
+        numbers: u64,
     },
     /// Answer `to`, but only if this peer has a lease of `term`. Check that after this effect was created (rule Q2).
     Judge {

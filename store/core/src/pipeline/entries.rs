@@ -18,8 +18,6 @@ pub struct Entry<R> {
     pub seq: u64,
     /// The lowest of its revisions that hold back the region's frontier, if there are any.
     pub lowest: Option<i64>,
-    /// How many numbers were assigned to it.
-    pub numbers: usize,
     /// The number of requests in it.
     pub items: usize,
     /// The size of its changes in bytes.

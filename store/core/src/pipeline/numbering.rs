@@ -48,10 +48,9 @@ impl<R, W> Pipeline<R, W> {
         reign.queue.taken_back();
     }
 
-    /// A proposed entry has ended. Returns how many of its numbers are certainly unused now: these are holes.
-    #[must_use = "holes are counted"]
-    pub fn entry_ended(&mut self, entry: EntryId, end: EntryEnd, effects: &mut Vec<Effect<R, W>>) -> usize {
-        let Some(ended) = self.lasting.entries.take(entry) else { return 0 };
+    /// A proposed entry has ended.
+    pub fn entry_ended(&mut self, entry: EntryId, end: EntryEnd, effects: &mut Vec<Effect<R, W>>) {
+        let Some(ended) = self.lasting.entries.take(entry) else { return };
         for (to, answer) in ended.answers {
             effects.push(match end {
                 EntryEnd::Applied => reply(to, answer),
@@ -67,7 +66,6 @@ impl<R, W> Pipeline<R, W> {
             }
             _ => {}
         }
-        if end == EntryEnd::Dropped { ended.numbers } else { 0 }
     }
 }
 
@@ -99,7 +97,6 @@ impl<R, W> Reign<R, W> {
             term,
             seq: 0,
             lowest: None,
-            numbers: 0,
             items: batch.items.len(),
             bytes: batch.bytes,
             answers: Vec::with_capacity(batch.items.len()),
@@ -114,7 +111,6 @@ impl<R, W> Reign<R, W> {
                 }
                 Numbering::Own => {
                     counter += 1;
-                    in_flight.numbers += 1;
                     self.numbers.learn(item.seq, counter);
                     self.overlay.resolve(item.seq, counter);
                     (Some(counter), counter - 1)
@@ -145,7 +141,8 @@ impl<R, W> Reign<R, W> {
             in_flight.answers.extend(item.to.map(|to| (to, item.response)));
         }
         if in_flight.seq > 0 {
-            effects.push(Effect::Propose { entry: in_flight.id, term, data: entry::encode(&entry) });
+            let numbers = counter.abs_diff(base);
+            effects.push(Effect::Propose { entry: in_flight.id, term, data: entry::encode(&entry), numbers });
             lasting.entries.push(in_flight);
         }
     }

@@ -269,7 +269,7 @@ impl World {
         for txn in RegionEntry::decode(data).expect("an entry").txns {
             self.applied.apply(txn.revision, &txn.changes);
         }
-        self.act(|pipeline, effects| assert_eq!(pipeline.entry_ended(entry, EntryEnd::Applied, effects), 0));
+        self.act(|pipeline, effects| pipeline.entry_ended(entry, EntryEnd::Applied, effects));
     }
 }
 

@@ -162,8 +162,6 @@ struct Script {
     effects: Vec<Effect<u32, u32>>,
     /// The number of answers whose numbers remained unused.
     unused: usize,
-    /// The number of revisions in entries that never happen.
-    holes: usize,
     /// The last question about a lease.
     question: u64,
 }
@@ -181,7 +179,6 @@ impl Script {
             heard,
             effects: Vec::new(),
             unused: 0,
-            holes: 0,
             question: 0,
         };
         script.pipeline.on_leader(Term(5), Vec::new(), Vec::new(), &mut script.effects);
@@ -255,7 +252,7 @@ impl Script {
     }
 
     fn end(&mut self, entry: EntryId, end: EntryEnd) {
-        self.holes += self.pipeline.entry_ended(entry, end, &mut self.effects);
+        self.pipeline.entry_ended(entry, end, &mut self.effects);
         self.pump();
     }
 
@@ -568,6 +565,7 @@ fn work_that_rests_on_a_dropped_proposal_is_dropped_with_it() {
     script.submit(1, put("k", "1"));
     let (batch, _) = script.asked();
     script.numbered(batch, 1);
+    assert!(matches!(script.effects[..], [Effect::Propose { numbers: 1, .. }]), "number 2 is a hole if it is dropped");
     let (entry, _) = script.proposed();
     script.submit(2, guarded_put("k", compare::CompareResult::Equal, 2));
     let (batch, _) = script.asked();
@@ -576,7 +574,7 @@ fn work_that_rests_on_a_dropped_proposal_is_dropped_with_it() {
     assert!(!script.effects.iter().any(|e| matches!(e, Effect::Propose { .. })));
     assert_eq!(script.answers(), ["1 not leader", "2 not leader"]);
     assert_eq!(script.pipeline.leading(), None, "the term is over for this pipeline");
-    assert_eq!((script.holes, script.unused), (1, 1), "number 2 was in the dropped entry, number 3 came too late");
+    assert_eq!(script.unused, 1, "number 3 came too late");
 }
 
 /// H22, O1: a peer leads, follows and leads again. Nothing of the old term is proposed in the new one.

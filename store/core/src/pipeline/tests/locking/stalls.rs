@@ -13,7 +13,7 @@ fn a_wipe_that_cannot_read_is_tried_again_after_growing_pauses() {
     script.work(2, commit(30, part));
     let (entry, data) = script.proposed();
     script.applied.apply(&data);
-    assert_eq!(script.pipeline.entry_ended(entry, EntryEnd::Applied, &mut script.effects), 0);
+    script.pipeline.entry_ended(entry, EntryEnd::Applied, &mut script.effects);
     assert!(script.misses(&single("k")));
     let mut tries = Vec::new();
     for tick in 1..=40 {
