@@ -65,8 +65,11 @@ impl RegionPeer {
     fn propose(&self, entry: EntryId, term: Term, data: Bytes, numbers: u64) {
         let me = self.weak();
         let done = Box::new(move |outcome: Outcome| {
-            if outcome != Outcome::Applied {
-                count_holes(numbers);
+            match outcome {
+                Outcome::Applied => {}
+                Outcome::Dropped => count_holes(numbers),
+                // No other replica knows of these numbers if the entry is lost.
+                Outcome::Unknown => count_holes_by("outcome_unknown", numbers),
             }
             let Some(region) = me.upgrade() else { return };
             match outcome {
@@ -162,10 +165,13 @@ impl RegionPeer {
     }
 }
 
-/// Counts revisions that no write has, because leadership was lost before they were used (rule R3). Those of an entry whose outcome is
-/// unknown count too: no other replica knows of them.
+/// Counts revisions that no write has, because leadership was lost before they were used (rule R3).
 fn count_holes(holes: u64) {
+    count_holes_by("leadership_lost", holes);
+}
+
+fn count_holes_by(cause: &'static str, holes: u64) {
     if holes > 0 {
-        metrics::counter!("braid_revision_holes_total", "cause" => "leadership_lost").increment(holes);
+        metrics::counter!("braid_revision_holes_total", "cause" => cause).increment(holes);
     }
 }
