@@ -51,7 +51,7 @@ async fn a_missing_lease_fails_the_transaction_once_it_is_missed_under_the_locks
     assert_eq!(sorted(calls[..2].to_vec()), ["s1 r1 attach", "s2 r2 attach"]);
     assert_eq!(
         calls[2..],
-        ["s1 r1 lock", "s2 r2 lock", "s1 r1 state", "s1 r1 outcome", "s1 r1 release", "s2 r2 release"]
+        ["s1 r1 lock", "s2 r2 lock", "s1 r1 state under locks", "s1 r1 outcome", "s1 r1 release", "s2 r2 release"]
     );
     assert_eq!(cluster.world.bound().0, 1, "nothing happened");
     client.put("a", "free").await.expect("nothing is locked");
@@ -97,7 +97,7 @@ async fn a_lease_that_was_granted_meanwhile_begins_the_transaction_again() {
     assert_eq!(revision(&answer.header), 2);
     let calls = cluster.world.take_calls();
     let count = |what: &str| calls.iter().filter(|call| call.ends_with(what)).count();
-    assert_eq!((count("attach"), count("lock"), count("state"), count("release"), count("decide")), (4, 4, 1, 2, 1));
+    assert_eq!(["attach", "lock", "state under locks", "release", "decide"].map(count), [4, 4, 1, 2, 1]);
 }
 
 #[tokio::test]
