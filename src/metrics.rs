@@ -150,7 +150,8 @@ mod tests {
         let all = described();
         let text = |name: &str| all.iter().find(|(known, _)| *known == name).map(|(_, text)| text.as_str());
         assert_eq!(text("braid_store_writable"), Some("0: the quota or the disk is used up, and puts are refused"));
-        assert_eq!(text("braid_revision_holes_total"), Some("Revisions that no write has, by cause"));
+        let holes = "An upper bound for the revisions that no write has, by cause";
+        assert_eq!(text("braid_revision_holes_total"), Some(holes));
         assert!(text("braid_store_leaders").is_some() && text("braid_store_leaders") == text("braid_store_regions"));
         assert!(all.iter().all(|(_, text)| !text.is_empty() && !text.contains(['`', ']'])), "{all:?}");
     }

@@ -254,11 +254,16 @@ impl Numbers {
             // The sender lives as long as this task.
             _ = stop.wait_for(|stopped| *stopped) => {}
         }
-        let waiting = {
+        let (unanswered, waiting) = {
             let mut state = self.state.lock();
             state.stopped = true;
-            state.core.drain()
+            (state.core.repeat(), state.core.drain())
         };
+        if let Some(request) = unanswered.filter(|request| request.count > 0) {
+            count_lost(&request);
+            // The counter ends with the process.
+            tracing::info!(up_to = request.count, "revisions may stay unused: this process stops before they arrive");
+        }
         for done in waiting {
             tell(done, Err(NumberError::Stopped));
         }

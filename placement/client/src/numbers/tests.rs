@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::atomic::AtomicUsize;
 
 use braid_proto::pb::sequencer_server::{Sequencer, SequencerServer};
+use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
@@ -385,6 +386,28 @@ async fn stopping_tells_everybody_and_refuses_whoever_comes_later() {
     assert_eq!(answer_to(first).await, Err(NumberError::Stopped));
     assert_eq!(answer_to(second).await, Err(NumberError::Stopped));
     assert_eq!(ask(&numbers, 1).try_recv().unwrap(), Err(NumberError::Stopped));
+}
+
+/// The runtime has one thread, so the client counts here.
+#[tokio::test]
+async fn numbers_that_are_on_their_way_at_a_stop_count_as_holes() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let (sender, mut asked) = mpsc::unbounded_channel();
+    let member = Member::start(move |_| {
+        _ = sender.send(());
+        None
+    })
+    .await;
+    let numbers = client(&[&member.address], None, PATIENCE);
+    let sent = ask(&numbers, 3);
+    asked.recv().await.expect("the sequencer has the request");
+    let unsent = ask(&numbers, 4);
+    numbers.stop();
+    assert_eq!(answer_to(sent).await, Err(NumberError::Stopped));
+    assert_eq!(answer_to(unsent).await, Err(NumberError::Stopped));
+    let counted = recorder.handle().render();
+    assert!(counted.contains("braid_revision_holes_total{cause=\"sequencer_timeout\"} 3\n"), "{counted}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
