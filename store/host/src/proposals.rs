@@ -66,12 +66,17 @@ impl Proposals {
         applied
     }
 
-    /// A raft snapshot has replaced the log up to `index`, so the outcome of proposals up to there is unknown.
-    pub fn jumped(&mut self, index: u64) {
-        let (jumped, kept) = self.0.drain(..).partition::<Vec<_>, _>(|pending| pending.index <= index);
-        self.0 = kept.into();
-        for pending in jumped {
-            (pending.done)(Outcome::Unknown);
+    /// A raft snapshot has replaced the log up to `index`, whose entry has `term`. The outcome of proposals up to there is unknown. Later
+    /// ones of an earlier term are lost.
+    pub fn jumped(&mut self, index: u64, term: u64) {
+        for pending in std::mem::take(&mut self.0) {
+            if pending.index <= index {
+                (pending.done)(Outcome::Unknown);
+            } else if pending.term < term {
+                (pending.done)(Outcome::Dropped);
+            } else {
+                self.0.push_back(pending);
+            }
         }
     }
 
@@ -195,11 +200,21 @@ mod tests {
         proposals.appended(12, 3, done(&seen, 12));
         let mut waiting = Waiting::default();
         assert!(waiting.push(Proposal { data: Bytes::new(), done: done(&seen, 99) }).is_ok());
-        proposals.jumped(10);
+        proposals.jumped(10, 3);
         assert_eq!(*seen.lock(), [(8, Outcome::Unknown)]);
         drop(waiting);
         proposals.abandon();
         assert_eq!(seen.lock()[1..], [(99, Outcome::Dropped), (12, Outcome::Unknown)]);
+    }
+
+    #[test]
+    fn a_snapshot_of_a_later_term_ends_the_proposals_above_it() {
+        let seen = Seen::default();
+        let mut proposals = Proposals::default();
+        proposals.appended(10, 3, done(&seen, 10));
+        proposals.appended(11, 3, done(&seen, 11));
+        proposals.jumped(10, 4);
+        assert_eq!(*seen.lock(), [(10, Outcome::Unknown), (11, Outcome::Dropped)]);
     }
 
     #[test]

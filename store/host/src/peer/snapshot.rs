@@ -208,7 +208,7 @@ impl Peer {
         };
         let (manifest, dir) = *files;
         let meta = snapshot.get_metadata();
-        self.proposals.jumped(meta.index);
+        self.proposals.jumped(meta.index, meta.term);
         let region = manifest.region.clone().expect("checked when it was stepped");
         let replaced = self.is_initialised().then(|| (*self.handle.region()).clone());
         let apply = ApplyState::at(meta.index, meta.term);
