@@ -1,5 +1,6 @@
-//! The requests of one connection that are in progress here. Each ends when its time is up, whatever it waits for: by
-//! then the caller has given up, and a request that waits for a lost region would otherwise keep its place forever.
+//! The requests of one connection that are in progress here. Each ends when its caller has left, whatever it waits for, like a call within
+//! this process. Proxies of older versions do not report that, so it also ends when its time is up. A request that waits for a lost region
+//! would otherwise keep its place forever.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -61,7 +62,19 @@ impl InProgress {
             return;
         }
         self.looked = now;
-        for request in self.requests.iter_mut().filter(|request| request.until <= now) {
+        self.end(|request| request.until <= now);
+    }
+
+    /// Ends these requests, because their callers have left.
+    pub fn abandon(&mut self, mut ids: Vec<u64>) {
+        if !ids.is_empty() {
+            ids.sort_unstable();
+            self.end(|request| ids.binary_search(&request.id).is_ok());
+        }
+    }
+
+    fn end(&mut self, is_over: impl Fn(&Request) -> bool) {
+        for request in self.requests.iter_mut().filter(|request| is_over(request)) {
             request.over = true;
             if let Some(waker) = request.waker.take() {
                 waker.wake();
@@ -77,7 +90,7 @@ impl Future for Request {
         let response = match self.answer.as_mut().poll(context) {
             Poll::Ready(response) => response,
             // Its outcome is not known here, and nobody waits for it.
-            Poll::Pending if self.over => refusal(unknown("the request's time is up")),
+            Poll::Pending if self.over => refusal(unknown("the request's caller has given up")),
             Poll::Pending => {
                 // The waker stays the same as long as the request is in progress.
                 self.waker.get_or_insert_with(|| context.waker().clone());

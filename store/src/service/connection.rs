@@ -84,6 +84,7 @@ async fn answer(
                 }
                 let now = Instant::now();
                 in_progress.give_up(now);
+                in_progress.abandon(frame.abandoned);
                 for TaggedRequest { id, request } in frame.requests {
                     let request = request.unwrap_or_default();
                     let timeout_ms = request.timeout_ms;

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A large answer arrives in pieces, which are kept until the last one is here. If its caller no longer waits, the store is told not to
-//! send the rest.
+//! send the rest. The store is also told of callers that leave before any answer, so that it does not work for nobody.
 //!
 //! While the store owes answers, it is monitored ([`super::pulse`]). If it falls silent, waiting requests are refused, and so are new ones
 //! until it sends something again. Callers whose requests were already sent are notified, and get a receiver for the answer, in case it
@@ -58,8 +58,10 @@ type Reply = oneshot::Sender<Answer>;
 pub struct Next {
     /// Requests.
     pub requests: Vec<TaggedRequest>,
-    /// Requests whose callers no longer wait for an answer.
+    /// Requests whose callers no longer wait for the remaining pieces.
     pub unwanted: Vec<u64>,
+    /// Requests whose callers have left before any answer.
+    pub abandoned: Vec<u64>,
 }
 
 /// A request that was sent, and is not completely answered.
@@ -67,8 +69,8 @@ enum SentRequest {
     Asked(Reply),
     /// The pieces of a large answer so far, and where they go.
     Coming(Vec<Bytes>, oneshot::Sender<Vec<Bytes>>),
-    /// A question for a sign of life. No caller waits for the answer.
-    Pulse,
+    /// No caller waits for the answer: it has left, or this is a question for a sign of life.
+    Unawaited,
 }
 
 impl SentRequest {
@@ -98,6 +100,8 @@ struct State {
     /// Requests whose pieces still arrive although no caller waits, so the store has to be told. There is at most one entry for each piece
     /// that was already on its way.
     unwanted: Vec<u64>,
+    /// Requests whose callers have left, of which the store has not been told yet. Each was in `sent`, which only grows when this is sent.
+    abandoned: Vec<u64>,
     /// Id of the last request sent. Ids are never reused, so a late answer cannot be taken for that to another request.
     last_id: u64,
     /// The task that writes, if it is waiting.
@@ -178,7 +182,7 @@ impl Outbox {
             return Poll::Ready(None);
         }
         let frame = if state.gate == Gate::Open { state.next_frame() } else { Next::default() };
-        if frame.requests.is_empty() && frame.unwanted.is_empty() {
+        if frame == Next::default() {
             state.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
@@ -198,6 +202,26 @@ impl Outbox {
             return Poll::Pending;
         }
         Poll::Ready(())
+    }
+
+    /// Finds the requests whose callers have left, for the next frame. Call this every [`super::pulse::LOOK`] while the store owes answers.
+    ///
+    /// A client that fails fast and tries again can leave many times as many requests behind as it has in progress. If they wait for a
+    /// lock, they would all be executed at once when it is released.
+    pub fn find_abandoned(&self) {
+        let mut state = self.state.lock();
+        let State { sent, abandoned, writer, .. } = &mut *state;
+        for (id, request) in sent {
+            if matches!(request, SentRequest::Asked(reply) if reply.is_closed()) {
+                *request = SentRequest::Unawaited;
+                abandoned.push(*id);
+            }
+        }
+        let writer = writer.take_if(|_| !abandoned.is_empty());
+        drop(state);
+        if let Some(writer) = writer {
+            writer.wake();
+        }
     }
 
     /// Checks the store, and reacts to what this finds. Call this every [`super::pulse::LOOK`] while it owes answers. The caller closes the
@@ -282,6 +306,7 @@ impl Outbox {
             self.trouble.unanswered(Instant::now());
         }
         state.unwanted.clear();
+        state.abandoned.clear();
         (state.pulse, state.doubtful) = (Pulse::default(), false);
         let writer = state.writer.take();
         drop(state);
@@ -315,7 +340,7 @@ impl State {
         if std::mem::take(&mut self.doubtful) {
             // It is for no region, so stores of every version answer it without any work.
             self.last_id += 1;
-            self.sent.insert(self.last_id, SentRequest::Pulse);
+            self.sent.insert(self.last_id, SentRequest::Unawaited);
             requests.push(TaggedRequest { id: self.last_id, request: Some(RegionRequest::default()) });
         }
         while bytes < FRAME_BYTES && requests.len() < FRAME_REQUESTS_MAX {
@@ -333,7 +358,7 @@ impl State {
             self.sent.insert(self.last_id, SentRequest::Asked(reply));
             requests.push(TaggedRequest { id: self.last_id, request: Some(request) });
         }
-        Next { requests, unwanted: std::mem::take(&mut self.unwanted) }
+        Next { requests, unwanted: std::mem::take(&mut self.unwanted), abandoned: std::mem::take(&mut self.abandoned) }
     }
 
     /// Processes an answer or a piece of one. Returns what to send to the caller.

@@ -171,11 +171,12 @@ impl Shared {
         }
     }
 
-    /// Notices when the store falls silent. Returns when it has been silent for too long.
+    /// Notices when callers leave, and when the store falls silent. Returns when it has been silent for too long.
     async fn look_after(&self) -> Down {
         loop {
             std::future::poll_fn(|context| self.outbox.poll_owed(context)).await;
             sleep(LOOK).await;
+            self.outbox.find_abandoned();
             match self.outbox.look() {
                 Finding::Well | Finding::Doubtful => {}
                 Finding::Silent => {
@@ -223,10 +224,10 @@ impl Stream for Frames {
             true => std::task::ready!(self.shared.outbox.poll_frame(self.connection, context)),
             false => Some(Next::default()),
         };
-        let Some(Next { requests, unwanted }) = next else { return Poll::Ready(None) };
+        let Some(Next { requests, unwanted, abandoned }) = next else { return Poll::Ready(None) };
         let takes_pieces = !std::mem::replace(&mut self.greeted, true);
         let (cluster_id, to_store) = (self.shared.cluster_id.0, self.shared.store_id.0);
-        Poll::Ready(Some(RequestFrame { cluster_id, to_store, requests, takes_pieces, unwanted }))
+        Poll::Ready(Some(RequestFrame { cluster_id, to_store, requests, takes_pieces, unwanted, abandoned }))
     }
 }
 

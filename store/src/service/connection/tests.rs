@@ -18,6 +18,7 @@ use braid_store_client::stores::remote::Remote;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::Server;
@@ -44,7 +45,25 @@ impl RegionService for Values {
     }
 }
 
-struct Port(Arc<Values>);
+/// Never answers. Each request hands out a receiver that closes when the request has ended.
+struct Blocked(mpsc::UnboundedSender<oneshot::Receiver<()>>);
+
+impl RegionService for Blocked {
+    fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
+        // A question for a sign of life.
+        if request == RegionRequest::default() {
+            return ready(RegionResponse::default());
+        }
+        let (alive, ended) = oneshot::channel();
+        self.0.send(ended).expect("the test listens");
+        Box::pin(async move {
+            let _alive = alive;
+            std::future::pending().await
+        })
+    }
+}
+
+struct Port(Arc<dyn RegionService>);
 
 #[tonic::async_trait]
 impl RegionStore for Port {
@@ -54,7 +73,7 @@ impl RegionStore for Port {
         let mut frames = request.into_inner();
         let first = frames.message().await?;
         let (answers, outgoing) = mpsc::channel(FRAMES_READY);
-        tokio::spawn(super::serve(Arc::clone(&self.0) as Arc<dyn RegionService>, first, frames, answers));
+        tokio::spawn(super::serve(Arc::clone(&self.0), first, frames, answers));
         Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
     }
 
@@ -87,10 +106,13 @@ impl RegionStore for Port {
 
 /// Serves [`Values`] on a loopback port, and returns its address.
 async fn port() -> String {
+    port_of(Arc::new(Values(vec![7; VALUE_BYTES].into()))).await
+}
+
+async fn port_of(service: Arc<dyn RegionService>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
-    let service = Port(Arc::new(Values(vec![7; VALUE_BYTES].into())));
-    let service = RegionStoreServer::new(service).max_encoding_message_size(usize::MAX);
+    let service = RegionStoreServer::new(Port(service)).max_encoding_message_size(usize::MAX);
     tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpListenerStream::new(listener)));
     address
 }
@@ -140,6 +162,18 @@ async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
         }
     }
     assert_eq!(count(remote.call(values(3)).await), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_ends_at_the_store_when_its_caller_leaves() {
+    let (sender, mut begun) = mpsc::unbounded_channel();
+    let remote = Remote::new(ClusterId(1), StoreId(1), port_of(Arc::new(Blocked(sender))).await);
+    let request = || RegionRequest { timeout_ms: u32::MAX, ..values(1) };
+    let (_stays, leaves) = (remote.call(request()), remote.call(request()));
+    let (mut kept, left) = (begun.recv().await.expect("the first"), begun.recv().await.expect("the second"));
+    drop(leaves);
+    assert!(timeout(LIMIT, left).await.is_ok(), "the store still works on it");
+    assert_eq!(kept.try_recv(), Err(oneshot::error::TryRecvError::Empty));
 }
 
 /// A request with more levels than the decoder accepts.

@@ -93,10 +93,33 @@ fn pieces_are_kept_until_the_last_and_refused_when_nobody_waits() {
     outbox.answer(vec![piece(&sent[1], "two", true), piece(&sent[0], "two", false)]);
     assert_eq!(whole.try_recv(), Ok(vec!["one".into(), "two".into()]));
     assert_eq!(wakes.0.load(Ordering::Relaxed), 1, "the store is to be told");
-    let next = Next { requests: Vec::new(), unwanted: vec![sent[1].id] };
+    let next = Next { unwanted: vec![sent[1].id], ..Next::default() };
     assert_eq!(outbox.poll_frame(0, &mut context), Poll::Ready(Some(next)));
     outbox.answer(vec![piece(&sent[1], "three", false)]);
     assert!(outbox.poll_frame(0, &mut context).is_pending(), "that was the last one anyway");
+}
+
+#[test]
+fn the_store_hears_once_of_a_caller_that_has_left_and_still_owes_the_answer() {
+    let outbox = Outbox::default();
+    let wakes = Arc::new(Wakes::default());
+    let waker = Waker::from(Arc::clone(&wakes));
+    let mut context = Context::from_waker(&waker);
+    outbox.open();
+    let (_stays, leaves) = (outbox.push(request(1)), outbox.push(request(2)));
+    let sent = frame(&outbox).expect("two wait");
+    assert!(outbox.poll_frame(0, &mut context).is_pending());
+    drop(leaves);
+    outbox.find_abandoned();
+    assert_eq!(wakes.0.load(Ordering::Relaxed), 1);
+    let next = Next { abandoned: vec![sent[1].id], ..Next::default() };
+    assert_eq!(outbox.poll_frame(0, &mut context), Poll::Ready(Some(next)));
+    outbox.find_abandoned();
+    assert!(outbox.poll_frame(0, &mut context).is_pending());
+    for (tagged, owes_more) in sent.iter().zip([true, false]) {
+        outbox.answer(vec![TaggedResponse { id: tagged.id, ..Default::default() }]);
+        assert_eq!(outbox.poll_owed(&mut context).is_ready(), owes_more);
+    }
 }
 
 #[test]
