@@ -397,6 +397,7 @@ impl Sequencer {
     pub fn release(&mut self, prepared: Prepared, lease: bool) -> NumberAnswer {
         let same_office = prepared.term == self.term && prepared.epoch == self.epoch;
         self.had_lease |= same_office && lease;
+        let has_numbers = prepared.outcome.as_ref().is_ok_and(|block| block.count > 0);
         let outcome = match &self.phase {
             Phase::Idle { leader } => Err(Refusal::NotLeader(leader.clone())),
             Phase::Behind(why) => Err(Refusal::Behind(why.clone())),
@@ -420,6 +421,7 @@ impl Sequencer {
             count: block.count,
             compacted: prepared.marks.boundary(),
             auth_revision: prepared.marks.auth_revision,
+            withheld: has_numbers && refusal.is_some(),
             refusal,
         }
     }

@@ -9,6 +9,7 @@
 
 mod client;
 mod faces;
+pub mod holes;
 mod members;
 mod numbers;
 mod numbers_core;

@@ -29,6 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
 use crate::client::{DOUBT, PlacementClient, explain, no_member};
+use crate::holes;
 use crate::numbers_core::{Answered, Block, Core, Next, NumberError};
 
 /// Receives the result of a request. Runs on the thread that got the answer, so it must not block.
@@ -221,6 +222,9 @@ impl Numbers {
                 if !leader.is_empty() {
                     self.placement.learn_leader(leader);
                 }
+                if answer.withheld {
+                    self.take(&answer);
+                }
                 false
             }
             _ => true,
@@ -231,17 +235,27 @@ impl Numbers {
 
     /// Passes an answer to the core, and publishes the newest epoch and revision before any callback runs.
     fn take(&self, answer: &NumberAnswer) -> Answered<Done> {
-        let mut state = self.state.lock();
-        let answered = state.core.answer(answer);
-        if matches!(answered, Answered::Dealt(_)) {
-            let (epoch, revision) = state.core.heard();
-            self.heard_epoch.store(epoch, Ordering::Release);
-            self.heard_revision.store(revision, Ordering::Release);
-            if self.compacted.fetch_max(answer.compacted, Ordering::AcqRel) < answer.compacted {
-                metrics::gauge!("braid_compacted_revision").set(answer.compacted as f64);
+        self.counting_holes(|state| {
+            let answered = state.core.answer(answer);
+            if matches!(answered, Answered::Dealt(_)) {
+                let (epoch, revision) = state.core.heard();
+                self.heard_epoch.store(epoch, Ordering::Release);
+                self.heard_revision.store(revision, Ordering::Release);
+                if self.compacted.fetch_max(answer.compacted, Ordering::AcqRel) < answer.compacted {
+                    metrics::gauge!("braid_compacted_revision").set(answer.compacted as f64);
+                }
             }
-        }
-        answered
+            answered
+        })
+    }
+
+    /// Does something that may end the outstanding request, and counts the holes that this leaves.
+    fn counting_holes<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let (result, lost) = (work(&mut state), state.core.take_lost());
+        drop(state);
+        holes::count("sequencer_timeout", lost);
+        result
     }
 
     /// Drives when callers do not, until the client is stopped.
@@ -254,16 +268,10 @@ impl Numbers {
             // The sender lives as long as this task.
             _ = stop.wait_for(|stopped| *stopped) => {}
         }
-        let (unanswered, waiting) = {
-            let mut state = self.state.lock();
+        let waiting = self.counting_holes(|state| {
             state.stopped = true;
-            (state.core.repeat(), state.core.drain())
-        };
-        if let Some(request) = unanswered.filter(|request| request.count > 0) {
-            count_lost(&request);
-            // The counter ends with the process.
-            tracing::info!(up_to = request.count, "revisions may stay unused: this process stops before they arrive");
-        }
+            state.core.drain()
+        });
         for done in waiting {
             tell(done, Err(NumberError::Stopped));
         }
@@ -288,10 +296,8 @@ impl Numbers {
     /// Repeats one request until it is answered or given up.
     async fn serve(&self, request: NumberRequest, stream: &mut Option<Stream>) {
         let mut pause = PAUSE;
-        let mut asked = false;
-        let mut lost = None;
         let why = loop {
-            let why = match self.attempt(&request, stream, &mut asked, &mut lost).await {
+            let why = match self.attempt(&request, stream).await {
                 Attempt::Ended => return,
                 Attempt::Refused(why) => break why,
                 Attempt::Failed(why) => why,
@@ -303,28 +309,16 @@ impl Numbers {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         };
-        let callers = self.state.lock().core.give_up();
-        if asked {
-            count_lost(&request);
-        }
+        let callers = self.counting_holes(|state| state.core.give_up());
         time_out(callers, &why);
     }
 
-    /// Sends a request once. `asked`: see [`Self::ask`]. `lost` is the epoch at the time when an answer was lost first.
-    async fn attempt(
-        &self,
-        request: &NumberRequest,
-        stream: &mut Option<Stream>,
-        asked: &mut bool,
-        lost: &mut Option<u64>,
-    ) -> Attempt {
-        let why = match self.ask(request, stream, asked).await {
+    /// Sends a request once.
+    async fn attempt(&self, request: &NumberRequest, stream: &mut Option<Stream>) -> Attempt {
+        let mut asked = false;
+        let why = match self.ask(request, stream, &mut asked).await {
             Ok(answer) => match self.take(&answer) {
                 Answered::Dealt(blocks) => {
-                    // The sequencer of that epoch may have assigned other numbers, of which its successor knows nothing.
-                    if lost.is_some_and(|epoch| epoch < answer.epoch) {
-                        count_lost(request);
-                    }
                     deal(blocks);
                     return Attempt::Ended;
                 }
@@ -363,8 +357,8 @@ impl Numbers {
             },
             Err(error) => {
                 *stream = None;
-                if *asked {
-                    lost.get_or_insert(self.heard_epoch.load(Ordering::Acquire));
+                if asked {
+                    self.state.lock().core.unanswered();
                 }
                 format!(": {error}")
             }
@@ -381,8 +375,8 @@ impl Numbers {
         Some(why)
     }
 
-    /// Asks the local sequencer, or the leader's over the stream if the local one does not lead. Sets `asked` once a sequencer may have
-    /// received the request.
+    /// Asks the local sequencer, or the leader's over the stream if the local one does not lead. Sets `asked` once the request is on
+    /// the stream.
     async fn ask(
         &self,
         request: &NumberRequest,
@@ -392,7 +386,6 @@ impl Numbers {
         if stream.is_none()
             && let Some(answer) = self.ask_local(request)
         {
-            *asked = true;
             return Ok(answer);
         }
         let (member, channel) = match stream {
@@ -422,14 +415,6 @@ impl Numbers {
             },
         };
         answer.inspect_err(|_| self.placement.failed(&member))
-    }
-}
-
-/// Counts the numbers that a sequencer may have assigned in an answer that was lost. They will never be used.
-fn count_lost(request: &NumberRequest) {
-    if request.count > 0 {
-        metrics::counter!("braid_revision_holes_total", "cause" => "sequencer_timeout")
-            .increment(u64::from(request.count));
     }
 }
 

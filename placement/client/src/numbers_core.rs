@@ -16,6 +16,7 @@
 //! 5. At its deadline, a request is given up: its callers learn that they certainly have no number, the next request gets the next `seq`,
 //!    and a late answer is ignored (H48). Callers that have waited too long behind it get an error, too. No number was requested for them,
 //!    so they leave no hole.
+//! 6. Numbers that a sequencer may have assigned, and that have not arrived, are added up for [`Core::take_lost`].
 //!
 //! It has no clock and no connections; the shell provides both.
 
@@ -26,6 +27,9 @@ use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
 use braid_proto::world;
 use thiserror::Error;
 use tokio::time::Instant;
+
+mod doubts;
+use doubts::Doubts;
 
 /// How many requests may wait while one is outstanding. Further ones are refused.
 pub const WAITING_MAX: usize = 65_536;
@@ -113,6 +117,7 @@ struct Outstanding<D> {
     above: i64,
     deadline: Instant,
     callers: Vec<Waiting<D>>,
+    doubts: Doubts,
 }
 
 /// See the steps above. `D` is what a caller gets its answer through.
@@ -129,6 +134,8 @@ pub struct Core<D> {
     /// In order of arrival. At most [`WAITING_MAX`].
     waiting: VecDeque<Waiting<D>>,
     outstanding: Option<Outstanding<D>>,
+    /// See [`Self::take_lost`].
+    lost: u64,
 }
 
 impl<D> Core<D> {
@@ -144,6 +151,7 @@ impl<D> Core<D> {
             heard_revision: 0,
             waiting: VecDeque::new(),
             outstanding: None,
+            lost: 0,
         }
     }
 
@@ -197,7 +205,8 @@ impl<D> Core<D> {
         }
         self.seq += 1;
         let deadline = (oldest + self.patience).max(now + LAST_CHANCE.min(self.patience));
-        self.outstanding = Some(Outstanding { seq: self.seq, count, above, deadline, callers });
+        self.outstanding =
+            Some(Outstanding { seq: self.seq, count, above, deadline, callers, doubts: Doubts::default() });
         Next { expired, request: self.repeat() }
     }
 
@@ -218,13 +227,17 @@ impl<D> Core<D> {
 
     /// Processes an answer.
     pub fn answer(&mut self, answer: &NumberAnswer) -> Answered<D> {
-        let outstanding = match self.outstanding.take() {
+        let mut outstanding = match self.outstanding.take() {
             Some(outstanding) if outstanding.seq == answer.seq => outstanding,
             other => {
                 self.outstanding = other;
+                self.unanswered();
                 return Answered::Ignored;
             }
         };
+        if answer.withheld {
+            outstanding.doubts.withheld(answer.epoch);
+        }
         let answered = match &answer.refusal {
             Some(Refusal::NotLeader(leader)) => Answered::NotLeader(leader.clone()),
             Some(Refusal::Busy(_)) => Answered::Busy,
@@ -235,9 +248,11 @@ impl<D> Core<D> {
                 || answer.base < self.heard_revision
                 || answer.count != outstanding.count =>
             {
+                outstanding.doubts.unanswered();
                 Answered::Ignored
             }
             None => {
+                self.lost += u64::from(outstanding.count) * outstanding.doubts.before(answer.epoch, self.heard_epoch);
                 self.heard_epoch = answer.epoch;
                 self.heard_revision = answer.base + i64::from(answer.count);
                 let mut callers = outstanding.callers;
@@ -253,14 +268,28 @@ impl<D> Core<D> {
         answered
     }
 
+    /// The outstanding request may have reached a sequencer, and its answer will not arrive.
+    pub fn unanswered(&mut self) {
+        if let Some(outstanding) = &mut self.outstanding {
+            outstanding.doubts.unanswered();
+        }
+    }
+
+    /// The most revisions that have become holes since the last call.
+    pub fn take_lost(&mut self) -> u64 {
+        std::mem::take(&mut self.lost)
+    }
+
     /// Gives up the outstanding request, and returns its callers. They get no number.
     pub fn give_up(&mut self) -> Vec<D> {
-        let callers = self.outstanding.take().map(|outstanding| outstanding.callers).unwrap_or_default();
+        let Some(Outstanding { count, callers, doubts, .. }) = self.outstanding.take() else { return Vec::new() };
+        self.lost += u64::from(count) * doubts.all();
         callers.into_iter().map(|caller| caller.done).collect()
     }
 
     /// Removes and returns all callers when the client stops.
     pub fn drain(&mut self) -> Vec<D> {
+        self.unanswered();
         let mut all = self.give_up();
         all.extend(self.waiting.drain(..).map(|waiting| waiting.done));
         all

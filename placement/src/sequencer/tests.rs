@@ -216,7 +216,8 @@ fn n3_a_withheld_block_stays_its_clients() {
     group.elect(&mut member);
     assert_eq!(block(ask(&mut member, &request(2, 1, 1))), (1, 1, 1));
     let prepared = member.prepare(&request(1, 1, 2), group.now);
-    assert!(matches!(refusal(member.release(prepared, false)), Refusal::NotLeader(_)));
+    let answer = member.release(prepared, false);
+    assert!(answer.withheld && matches!(refusal(answer), Refusal::NotLeader(_)));
     assert_eq!(block(ask(&mut member, &request(2, 2, 1))), (1, 4, 1));
     assert_eq!(block(ask(&mut member, &request(1, 1, 2))), (1, 2, 2));
 }

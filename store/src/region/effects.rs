@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use braid_host::{Outcome, PROPOSAL_BYTES_MAX};
-use braid_placement_client::NumberError;
+use braid_placement_client::{NumberError, holes};
 use braid_proto::id::Term;
 use braid_proto::invariant::{Invariant, broken};
 use braid_proto::key::KeyRange;
@@ -69,7 +69,7 @@ impl RegionPeer {
                 Outcome::Applied => {}
                 Outcome::Dropped => count_holes(numbers),
                 // No other replica knows of these numbers if the entry is lost.
-                Outcome::Unknown => count_holes_by("outcome_unknown", numbers),
+                Outcome::Unknown => holes::count("outcome_unknown", numbers),
             }
             let Some(region) = me.upgrade() else { return };
             match outcome {
@@ -166,12 +166,6 @@ impl RegionPeer {
 }
 
 /// Counts revisions that no write has, because leadership was lost before they were used (rule R3).
-fn count_holes(holes: u64) {
-    count_holes_by("leadership_lost", holes);
-}
-
-fn count_holes_by(cause: &'static str, holes: u64) {
-    if holes > 0 {
-        metrics::counter!("braid_revision_holes_total", "cause" => cause).increment(holes);
-    }
+fn count_holes(numbers: u64) {
+    holes::count("leadership_lost", numbers);
 }

@@ -54,6 +54,41 @@ fn refused(seq: u64, refusal: Refusal) -> NumberAnswer {
     NumberAnswer { seq, refusal: Some(refusal), ..Default::default() }
 }
 
+/// How many revisions a request for three loses if it has these attempts, and then the sequencer of epoch `last` answers or it is given up.
+/// An attempt is refused with a block of its epoch withheld, or has no answer. The request before it was answered in epoch 1.
+fn lost(attempts: &[Option<u64>], last: Option<u64>) -> u64 {
+    let mut script = Script::new();
+    script.ask('a', 1);
+    script.sent();
+    script.dealt(answer(1, 1, 1, 1));
+    script.ask('b', 3);
+    script.sent();
+    let refusal = refused(2, Refusal::NotLeader(String::new()));
+    script.core.answer(&refusal);
+    for attempt in attempts {
+        match *attempt {
+            Some(epoch) => _ = script.core.answer(&NumberAnswer { epoch, withheld: true, ..refusal.clone() }),
+            None => script.core.unanswered(),
+        }
+    }
+    match last {
+        Some(epoch) => _ = script.dealt(answer(2, epoch, 50, 3)),
+        None => _ = script.core.give_up(),
+    }
+    script.core.take_lost()
+}
+
+#[test]
+fn each_epoch_that_may_have_assigned_a_block_counts_once() {
+    assert_eq!((lost(&[], Some(2)), lost(&[], None)), (0, 0), "a plain refusal takes no numbers");
+    assert_eq!(lost(&[None, Some(1), None], Some(1)), 0, "the same block has arrived");
+    assert_eq!(lost(&[Some(2)], Some(2)), 0, "the same block has arrived");
+    assert_eq!(lost(&[Some(1), Some(1)], Some(3)), 3);
+    assert_eq!(lost(&[None, None, None], Some(2)), 3);
+    assert_eq!(lost(&[None, None, None], Some(3)), 6);
+    assert_eq!(lost(&[Some(1), Some(1), Some(2), None], None), 9);
+}
+
 #[test]
 fn who_wants_numbers_above_one_takes_the_others_along() {
     let mut script = Script::new();
