@@ -4,6 +4,6 @@
 pub fn count(cause: &'static str, revisions: u64) {
     if revisions > 0 {
         metrics::counter!("braid_revision_holes_total", "cause" => cause).increment(revisions);
-        tracing::info!(up_to = revisions, cause, "revisions stay unused");
+        tracing::info!(up_to = revisions, cause, "revisions may stay unused");
     }
 }
