@@ -399,7 +399,9 @@ async fn numbers_that_are_on_their_way_at_a_stop_count_as_holes() {
         None
     })
     .await;
-    let numbers = client(&[&member.address], None, PATIENCE);
+    // An attempt that timed out would be counted too.
+    let config = NumbersConfig { patience: PATIENCE, answer_timeout: PATIENCE, ..NumbersConfig::new(77, 9) };
+    let numbers = Numbers::start(config, Arc::new(PlacementClient::new(vec![member.address.clone()])), None);
     let sent = ask(&numbers, 3);
     asked.recv().await.expect("the sequencer has the request");
     let unsent = ask(&numbers, 4);
