@@ -1,4 +1,4 @@
-//! Adds the commit to the program's version, so that two builds of one version can be told apart: `0.1.0+1a2b3c4d5`.
+//! Adds the commit to the program's version, so that two builds of one version can be told apart: `0.2.0+1a2b3c4d5`.
 //!
 //! Sources without a repository, such as an archive, name the commit in `BRAID_COMMIT`, or have the version alone. Programs for debugging
 //! are called `+debug`, because compiling and linking them again for each commit would take too long.
