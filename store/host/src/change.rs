@@ -200,7 +200,7 @@ pub fn encode(change: &Change) -> (bytes::Bytes, bytes::Bytes) {
 /// Reads [`encode`]'s bytes.
 pub fn decode(context: &[u8], data: &bytes::Bytes) -> Result<Change, String> {
     let wrong = |error: protobuf::ProtobufError| format!("change of peers: {error}");
-    let conf_change = ConfChangeV2::parse_from_carllerche_bytes(data).map_err(wrong)?;
+    let conf_change = crate::parse::bounded::<ConfChangeV2>(data).map_err(wrong)?;
     match Admin::decode(context, &conf_change.context)? {
         Some(Admin::Change(change)) => Ok(change),
         other => Err(format!("change of peers: holds {other:?}")),

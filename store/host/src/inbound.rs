@@ -9,14 +9,13 @@ use std::sync::{Arc, Weak};
 
 use braid_proto::pb::{RaftFrame, RaftMessage, Region, SnapshotManifest};
 use prost::Message as _;
-use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::host::Core;
 use crate::mail::{Letter, Mail, Parcel, SnapshotDir};
 use crate::pace::Pace;
 use crate::support::Now;
-use crate::{Claim, Inbound};
+use crate::{Claim, Inbound, parse};
 
 /// The receiver for a host's transport. It can outlive the host, and then drops everything.
 pub(crate) struct Door {
@@ -121,7 +120,7 @@ fn open(message: RaftMessage) -> Option<Letter> {
         epoch: Some(epoch),
         peers: Vec::new(),
     });
-    match Message::parse_from_carllerche_bytes(&message.message) {
+    match parse::bounded::<Message>(&message.message) {
         Ok(decoded) => {
             Some(Letter { region: message.region_id, to, from, shape, gone: message.gone, message: decoded })
         }

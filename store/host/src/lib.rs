@@ -53,6 +53,7 @@ mod merge;
 mod meta;
 mod meters;
 mod pace;
+mod parse;
 mod peer;
 mod proposals;
 mod reads;

@@ -20,15 +20,14 @@ use braid_proto::world;
 use bytes::Bytes;
 use metrics::counter;
 use prost::Message as _;
-use protobuf::Message as _;
 use raft::eraftpb;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::name;
-use crate::Inbound;
 use crate::pace::Pace;
+use crate::{Inbound, parse};
 
 /// How long a snapshot waits until this process can receive it.
 pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -98,7 +97,7 @@ fn manifest(frame: &RaftFrame) -> Result<SnapshotManifest, Status> {
     let [message] = &frame.messages[..] else {
         return Err(Status::invalid_argument(format!("a snapshot has one message, not {}", frame.messages.len())));
     };
-    let raft = eraftpb::Message::parse_from_bytes(&message.message)
+    let raft = parse::bounded::<eraftpb::Message>(&message.message)
         .map_err(|error| Status::invalid_argument(format!("the snapshot's raft message is damaged: {error}")))?;
     if raft.get_msg_type() != eraftpb::MessageType::MsgSnapshot {
         return Err(Status::invalid_argument(format!("{:?} is no snapshot", raft.get_msg_type())));
