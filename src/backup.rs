@@ -24,6 +24,7 @@ mod follow;
 pub mod full;
 mod growing;
 pub mod history;
+mod https;
 mod list;
 mod others;
 mod pace;

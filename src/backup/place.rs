@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
 use super::growing::{Growing, clear, settle_name};
+use super::https;
 use super::upload::{GivenUp, Upload};
 
 /// Bytes per read or write.
@@ -167,7 +168,7 @@ impl Place {
                 listed.await
             }
         };
-        listed.with_context(|| format!("cannot list {}", self.shown))
+        listed.map_err(https::shorten).with_context(|| format!("cannot list {}", self.shown))
     }
 
     async fn listed(&self, below: Option<&Path>) -> Result<Found> {
@@ -465,6 +466,7 @@ fn must_have_credentials(is_set: impl Fn(&str) -> bool) -> Result<()> {
 /// Sets what a bucket needs that is slow, fails for some minutes, or has Object Lock, which requires checksums.
 fn patient(bucket: AmazonS3Builder) -> AmazonS3Builder {
     bucket
+        .with_http_connector(https::Connector)
         .with_retry(RetryConfig { backoff: PAUSES, max_retries: usize::MAX, retry_timeout: TROUBLE })
         .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST)
         .with_checksum_algorithm(Checksum::SHA256)
@@ -548,6 +550,31 @@ mod tests {
         assert!(missing(&[]).ends_with("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
         assert!(missing(&["AWS_WEB_IDENTITY_TOKEN_FILE"]).ends_with("set AWS_ROLE_ARN"));
         assert!(missing(&[PROFILE]).starts_with("AWS_PROFILE is not read"));
+    }
+
+    #[tokio::test]
+    async fn a_refused_certificate_is_an_error_at_the_first_attempt() {
+        use braid_tls::{Acceptor, Credentials, Identity, Settings, Socket};
+
+        let identity = Identity::Own { hosts: vec!["127.0.0.1".to_owned()], days: 30 };
+        let credentials = Credentials::load(Settings { identity, ..Settings::default() }).expect("a certificate");
+        let acceptor = Acceptor::new(Arc::new(credentials));
+        let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let bucket = patient(AmazonS3Builder::new())
+            .with_endpoint(format!("https://{}", port.local_addr().expect("it is bound")))
+            .with_bucket_name("bucket")
+            .with_access_key_id("id")
+            .with_secret_access_key("secret");
+        let place = Place::within(Arc::new(bucket.build().expect("a bucket")));
+        let second_attempt = async {
+            let _first = acceptor.accept(Socket::Tcp(port.accept().await.expect("a connection").0)).await;
+            port.accept().await
+        };
+        let error = tokio::select! {
+            found = place.find() => format!("{:#}", found.expect_err("nobody has signed the certificate")),
+            _ = second_attempt => panic!("the request was repeated"),
+        };
+        assert!(error.starts_with("cannot list backups: the server's certificate "), "{error}");
     }
 
     #[test]

@@ -1,0 +1,57 @@
+//! Connections to buckets. A refused certificate ends a request at once: the library would repeat it like any other failure to connect.
+
+use std::error::Error;
+use std::io;
+
+use braid_tls::error_text;
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+};
+
+/// Makes the clients for a bucket and for the services that give out its credentials.
+#[derive(Debug)]
+pub struct Connector;
+
+/// The certificate of a server was refused. The text continues a sentence about it.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the server's certificate {0} (trusted are the authorities in the file that SSL_CERT_FILE names, or else in the \
+     machine's list, from the package ca-certificates)"
+)]
+struct RefusedCertificate(String);
+
+#[derive(Debug)]
+struct Client(HttpClient);
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(Client(ReqwestConnector::default().connect(options)?)))
+    }
+}
+
+#[tonic::async_trait]
+impl HttpService for Client {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        self.0.execute(request).await.map_err(|error| match refusal(&error) {
+            // Errors of this kind are not repeated.
+            Some(why) => HttpError::new(HttpErrorKind::Unknown, RefusedCertificate(why)),
+            None => error,
+        })
+    }
+}
+
+/// Reduces an error to the refused certificate, if that is its cause. Each layer of the library repeats the text.
+pub fn shorten(error: anyhow::Error) -> anyhow::Error {
+    let why = error.root_cause().downcast_ref().map(|RefusedCertificate(why)| why.clone());
+    why.map_or(error, |why| RefusedCertificate(why).into())
+}
+
+/// What is wrong with the server's certificate, if that has caused `error`.
+fn refusal(error: &(dyn Error + 'static)) -> Option<String> {
+    match error.downcast_ref::<io::Error>() {
+        // The source of an I/O error skips the error that it wraps.
+        Some(error) => error_text::of_refused_certificate(error).or_else(|| refusal(error.get_ref()?)),
+        None => refusal(error.source()?),
+    }
+}
