@@ -405,3 +405,4 @@ fn help_is_no_fault() {
 }
 
 mod lines;
+mod released;

@@ -23,9 +23,15 @@ const fn flag(names: &'static [&'static str], kind: super::Kind, fate: super::Fa
     Flag { names, kind, fate, why }
 }
 
-/// Settings of `braid server` and `braid placement`, as the other roles treat them: those that say where to find members are refused, the
+/// Settings of `braid server` and `braid placement`, as the other roles treat them: those that find or change the members are refused, the
 /// others have no effect. So command lines that worked before these settings existed still work.
 pub const MEMBERS: &[Flag] = &[
+    flag(
+        &["force-new-cluster"],
+        Switch,
+        Refused(&["false"]),
+        "only `braid server` and `braid placement` can continue without the other members",
+    ),
     flag(&["discovery-token"], Text, Refused(&[]), MEMBERS_ONLY),
     flag(&["discovery-endpoints"], Text, Refused(&[]), MEMBERS_ONLY),
     flag(&["discovery-srv"], Text, Refused(&[]), MEMBERS_ONLY),

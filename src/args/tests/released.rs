@@ -1,0 +1,40 @@
+//! Command lines that worked with a released program still work.
+
+use super::{Exit, ROLES, must_refuse, read};
+
+#[test]
+fn every_released_command_and_flag_is_still_known() {
+    // With `-h` at the end, flags and values are parsed, but required arguments may be missing.
+    let refusal = |line: &str| match read(&format!("{line} -h")) {
+        Err(Exit::Text(_)) => None,
+        other => Some(format!("{other:?}")),
+    };
+    for wrong in ["server --no-such-flag", "server --max-txn-ops=many", "admin no-such-command", "top --once=5"] {
+        assert!(refusal(wrong).is_some(), "{wrong}");
+    }
+    for paragraph in include_str!("released.txt").split("\n\n") {
+        let flags = paragraph.lines().filter(|line| line.starts_with(' ')).flat_map(str::split_whitespace);
+        let flags: Vec<&str> = flags.collect();
+        for command in paragraph.lines().filter_map(|line| line.strip_prefix("braid")) {
+            // All at once is quicker, but only roles take a flag twice.
+            if refusal(&format!("{command} {}", flags.join(" "))).is_some() {
+                for flag in [""].iter().chain(&flags) {
+                    assert_eq!(refusal(&format!("{command} {flag}")), None, "braid{command} {flag}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn every_role_starts_without_forcing_a_new_cluster_and_only_members_can_force_one() {
+    for role in ROLES {
+        let placement = if matches!(role, "store" | "proxy") { "--placement-endpoints=http://127.0.0.1:1" } else { "" };
+        let line = format!("{role} {placement} --force-new-cluster");
+        let command = read(&format!("{line}=false")).expect(role);
+        assert_eq!(command.process().expect("a role").remarks, []);
+        if !matches!(role, "server" | "placement") {
+            assert!(must_refuse(&line).contains("only `braid server` and `braid placement`"), "{role}");
+        }
+    }
+}
