@@ -1,6 +1,7 @@
 #!/bin/sh
 # Tries packages as users get them: installs the Debian package into a fresh Debian, starts the server as its unit does, and
-# removes the package again; then starts the image with the command that it names. Each has a network of its own. Needs root.
+# removes the package again; then starts the image with the user and the command that it names, and lets it list a bucket over HTTPS.
+# Each has a network of its own. Needs root.
 #
 #   .ci/package-test.sh target/package
 set -eu
@@ -60,9 +61,26 @@ if [ "${1:-}" = --inside ]; then
     mkdir "$root/dev" "$root/proc"
     mount --bind "$work/debian/dev" "$root/dev"
     mount -t proc proc "$root/proc"
+    user=$(jq -r .config.User "$config")
+    # Kubernetes can only tell from a number that the user is not root.
+    case $user in [1-9]*:[1-9]*) ;; *) fail "the image runs as '$user'" ;; esac
+    recipe=$(dirname "$0")/package
+    jq -r '.config | "USER " + .User, "ENTRYPOINT " + (.Entrypoint | tojson), "CMD " + (.Cmd | tojson) | gsub(","; ", ")' "$config" |
+        grep -vxFf "$recipe/Containerfile" && fail "the Containerfile lacks these lines"
     # shellcheck disable=SC2046 # a list of words
-    chroot "$root" $(jq -r '.config.Entrypoint + .config.Cmd | join(" ")' "$config") >"$work/log" 2>&1 &
+    chroot --userspec="$user" "$root" $(jq -r '.config.Entrypoint + .config.Cmd | join(" ")' "$config") >"$work/log" 2>&1 &
     serves "$root" $!
+
+    authorities=$root/etc/ssl/certs/ca-certificates.crt
+    openssl storeutl -noout -text -certs "$authorities" | grep -q 'Amazon Root CA 1' || fail "the image does not trust S3's authority"
+    chroot --userspec="$user" "$root" /usr/bin/braid certificates /tmp/tls --name bucket --hosts 127.0.0.1 >/dev/null
+    lists() {
+        python3 "$recipe/empty_bucket.py" "$root/tmp/tls/bucket.pem" "$root/tmp/tls/bucket-key.pem" \
+            chroot --userspec="$user" "$root" /usr/bin/braid backup list s3://bucket/braid >"$work/log" 2>&1
+    }
+    ! lists && grep -q "server's certificate" "$work/log" || fail "an unknown authority is not refused: $(cat "$work/log")"
+    cat "$root/tmp/tls/ca.pem" >>"$authorities"
+    lists || fail "the program does not use the image's authorities: $(cat "$work/log")"
     echo "package-test: the package and the image work"
     exit
 fi
@@ -70,8 +88,8 @@ fi
 # ---- outside: a fresh Debian
 
 [ "$(id -u)" = 0 ] || fail "chroot needs root"
-for program in debootstrap etcdctl ip jq; do
-    command -v "$program" >/dev/null || fail "$program is missing; install debootstrap, etcd-client, iproute2, jq"
+for program in debootstrap etcdctl ip jq openssl python3; do
+    command -v "$program" >/dev/null || fail "$program is missing; install debootstrap, etcd-client, iproute2, jq, openssl, python3"
 done
 packages=$(realpath "$1")
 [ -e "$(ls "$packages"/braid_*.deb)" ] || fail "no package in $1; make package makes them"

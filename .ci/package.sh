@@ -53,13 +53,14 @@ bom="$out/$name.spdx"
     done
 } >"$bom"
 
-# ---- an image: the program alone
+# ---- an image: the program and the public certificate authorities. package/Containerfile builds the same
 
 image="$work/image"
 blobs="$image/blobs/sha256"
-mkdir -p "$blobs" "$work/layer/tmp"
-cp -r "$root/usr" "$work/layer/"
-chmod 1777 "$work/layer/tmp"
+# The Helm chart's pods run as the same user and group.
+user=2379
+mkdir -p "$blobs"
+.ci/package/image-root.sh "$root/usr/bin/braid" "$work/layer"
 # Moves a file to the blobs, and says its checksum and length.
 blob() {
     sum=$(sha256sum "$1" | cut -d' ' -f1)
@@ -67,13 +68,15 @@ blob() {
     echo "$sum $(stat -c %s "$blobs/$sum")"
 }
 pack --file "$work/layer.tar" -C "$work/layer" .
+install -d "$work/layer/data"
+tar --append --owner=$user --group=$user --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" --file "$work/layer.tar" -C "$work/layer" ./data
 plain=$(sha256sum "$work/layer.tar" | cut -d' ' -f1)
 gzip -n "$work/layer.tar"
 read -r layer layer_bytes <<END
 $(blob "$work/layer.tar.gz")
 END
 cat >"$work/config" <<END
-{"architecture":"$arch","os":"linux","config":{"Entrypoint":["/usr/bin/braid"],"Cmd":["dev","--listen-client-urls","http://0.0.0.0:2379","--advertise-client-urls","http://localhost:2379","--data-dir","/data"],"ExposedPorts":{"2379/tcp":{},"2380/tcp":{}},"Volumes":{"/data":{}}},"rootfs":{"type":"layers","diff_ids":["sha256:$plain"]}}
+{"architecture":"$arch","os":"linux","config":{"User":"$user:$user","Entrypoint":["/usr/bin/braid"],"Cmd":["dev","--listen-client-urls","http://0.0.0.0:2379","--advertise-client-urls","http://localhost:2379","--data-dir","/data"],"ExposedPorts":{"2379/tcp":{},"2380/tcp":{}},"Volumes":{"/data":{}}},"rootfs":{"type":"layers","diff_ids":["sha256:$plain"]}}
 END
 read -r config config_bytes <<END
 $(blob "$work/config")
