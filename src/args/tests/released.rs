@@ -1,12 +1,15 @@
 //! Command lines that worked with a released program still work.
 
-use super::{Exit, ROLES, must_refuse, read};
+use clap::error::ErrorKind;
+
+use super::{ROLES, line, must_refuse, read};
 
 #[test]
 fn every_released_command_and_flag_is_still_known() {
     // With `-h` at the end, flags and values are parsed, but required arguments may be missing.
-    let refusal = |line: &str| match read(&format!("{line} -h")) {
-        Err(Exit::Text(_)) => None,
+    let mut parser = crate::args::command();
+    let mut refusal = |words: &str| match parser.try_get_matches_from_mut(line(&format!("{words} -h"))) {
+        Err(error) if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => None,
         other => Some(format!("{other:?}")),
     };
     for wrong in ["server --no-such-flag", "server --max-txn-ops=many", "admin no-such-command", "top --once=5"] {
