@@ -72,7 +72,8 @@ if [ "${1:-}" = --inside ]; then
     serves "$root" $!
 
     authorities=$root/etc/ssl/certs/ca-certificates.crt
-    openssl storeutl -noout -text -certs "$authorities" | grep -q 'Amazon Root CA 1' || fail "the image does not trust S3's authority"
+    openssl storeutl -noout -text -certs "$authorities" | grep 'Amazon Root CA 1' >/dev/null ||
+        fail "the image does not trust S3's authority"
     chroot --userspec="$user" "$root" /usr/bin/braid certificates /tmp/tls --name bucket --hosts 127.0.0.1 >/dev/null
     lists() {
         python3 "$recipe/empty_bucket.py" "$root/tmp/tls/bucket.pem" "$root/tmp/tls/bucket-key.pem" \
