@@ -30,6 +30,8 @@ pub enum Invariant {
     PlanRead,
     /// The key counts of a region agree with its keys.
     KeyCounts,
+    /// The entries of a raft append follow the index that it names, without a gap.
+    AppendOrder,
 }
 
 impl Invariant {
@@ -43,6 +45,7 @@ impl Invariant {
             Self::Evaluation => "evaluation",
             Self::PlanRead => "plan_read",
             Self::KeyCounts => "key_counts",
+            Self::AppendOrder => "append_order",
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Outgoing messages of a peer.
 
+use braid_proto::invariant::{self, Invariant};
 use braid_proto::pb::{Peer as PeerMeta, RaftMessage, RegionEpoch};
 use protobuf::Message as _;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{Effects, Peer};
 use crate::storage::entry_bytes;
@@ -38,6 +39,12 @@ impl Peer {
     }
 
     fn post(&self, message: Message, effects: &mut Effects) {
+        if !is_in_order(&message) {
+            let (region, index) = (self.region_id(), message.index);
+            let entries: Vec<u64> = message.entries.iter().map(|entry| entry.index).collect();
+            let facts = format_args!("r{region} is about to send entries {entries:?} as those after {index}");
+            return invariant::broken(Invariant::AppendOrder, facts);
+        }
         effects.messages.extend(self.envelope(message));
     }
 
@@ -72,8 +79,28 @@ impl Peer {
     }
 }
 
-/// Splits a MsgAppend into parts of limited size. Each part is a complete message.
-fn cut(mut message: Message) -> Vec<Message> {
+/// False for an append whose entries do not follow its index one by one.
+fn is_in_order(message: &Message) -> bool {
+    let follows = |(entry, distance): (&Entry, u64)| entry.index.checked_sub(distance) == Some(message.index);
+    message.get_msg_type() != MessageType::MsgAppend || message.entries.iter().zip(1..).all(follows)
+}
+
+/// Empties an append whose entries do not follow its index.
+///
+/// With `batch_append`, raft adds entries to an empty append that is still waiting, even if it has gone back in the log since. A follower
+/// acknowledges the index plus the number of entries, so it would acknowledge entries that it never got. The empty append is correct, and
+/// raft sends the entries again like any that were lost.
+pub(super) fn without_stray_entries(mut message: Message) -> Message {
+    if !is_in_order(&message) {
+        tracing::debug!(from = message.from, to = message.to, index = message.index, "stray entries were dropped");
+        message.entries.clear();
+    }
+    message
+}
+
+/// Turns a MsgAppend of raft into correct ones of limited size. Each is a complete message.
+fn cut(message: Message) -> Vec<Message> {
+    let mut message = without_stray_entries(message);
     let bytes: usize = message.entries.iter().map(entry_bytes).sum();
     if bytes <= MESSAGE_BYTES_MAX {
         return vec![message];
@@ -100,7 +127,8 @@ fn cut(mut message: Message) -> Vec<Message> {
 
 #[cfg(test)]
 mod tests {
-    use raft::eraftpb::Entry;
+    use raft::storage::MemStorage;
+    use raft::{Config, RawNode};
 
     use super::*;
 
@@ -121,5 +149,36 @@ mod tests {
             joined.extend(part.entries.iter().cloned());
         }
         assert_eq!(joined, message.entries.to_vec());
+    }
+
+    /// Voter `id` of three, with entries 1 to 4 of term 1.
+    fn voter(id: u64) -> RawNode<MemStorage> {
+        let log = MemStorage::new_with_conf_state(([1, 2, 3], []));
+        log.wl().append(&[1, 2, 3, 4].map(|index| Entry { index, term: 1, ..Entry::default() })).unwrap();
+        let config = Config { batch_append: true, max_size_per_msg: u64::MAX, ..Config::new(id) };
+        RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
+    }
+
+    #[test]
+    fn no_follower_acknowledges_more_than_it_has_after_raft_went_back_in_a_batch() {
+        let mut leader = voter(1).raft;
+        leader.become_candidate();
+        leader.become_leader();
+        leader.mut_prs().get_mut(2).unwrap().become_replicate();
+        leader.send_append(2);
+        let whole = leader.msgs.pop().unwrap();
+        // In one round: an empty append, then a step back, as after a late rejection.
+        leader.send_append(2);
+        leader.mut_prs().get_mut(2).unwrap().become_probe();
+        leader.send_append(2);
+        let batched = leader.msgs.pop().unwrap();
+
+        let acknowledged_and_stored = |appends: Vec<Message>| {
+            let mut follower = voter(2).raft;
+            cut(whole.clone()).into_iter().chain(appends).for_each(|append| follower.step(append).unwrap());
+            (follower.msgs.last().unwrap().index, follower.raft_log.last_index())
+        };
+        assert_eq!(acknowledged_and_stored(vec![batched.clone()]), (10, 5), "raft still needs the guard");
+        assert_eq!(acknowledged_and_stored(cut(batched)), (5, 5));
     }
 }

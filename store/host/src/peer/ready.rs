@@ -179,6 +179,10 @@ impl Peer {
         if !is_asked || !self.raw.raft.commit_to_current_term() {
             return;
         }
+        // If there is one voter, raft takes the leader for it and asks nobody. A leader without a vote hands over, which ends the wait.
+        if self.raw.raft.prs().is_singleton() && !self.raw.raft.promotable() {
+            return;
+        }
         if let Some(context) = self.reign_mut().and_then(|reign| reign.reads.next_context(now.0)) {
             self.raw.read_index(context);
         }

@@ -3,6 +3,7 @@
 use braid_proto::pb::Peer as PeerMeta;
 use raft::eraftpb::{Message, MessageType};
 
+use super::post::without_stray_entries;
 use super::{Env, Holds, Peer};
 use crate::guard::{Followed, asks_for_vote, from_leader};
 use crate::lease::Seen;
@@ -54,7 +55,8 @@ impl Peer {
             self.hear(from.id, &message, incarnation, now);
         }
         let (term, leading) = (message.term, from_leader(&message));
-        if let Err(error) = self.raw.step(message) {
+        // Servers of version 0.1.0 may send such entries.
+        if let Err(error) = self.raw.step(without_stray_entries(message)) {
             tracing::debug!(region = self.region_id(), %error, "raft refused a message");
         }
         let raft = &self.raw.raft;
