@@ -48,6 +48,8 @@ pub struct Fetched {
     records: Read,
     /// Keys without values.
     keys: Read,
+    /// Single keys whose values the transaction does not use.
+    named_keys: Read,
     /// Compares by their encoding: the ranges where each was evaluated, and the result.
     compares: HashMap<Vec<u8>, (KeySet, Judged)>,
     /// Whether something was left out.
@@ -60,6 +62,7 @@ impl Fetched {
         match &look.at {
             LookAt::Records => self.records.add(&look.span, kvs),
             LookAt::Keys => self.keys.add(&look.span, kvs),
+            LookAt::NamedKeys => self.named_keys.add(&look.span, kvs),
             LookAt::Compare(compare) => self.judge(compare, &look.span, judged(compare, kvs)),
             LookAt::Count => {}
         }
@@ -67,7 +70,7 @@ impl Fetched {
 
     /// The number of keys.
     pub fn keys(&self) -> usize {
-        self.records.live.len() + self.keys.live.len()
+        self.records.live.len() + self.keys.live.len() + self.named_keys.live.len()
     }
 
     /// Adds the result of `compare` in `span`, which is its whole range or a part.
@@ -89,9 +92,9 @@ fn not_read(range: &KeyRange) -> Damaged {
 
 impl BaseView for Fetched {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
-        match self.records.ranges.contains(key) {
-            true => Ok(self.records.live.get(key).cloned()),
-            false => Err(not_read(&KeyRange::single(Bytes::copy_from_slice(key)))),
+        match [&self.records, &self.named_keys].into_iter().find(|read| read.ranges.contains(key)) {
+            Some(read) => Ok(read.live.get(key).cloned()),
+            None => Err(not_read(&KeyRange::single(Bytes::copy_from_slice(key)))),
         }
     }
 

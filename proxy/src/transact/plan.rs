@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use braid_proto::etcd::etcdserverpb::compare::CompareTarget;
-use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest, request_op};
+use braid_proto::etcd::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{LockRange, LockRead};
+use braid_proto::range::needs_values;
 use braid_proto::span::op_writes;
 use braid_store_client::route::Route;
 use braid_store_core::eval::{Request, is_apart};
@@ -36,12 +37,20 @@ pub struct Look {
 pub enum LookAt {
     /// The whole record.
     Records,
-    /// Everything except the value.
+    /// Everything except the value, for a delete of a range.
     Keys,
+    /// Everything except the value, of keys that the transaction names one by one.
+    NamedKeys,
     /// What this compare needs. Keys with the same result may be omitted.
     Compare(Compare),
     /// Only their number.
     Count,
+}
+
+impl LookAt {
+    fn values_if(needed: bool) -> Self {
+        if needed { Self::Records } else { Self::Keys }
+    }
 }
 
 impl Look {
@@ -56,7 +65,7 @@ impl Look {
         let (key, range_end) = user_range(&self.span);
         let keys_only = match &self.at {
             LookAt::Records => false,
-            LookAt::Keys | LookAt::Count => true,
+            LookAt::Keys | LookAt::NamedKeys | LookAt::Count => true,
             LookAt::Compare(compare) => compare.target != CompareTarget::Value as i32,
         };
         RangeRequest { key, range_end, keys_only, count_only: self.at == LookAt::Count, ..RangeRequest::default() }
@@ -67,9 +76,9 @@ impl Look {
         let KeyRange { start, end } = self.span.clone();
         let compare = match &self.at {
             LookAt::Compare(compare) => Some(compare.clone()),
-            LookAt::Records | LookAt::Keys | LookAt::Count => None,
+            LookAt::Records | LookAt::Keys | LookAt::NamedKeys | LookAt::Count => None,
         };
-        let (keys_only, count_only) = (self.at == LookAt::Keys, self.at == LookAt::Count);
+        let (keys_only, count_only) = (matches!(self.at, LookAt::Keys | LookAt::NamedKeys), self.at == LookAt::Count);
         LockRead { start, end, count_only, keys_only, compare, may_be_left: true }
     }
 }
@@ -78,8 +87,9 @@ impl Look {
 #[derive(Default)]
 struct Planner {
     accesses: Vec<(KeyRange, bool)>,
-    /// Single keys, which are read regardless of ranges around them.
+    /// Single keys, which are read regardless of ranges around them: those whose values are needed, and the others.
     singles: KeySet,
+    named_keys: Vec<KeyRange>,
     /// Ranges of which whole records are needed, and those of which only keys are.
     records: KeySet,
     keys: KeySet,
@@ -91,13 +101,15 @@ impl Plan {
     pub fn of(request: &Request) -> Self {
         let mut planner = Planner::default();
         match request {
-            Request::Put(put) => planner.touch(&put.key, b"", true, LookAt::Records),
+            Request::Put(put) => planner.put(put),
             Request::DeleteRange(delete) => planner.delete(&delete.key, &delete.range_end, delete.prev_kv),
             Request::Txn(txn) => planner.txn(txn),
         }
-        let Planner { accesses, singles, records, keys, mut plan } = planner;
+        let Planner { accesses, singles, named_keys, records, keys, mut plan } = planner;
         plan.locks = disjoint(accesses);
         plan.looks.extend(keys.into_iter().map(|span| Look { span, at: LookAt::Keys }));
+        let named_keys: KeySet = named_keys.into_iter().filter(|key| !singles.contains_range(key)).collect();
+        plan.looks.extend(named_keys.into_iter().map(|span| Look { span, at: LookAt::NamedKeys }));
         plan.looks.extend(records.into_iter().chain(singles).map(|span| Look { span, at: LookAt::Records }));
         plan
     }
@@ -111,7 +123,10 @@ impl Plan {
 impl Planner {
     fn txn(&mut self, txn: &TxnRequest) {
         for compare in &txn.compare {
-            let at = if compare.range_end.is_empty() { LookAt::Records } else { LookAt::Compare(compare.clone()) };
+            let at = match compare.range_end.is_empty() {
+                true => LookAt::values_if(compare.target == CompareTarget::Value as i32),
+                false => LookAt::Compare(compare.clone()),
+            };
             self.touch(&compare.key, &compare.range_end, false, at);
         }
         for op in txn.success.iter().chain(&txn.failure) {
@@ -121,9 +136,9 @@ impl Planner {
                     self.plan.apart.extend((!span.is_empty()).then_some(span));
                 }
                 Some(request_op::Request::RequestRange(range)) => {
-                    self.touch(&range.key, b"", false, LookAt::Records);
+                    self.touch(&range.key, b"", false, LookAt::values_if(needs_values(range)));
                 }
-                Some(request_op::Request::RequestPut(put)) => self.touch(&put.key, b"", true, LookAt::Records),
+                Some(request_op::Request::RequestPut(put)) => self.put(put),
                 Some(request_op::Request::RequestDeleteRange(delete)) => {
                     self.delete(&delete.key, &delete.range_end, delete.prev_kv);
                 }
@@ -134,8 +149,11 @@ impl Planner {
     }
 
     fn delete(&mut self, key: &[u8], range_end: &[u8], prev_kv: bool) {
-        let is_single = KeyRange::user(key, range_end).is_single();
-        self.touch(key, range_end, true, if prev_kv || is_single { LookAt::Records } else { LookAt::Keys });
+        self.touch(key, range_end, true, LookAt::values_if(prev_kv));
+    }
+
+    fn put(&mut self, put: &PutRequest) {
+        self.touch(&put.key, b"", true, LookAt::values_if(put.prev_kv || put.ignore_value));
     }
 
     fn touch(&mut self, key: &[u8], range_end: &[u8], writes: bool, at: LookAt) {
@@ -147,6 +165,7 @@ impl Planner {
         match at {
             LookAt::Records if span.is_single() => self.singles.insert(span),
             LookAt::Records => self.records.insert(span),
+            LookAt::Keys if span.is_single() => self.named_keys.push(span),
             LookAt::Keys => self.keys.insert(span),
             at => self.plan.looks.push(Look { span, at }),
         }
@@ -282,7 +301,7 @@ pub fn surely_writes(request: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+    use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
     use braid_proto::id::StoreId;
     use braid_proto::pb::Region;
     use braid_store_client::route::RouteTable;
@@ -370,8 +389,8 @@ mod tests {
         let expected = [
             ("c", LookAt::Compare(compare)),
             ("m", LookAt::Keys),
-            ("a", LookAt::Records),
-            ("b", LookAt::Records),
+            ("a", LookAt::NamedKeys),
+            ("b", LookAt::NamedKeys),
             ("r", LookAt::Records),
         ];
         assert_eq!(looks, expected.map(|(key, at)| (key.to_owned(), at)));

@@ -38,8 +38,19 @@ fn some_compare(random: &mut Random) -> Compare {
 fn some_op(random: &mut Random, depth: u64) -> RequestOp {
     let (key, range_end) = some_keys(random);
     let op = match random.below(4 + depth) {
-        0 => Op::RequestPut(PutRequest { key, value: some_value(random), prev_kv: true, ..PutRequest::default() }),
-        1 => Op::RequestRange(RangeRequest { key, ..RangeRequest::default() }),
+        0 => Op::RequestPut(PutRequest {
+            key,
+            value: some_value(random),
+            prev_kv: random.below(2) == 0,
+            ignore_value: random.below(8) == 0,
+            ..PutRequest::default()
+        }),
+        1 => Op::RequestRange(RangeRequest {
+            key,
+            keys_only: random.below(3) == 0,
+            count_only: random.below(5) == 0,
+            ..RangeRequest::default()
+        }),
         2 | 3 => Op::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: random.below(3) == 0 }),
         _ => Op::RequestTxn(some_txn(random, depth - 1)),
     };
@@ -113,7 +124,9 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
                     let found = deciding(&view, compare, &here, &Looks::new(100));
                     found.expect("all is known").expect("there are few keys")
                 }
-                LookAt::Keys => inside.into_iter().map(|kv| KeyValue { value: Bytes::new(), ..kv }).collect(),
+                LookAt::Keys | LookAt::NamedKeys => {
+                    inside.into_iter().map(|kv| KeyValue { value: Bytes::new(), ..kv }).collect()
+                }
                 LookAt::Records | LookAt::Count => inside,
             };
             read.add(&Look { span: here, at: look.at.clone() }, found);

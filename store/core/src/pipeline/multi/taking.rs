@@ -17,6 +17,7 @@ use braid_proto::pb::{
     LockRange, LockRead, LockRequest, LockResponse, LockRow, LockToken, LockedData, StoredLock, TxnId, region_response,
 };
 use braid_proto::world;
+use bytes::Bytes;
 use prost::Message as _;
 
 use super::lock::{Lock, key_range};
@@ -31,7 +32,7 @@ use crate::pipeline::queue::Parked;
 use crate::pipeline::unproposed::Item;
 use crate::view::{Damaged, View};
 
-/// The maximum size of the data in a lock's response, in bytes.
+/// The maximum size of the data in a lock's response, in bytes. The coordinator reads the rest by itself.
 const LOCK_READ_BYTES_MAX: usize = 32 << 20;
 
 /// What happens to a lock request.
@@ -209,12 +210,18 @@ impl<R, W> Evaluator<'_, R, W> {
         let (mut data, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
         let looks = Looks::new(eval::looks_at_once());
         for read in &request.reads {
-            let found = look_at(&view, read, &looks)?;
-            bytes += found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 32).sum::<usize>();
-            if bytes > LOCK_READ_BYTES_MAX {
+            if bytes <= LOCK_READ_BYTES_MAX || read.count_only {
+                let found = look_at(&view, read, &looks)?;
+                bytes += found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 32).sum::<usize>();
+                if bytes <= LOCK_READ_BYTES_MAX || read.count_only {
+                    data.push(found);
+                    continue;
+                }
+            }
+            if !read.may_be_left {
                 return Ok(Look::TooLarge);
             }
-            data.push(found);
+            data.push(LockedData { left: true, ..LockedData::default() });
         }
         Ok(Look::Holds(data))
     }
@@ -236,7 +243,7 @@ fn look_at(view: &View<'_>, read: &LockRead, looks: &Looks) -> Result<LockedData
             view.scan(&range, &mut |key, record| {
                 let mut kv = key_value(key, record);
                 if read.keys_only {
-                    kv.value.clear();
+                    kv.value = Bytes::new();
                 }
                 bytes += kv.key.len() + kv.value.len();
                 kvs.push(kv);
@@ -266,7 +273,7 @@ enum Look {
         /// The newest write in flight that this depends on.
         rests_on: Option<u64>,
     },
-    /// More data than a response may contain.
+    /// More data than a response may contain, for a coordinator that cannot read it in another way.
     TooLarge,
 }
 

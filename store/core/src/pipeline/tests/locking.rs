@@ -651,6 +651,18 @@ fn a_lock_leaves_to_its_coordinator_what_takes_too_long_to_read() {
     assert_eq!(shown, [(true, 0), (true, 0), (false, 1), (false, LOOKS_MAX + 1)]);
 }
 
+/// Within one region, a transaction may read that much too.
+#[test]
+fn values_that_do_not_fit_into_the_response_of_a_lock_are_left_to_its_coordinator() {
+    let (keys, value) = (["a", "b", "c", "d"], &*"v".repeat(12 << 20).leak());
+    let mut script = keys.iter().fold(Script::leading(10), |script, key| script.with_key(key, value, 5));
+    let Work::Lock(mut request) = lock(M, "a", &keys, true) else { unreachable!("it is a lock") };
+    request.reads.iter_mut().for_each(|read| read.may_be_left = true);
+    let (_, data) = script.locked(1, Work::Lock(request));
+    let shown: Vec<_> = data.iter().map(|data| (data.left, data.kvs.len())).collect();
+    assert_eq!(shown, [(false, 1), (false, 1), (true, 0), (true, 0)]);
+}
+
 /// Otherwise the entry would be too large, and refused in every term.
 #[test]
 fn a_chunk_of_a_wipe_has_few_very_long_keys() {
