@@ -65,7 +65,7 @@ pub use look::{Effort, Look, QUICK_LOOKS_MAX, Still, quick_looks};
 pub use merge::merge;
 pub use newest::NewestRecords;
 pub use options::{EngineOptions, column_families, data_ranges, file_options};
-pub use point::Unread;
+pub use point::{Gone, Unread};
 pub use pressure::{Debt, LEVEL0_FULL, LEVEL0_SLOW, Pressure};
 pub use region::RegionData;
 pub use size::{Memtables, NoHalf};

@@ -6,11 +6,15 @@
 //! The leader's answer names a log index, and counts once that index is applied here. The result is kept, so nobody asks again until a
 //! newer revision is needed.
 //!
+//! That answer may take long, because a lock on any key holds back the frontier of the whole region. So a replica that has to wait also
+//! asks a question that every leader answers at once ([`is_led`]). Only silence after that one means that the leader is gone.
+//!
 //! [`reach`] waits until a replica has everything up to a revision, however long that takes. A leader waits until nothing is in progress
 //! that may be at or below it, another replica for its leader's answer and then for the index.
 
 mod chase;
 
+use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -43,6 +47,11 @@ const CHASE_MAX: Duration = Duration::from_secs(1);
 /// The first attempts follow each other without a pause, which is meant for writes. So this starts with a later one.
 const FIRST_ATTEMPT: u32 = 2;
 
+/// How long a replica waits for a confirmation before it asks whether its leader is there at all. Most come sooner.
+const CONFIRMED_SOON: Duration = Duration::from_millis(10);
+/// How long a leader that is busy is left alone.
+const BUSY_PAUSE: Duration = Duration::from_millis(100);
+
 /// How long a leader may take to say whether everything is here. It can tell at once.
 const NEWEST_PATIENCE: Duration = Duration::from_millis(100);
 
@@ -67,6 +76,11 @@ impl Promise {
                 format_args!("{id} applies a change of revision {revision}, and has served reads up to {counted}"),
             );
         }
+    }
+
+    fn leader_has_answered(&self) {
+        self.chase.lock().answered(Instant::now());
+        self.news.notify_waiters();
     }
 
     fn count(&self, revision: i64) {
@@ -138,7 +152,13 @@ async fn chase(region: Arc<RegionPeer>) {
         // A leader that is elected while another one is asked has not been silent yet.
         let asked = leader(&region);
         let wanted = promise.chase.lock().wanted();
-        let Some(confirmed) = word(&region, wanted).await else {
+        let word = word_or_sign_of_life(&region, wanted).await;
+        if matches!(word, Word::NotYet) {
+            // Readers that are still waiting ask again.
+            promise.chase.lock().put_off();
+            return promise.news.notify_waiters();
+        }
+        let Word::Confirmed(confirmed) = word else {
             let ends = begun.elapsed() > CHASE_MAX || region.is_gone();
             promise.chase.lock().unanswered(asked, Instant::now(), ends);
             promise.news.notify_waiters();
@@ -149,12 +169,15 @@ async fn chase(region: Arc<RegionPeer>) {
             attempt += 1;
             continue;
         };
-        promise.chase.lock().answered(Instant::now());
-        promise.news.notify_waiters();
+        promise.leader_has_answered();
         tokio::select! {
             biased;
             () = region.destroyed() => return,
             () = region.handle().applied(confirmed.index) => {}
+            () = leader_falls_silent(&region) => {
+                promise.chase.lock().unanswered(asked, Instant::now(), true);
+                return promise.news.notify_waiters();
+            }
         }
         promise.count(confirmed.revision);
         (begun, attempt) = (Instant::now(), FIRST_ATTEMPT);
@@ -166,16 +189,70 @@ async fn chase(region: Arc<RegionPeer>) {
     }
 }
 
-/// The leader's confirmation that the frontier covers `wanted`, as soon as that is true; `None` if there is none soon.
-async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Option<FrontierResponse> {
+/// What a leader says about a revision.
+enum Word {
+    /// The frontier covers it.
+    Confirmed(FrontierResponse),
+    /// The leader is there, but cannot confirm that yet.
+    NotYet,
+    /// No leader has answered.
+    Silence,
+}
+
+/// Like [`word`], but tells a leader that waits from one that is gone. Readers hear of one that waits without delay.
+async fn word_or_sign_of_life(region: &Arc<RegionPeer>, wanted: i64) -> Word {
+    let mut word = pin!(word(region, wanted));
+    let probe = async {
+        sleep(CONFIRMED_SOON).await;
+        is_led(region).await
+    };
+    tokio::select! {
+        biased;
+        word = &mut word => {
+            if matches!(word, Word::NotYet) {
+                region.promise().leader_has_answered();
+                sleep(BUSY_PAUSE).await;
+            }
+            word
+        }
+        true = probe => {
+            region.promise().leader_has_answered();
+            match word.await {
+                Word::Silence => Word::NotYet,
+                word => word,
+            }
+        }
+    }
+}
+
+/// Whether a leader answers. It need not wait for anything to confirm revision 0.
+async fn is_led(region: &Arc<RegionPeer>) -> bool {
+    !matches!(word(region, 0).await, Word::Silence)
+}
+
+/// Returns once no leader answers. A replica without a vote would not notice that otherwise.
+async fn leader_falls_silent(region: &Arc<RegionPeer>) {
+    loop {
+        sleep(ANSWER_PATIENCE).await;
+        if !is_led(region).await {
+            return;
+        }
+    }
+}
+
+/// The leader's confirmation that the frontier covers `wanted`, if that is true within [`ANSWER_PATIENCE`].
+async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Word {
     let answer = match (region.with(|pipeline, _| pipeline.leading()), leader(region)) {
-        (Some(term), _) => timeout(ANSWER_PATIENCE, promise_at(region, wanted, term)).await.ok()?.result,
+        (Some(term), _) => {
+            timeout(ANSWER_PATIENCE, promise_at(region, wanted, term)).await.ok().and_then(|answer| answer.result)
+        }
         (None, (_, Some(leader))) => ask_once(region, leader, wanted).await,
         (None, (_, None)) => None,
     };
-    match answer? {
-        region_response::Result::Frontier(answer) => Some(answer),
-        _ => None,
+    match answer {
+        Some(region_response::Result::Frontier(answer)) => Word::Confirmed(answer),
+        Some(region_response::Result::Refusal(Refusal { reason: Some(refused::Reason::Busy(_)) })) => Word::NotYet,
+        _ => Word::Silence,
     }
 }
 

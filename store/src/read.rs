@@ -10,10 +10,9 @@
 //! After each look at the data, the read also checks that this is still the region that was asked for ([`crate::request_scope`]).
 //!
 //! A serializable read takes none of these steps. It is answered at the frontier of this replica ([`crate::frontier`]), which should cover
-//! whatever its client may know of. If the replica cannot catch up to that soon, its leader reads instead. If no leader responds, the
-//! replica returns what it has.
+//! whatever its client may know of. If the replica cannot catch up to that soon, its leader reads instead. Only if no leader responds,
+//! or the keys wait for a party that is lost, the replica returns what it has ([`behind`]).
 
-use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,23 +20,20 @@ use std::time::Duration;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{ReadRequest, RegionEpoch, RegionResponse, region_request, region_response};
-use braid_proto::range::{Fetch, fetch};
+use braid_proto::pb::{ReadRequest, RegionEpoch, RegionResponse, region_response};
 use braid_proto::world;
 use braid_store_client::bound::Bound;
-use braid_store_client::deadline::{Patience, request_timeout};
-use braid_store_client::regions::Ask;
+use braid_store_client::deadline::request_timeout;
 use braid_store_core::pipeline::busy;
-use futures::FutureExt as _;
-use futures::future::FusedFuture as _;
 
 use crate::earlier_writes::wait_for_earlier_writes;
-use crate::engine::{Effort, Look, QUICK_LOOKS_MAX};
-use crate::frontier::{self, Near};
+use crate::engine::{Effort, Look};
+use crate::frontier;
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::request_scope::{RequestScope, Unanswered};
 
 mod at_length;
+mod behind;
 pub mod beside;
 mod txn;
 
@@ -51,7 +47,7 @@ pub async fn read(
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> RegionResponse {
-    let ReadRequest { range: Some(range), read_at, floor } = request else {
+    let ReadRequest { range: Some(range), read_at, floor, unless_stuck } = request else {
         return etcd_error(error::EMPTY_KEY);
     };
     let span = KeyRange::user(&range.key, &range.range_end);
@@ -62,11 +58,14 @@ pub async fn read(
     if range.serializable {
         if !frontier::covers(&region, floor) && !world::breaks("Q4")
             // Boxed, because most reads do not need it, and each would have to reserve memory for it.
-            && let Some(answer) = Box::pin(at_the_leader(&region, &range, floor, &span, timeout)).await
+            && let Some(answer) = Box::pin(behind::at_the_leader(&region, &range, floor, asked, timeout)).await
         {
-            return RegionResponse { result: Some(answer) };
+            return answer;
         }
         return serializable(&region, &range, read_at, asked, timeout).await;
+    }
+    if unless_stuck && Box::pin(behind::is_stuck(&region, &range, read_at, asked)).await {
+        return etcd_error(error::FUTURE_REVISION);
     }
     loop {
         match linearizable(&region, &range, read_at, asked, timeout).await {
@@ -115,44 +114,6 @@ async fn waited<T>(timeout: Duration, wait: impl Future<Output = T>) -> Result<T
     Box::pin(tokio::time::timeout(most, wait)).await.map_err(|_| etcd_error(error::TIMEOUT).into())
 }
 
-/// Called when this replica does not cover `floor`. Returns what the leader has read at `floor`, or `None` once the replica covers it or
-/// nobody can tell. A small read asks the leader at once, so it need not wait until the latest changes are applied here.
-async fn at_the_leader(
-    region: &Arc<RegionPeer>,
-    range: &RangeRequest,
-    floor: i64,
-    span: &KeyRange,
-    timeout: Duration,
-) -> Option<region_response::Result> {
-    // The rest of the time is for the read itself.
-    let near = frontier::near(region, floor, timeout / 2);
-    let mut read = pin!(ask_leader(region, range, floor, span, timeout / 4).fuse());
-    // The leader quickly returns a few keys. Larger reads wait until this replica has caught up.
-    if !matches!(fetch(range), Fetch::First(..=QUICK_LOOKS_MAX)) && !range.range_end.is_empty() {
-        return if near.await == Near::Behind { read.await } else { None };
-    }
-    tokio::select! {
-        biased;
-        near = near => if near == Near::Behind && !read.is_terminated() { read.await } else { None },
-        Some(answer) = &mut read => Some(answer),
-    }
-}
-
-/// Lets the region's leader read at `floor`; `None` if none does so in time.
-async fn ask_leader(
-    region: &RegionPeer,
-    range: &RangeRequest,
-    floor: i64,
-    span: &KeyRange,
-    within: Duration,
-) -> Option<region_response::Result> {
-    let range = RangeRequest { serializable: false, ..range.clone() };
-    let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: floor, floor: 0 });
-    let holds = |range: &KeyRange| range.contains_range(span);
-    let ask = Ask { anchor: &span.start, within: holds, op: &op };
-    region.shared().cluster.ask(ask, Patience::within(within)).await.ok()
-}
-
 async fn serializable(
     region: &Arc<RegionPeer>,
     range: &RangeRequest,
@@ -176,9 +137,10 @@ async fn serializable(
         match collect(region, range, asked, (revision, applied), Vec::new(), timeout).await {
             Ok(answer) => return RegionResponse { result: Some(region_response::Result::Range(answer)) },
             // More has been applied meanwhile, so the next attempt reads at a newer revision. A replica that stays below the boundary,
-            // because of a lock or because there is nothing to apply, cannot serve the read (rule Q4). Its caller tries again.
+            // because of a lock or because there is nothing to apply, cannot serve the read (rule Q4). Its caller asks the next one.
             Err(Unanswered::Compacted) if named <= 0 && frontier::here(region) > applied => {}
-            Err(Unanswered::Compacted) if named <= 0 => {
+            // No replica is further than the leader. It says "compacted", and the proxy then reads linearizably.
+            Err(Unanswered::Compacted) if named <= 0 && !region.leads() => {
                 return refusal(busy("this replica lags behind the compacted revision"));
             }
             Err(why) => return why.response(),

@@ -66,7 +66,7 @@ async fn keys_of(world: &World, letter: &str, revision: i64) -> Vec<String> {
 
 async fn keys_between(world: &World, from: &str, to: &str, revision: i64) -> Vec<String> {
     let range = RangeRequest { key: text(from), range_end: text(to), keys_only: true, ..Default::default() };
-    let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: revision, floor: 0 });
+    let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: revision, ..Default::default() });
     match world.ask(&user_key(from.as_bytes()), op, PATIENCE).await {
         region_response::Result::Range(range) => {
             range.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect()

@@ -116,6 +116,16 @@ async fn busy_and_timed_out_are_asked_again_at_the_same_store() {
 }
 
 #[tokio::test]
+async fn a_serializable_read_that_a_replica_refuses_goes_to_the_next_one() {
+    let (cluster, mut client) = warm().await;
+    cluster.world.script(1, Script::Refuse(Reason::Busy(Busy::default())));
+    let mut get = crate::client::range("k", "");
+    get.serializable = true;
+    client.range(get).await.expect("served");
+    assert_eq!(cluster.world.take_calls(), ["s1 r1 read", "s2 r1 read"]);
+}
+
+#[tokio::test]
 async fn a_write_with_an_unknown_outcome_is_never_repeated() {
     let (cluster, mut client) = warm().await;
     let before = cluster.world.bound().0;

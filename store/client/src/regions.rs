@@ -167,7 +167,12 @@ impl RegionClient {
                     let leaderless = matches!(lesson, Lesson::NotThisStore | Lesson::Leader(_));
                     let lasts = leaderless.then(|| attempts.refused_by(&route, any_replica)).flatten();
                     let led = route.leader();
+                    let (turns, is_rerouted) = (attempts.turns, matches!(lesson, Lesson::Regions(_)));
                     self.take_in(lesson, &route, store, ask.anchor, &mut attempts);
+                    // Whatever keeps this replica from answering, the next one may be free of it.
+                    if any_replica && !is_rerouted && attempts.turns == turns {
+                        attempts.turn(&route.peers);
+                    }
                     if let Some(lasts) = lasts.filter(|lasts| attempts.gives_up(*lasts, patience)) {
                         return Err(NoAnswer::Failed(lost(&route, lasts)));
                     }

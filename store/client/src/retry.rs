@@ -11,6 +11,8 @@
 //! | too large          | no        | use another method, if any       | the same                 |
 //! | unknown            | perhaps   | etcd's timeout error, no retry   | ask the next peer        |
 //!
+//! A request that any replica can answer goes to the next replica instead of the same one.
+//!
 //! The first two retries have no pause, because routes are usually outdated by a single step. After that, the pause doubles each time. A
 //! waiting request continues early if its route changes. Every fourth attempt also asks placement, in case all stores that answer are
 //! outdated. The request's deadline limits the whole.

@@ -20,7 +20,7 @@ use braid_store_core::view::{BaseView, Damaged, View, Visit};
 use bytes::Bytes;
 
 use super::moment::{AsOf, Counting};
-use super::point::{Unread, Without};
+use super::point::{Gone, Unread, Without};
 use super::region::RegionData;
 use super::snapshot::Snapshot;
 
@@ -91,7 +91,7 @@ impl Look<'_> {
         let within = Within::new(&counting, effort, revision, counting.counts_soon(revision));
         let answer = match gone {
             [] => eval::read(&within, request, range, revision)?,
-            _ => eval::read(&Without { base: &within, gone }, request, range, revision)?,
+            _ => eval::read(&Without { base: &within, gone: &Gone::new(gone.to_vec()) }, request, range, revision)?,
         };
         within.end()?;
         if counting.is_compacted(revision) && !world::breaks("C2") { Err(Unread::Compacted) } else { Ok(answer) }
@@ -120,7 +120,8 @@ impl Look<'_> {
     }
 
     /// Answers `request`, which cannot change anything, as of `revision`: the newest revision at some moment since the request arrived.
-    /// Every change of its keys up to there must be applied. `compacted` is the newest compacted revision at that moment.
+    /// Every change of its keys up to there must be applied, except that the keys in `gone` are deleted. `compacted` is the newest
+    /// compacted revision at that moment.
     ///
     /// # Errors
     /// Those of [`Self::range`]. The client has not named `revision`.
@@ -129,12 +130,15 @@ impl Look<'_> {
         request: &Request,
         revision: i64,
         compacted: i64,
+        gone: &Gone,
         effort: Effort<'_>,
     ) -> Result<region_response::Result, Unread> {
         let base = AsOf { counting: self.counting()?, revision };
         let within = Within::new(&base, effort, revision, base.counting.counts_soon(revision));
         let context = Context { heard: revision, heard_is_fresh: true, compacted, ..Context::default() };
-        let view = View { overlay: &Overlay::default(), base: &within };
+        let without = Without { base: &within, gone };
+        let view =
+            View { overlay: &Overlay::default(), base: if gone.ranges().is_empty() { &within } else { &without } };
         let evaluated = eval::evaluate(request, &view, &context)?;
         within.end()?;
         if base.counting.is_compacted(revision) {

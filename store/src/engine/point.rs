@@ -1,8 +1,10 @@
 //! Reads of a region's current state: of one key without a snapshot, of ranges with one. Requests come through [`super::look`].
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use braid_proto::key::KeyRange;
+use braid_proto::key_set::KeySet;
 use braid_proto::world;
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, Found, Visit};
@@ -120,22 +122,50 @@ impl BaseView for RegionData {
     }
 }
 
+/// Ranges whose keys are deleted at the revision of a read, but are still in the data.
+#[derive(Default)]
+pub struct Gone {
+    /// In key order, without overlaps.
+    ranges: Vec<KeyRange>,
+    /// The same for the older revisions that the read names.
+    past: BTreeMap<i64, Vec<KeyRange>>,
+}
+
+impl Gone {
+    /// `ranges` may overlap.
+    pub fn new(ranges: Vec<KeyRange>) -> Self {
+        Self { ranges: ranges.into_iter().collect::<KeySet>().into_iter().collect(), past: BTreeMap::new() }
+    }
+
+    /// The ranges at the revision of the read.
+    pub fn ranges(&self) -> &[KeyRange] {
+        &self.ranges
+    }
+
+    /// At this older revision, only `ranges` are deleted.
+    pub fn set_past(&mut self, revision: i64, ranges: Vec<KeyRange>) {
+        self.past.insert(revision, Self::new(ranges).ranges);
+    }
+
+    fn at(&self, revision: i64) -> &[KeyRange] {
+        self.past.get(&revision).unwrap_or(&self.ranges)
+    }
+}
+
 /// A view without some ranges. Their keys are deleted, but still here.
 pub struct Without<'a> {
     /// The whole view.
     pub base: &'a dyn BaseView,
     /// The ranges to leave out.
-    pub gone: &'a [KeyRange],
+    pub gone: &'a Gone,
 }
 
 impl Without<'_> {
-    /// The rest of `range`, in key order.
-    fn rest(&self, range: &KeyRange) -> Vec<KeyRange> {
-        let mut gone: Vec<&KeyRange> = self.gone.iter().filter(|gone| gone.overlaps(range)).collect();
-        gone.sort_unstable_by(|a, b| a.start.cmp(&b.start));
-        let mut rest = Vec::with_capacity(gone.len() + 1);
+    /// The parts of `range` outside of `gone`. Both lists are in key order.
+    fn rest(gone: &[KeyRange], range: &KeyRange) -> Vec<KeyRange> {
+        let mut rest = Vec::new();
         let mut start = range.start.clone();
-        for gone in gone {
+        for gone in gone.iter().filter(|gone| gone.overlaps(range)) {
             if start < gone.start {
                 rest.push(KeyRange { start, end: gone.start.clone() });
             }
@@ -158,12 +188,12 @@ impl BaseView for Without<'_> {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
-        if self.gone.iter().any(|gone| gone.contains(key)) { Ok(None) } else { self.base.get(key) }
+        if self.gone.ranges.iter().any(|gone| gone.contains(key)) { Ok(None) } else { self.base.get(key) }
     }
 
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
         let mut stopped = false;
-        for rest in self.rest(range) {
+        for rest in Self::rest(&self.gone.ranges, range) {
             self.base.scan(&rest, &mut |key, record| {
                 let flow = visit(key, record);
                 stopped = flow.is_break();
@@ -178,7 +208,7 @@ impl BaseView for Without<'_> {
 
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged> {
         let mut keys = 0;
-        for rest in self.rest(range) {
+        for rest in Self::rest(&self.gone.ranges, range) {
             let except: Vec<&[u8]> = except.iter().copied().filter(|key| rest.contains(key)).collect();
             keys += self.base.count(&rest, &except)?;
         }
@@ -187,7 +217,7 @@ impl BaseView for Without<'_> {
 
     fn scan_at(&self, range: &KeyRange, revision: i64, visit: Visit<'_>) -> Result<(), Damaged> {
         let mut stopped = false;
-        for rest in self.rest(range) {
+        for rest in Self::rest(self.gone.at(revision), range) {
             self.base.scan_at(&rest, revision, &mut |key, record| {
                 let flow = visit(key, record);
                 stopped = flow.is_break();
@@ -201,6 +231,6 @@ impl BaseView for Without<'_> {
     }
 
     fn count_at(&self, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {
-        self.rest(range).iter().map(|rest| self.base.count_at(rest, revision)).sum()
+        Self::rest(self.gone.at(revision), range).iter().map(|rest| self.base.count_at(rest, revision)).sum()
     }
 }

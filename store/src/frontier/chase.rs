@@ -11,6 +11,7 @@
 //!
 //! The leader is asked one question at a time, which serves all reads that joined before. In `Mute` reads do not wait for long: without a
 //! quorum they should get what is here, at once. The same is true in `Behind` once there has been no leader for a while.
+//! A leader that is there, but cannot confirm the revision yet, has answered too.
 
 use std::time::Duration;
 
@@ -125,12 +126,17 @@ impl Chase {
         self.runs = !ends;
     }
 
-    /// The leader has answered. Now the index in its answer has to be applied.
+    /// The leader has answered. Now the index in its answer has to be applied, or the leader itself has to get that far.
     pub fn answered(&mut self, now: Instant) {
         self.stage = Stage::Behind { since: now, alone: None };
     }
 
-    /// That is done: everything up to `frontier` is here. Returns whether more is needed by now.
+    /// The leader has not got that far. The next read asks again.
+    pub fn put_off(&mut self) {
+        (self.stage, self.runs) = (Stage::Known, false);
+    }
+
+    /// The index is applied: everything up to `frontier` is here. Returns whether more is needed by now.
     pub fn applied(&mut self, frontier: i64, now: Instant) -> bool {
         self.runs = frontier < self.wanted;
         self.stage = if self.runs { Stage::Asked { since: now } } else { Stage::Known };

@@ -1,11 +1,13 @@
 //! Read-only transactions, whichever branch they take. Each is one read of everything that it touches, at one revision. It takes the steps
 //! described in the parent module, and blocks neither writes nor other reads, however much it reads.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::etcd::etcdserverpb::TxnRequest;
+use braid_proto::etcd::etcdserverpb::{TxnRequest, request_op};
+use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_proto::span::txn_spans;
@@ -14,7 +16,7 @@ use braid_store_core::eval::Request;
 
 use super::at_length;
 use crate::earlier_writes::wait_for_earlier_writes;
-use crate::engine::{Effort, Look};
+use crate::engine::{Effort, Gone, Look};
 use crate::region::{RegionPeer, refusal};
 use crate::request_scope::{RequestScope, Unanswered};
 
@@ -45,11 +47,43 @@ async fn once(
     region.admit(asked)?;
     let term = region.speaks_for(asked).map_err(refusal)?;
     let Bound { revision, compacted } = region.bound().await?;
-    if wait_for_earlier_writes(region, asked.keys, (revision, term), false).await.is_none() {
+    let Some(gone) = gone(region, txn, asked.keys, (revision, term)).await else {
         return Err(region.refuse_not_leader().into());
-    }
+    };
     let txn = Arc::clone(txn);
-    let read = move |look: &Look<'_>, _: &[KeyRange], effort: Effort<'_>| look.txn(&txn, revision, compacted, effort);
+    let read =
+        move |look: &Look<'_>, _: &[KeyRange], effort: Effort<'_>| look.txn(&txn, revision, compacted, &gone, effort);
     let answer = at_length(region, asked, timeout, read).await?;
     Ok(region.judged(term, asked.epoch, answer).await)
+}
+
+/// Waits for earlier writes, but not for the end of a large delete. Returns what such deletes have left. `None`: leadership was lost.
+async fn gone(
+    region: &Arc<RegionPeer>,
+    txn: &Request,
+    keys: &[KeyRange],
+    (revision, term): (i64, Term),
+) -> Option<Gone> {
+    let mut gone = Gone::new(wait_for_earlier_writes(region, keys, (revision, term), true).await?);
+    if let Request::Txn(txn) = txn
+        && !gone.ranges().is_empty()
+    {
+        let mut named = BTreeSet::new();
+        add_named_revisions(txn, &mut named);
+        for past in named.into_iter().filter(|past| (1..revision).contains(past)) {
+            let then = wait_for_earlier_writes(region, gone.ranges(), (past, term), true).await?;
+            gone.set_past(past, then);
+        }
+    }
+    Some(gone)
+}
+
+fn add_named_revisions(txn: &TxnRequest, named: &mut BTreeSet<i64>) {
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(request_op::Request::RequestRange(range)) => _ = named.insert(range.revision),
+            Some(request_op::Request::RequestTxn(nested)) => add_named_revisions(nested, named),
+            _ => {}
+        }
+    }
 }

@@ -135,7 +135,7 @@ async fn put(world: &World, key: &str, lease: i64) -> Option<bool> {
 
 async fn read(world: &World, from: &str, to: &str, at: i64) -> RangeResponse {
     let range = RangeRequest { key: text(from), range_end: text(to), ..RangeRequest::default() };
-    let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: at, floor: 0 });
+    let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: at, ..Default::default() });
     match world.ask(&user_key(from.as_bytes()), op, PATIENCE).await {
         region_response::Result::Range(range) => range,
         other => panic!("{from} at {at}: {other:?}"),

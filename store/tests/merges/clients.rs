@@ -208,7 +208,7 @@ pub async fn get(world: &World, key: &str) -> Option<KeyValue> {
 
 async fn get_at(world: &World, key: &str, read_at: i64) -> Option<KeyValue> {
     let range = Some(RangeRequest { key: text(key), ..Default::default() });
-    let op = region_request::Op::Read(ReadRequest { range, read_at, floor: 0 });
+    let op = region_request::Op::Read(ReadRequest { range, read_at, ..Default::default() });
     let deadline = Instant::now() + PATIENCE;
     loop {
         match timeout(READ_PATIENCE, world.ask(&user_key(key.as_bytes()), op.clone(), PATIENCE)).await {

@@ -313,6 +313,16 @@ impl Coordinator {
         region_request::Op::Lock(lock)
     }
 
+    /// Decides to do nothing but the wipes, as a large DeleteRange does. Returns the revision.
+    pub async fn decide_wipes(&self) -> i64 {
+        let shares = self.shares().into_iter().map(|share| Share { changes: Vec::new(), subs: Vec::new(), ..share });
+        let decide = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares: shares.collect() });
+        match self.world.ask_once(&self.anchor(0), decide, LIMIT).await {
+            region_response::Result::Decide(decided) if !decided.over => self.world.sequencer.uses(decided.revision),
+            other => panic!("{}: {other:?}", self.name),
+        }
+    }
+
     fn decide_op(&self) -> region_request::Op {
         region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares: self.shares() })
     }

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
+use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op, response_op};
+use braid_proto::id::StoreId;
 use braid_proto::key::user_key;
-use braid_proto::pb::{ReadRequest, region_request, region_response};
+use braid_proto::pb::{FrontierRequest, ReadRequest, region_request, region_response};
+use braid_store_client::deadline::Patience;
 use tokio::time::{Instant, timeout};
 
 use super::cluster::{Cluster, World};
-use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, TIME_TO_LIVE, text};
+use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, TIME_TO_LIVE, absent, after, text, wiped};
 use super::faults::Carrying;
 use super::witness::{Expect, Witness};
 
@@ -63,7 +65,7 @@ async fn a_reader_asks_a_primary_that_does_not_answer_after_growing_pauses() {
     coordinator.lock_all().await;
     let above = put(&world, "u/pause/elsewhere").await.expect("a put elsewhere");
     let range = Some(RangeRequest { key: text("n/"), range_end: text("n0"), ..RangeRequest::default() });
-    let read = region_request::Op::Read(ReadRequest { range, read_at: above, floor: 0 });
+    let read = region_request::Op::Read(ReadRequest { range, read_at: above, ..Default::default() });
     let (anchor, begun) = (user_key(b"n/"), Instant::now());
     let refused = timeout(LIMIT, world.faults.refuse_questions(6));
     let (refused, read) = tokio::join!(biased; refused, world.ask(&anchor, read, LIMIT));
@@ -101,4 +103,71 @@ async fn a_share_that_is_taken_back_is_not_read_around() {
     world.sequencer.restart();
     witness.judge(Expect::Done, decided).await;
     cluster.forgets_all_locks(LIMIT).await;
+}
+
+/// How many keys a serializable read finds at each replica, for a client that knows of revision `floor`.
+async fn counts_at_replicas(world: &World, key: &str, range_end: &str, floor: i64) -> Vec<i64> {
+    let (route, _) = world.leader(&user_key(key.as_bytes())).await;
+    let range = RangeRequest { key: text(key), range_end: text(range_end), serializable: true, ..Default::default() };
+    let read = region_request::Op::Read(ReadRequest { range: Some(range), floor, ..Default::default() });
+    let count =
+        async |store| match world.client.ask_replica(&route, StoreId(store), &read, Patience::within(LIMIT)).await {
+            Ok(region_response::Result::Range(answer)) => answer.count,
+            other => panic!("store {store}: {other:?}"),
+        };
+    futures::future::join_all((1..=3).map(count)).await
+}
+
+/// Q4: a share that does not arrive holds back the frontier of its whole region, as a large delete does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_waits_is_not_taken_for_gone() {
+    let cluster = Cluster::start().await;
+    let world = Arc::clone(&cluster.world);
+    let mut coordinator = Coordinator::seed(&world, "held", 1, &[Part::of('a'), Part::of('n')]).await;
+    coordinator.lock_all().await;
+    world.faults.carry(Carrying::Fails);
+    assert!(matches!(coordinator.decide().await, DecisionResult::Revision(_)));
+    let floor = put(&world, "n/other/1").await.expect("a put beside the lock");
+    assert_eq!(counts_at_replicas(&world, "n/other/", "n/other0", floor).await, [1; 3]);
+    assert_eq!(counts_at_replicas(&world, "n/other/1", "", floor).await, [1; 3]);
+
+    // Only keys that wait for a lost region are returned as they were.
+    world.faults.questions(false);
+    assert_eq!(counts_at_replicas(&world, &absent('n', "held"), "", floor).await, [0; 3]);
+    assert_eq!(counts_at_replicas(&world, "n/other/", "n/other0", floor).await, [1; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_that_only_reads_passes_a_large_delete_and_sees_its_past() {
+    const KEYS: i64 = 4_000;
+    let cluster = Cluster::start().await;
+    let world = Arc::clone(&cluster.world);
+    // Repeated if the delete is faster than the read.
+    for number in 1..=5 {
+        let name = format!("pass{number}");
+        let parts = [Part { letter: 'a', wipes: KEYS as usize }];
+        let mut coordinator = Coordinator::seed(&world, &name, number, &parts).await;
+        coordinator.lock_all().await;
+        let deleted = coordinator.decide_wipes().await;
+        let (prefix, anchor) = (wiped('a', &name), coordinator.anchor(0));
+        let all = RangeRequest { key: text(&prefix), range_end: text(&after(&prefix)), limit: 1, ..Default::default() };
+        let at = |revision| RequestOp {
+            request: Some(request_op::Request::RequestRange(RangeRequest { revision, ..all.clone() })),
+        };
+        let txn = TxnRequest { success: [0, deleted, deleted - 1].map(at).into(), ..Default::default() };
+        put(&world, "u/pass").await.expect("a later revision");
+        let answer = world.ask(&anchor, region_request::Op::Txn(txn), LIMIT).await;
+        let how_far = region_request::Op::Frontier(FrontierRequest { leader: true, ..Default::default() });
+        let how_far = world.ask(&anchor, how_far, LIMIT).await;
+        let region_response::Result::Txn(answer) = answer else { panic!("{answer:?}") };
+        let found = answer.responses.into_iter().map(|done| match done.response {
+            Some(response_op::Response::ResponseRange(range)) => (range.kvs.len(), range.count),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(found.collect::<Vec<_>>(), [(0, 0), (0, 0), (1, KEYS)]);
+        if matches!(how_far, region_response::Result::Frontier(frontier) if frontier.revision < deleted) {
+            return;
+        }
+    }
+    panic!("the transaction was never answered before the end of the delete");
 }

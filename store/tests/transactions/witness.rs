@@ -288,7 +288,8 @@ async fn look_stale(world: &World, store: u64, cells: &[Cell], bound: i64) -> Op
         // A leader may not count what it has just promised. Then it is read as a leader.
         for serializable in [true, false] {
             let range = RangeRequest { serializable, ..cell.range() };
-            let read = region_request::Op::Read(ReadRequest { range: Some(range), read_at: bound, floor: 0 });
+            let read =
+                region_request::Op::Read(ReadRequest { range: Some(range), read_at: bound, ..Default::default() });
             if let region_response::Result::Range(range) = world.send_to(store, &anchor, read, STALE_PATIENCE).await {
                 return Some(cell.seen(&range));
             }
@@ -303,7 +304,7 @@ async fn look(world: &World, name: &str, cells: &[Cell], bound: i64) -> Vec<Seen
     join_all(cells.iter().map(|cell| async move {
         let range = cell.range();
         let anchor = user_key(&range.key);
-        let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: bound, floor: 0 });
+        let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: bound, ..Default::default() });
         match world.ask(&anchor, op, LIMIT).await {
             region_response::Result::Range(range) => cell.seen(&range),
             other => panic!("{name}: {cell:?} at {bound}: {other:?}"),

@@ -183,6 +183,11 @@ impl<R, W> Pipeline<R, W> {
         })
     }
 
+    /// Whether a lock that is overdue hides keys of `range`.
+    pub fn stalls_reads(&self, range: &KeyRange) -> bool {
+        self.state.reign().is_some_and(|reign| reign.locks.stall(&[(range.clone(), false)]))
+    }
+
     /// What is deleted at `revision`, although the region still has to wipe it. Call this at the same moment as [`Self::locked`].
     pub fn wiped(&self, range: &KeyRange, revision: i64) -> Vec<KeyRange> {
         let locks = self.state.reign().into_iter().flat_map(|reign| reign.locks.iter());

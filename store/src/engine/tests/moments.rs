@@ -14,7 +14,8 @@ fn read(
 ) -> Vec<braid_proto::etcd::etcdserverpb::RangeResponse> {
     let op = |range: &RangeRequest| RequestOp { request: Some(request_op::Request::RequestRange(range.clone())) };
     let txn = Request::Txn(TxnRequest { success: ranges.iter().map(op).collect(), ..TxnRequest::default() });
-    let Ok(region_response::Result::Txn(answer)) = data.look(&|| true).txn(&txn, revision, 0, ALL) else {
+    let Ok(region_response::Result::Txn(answer)) = data.look(&|| true).txn(&txn, revision, 0, &Gone::default(), ALL)
+    else {
         panic!("{txn:?}")
     };
     assert_eq!(answer.header.expect("a header").revision, revision);

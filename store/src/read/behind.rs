@@ -1,0 +1,112 @@
+//! Serializable reads at a replica that lacks what their client may know of (rule Q4).
+//!
+//! The leader reads instead. It waits only for writes and locks on the keys of the read, while a replica's frontier waits for all of the
+//! region. The read stays with the leader however long it takes, until one of these happens:
+//!
+//! - The replica catches up, and reads by itself.
+//! - No leader answers any more. The replica returns what it has.
+//! - The leader says that the keys wait for a party that is lost ([`is_stuck`]). The replica returns what it has.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::RangeRequest;
+use braid_proto::key::KeyRange;
+use braid_proto::pb::{ReadRequest, RegionResponse, region_request};
+use braid_proto::range::{Fetch, fetch};
+use braid_store_client::deadline::{Patience, in_time_for};
+use braid_store_client::regions::Ask;
+use braid_store_client::retry;
+use braid_store_core::pipeline::timed_out;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::earlier_writes::wait_for_earlier_writes;
+use crate::engine::QUICK_LOOKS_MAX;
+use crate::frontier::{self, Near};
+use crate::region::{RegionPeer, etcd_error, refusal};
+use crate::request_scope::RequestScope;
+
+/// The first and the longest pause between two checks whether a wait still makes sense.
+const CHECK_PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(400));
+/// A leader that has writes in progress, and applies nothing for this long, has lost the sequencer or its quorum.
+const STANDSTILL: Duration = Duration::from_millis(1_500);
+
+/// Called when this replica does not cover `floor`. Returns the response, or `None` if this replica is to read by itself.
+pub async fn at_the_leader(
+    region: &Arc<RegionPeer>,
+    range: &RangeRequest,
+    floor: i64,
+    asked: RequestScope<'_>,
+    waits: Duration,
+) -> Option<RegionResponse> {
+    let patience = Patience::within(in_time_for(waits));
+    // The rest of the time is for the read itself.
+    let is_behind = || async { frontier::near(region, floor, waits / 2).await == Near::Behind };
+    // The leader quickly returns a few keys. Larger reads give this replica a moment to catch up.
+    let is_small = range.range_end.is_empty() || matches!(fetch(range), Fetch::First(..=QUICK_LOOKS_MAX));
+    if !is_small && !is_behind().await {
+        return None;
+    }
+    let without_leader = async {
+        let mut checks = 0;
+        while is_behind().await {
+            if let Err(refused) = region.admit(asked) {
+                return Some(*refused);
+            }
+            if patience.is_over() {
+                return Some(refusal(timed_out("neither this replica nor its leader has the revision yet")));
+            }
+            sleep(check_pause(checks).min(patience.deadline - Instant::now())).await;
+            checks += 1;
+        }
+        None
+    };
+    tokio::select! {
+        biased;
+        refused = without_leader => refused,
+        Some(answer) = ask_leader(region, range, floor, &asked.keys[0], patience) => {
+            (answer != etcd_error(error::FUTURE_REVISION)).then_some(answer)
+        }
+    }
+}
+
+/// Lets the region's leader read at `floor`; `None` if none does so in time.
+async fn ask_leader(
+    region: &RegionPeer,
+    range: &RangeRequest,
+    floor: i64,
+    span: &KeyRange,
+    patience: Patience,
+) -> Option<RegionResponse> {
+    let range = RangeRequest { serializable: false, ..range.clone() };
+    let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: floor, floor: 0, unless_stuck: true });
+    let holds = |range: &KeyRange| range.contains_range(span);
+    let ask = Ask { anchor: &span.start, within: holds, op: &op };
+    let answer = region.shared().cluster.ask(ask, patience).await.ok()?;
+    Some(RegionResponse { result: Some(answer) })
+}
+
+/// The leader's side: waits for the writes that a read at `floor` needs. Returns true if that may never end, because a lock on its keys is
+/// overdue, or the region makes no progress.
+pub async fn is_stuck(region: &Arc<RegionPeer>, range: &RangeRequest, floor: i64, asked: RequestScope<'_>) -> bool {
+    let Ok(term) = region.speaks_for(asked) else { return false };
+    let revision = if range.revision > 0 { range.revision.min(floor) } else { floor };
+    let mut written = pin!(wait_for_earlier_writes(region, asked.keys, (revision, term), true));
+    let (mut applied, mut since, mut checks) = (region.handle().applied_index(), Instant::now(), 0);
+    while timeout(check_pause(checks), &mut written).await.is_err() {
+        if applied != region.handle().applied_index() {
+            (applied, since) = (region.handle().applied_index(), Instant::now());
+        }
+        if since.elapsed() >= STANDSTILL || region.pipeline().stalls_reads(&asked.keys[0]) {
+            return true;
+        }
+        checks += 1;
+    }
+    false
+}
+
+fn check_pause(checks: u32) -> Duration {
+    retry::doubled(checks, CHECK_PAUSES.0, CHECK_PAUSES.1)
+}
