@@ -11,6 +11,7 @@ mod args;
 mod backup;
 mod behind;
 mod bootstrap;
+mod cache_sizes;
 mod certificates;
 mod cluster;
 mod deferred_service;

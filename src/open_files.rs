@@ -7,12 +7,13 @@
 //! 2. The kernel gives each new file the lowest free number. If a connection gets a number in the reserved part, it is closed at once
 //!    ([`DescriptorLimit`]). So numbers there are only used by our own files, however many clients connect.
 //! 3. Half of the reserved part is for connections of other processes of the cluster.
+//! 4. If the limit is high, more is reserved, so that large stores can keep their files open.
 
 use braid_proxy::serve::descriptor_limit::{CLIENTS, DescriptorLimit};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 
-/// Maximum number of files reserved for the process. Databases hold up to 1,024 each.
+/// Maximum number of files reserved for the process. Databases hold up to 1,024 each, apart from [`for_large_stores`].
 const KEPT_MAX: u64 = 4_096;
 /// A lower limit leaves too little for clients and for databases.
 const FEW: u64 = 4_096;
@@ -47,6 +48,12 @@ pub fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
+/// How many files the stores of a process may keep open together, beyond the 1,024 of any database. One store then has an eighth of
+/// `limit`, but at most enough for some terabytes.
+pub fn for_large_stores(limit: u64) -> u64 {
+    (limit / 8).min(65_536).saturating_sub(1_024)
+}
+
 fn raise() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum
@@ -67,7 +74,8 @@ struct Shares {
 impl Shares {
     fn of(limit: u64) -> Self {
         let kept = (limit / 2).min(KEPT_MAX);
-        Self { clients: limit - kept, peers: limit - kept / 2 }
+        let rest = limit - for_large_stores(limit);
+        Self { clients: rest - kept, peers: rest - kept / 2 }
     }
 }
 
@@ -77,7 +85,9 @@ mod tests {
 
     #[test]
     fn something_is_kept_of_every_limit() {
-        for (limit, clients, peers) in [(256, 128, 192), (1_024, 512, 768), (524_288, 520_192, 522_240)] {
+        for (limit, clients, peers) in
+            [(256, 128, 192), (1_024, 512, 768), (8_192, 4_096, 6_144), (65_536, 54_272, 56_320)]
+        {
             assert_eq!(Shares::of(limit), Shares { clients, peers }, "{limit}");
         }
         assert!(Shares::of(u64::MAX).clients > u64::from(u32::MAX), "no limit at all");

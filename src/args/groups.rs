@@ -165,17 +165,18 @@ pub struct StorageArgs {
     )]
     pub quota_backend_bytes: i64,
 
-    /// Memory for blocks read from disk, for each store
-    #[arg(long, value_name = "BYTES", default_value = "192MiB", value_parser = size::<u64>(8 << 20..=i64::MAX))]
-    pub block_cache_bytes: u64,
+    /// Memory for blocks read from disk, for each store [default: 3/16 of its memory]
+    #[arg(long, value_name = "BYTES", value_parser = size::<u64>(8 << 20..=i64::MAX))]
+    pub block_cache_bytes: Option<u64>,
 
-    /// Memory for the most recently written records, for each store
-    #[arg(long, value_name = "BYTES", default_value = "64MiB", value_parser = size::<u64>(0..=1 << 40))]
-    pub record_cache_bytes: u64,
+    /// Memory for the most recently written records, for each store [default: 1/16 of its memory, at most 256MiB]
+    #[arg(long, value_name = "BYTES", value_parser = size::<u64>(0..=1 << 40))]
+    pub record_cache_bytes: Option<u64>,
 
-    /// Memory for recent writes of one kind of data before they are flushed to disk; a store has several of these
-    #[arg(long, value_name = "BYTES", default_value = "32MiB", value_parser = size::<u64>(1 << 20..=1 << 30))]
-    pub memtable_bytes: u64,
+    /// Memory for recent writes of one kind of data before they are flushed to disk; a store has several of these [default: 1/32 of
+    /// its memory, 4MiB to 32MiB]
+    #[arg(long, value_name = "BYTES", value_parser = size::<u64>(1 << 20..=1 << 30))]
+    pub memtable_bytes: Option<u64>,
 
     /// Entries of its raft log that a region keeps for replicas that lag; one that needs more gets a snapshot
     #[arg(long, value_name = "COUNT", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]

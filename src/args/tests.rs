@@ -109,7 +109,7 @@ fn an_empty_text_in_a_file_says_nothing() {
 #[test]
 fn sizes_have_units() {
     let args = server("server --quota-backend-bytes 2GiB --max-request-bytes 3MiB --memtable-bytes 1048576").storage;
-    assert_eq!((args.quota(), args.memtable_bytes, args.block_cache_bytes), (Some(2 << 30), 1 << 20, 192 << 20));
+    assert_eq!((args.quota(), args.memtable_bytes, args.block_cache_bytes), (Some(2 << 30), Some(1 << 20), None));
     assert_eq!(server("server --quota-backend-bytes -1").storage.quota(), None);
 }
 

@@ -131,7 +131,7 @@ impl Dev {
             let port = self.fabric.serve(ports, routes, &self.process);
             let (storage, fabric) = (&self.args.storage, &self.fabric);
             let dir = folder.part(STORE)?;
-            let store = StorePart::open(dir, registered, storage, links, fabric, &deferred).await?;
+            let store = StorePart::open(dir, registered, storage, self.stores, links, fabric, &deferred).await?;
             stores.push(OpenStore { store, port, _folder: folder });
         }
         Ok(())

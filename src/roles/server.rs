@@ -135,7 +135,7 @@ impl Server {
         unwanted: impl Future<Output = anyhow::Error>,
     ) -> Result<ExitCode> {
         let (dir, storage): (PathBuf, _) = (self.folder.part(STORE)?, &self.args.storage);
-        let store = StorePart::open(dir, registered, storage, links, &self.fabric, &self.store).await?;
+        let store = StorePart::open(dir, registered, storage, 1, links, &self.fabric, &self.store).await?;
         let mut beside = Beside::new(member.proxies(), self.folder.path());
         beside.add(&store);
         let identity = ProxyIdentity {

@@ -58,7 +58,7 @@ pub async fn run(args: StoreArgs) -> Result<()> {
     let deferred = DeferredStore::default();
     let mut peers = fabric.serve(ports, deferred.add_to(fabric.routes()), &process);
     let dir = folder.part(STORE)?;
-    let store = StorePart::open(dir, registered, &args.storage, &links, &fabric, &deferred).await?;
+    let store = StorePart::open(dir, registered, &args.storage, 1, &links, &fabric, &deferred).await?;
     process.set_ready();
     let result = tokio::select! {
         () = process.stop.wanted() => Ok(()),

@@ -16,8 +16,10 @@ use super::waiting::registered;
 use crate::VERSION;
 use crate::args::groups::StorageArgs;
 use crate::args::types::{Label, Url};
+use crate::cache_sizes::CacheSizes;
 use crate::folder::identity::{Claim, IDENTITY_FILE};
 use crate::folder::{Folder, STORE};
+use crate::open_files;
 
 /// Bytes of raft log, over all regions of a store, after which old files are purged.
 const LOG_PURGE_BYTES: u64 = 64 << 20;
@@ -93,23 +95,26 @@ pub struct StorePart {
 }
 
 impl StorePart {
-    /// Opens the store in `dir`, and serves its regions through `deferred`.
+    /// Opens the store in `dir`, and serves its regions through `deferred`. It shares the process's memory and open files as one of `stores`.
     pub async fn open(
         dir: PathBuf,
         registered: Registered,
         storage: &StorageArgs,
+        stores: u32,
         links: &Links,
         fabric: &Arc<Fabric>,
         deferred: &DeferredStore,
     ) -> Result<Self> {
-        let config = config(dir, registered, storage)?;
+        let config = config(dir, registered, storage, stores)?;
+        let StoreConfig { block_cache_bytes, record_cache_bytes, memtable_bytes, .. } = config;
         let (placement, numbers) = (Arc::clone(&links.placement), Arc::clone(&links.numbers));
         let regions = Arc::clone(&links.regions);
         let store =
             Store::open(config, placement, numbers, regions, fabric.transport(), fabric.addresses.clone()).await?;
         fabric.registry.register(Domain::Store, store.store_id().0, store.inbound());
         deferred.set(&store);
-        info!(store = %store.store_id(), cluster = format!("{:016x}", registered.cluster_id.0), "the store is open");
+        let cluster = format!("{:016x}", registered.cluster_id.0);
+        info!(store = %store.store_id(), cluster, block_cache_bytes, record_cache_bytes, memtable_bytes, "the store is open");
         Ok(Self { store, fabric: Arc::clone(fabric) })
     }
 
@@ -141,16 +146,18 @@ impl StorePart {
     }
 }
 
-fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs) -> Result<StoreConfig> {
+fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, stores: u32) -> Result<StoreConfig> {
+    let sizes = CacheSizes::here(stores);
     let bytes = |flag: &str, value: u64| usize::try_from(value).with_context(|| format!("--{flag} is too large"));
     Ok(StoreConfig {
         dir,
         cluster_id: registered.cluster_id,
         store_id: registered.store_id,
         workers: RAFT_WORKERS,
-        block_cache_bytes: bytes("block-cache-bytes", storage.block_cache_bytes)?,
-        record_cache_bytes: bytes("record-cache-bytes", storage.record_cache_bytes)?,
-        memtable_bytes: bytes("memtable-bytes", storage.memtable_bytes)?,
+        block_cache_bytes: bytes("block-cache-bytes", storage.block_cache_bytes.unwrap_or(sizes.block_cache))?,
+        record_cache_bytes: bytes("record-cache-bytes", storage.record_cache_bytes.unwrap_or(sizes.record_cache))?,
+        memtable_bytes: bytes("memtable-bytes", storage.memtable_bytes.unwrap_or(sizes.memtable))?,
+        more_open_files: open_files::for_large_stores(open_files::limit()) / u64::from(stores.max(1)),
         log_purge_bytes: LOG_PURGE_BYTES,
         log_keep_entries: storage.raft_log_keep_entries,
         log_keep_bytes: storage.raft_log_keep_bytes,

@@ -35,10 +35,11 @@ use crate::request_scope::{RequestScope, Unanswered};
 mod at_length;
 mod behind;
 pub mod beside;
+pub mod cold;
 mod txn;
 
 pub use at_length::{Asker, at_length, in_time};
-pub use txn::txn;
+pub use txn::{spans_of, txn};
 
 /// Serves one read, whose caller waits for `timeout`.
 pub async fn read(

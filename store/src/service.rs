@@ -38,7 +38,7 @@ use crate::leases;
 use crate::merge;
 use crate::multi;
 use crate::orders;
-use crate::read;
+use crate::read::{self, cold::once_cached};
 use crate::region::{RegionPeer, Reply, refusal};
 use crate::regions::Regions;
 use crate::restore;
@@ -197,6 +197,18 @@ fn lock(
     timeout: Duration,
     lock: LockRequest,
 ) -> BoxFuture<RegionResponse> {
+    let spans_of = |lock: &LockRequest| {
+        lock.reads.iter().map(|read| KeyRange { start: read.start.clone(), end: read.end.clone() }).collect()
+    };
+    once_cached(region, timeout, lock, spans_of, move |region, left, lock| lock_in_turn(region, epoch, left, lock))
+}
+
+fn lock_in_turn(
+    region: Arc<RegionPeer>,
+    epoch: RegionEpoch,
+    timeout: Duration,
+    lock: LockRequest,
+) -> BoxFuture<RegionResponse> {
     let key_ranges = lock.ranges.iter().map(|range| (&range.start, &range.end));
     let reads = lock.reads.iter().map(|read| (&read.start, &read.end));
     let range = region.handle().region().range();
@@ -211,6 +223,26 @@ fn lock(
 }
 
 fn write(
+    region: Arc<RegionPeer>,
+    epoch: RegionEpoch,
+    timeout: Duration,
+    request: Request,
+) -> BoxFuture<RegionResponse> {
+    once_cached(region, timeout, request, spans_of, move |region, left, request| {
+        write_in_turn(region, epoch, left, request)
+    })
+}
+
+/// The keys that the evaluation of `request` may read.
+fn spans_of(request: &Request) -> Vec<KeyRange> {
+    match request {
+        Request::Put(put) => vec![KeyRange::user(&put.key, b"")],
+        Request::DeleteRange(delete) => vec![KeyRange::user(&delete.key, &delete.range_end)],
+        Request::Txn(txn) => read::spans_of(txn),
+    }
+}
+
+fn write_in_turn(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,

@@ -60,6 +60,8 @@ pub struct StoreConfig {
     pub record_cache_bytes: usize,
     /// RocksDB memtable size in bytes.
     pub memtable_bytes: usize,
+    /// Files that the database may keep open beyond its usual share of the process's limit. The caller has reserved them.
+    pub more_open_files: u64,
     /// Bytes of raft log after which old files are purged.
     pub log_purge_bytes: u64,
     /// Log entries of a region that are kept for lagging followers. Beyond that, a follower needs a raft snapshot.
@@ -367,6 +369,7 @@ fn host_config(config: &StoreConfig) -> HostConfig {
         workers: config.workers,
         block_cache_bytes: config.block_cache_bytes,
         memtable_bytes: config.memtable_bytes,
+        more_open_files: config.more_open_files,
         log_purge_bytes: config.log_purge_bytes,
         log_keep_entries: config.log_keep_entries,
         log_keep_bytes: config.log_keep_bytes,

@@ -48,6 +48,8 @@ pub struct HostConfig {
     pub block_cache_bytes: usize,
     /// Bytes of a RocksDB memtable, likewise. The write-ahead log is limited to twice as much.
     pub memtable_bytes: usize,
+    /// Files that the database may keep open beyond its usual share of the process's limit. The caller has reserved them.
+    pub more_open_files: u64,
     /// Bytes of raft log after which old files are purged (raft-engine `purge_threshold`).
     pub log_purge_bytes: u64,
     /// Entries of a region's log that are kept for followers that lag; a follower that needs more gets a snapshot.
@@ -71,6 +73,7 @@ impl HostConfig {
             workers: 1,
             block_cache_bytes: 64 << 20,
             memtable_bytes: 32 << 20,
+            more_open_files: 0,
             log_purge_bytes: 1 << 30,
             log_keep_entries: 20_000,
             log_keep_bytes: 256 << 20,

@@ -380,7 +380,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     // Preallocated space is taken from the disk at once, even if little is stored.
     options.set_manifest_preallocation_size(64 << 10);
     options.set_max_background_jobs(background_jobs());
-    options.set_max_open_files(open_files_max());
+    options.set_max_open_files(open_files_max(config.more_open_files));
     let mut host = Options::default();
     host.set_write_buffer_size(config.memtable_bytes.min(8 << 20));
     let mut blocks = BlockBasedOptions::default();
@@ -398,9 +398,10 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
 /// How many files a database keeps open: an eighth of the process's limit. So two databases leave enough for logs, snapshots and
 /// connections even if the limit is low. A database with more files opens and closes them in turn, which makes reads slower: with a limit
 /// of 1,024, and files of 16 to 64 MiB, from 2 to 8 GB on. The process warns of such a limit when it starts.
-fn open_files_max() -> i32 {
+/// Beyond 1,024, it has only the `more` that were reserved for it.
+fn open_files_max(more: u64) -> i32 {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    (limit / 8).clamp(32, 1_024) as i32
+    i32::try_from((limit / 8).clamp(32, 1_024) + more).unwrap_or(i32::MAX)
 }
 
 /// Threads for flushes and compactions, by the machine's cores. As long as one compaction at a time keeps up, RocksDB runs no more than

@@ -16,6 +16,7 @@ mod pages;
 mod read;
 #[cfg(test)]
 mod tests;
+mod waits;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub use batch::{WriteBatch, WriteOptions};
 pub use read::{Pinned, RawRows, ReadOptions, Snapshot};
 pub use rocksdb::{ColumnFamilyDescriptor, Direction, Error, IteratorMode, LiveFile, Options};
+pub use waits::{DiskWaits, from_caches};
 
 /// With blocks of this size, memtables are in huge pages, if the kernel has them.
 pub const MEMTABLE_BLOCK_BYTES: usize = 2 << 20;
@@ -37,6 +39,7 @@ pub type Row = (Box<[u8]>, Box<[u8]>);
 /// An open database.
 pub struct DB {
     kind: Kind,
+    waits: DiskWaits,
 }
 
 enum Kind {
@@ -83,7 +86,7 @@ impl DB {
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
         _ = std::fs::remove_dir_all(path.as_ref().join(PASSING));
-        Ok(Self { kind: Kind::Disk(db) })
+        Ok(Self { kind: Kind::Disk(db), waits: DiskWaits::new(true) })
     }
 
     /// Repairs the RocksDB in `path` from those of its files that can be read. The data in the others is lost, and older data that it had
@@ -98,7 +101,7 @@ impl DB {
     /// Opens the database on `disk`, like a process that starts: those that had it open before can no longer write. `path` is only its
     /// name.
     pub fn open_memory(disk: &memory::Disk, path: impl Into<PathBuf>) -> Self {
-        Self { kind: Kind::Memory { path: path.into(), rows: disk.open() } }
+        Self { kind: Kind::Memory { path: path.into(), rows: disk.open() }, waits: DiskWaits::new(false) }
     }
 
     /// RocksDB itself, for everything that exists only for files; `None`: the database is in memory.
@@ -107,6 +110,11 @@ impl DB {
             Kind::Disk(db) => Some(db),
             Kind::Memory { .. } => None,
         }
+    }
+
+    /// Whether its reads wait for the disk.
+    pub fn waits(&self) -> &DiskWaits {
+        &self.waits
     }
 
     /// The database's folder.
@@ -156,7 +164,8 @@ impl DB {
     ) -> Result<Option<Pinned<'_>>, Error> {
         match &self.kind {
             Kind::Disk(db) => {
-                Ok(db.get_pinned_cf_opt(family.disk(), key, &options.for_one())?.map(|value| Pinned(value.into())))
+                let found = self.waits.observe(|| db.get_pinned_cf_opt(family.disk(), key, &options.for_one()));
+                Ok(found.inspect_err(waits::note_miss)?.map(|value| Pinned(value.into())))
             }
             Kind::Memory { rows, .. } => {
                 let found = options.moment(rows).get(family.memory(), key.as_ref());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::{Error, Family, IteratorMode, Row};
 use crate::memory::{Moment, Opened, Walk};
+use crate::waits;
 
 /// Options for a read.
 #[derive(Default)]
@@ -74,6 +75,9 @@ impl<'a> ReadOptions<'a> {
     /// The options that matter if a single key is read.
     pub(crate) fn for_one(&self) -> rocksdb::ReadOptions {
         let mut options = rocksdb::ReadOptions::default();
+        if waits::is_kept_to_caches() {
+            options.set_read_tier(rocksdb::ReadTier::BlockCache);
+        }
         match self.snapshot.map(|snapshot| &snapshot.0) {
             Some(SnapshotKind::Disk(snapshot)) => options.set_snapshot(snapshot),
             Some(SnapshotKind::Memory(_)) => panic!("a snapshot in memory was given to RocksDB"),
@@ -244,7 +248,7 @@ impl<'a> RawRows<'a> {
     /// If a row could not be read.
     pub fn status(&self) -> Result<(), Error> {
         match &self.0 {
-            RowsKind::Disk(rows) => rows.status(),
+            RowsKind::Disk(rows) => rows.status().inspect_err(waits::note_miss),
             RowsKind::Memory(_) => Ok(()),
         }
     }

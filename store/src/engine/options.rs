@@ -4,7 +4,8 @@ use braid_host::DataRange;
 use braid_proto::pb::Region;
 use braid_rows::MEMTABLE_BLOCK_BYTES;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DataBlockIndexType, Options, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DataBlockIndexType,
+    Options, SliceTransform,
 };
 
 use super::boundary::Boundary;
@@ -75,7 +76,8 @@ fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
     // Limited by the cache, no matter how much data the store has.
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_cache_index_and_filter_blocks_with_high_priority(true);
-    blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    // Only top levels are pinned. What is pinned in level 0 stays so when its file moves down unchanged, and would fill the cache.
+    blocks.set_pin_top_level_index_and_filter(true);
     family.set_block_based_table_factory(&blocks);
     set_prefix(&mut family, name);
 
@@ -110,6 +112,9 @@ pub fn file_options(family: &str) -> Options {
 fn blocks_of(family: &str) -> BlockBasedOptions {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_size(if matches!(family, LATEST | LOCKS | LEASES) { LATEST_BLOCK_BYTES } else { RUN_BLOCK_BYTES });
+    // Indexes and filters are in pieces of 4 KiB. Otherwise a miss in the cache would load those of a whole file.
+    blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    blocks.set_partition_filters(true);
     match family {
         LATEST => {
             blocks.set_bloom_filter(BLOOM_BITS, false);

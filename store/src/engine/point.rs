@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 use braid_proto::world;
+use braid_store_core::eval::Looks;
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, Found, Visit};
 use bytes::Bytes;
@@ -42,6 +43,27 @@ impl RegionData {
             Some(value) => decode_record(key, decode_live(key, &value)?.record).map(Some),
             None => Reader::now(&self.db).latest(key),
         }
+    }
+
+    /// Reads the first live rows of `spans`, so that the block cache has them. Returns nothing of them, because they may change at once.
+    ///
+    /// # Errors
+    /// They cannot be read.
+    pub fn warm(&self, spans: &[KeyRange]) -> Result<(), Damaged> {
+        let (reader, looks) = (Reader::now(&self.db), Looks::new(super::quick_looks()));
+        for span in spans.iter().filter(|span| !span.is_empty()) {
+            if span.is_single() {
+                if self.newest.get(&span.start).is_none() {
+                    reader.live(&span.start)?;
+                }
+            } else if looks.at(0) {
+                let mut rows = reader.rows_of_latest(span, true);
+                while rows.value()?.is_some_and(|value| looks.at(value.len())) {
+                    rows.next();
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The record of `key` at `revision`. Every change of the key up to there must be applied.

@@ -18,6 +18,7 @@ use super::*;
 /// A read without a limit.
 const ALL: Effort<'static> = Effort::While(&|| true);
 
+mod caches;
 mod compacted;
 mod concurrent;
 mod damage;

@@ -13,19 +13,21 @@ use braid_proto::world;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::cold;
 use crate::engine::{Effort, Look, Unread};
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::request_scope::{RequestScope, Unanswered};
 
-/// Limits how many long reads run at the same time. The runtime has 512 threads for work that blocks.
-static PLACES: Semaphore = Semaphore::const_new(448);
+/// Limits how many long reads run at the same time. The runtime has 512 threads for work that blocks, also for short reads from the
+/// disk ([`cold`]).
+static PLACES: Semaphore = Semaphore::const_new(384);
 
 /// Reads what is `asked`: here if that is quick, otherwise on another thread, for a caller who waits for this long.
 ///
 /// It is not known in advance how long a read takes. So it starts here, and moves to another thread if it has read more than a quick one
-/// may.
+/// may, or would have to wait for the disk.
 ///
 /// # Errors
 /// See [`RegionPeer::look`].
@@ -35,11 +37,39 @@ pub async fn at_length<T: Send + 'static>(
     waits: Duration,
     read: impl Fn(&Look<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
-    match region.look(asked, |look| read(look, asked.keys, Effort::Quick)) {
-        Err(Unanswered::TooMuch) => {}
-        quick => return quick,
-    }
+    let quick =
+        region.look(asked, |look| cold::without_waiting(region, || read(look, asked.keys, Effort::Quick)).transpose());
+    let is_cold = match quick {
+        Ok(Some(found)) => return Ok(found),
+        Ok(None) => true,
+        Err(Unanswered::TooMuch) => false,
+        Err(why) => return Err(why),
+    };
+    // Boxed, because most reads do not need it.
+    Box::pin(elsewhere(region, asked, waits, is_cold, read)).await
+}
+
+/// Reads on other threads. If it `is_cold`, the read may still be a short one, which must not queue behind long ones.
+async fn elsewhere<T: Send + 'static>(
+    region: &Arc<RegionPeer>,
+    asked: RequestScope<'_>,
+    mut waits: Duration,
+    is_cold: bool,
+    mut read: impl Fn(&Look<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
+) -> Result<T, Unanswered> {
     let (region, epoch, keys) = (Arc::clone(region), asked.epoch, asked.keys.to_vec());
+    if is_cold {
+        let (begun, keys) = (Instant::now(), keys.clone());
+        let quickly = move |region: &RegionPeer| {
+            (region.look(RequestScope { epoch, keys: &keys }, |look| read(look, &keys, Effort::Quick)), read)
+        };
+        match cold::from_disk(&region, waits, quickly).await? {
+            (Err(Unanswered::TooMuch), unfinished) => {
+                (read, waits) = (unfinished, waits.saturating_sub(begun.elapsed()))
+            }
+            (done, _) => return done,
+        }
+    }
     let asker = Asker::default();
     let waits_on = asker.waits_on();
     let slowly = move || {
@@ -60,7 +90,8 @@ pub async fn in_time<T: Send + 'static>(
     in_a_place(&PLACES, waits, read).await
 }
 
-async fn in_a_place<T: Send + 'static>(
+/// The same, once one of `places` is free.
+pub(super) async fn in_a_place<T: Send + 'static>(
     places: &'static Semaphore,
     waits: Duration,
     read: impl FnOnce() -> T + Send + 'static,

@@ -22,11 +22,7 @@ use crate::request_scope::{RequestScope, Unanswered};
 
 /// Serves `txn`, which has neither puts nor deletes.
 pub async fn txn(region: Arc<RegionPeer>, txn: TxnRequest, epoch: RegionEpoch, timeout: Duration) -> RegionResponse {
-    let mut keys = Vec::new();
-    _ = txn_spans(&txn, &mut |span| {
-        keys.push(span);
-        ControlFlow::Continue(())
-    });
+    let keys = spans_of(&txn);
     let (txn, asked) = (Arc::new(Request::Txn(txn)), RequestScope { epoch, keys: &keys });
     loop {
         match once(&region, &txn, asked, timeout).await {
@@ -36,6 +32,16 @@ pub async fn txn(region: Arc<RegionPeer>, txn: TxnRequest, epoch: RegionEpoch, t
             Err(why) => return why.response(),
         }
     }
+}
+
+/// The keys that `txn` touches in any branch.
+pub fn spans_of(txn: &TxnRequest) -> Vec<KeyRange> {
+    let mut spans = Vec::new();
+    _ = txn_spans(txn, &mut |span| {
+        spans.push(span);
+        ControlFlow::Continue(())
+    });
+    spans
 }
 
 async fn once(

@@ -315,6 +315,7 @@ fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
         block_cache_bytes: 1 << 20,
         record_cache_bytes: 1 << 20,
         memtable_bytes: 1 << 20,
+        more_open_files: 0,
         log_purge_bytes: 1 << 20,
         log_keep_entries: 50,
         log_keep_bytes: 1 << 20,

@@ -1,0 +1,99 @@
+//! The default sizes of a store's caches and buffers, from the memory of the machine or of the process's control group.
+
+use std::path::Path;
+
+use tracing::warn;
+
+/// The memory that is assumed if the system does not tell.
+const ASSUMED_BYTES: u64 = 1 << 30;
+
+/// Sizes for one store, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheSizes {
+    pub block_cache: u64,
+    pub record_cache: u64,
+    pub memtable: u64,
+}
+
+impl CacheSizes {
+    /// For each of the `stores` of this process.
+    pub fn here(stores: u32) -> Self {
+        let memory = memory(Path::new("/")).unwrap_or_else(|| {
+            warn!("the size of the memory is unknown, so default sizes of caches are those for 1 GiB");
+            ASSUMED_BYTES
+        });
+        Self::of(memory, stores)
+    }
+
+    /// The caches take at most a quarter. The kernel makes better use of the rest, because it keeps files compressed.
+    fn of(memory: u64, stores: u32) -> Self {
+        let share = memory / u64::from(stores.max(1));
+        Self {
+            block_cache: (share / 16 * 3).max(8 << 20),
+            // Every write fills it, whether anybody needs the record again or not.
+            record_cache: (share / 16).min(256 << 20),
+            // A flush has to fit into the space that a full disk keeps free.
+            memtable: (share / 32).clamp(4 << 20, 32 << 20),
+        }
+    }
+}
+
+/// The lowest of the machine's memory, and the limits of the process's control group and of those above it.
+fn memory(root: &Path) -> Option<u64> {
+    let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+    let kib = |line: &str| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok();
+    let mut limits: Vec<u64> = read(Path::new("proc/meminfo")).lines().filter_map(kib).map(|kib| kib << 10).collect();
+    for line in read(Path::new("proc/self/cgroup")).lines() {
+        let Some((controllers, group)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(":/")) else {
+            continue;
+        };
+        let (mount, files): (_, &[&str]) = match controllers {
+            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+            }
+            _ => continue,
+        };
+        // A container may see its own group at the top, whatever its name is.
+        for group in Path::new(group).ancestors() {
+            let limit = |file| read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok();
+            limits.extend(files.iter().filter_map(limit));
+        }
+    }
+    limits.into_iter().min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stores_of_a_process_share_its_memory() {
+        let mib = |memory: u64, stores| {
+            let CacheSizes { block_cache, record_cache, memtable } = CacheSizes::of(memory << 20, stores);
+            [block_cache, record_cache, memtable].map(|bytes| bytes >> 20)
+        };
+        assert_eq!(mib(1_024, 1), [192, 64, 32]);
+        assert_eq!(mib(1_024, 4), [48, 16, 8]);
+        assert_eq!(mib(1_024, 64), [8, 1, 4]);
+        assert_eq!(mib(65_536, 1), [12_288, 256, 32]);
+    }
+
+    #[test]
+    fn the_lowest_limit_above_the_process_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let with = |file: &str, text: &str| {
+            let file = root.path().join(file);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, text).unwrap();
+            memory(root.path())
+        };
+        assert_eq!(with("proc/self/cgroup", "4:memory:/docker/1\n3:cpu:/other\n0::/pods/one\n"), None);
+        assert_eq!(with("proc/meminfo", "MemTotal:    8 kB\nMemFree:    1 kB\n"), Some(8_192));
+        assert_eq!(with("sys/fs/cgroup/pods/one/memory.max", "max\n"), Some(8_192));
+        assert_eq!(with("sys/fs/cgroup/other/memory.max", "1\n"), Some(8_192));
+        assert_eq!(with("sys/fs/cgroup/pods/memory.max", "7000\n"), Some(7_000));
+        assert_eq!(with("sys/fs/cgroup/pods/one/memory.high", "6000\n"), Some(6_000));
+        assert_eq!(with("sys/fs/cgroup/memory/memory.limit_in_bytes", "5000\n"), Some(5_000));
+    }
+}

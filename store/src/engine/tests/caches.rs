@@ -1,0 +1,72 @@
+//! Data that is larger than the block cache.
+
+use braid_rows::from_caches;
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
+use super::super::scan::Reader;
+use super::*;
+
+const KEYS: u64 = 60_000;
+const CACHE_BYTES: usize = 256 << 10;
+
+/// Neighbours differ only at the end, so the index needs whole keys.
+fn key(number: u64) -> String {
+    format!("{number:0300}")
+}
+
+/// One file with the even keys, whose index is more than four times the cache.
+fn large(dir: &TempDir) -> DB {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    let engine = EngineOptions { block_cache_bytes: CACHE_BYTES, memtable_bytes: 1 << 20 };
+    let db = DB::open_cf_descriptors(&options, dir.path(), column_families(&engine, &Boundary::default()))
+        .expect("a database");
+    let file = db.file_of(&file_options(LATEST), |file| {
+        (0..KEYS).step_by(2).try_for_each(|number| file.put(key(number).as_bytes(), &[7; 500]))
+    });
+    db.take_in(Reader::now(&db).family(LATEST), &file.expect("written")).expect("taken in");
+    db
+}
+
+#[test]
+fn a_get_reads_a_few_blocks_even_if_the_index_is_larger_than_the_cache() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let (db, mut random) = (large(&dir), Random(1));
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counts = PerfContext::default();
+    for _ in 0..200 {
+        counts.reset();
+        assert_eq!(Reader::now(&db).is_live(key(2 * random.below(KEYS / 2)).as_bytes()), Ok(true));
+        let bytes = counts.metric(PerfMetric::BlockReadByte);
+        assert!(bytes <= 16_000, "{bytes}");
+    }
+}
+
+#[test]
+fn a_miss_in_the_caches_is_never_taken_for_an_absent_key_or_the_end_of_a_range() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let (db, mut random) = (large(&dir), Random(2));
+    let reader = Reader::now(&db);
+    let (mut hits, mut misses, mut number) = (0, 0, 0);
+    for _ in 0..3_000 {
+        number = if random.below(4) == 0 { random.below(KEYS) } else { number + random.below(8) };
+        let range = KeyRange { start: key(number).into(), end: key(number + 20).into() };
+        let is_get = random.below(2) == 0;
+        let read = || {
+            if is_get {
+                return Ok(reader.live(&range.start)?.map(|value| value.len()));
+            }
+            let (mut rows, mut count) = (reader.rows_of_latest(&range, true), 0);
+            while rows.key()?.is_some() {
+                count += 1;
+                rows.next();
+            }
+            Ok::<_, Damaged>(Some(count))
+        };
+        let (cached, whole) = (from_caches(read), read().expect("readable"));
+        *if cached.is_some() { &mut hits } else { &mut misses } += 1;
+        assert!(cached.is_none_or(|cached| cached == Ok(whole)), "{number}");
+    }
+    assert!(hits > 300 && misses > 300, "{hits} hits, {misses} misses");
+}

@@ -1,0 +1,138 @@
+//! Short reads that have to wait for the disk. They run on other threads, many at a time, so that they delay neither the other requests of
+//! their connection nor the other writes of their region.
+//!
+//! This happens only while waits are expected ([`braid_rows::DiskWaits`]). As long as the kernel has the files, a request reads them itself.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_proto::key::KeyRange;
+use braid_proto::pb::RegionResponse;
+use braid_proto::service::BoxFuture;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::at_length::in_a_place;
+use crate::region::RegionPeer;
+
+/// Limits how many short reads of this process wait for disks at the same time. Further ones wait for a place until their time is up.
+static PLACES: Semaphore = Semaphore::const_new(64);
+
+/// Runs `read` on this thread. `None` if it would probably have had to wait for the disk.
+pub fn without_waiting<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Option<T> {
+    if region.data().disk_waits().are_expected() { braid_rows::from_caches(read) } else { Some(read()) }
+}
+
+/// Runs `read` on a thread that may wait for the disk, for a caller who waits for this long.
+///
+/// # Errors
+/// It takes longer.
+pub async fn from_disk<T: Send + 'static>(
+    region: &Arc<RegionPeer>,
+    waits: Duration,
+    read: impl FnOnce(&RegionPeer) -> T + Send + 'static,
+) -> Result<T, RegionResponse> {
+    let region = Arc::clone(region);
+    in_a_place(&PLACES, waits, move || region.data().disk_waits().serve_miss(|| read(&region))).await
+}
+
+/// Calls `serve`, with the time that is left, once the old records of `request` are in the caches. It is evaluated under its region's lock.
+///
+/// Nothing that is read here is used, so the order of writes is decided only when they take the lock (rules N1, O6).
+pub fn once_cached<R: Send + 'static>(
+    region: Arc<RegionPeer>,
+    timeout: Duration,
+    request: R,
+    spans_of: fn(&R) -> Vec<KeyRange>,
+    serve: impl FnOnce(Arc<RegionPeer>, Duration, R) -> BoxFuture<RegionResponse> + Send + 'static,
+) -> BoxFuture<RegionResponse> {
+    if !region.data().disk_waits().are_expected() {
+        return serve(region, timeout, request);
+    }
+    let spans = spans_of(&request);
+    if braid_rows::from_caches(|| region.data().warm(&spans)).is_some() || !region.leads() {
+        return serve(region, timeout, request);
+    }
+    Box::pin(async move {
+        let begun = Instant::now();
+        // If the data cannot be read, the evaluation finds that too, and reports it.
+        match from_disk(&region, timeout, move |region| _ = region.data().warm(&spans)).await {
+            Ok(()) => serve(region, timeout.saturating_sub(begun.elapsed()), request).await,
+            Err(late) => late,
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use braid_proto::etcd::etcdserverpb::RangeRequest;
+    use braid_proto::id::RegionId;
+    use braid_proto::pb::region_response::Result as Answer;
+    use braid_proto::pb::{ReadRequest, region_request};
+    use futures::future::{join_all, poll_immediate};
+
+    use super::*;
+    use crate::engine::LATEST;
+    use crate::test_store::TestStore;
+
+    /// Too large for the record cache, and for sharing a block.
+    const VALUE_BYTES: usize = 70_000;
+
+    async fn count(store: &TestStore, key: &'static str, range_end: &'static str) -> i64 {
+        let range =
+            RangeRequest { key: key.into(), range_end: range_end.into(), serializable: true, ..Default::default() };
+        let read = region_request::Op::Read(ReadRequest { range: Some(range), ..Default::default() });
+        match store.call(1, read).await.result {
+            Some(Answer::Range(answer)) => answer.count,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn revision(put: impl Future<Output = RegionResponse>) -> i64 {
+        match put.await.result {
+            Some(Answer::Put(put)) => put.header.expect("a header").revision,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn requests_that_wait_for_the_disk_do_so_together_and_delay_no_others() {
+        let store = TestStore::open(1);
+        let region = store.regions.get(RegionId(1)).expect("just created");
+        let (begun, limit) = (Instant::now(), Duration::from_secs(60));
+        while !region.leads() {
+            assert!(begun.elapsed() < limit, "it does not lead");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        for key in ["a", "b", "c", "d", "e", "f", "g", "h", "i"] {
+            revision(store.put(1, key, VALUE_BYTES)).await;
+        }
+        let db = region.data().database();
+        db.flush_cf(db.cf_handle(LATEST).expect("a family")).expect("flushed");
+        assert_eq!(count(&store, "a", "").await, 1);
+        db.waits().expect_for(limit);
+        {
+            // The disk is busy with others.
+            let busy = PLACES.acquire_many(64).await.expect("never closed");
+            let mut reads = [("b", ""), ("d", "z")].map(|(key, end)| Box::pin(count(&store, key, end)));
+            let mut put = pin!(revision(store.put(1, "c", 1)));
+            for read in &mut reads {
+                assert_eq!(poll_immediate(read).await, None);
+            }
+            assert_eq!(poll_immediate(&mut put).await, None);
+            assert_eq!(count(&store, "a", "").await, 1);
+            let (cached, new) = (revision(store.put(1, "a", 1)).await, revision(store.put(1, "aa", 1)).await);
+            drop(busy);
+            assert_eq!(join_all(reads).await, [1, 6]);
+            assert!(put.await > cached.max(new), "they have passed it");
+        }
+        assert!(!region.is_damaged(), "a miss is no damage");
+
+        let all = Arc::new(std::sync::Barrier::new(32));
+        let meet = |all: Arc<std::sync::Barrier>| from_disk(&region, limit, move |_| _ = all.wait());
+        assert!(join_all(std::iter::repeat_n(all, 32).map(meet)).await.iter().all(Result::is_ok));
+        store.close().await;
+    }
+}
