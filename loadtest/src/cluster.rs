@@ -1,8 +1,9 @@
-//! A local cluster of members that take etcd's flags: real etcd, or `braid server`.
+//! A local cluster of members that take etcd's flags: real etcd, or `braid server`. With separate roles, each process of braid is a member.
 //!
 //! A member's folder is `<cluster folder>/<name>`: `data` is its data dir, `log` contains its output. Members listen on free ports of
 //! 127.0.0.1.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,25 +15,34 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::Address;
-use crate::disk::Disk;
+use crate::disk::{Disk, Medium};
+use crate::metrics;
 use crate::process::{Process, Spec, free_port};
 use crate::relay::Relays;
 use crate::resources;
 
 mod binary;
+mod role;
 mod secure;
 
 pub use binary::{Binary, System};
+pub use role::Role;
 
 /// How to set up a cluster, except for its location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setup {
     /// Members.
     pub members: usize,
+    /// In place of each `braid server`, start a proxy, a placement member and a store. Does not work with `secure`.
+    pub separate_roles: bool,
     /// `--quota-backend-bytes` of each.
     pub quota_bytes: u64,
     /// Further flags of each.
     pub flags: Vec<String>,
+    /// Further flags of members that serve clients.
+    pub proxy_flags: Vec<String>,
+    /// Further flags of the members of placement.
+    pub placement_flags: Vec<String>,
     /// Additional environment variables of each.
     pub env: Vec<(String, String)>,
     /// `braid store` processes in addition to the members.
@@ -45,7 +55,7 @@ pub struct Setup {
     /// The number of additional users, each with a role and keys of its own. They need `secure`.
     pub users: usize,
     /// Each member's data is on a small disk of its own, `<its folder>/disk`.
-    pub disks: bool,
+    pub disks: Option<Medium>,
 }
 
 impl Default for Setup {
@@ -53,15 +63,27 @@ impl Default for Setup {
     fn default() -> Self {
         Self {
             members: 3,
+            separate_roles: false,
             quota_bytes: 8 << 30,
             flags: Vec::new(),
+            proxy_flags: Vec::new(),
+            placement_flags: Vec::new(),
             env: Vec::new(),
             stores: 0,
             relays: false,
             secure: false,
             users: 0,
-            disks: false,
+            disks: None,
         }
+    }
+}
+
+impl Setup {
+    /// The role and name of each member.
+    fn roles(&self) -> Vec<(Role, String)> {
+        let roles: &[Role] =
+            if self.separate_roles { &[Role::Proxy, Role::Placement, Role::Store] } else { &[Role::Server] };
+        roles.iter().flat_map(|role| (1..=self.members).map(|number| (*role, role.name(number)))).collect()
     }
 }
 
@@ -70,7 +92,9 @@ impl Default for Setup {
 pub struct Member {
     /// Its name.
     pub name: String,
-    /// Where clients reach it.
+    /// What it does.
+    pub role: Role,
+    /// Where clients reach it; its cluster port if it serves none.
     pub client: Address,
     /// Its data dir.
     pub data_dir: PathBuf,
@@ -83,9 +107,9 @@ pub struct Member {
 pub struct Cluster {
     /// The program that runs.
     pub system: System,
-    /// The members.
+    /// The members, first those that serve clients.
     pub members: Vec<Member>,
-    /// The URL at which other processes reach each member.
+    /// The URL at which other processes reach each member of placement, or of etcd.
     pub peers: Vec<String>,
     /// Extra stores, which clients do not connect to.
     pub stores: Vec<Process>,
@@ -93,41 +117,54 @@ pub struct Cluster {
     pub relays: Option<Relays>,
     /// Users that still have to be created, besides the one that loadtest uses; none if clients need not log in.
     lacks_users: Option<usize>,
-    /// The disk of each member, if requested. They are dropped after the processes that use them.
-    pub disks: Vec<Disk>,
+    /// The disk of each member with data, by its number, if requested. They are dropped after the processes that use them.
+    pub disks: BTreeMap<usize, Disk>,
 }
 
 impl Cluster {
     /// Starts a new cluster in a folder, which must not hold one yet.
     pub fn start(binary: &Binary, setup: &Setup, folder: &Path) -> anyhow::Result<Self> {
         ensure!(setup.members > 0, "a cluster has at least one member");
-        let ports = || (0..setup.members).map(|_| free_port()).collect::<anyhow::Result<Vec<u16>>>();
+        let may_separate = binary.system == System::Braid && !setup.secure;
+        ensure!(!setup.separate_roles || may_separate, "separate roles can only be started for braid without TLS");
+        let roles = setup.roles();
+        let ports = || roles.iter().map(|_| free_port()).collect::<anyhow::Result<Vec<u16>>>();
         let (clients, listening) = (ports()?, ports()?);
         ensure!(!setup.secure || setup.stores == 0, "extra stores can only be started without TLS");
         let (tls, secure) = setup.secure.then(|| secure::certificates(folder)).transpose()?.unzip();
         let url = |port| if setup.secure { format!("https://127.0.0.1:{port}") } else { url(port) };
         let relays = setup.relays.then(|| Relays::start(&listening)).transpose()?;
         let dialled = relays.as_ref().map_or(&listening[..], Relays::ports);
-        let peers: Vec<String> = dialled.iter().map(|port| url(*port)).collect();
-        let cluster: Vec<_> = (1..).zip(&peers).map(|(number, url)| format!("n{number}={url}")).collect();
+        let placement = roles.iter().zip(dialled).filter(|((role, _), _)| role.includes(Role::Placement));
+        let (peers, cluster): (Vec<_>, Vec<_>) =
+            placement.map(|((_, name), port)| (url(*port), format!("{name}={}", url(*port)))).unzip();
         let cluster = cluster.join(",");
         let token = folder.file_name().unwrap_or(OsStr::new("cluster")).to_string_lossy().into_owned();
         // In this order, so that no process is left on a disk that is removed if the start fails.
-        let mut disks = Vec::new();
+        let mut disks = BTreeMap::new();
         let mut members = Vec::new();
-        for (number, peer) in peers.iter().enumerate() {
-            let name = format!("n{}", number + 1);
+        for (number, (role, name)) in roles.into_iter().enumerate() {
             let home = folder.join(&name);
             fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
             let data_dir = match setup.disks {
-                true => {
-                    disks.push(Disk::mount(&home.join("disk"))?);
+                Some(medium) if role != Role::Proxy => {
+                    disks.insert(number, Disk::mount(&home.join("disk"), medium)?);
                     home.join("disk/data")
                 }
-                false => home.join("data"),
+                _ => home.join("data"),
             };
-            let (client, listen) = (url(clients[number]), url(listening[number]));
-            let flags = Flags { name: &name, client: &client, listen: &listen, peer, cluster: &cluster, token: &token };
+            let (listen, peer) = (url(listening[number]), &url(dialled[number]));
+            let client = if role.includes(Role::Proxy) { url(clients[number]) } else { listen.clone() };
+            let flags = Flags {
+                role,
+                name: &name,
+                client: &client,
+                listen: &listen,
+                peer,
+                cluster: &cluster,
+                placement: &peers,
+                token: &token,
+            };
             let process = Process::start(Spec {
                 name: format!("{} {name}", binary.system),
                 program: binary.path.clone(),
@@ -140,9 +177,9 @@ impl Cluster {
                 Some(tls) => Address::secure(client, Arc::clone(tls)),
                 None => client.parse().map_err(anyhow::Error::msg)?,
             };
-            members.push(Member { name, client, data_dir, process });
+            members.push(Member { name, role, client, data_dir, process });
         }
-        let stores = (1..=setup.stores).map(|number| start_store(binary, number, &peers, folder));
+        let stores = (0..setup.stores).map(|index| start_store(binary, store_name(&members, index), &peers, folder));
         let stores = stores.collect::<anyhow::Result<Vec<_>>>()?;
         if let Some(relays) = &relays {
             let processes = members.iter().map(|member| &member.process).chain(&stores);
@@ -177,13 +214,32 @@ impl Cluster {
 
     /// Starts one more extra store. `folder` is the cluster's. Returns the store's name.
     pub fn add_store(&mut self, binary: &Binary, folder: &Path) -> anyhow::Result<String> {
-        self.stores.push(start_store(binary, self.stores.len() + 1, &self.peers, folder)?);
-        Ok(store_name(self.stores.len()))
+        let name = store_name(&self.members, self.stores.len());
+        self.stores.push(start_store(binary, name.clone(), &self.peers, folder)?);
+        Ok(name)
+    }
+
+    /// The numbers of the members that do the work of a role.
+    pub fn with_role(&self, role: Role) -> Vec<usize> {
+        (0..self.members.len()).filter(|number| self.members[*number].role.includes(role)).collect()
+    }
+
+    /// Whether proxies, placement and stores are processes of their own.
+    pub fn has_separate_roles(&self) -> bool {
+        self.members[0].role != Role::Server
+    }
+
+    /// The name of a process. The members are numbered first, then the extra stores.
+    pub fn process_name(&self, number: usize) -> String {
+        match self.members.get(number) {
+            Some(member) => member.name.clone(),
+            None => store_name(&self.members, number - self.members.len()),
+        }
     }
 
     /// Where clients reach the members.
     pub fn endpoints(&self) -> Vec<Address> {
-        self.members.iter().map(|member| member.client.clone()).collect()
+        self.with_role(Role::Proxy).into_iter().map(|number| self.members[number].client.clone()).collect()
     }
 
     /// Process ids of the members.
@@ -219,7 +275,7 @@ impl Member {
         Ok(())
     }
 
-    /// Waits until a linearizable get succeeds at this member, or its process has exited.
+    /// Waits until a linearizable get succeeds at this member, or its process has exited. One without clients is asked for its `/health`.
     pub async fn ready(&mut self, deadline: Instant) -> anyhow::Result<()> {
         const ATTEMPT: Duration = Duration::from_secs(2);
         const PAUSE: Duration = Duration::from_millis(30);
@@ -229,9 +285,15 @@ impl Member {
                 bail!("it exited ({status})\n{}", self.process.log_tail(15));
             }
             let request = RangeRequest { key: (&b"ready"[..]).into(), ..RangeRequest::default() };
-            let why = match timeout(ATTEMPT, kv.range(request)).await {
-                Ok(Ok(_)) => return Ok(()),
-                Ok(Err(status)) => status.message().to_owned(),
+            let attempt = async {
+                match self.role.includes(Role::Proxy) {
+                    true => kv.range(request).await.map(drop).map_err(|status| status.message().to_owned()),
+                    false => metrics::check_health(&self.client).await.map_err(|error| format!("{error:#}")),
+                }
+            };
+            let why = match timeout(ATTEMPT, attempt).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(why)) => why,
                 Err(_) => format!("no answer within {ATTEMPT:?}"),
             };
             if Instant::now() + PAUSE >= deadline {
@@ -243,9 +305,8 @@ impl Member {
 }
 
 /// Starts an extra store. `peers` are the addresses of the members' cluster ports.
-fn start_store(binary: &Binary, number: usize, peers: &[String], folder: &Path) -> anyhow::Result<Process> {
+fn start_store(binary: &Binary, name: String, peers: &[String], folder: &Path) -> anyhow::Result<Process> {
     ensure!(binary.system == System::Braid, "only braid has extra stores");
-    let name = store_name(number);
     let home = folder.join(&name);
     fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
     let (data_dir, url) = (home.join("data").display().to_string(), url(free_port()?));
@@ -266,12 +327,14 @@ fn start_store(binary: &Binary, number: usize, peers: &[String], folder: &Path) 
     })
 }
 
-fn store_name(number: usize) -> String {
-    format!("store-{number}")
+/// The name of the extra store with this index.
+fn store_name(members: &[Member], index: usize) -> String {
+    Role::Store.name(members.iter().filter(|member| member.role == Role::Store).count() + index + 1)
 }
 
 /// What differs from member to member.
 struct Flags<'a> {
+    role: Role,
     name: &'a str,
     client: &'a str,
     /// Its address for other processes.
@@ -279,31 +342,42 @@ struct Flags<'a> {
     /// The address that other processes connect to.
     peer: &'a str,
     cluster: &'a str,
+    placement: &'a [String],
     token: &'a str,
 }
 
 impl Flags<'_> {
     fn args(&self, system: System, data_dir: &Path, setup: &Setup) -> Vec<String> {
         let mut args = match system {
-            System::Braid => vec!["server".to_owned()],
+            System::Braid => vec![self.role.command().to_owned()],
             System::Etcd => Vec::new(),
         };
         let data_dir = data_dir.to_string_lossy();
         let quota = setup.quota_bytes.to_string();
-        for (flag, value) in [
-            ("--name", self.name),
-            ("--data-dir", &data_dir),
-            ("--listen-client-urls", self.client),
-            ("--advertise-client-urls", self.client),
-            ("--listen-peer-urls", self.listen),
-            ("--initial-advertise-peer-urls", self.peer),
-            ("--initial-cluster", self.cluster),
-            ("--initial-cluster-token", self.token),
-            ("--initial-cluster-state", "new"),
-            ("--quota-backend-bytes", &quota),
+        let (placement, replicas) = (self.placement.join(","), setup.members.min(3).to_string());
+        let [is_proxy, is_placement, is_store] =
+            [Role::Proxy, Role::Placement, Role::Store].map(|role| self.role.includes(role));
+        let has_data = is_placement || is_store;
+        for (applies, flag, value) in [
+            (true, "--name", self.name),
+            (has_data, "--data-dir", &data_dir),
+            (is_proxy, "--listen-client-urls", self.client),
+            (is_proxy, "--advertise-client-urls", self.client),
+            (has_data, "--listen-peer-urls", self.listen),
+            (has_data, "--initial-advertise-peer-urls", self.peer),
+            (is_placement, "--initial-cluster", self.cluster),
+            (is_placement, "--initial-cluster-token", self.token),
+            (is_placement, "--initial-cluster-state", "new"),
+            (!is_placement, "--placement-endpoints", &placement),
+            (self.role == Role::Placement, "--replicas", &replicas),
+            (is_store, "--quota-backend-bytes", &quota),
         ] {
-            args.extend([flag.to_owned(), value.to_owned()]);
+            if applies {
+                args.extend([flag.to_owned(), value.to_owned()]);
+            }
         }
+        args.extend(setup.proxy_flags.iter().filter(|_| is_proxy).cloned());
+        args.extend(setup.placement_flags.iter().filter(|_| is_placement).cloned());
         args.extend(setup.flags.iter().cloned());
         args
     }

@@ -1,17 +1,25 @@
-//! A small disk for the data of one server, so that it can be full without affecting other processes: a file system in memory (tmpfs),
-//! which uses only as much memory as it has data.
-//!
-//! This needs the right to mount: run as root, or in a user namespace (`unshare --map-root-user --mount loadtest ...`).
+//! A small disk for the data of one server, so that it can be full or hang without affecting other processes.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail, ensure};
+use rustix::fs::{FallocateFlags, fallocate, major};
 
-/// The size of a disk that is not full: more than any load here writes.
+mod freeze;
+
+pub use freeze::Freeze;
+
+/// The size of a disk in memory that is not full: more than any load here writes.
 const SIZE: u64 = 8 << 30;
+/// The size of a loop device. Its file takes only as much space as was written.
+const LOOP_SIZE: u64 = 2 << 30;
+/// Linux's major number of loop devices.
+const LOOP_MAJOR: u32 = 7;
 /// To fill a disk completely, it is first left with this much space, and then written full. This is because a size that is too small for
 /// the existing data is refused, and servers write all the time.
 const MARGIN: u64 = 1 << 20;
@@ -20,82 +28,140 @@ const TRIES: u32 = 20;
 /// The file that uses up the last bytes.
 const FILLER: &str = "filler";
 
+/// What a disk is made of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Medium {
+    /// A tmpfs, which uses as much memory as it has data. It can be full. Needs root or a user namespace.
+    Memory,
+    /// ext4 on a loop device, in a file without a name. It can also hang. Needs root.
+    Loop,
+}
+
 /// A mounted disk. When this is dropped, the disk and its data are removed.
 #[derive(Debug)]
-pub struct Disk(PathBuf);
+pub struct Disk {
+    folder: PathBuf,
+    /// The top folder of the loop device; none in memory.
+    loop_root: Option<File>,
+}
 
 impl Disk {
     /// Why such disks are impossible in a folder, if they are. This tries it.
-    pub fn lacks(folder: &Path) -> Option<String> {
-        let mounted = || Self::mount(&tempfile::tempdir_in(folder)?.path().join("disk")).map(drop);
-        let error = mounted().err()?;
+    pub fn lacks(folder: &Path, medium: Medium) -> Option<String> {
+        let attempt = || {
+            let home = tempfile::tempdir_in(folder)?;
+            let disk = Self::mount(&home.path().join("disk"), medium)?;
+            if medium == Medium::Loop { disk.freeze().map(drop) } else { Ok(()) }
+        };
+        let error = attempt().err()?;
+        let how = match medium {
+            Medium::Memory => "or with `unshare --map-root-user --mount loadtest ...`",
+            Medium::Loop => "on a machine with loop devices, mkfs.ext4 and fsfreeze",
+        };
         Some(format!(
-            "each member needs a disk of its own, which cannot be created ({error:#}): start loadtest as root, or \
-             with `unshare --map-root-user --mount loadtest ...`"
+            "each member needs a disk of its own, which cannot be created ({error:#}): start loadtest as root, {how}"
         ))
     }
 
     /// Mounts a new disk at a folder that does not exist yet.
-    pub fn mount(folder: &Path) -> anyhow::Result<Self> {
+    pub fn mount(folder: &Path, medium: Medium) -> anyhow::Result<Self> {
         fs::create_dir(folder).with_context(|| format!("cannot create the folder {}", folder.display()))?;
-        run("mount", &["-t", "tmpfs", "-o", &format!("size={SIZE},mode=0700"), "loadtest"], folder)?;
-        Ok(Self(folder.to_owned()))
+        let mut disk = Self { folder: folder.to_owned(), loop_root: None };
+        match medium {
+            Medium::Memory => {
+                run("mount", &["-t", "tmpfs", "-o", &format!("size={SIZE},mode=0700"), "loadtest"], folder)?
+            }
+            Medium::Loop => disk.loop_root = Some(mount_loop(folder)?),
+        }
+        Ok(disk)
+    }
+
+    /// Makes every write wait, until the result is dropped.
+    pub fn freeze(&self) -> anyhow::Result<Freeze> {
+        Freeze::start(self.loop_root.as_ref().context("a disk in memory cannot hang")?)
     }
 
     /// Fills the disk up to this many free bytes; 0: completely.
     pub fn fill(&self, left: u64) -> anyhow::Result<()> {
         let mut tries = 0;
-        while let Err(error) = self.resize(self.used()? + left.max(MARGIN)) {
+        while let Err(error) = self.leave_free(left.max(MARGIN)) {
             tries += 1;
-            ensure!(tries < TRIES, "the disk of {} cannot be filled: {error:#}", self.0.display());
+            ensure!(tries < TRIES, "the disk of {} cannot be filled: {error:#}", self.folder.display());
         }
         if left > 0 {
             return Ok(());
         }
-        let mut filler = File::create(self.0.join(FILLER)).context("cannot write on a small disk")?;
+        let mut filler = self.filler()?;
         let page = [0; 4096];
         loop {
             match filler.write(&page) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(()),
-                Err(error) => bail!("the disk of {} cannot be filled: {error}", self.0.display()),
+                Err(error) => bail!("the disk of {} cannot be filled: {error}", self.folder.display()),
             }
         }
     }
 
     /// Frees the space again.
     pub fn clear(&self) -> anyhow::Result<()> {
-        self.resize(SIZE)?;
-        match fs::remove_file(self.0.join(FILLER)) {
+        if self.loop_root.is_none() {
+            self.resize(SIZE)?;
+        }
+        match fs::remove_file(self.folder.join(FILLER)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error).context("cannot make room on a small disk"),
             _ => Ok(()),
         }
     }
 
-    fn used(&self) -> anyhow::Result<u64> {
-        let fs = rustix::fs::statvfs(&self.0).with_context(|| format!("cannot look at {}", self.0.display()))?;
-        Ok((fs.f_blocks - fs.f_bfree) * fs.f_frsize)
+    fn filler(&self) -> anyhow::Result<File> {
+        File::options().create(true).append(true).open(self.folder.join(FILLER)).context("cannot write on a small disk")
+    }
+
+    fn leave_free(&self, bytes: u64) -> anyhow::Result<()> {
+        let fs =
+            rustix::fs::statvfs(&self.folder).with_context(|| format!("cannot look at {}", self.folder.display()))?;
+        if self.loop_root.is_none() {
+            return self.resize((fs.f_blocks - fs.f_bfree) * fs.f_frsize + bytes);
+        }
+        let (filler, surplus) = (self.filler()?, (fs.f_bavail * fs.f_frsize).saturating_sub(bytes));
+        if surplus > 0 {
+            fallocate(&filler, FallocateFlags::empty(), filler.metadata()?.len(), surplus)?;
+        }
+        Ok(())
     }
 
     fn resize(&self, bytes: u64) -> anyhow::Result<()> {
         // If both source and folder are given, mount uses only these options. Otherwise it adds those from the mount table, including the
         // owner's id, which has no meaning in a namespace.
-        run("mount", &["-o", &format!("remount,size={bytes}"), "loadtest"], &self.0)
+        run("mount", &["-o", &format!("remount,size={bytes}"), "loadtest"], &self.folder)
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
         // Lazily, because a process that was just killed may still have open files. Errors cannot be reported here.
-        let _ = run("umount", &["-l"], &self.0);
+        let _ = run("umount", &["-l"], &self.folder);
     }
 }
 
-fn run(program: &str, args: &[&str], folder: &Path) -> anyhow::Result<()> {
+/// Mounts a new loop device and opens its top folder. The kernel frees the device and its file when it is unmounted.
+fn mount_loop(folder: &Path) -> anyhow::Result<File> {
+    let outside = fs::metadata(folder)?.dev();
+    let image = tempfile::NamedTempFile::new_in(folder.parent().context("a disk needs a folder around it")?)?;
+    image.as_file().set_len(LOOP_SIZE)?;
+    run("mkfs.ext4", &["-q", "-m", "0", "-E", "lazy_itable_init=1,lazy_journal_init=1"], image.path())?;
+    run("mount", &[OsStr::new("-oloop,noinit_itable"), image.path().as_os_str()], folder)?;
+    let root = File::open(folder)?;
+    let device = root.metadata()?.dev();
+    ensure!(device != outside && major(device) == LOOP_MAJOR, "{} is not on a new loop device", folder.display());
+    Ok(root)
+}
+
+fn run(program: &str, args: &[impl AsRef<OsStr>], folder: &Path) -> anyhow::Result<()> {
     let output = Command::new(program).args(args).arg(folder).env("LC_ALL", "C").stdin(Stdio::null()).output();
     let output = output.with_context(|| format!("cannot start {program}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{}", said.lines().next().unwrap_or("mount failed without an error message"));
+    ensure!(output.status.success(), "{}", said.lines().next().unwrap_or("it failed without an error message"));
     Ok(())
 }
 
@@ -106,12 +172,17 @@ mod tests {
     /// Root may mount, other users and most containers may not; both are accepted.
     #[test]
     fn a_disk_is_full_and_has_room_again_or_it_is_said_why_there_is_none() {
+        fill_and_clear(Medium::Memory);
+        fill_and_clear(Medium::Loop);
+    }
+
+    fn fill_and_clear(medium: Medium) {
         let folder = tempfile::tempdir().unwrap();
-        if let Some(why) = Disk::lacks(folder.path()) {
-            return assert!(why.contains("mount") && why.contains("unshare"), "{why}");
+        if let Some(why) = Disk::lacks(folder.path(), medium) {
+            return assert!(why.contains("as root") && why.contains("unshare") == (medium == Medium::Memory), "{why}");
         }
         let place = folder.path().join("small");
-        let disk = Disk::mount(&place).unwrap();
+        let disk = Disk::mount(&place, medium).unwrap();
         fs::write(place.join("before"), vec![1; 3 << 20]).unwrap();
         disk.fill(0).unwrap();
         assert_eq!(fs::write(place.join("more"), "a").unwrap_err().kind(), ErrorKind::StorageFull);

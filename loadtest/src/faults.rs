@@ -2,7 +2,7 @@
 //!
 //! 1. A phase runs one type of load with its checkers: many clients that send all kinds of requests for a few keys, with a watch on all
 //!    keys (`linear`, `watching`); watches of all types that are opened and closed all the time (`churn`); or steady writers (`writer`,
-//!    `check`).
+//!    `check`). Another phase measures how long regions take no put (`availability`).
 //! 2. Meanwhile `dealer` injects one fault (`blows`) after the other, each type equally often, in an order that `schedule` draws. There are
 //!    never two at a time, and the next one only comes when the cluster has recovered from the last (`recovery`).
 //! 3. After the last fault everything is repaired, and the load must continue. A cluster that does not respond fails.
@@ -18,13 +18,16 @@ use braid_judges::serializability::{self as judge, Keys, Outcome};
 use braid_judges::watches::everything;
 
 use crate::client::Address;
+use crate::cluster::System;
 use crate::{serializability, writer};
 
 pub mod admin;
+pub mod availability;
 pub mod blows;
 pub mod churn;
 pub mod dealer;
 mod fault;
+pub mod leaders;
 pub mod logs;
 pub mod recovery;
 pub mod schedule;
@@ -33,6 +36,7 @@ mod verdict;
 pub mod watching;
 pub mod weather;
 
+use availability::Probes;
 use churn::Churn;
 use dealer::Dealer;
 pub use fault::Fault;
@@ -50,6 +54,8 @@ pub enum Check {
     Watches,
     /// No acknowledged write is lost, done twice or out of order.
     Durability,
+    /// Every region takes puts again after each fault. Measures how long it took none.
+    Availability,
 }
 
 impl FromStr for Check {
@@ -60,7 +66,8 @@ impl FromStr for Check {
             "serializability" => Ok(Self::Serializability),
             "watches" => Ok(Self::Watches),
             "durability" => Ok(Self::Durability),
-            _ => Err(format!("{text:?} is not one of serializability, watches, durability")),
+            "availability" => Ok(Self::Availability),
+            _ => Err(format!("{text:?} is not one of serializability, watches, durability, availability")),
         }
     }
 }
@@ -106,6 +113,7 @@ pub async fn run(plan: &Plan, targets: &mut Targets, mut tell: impl FnMut(&str))
         judged = match check {
             Check::Serializability => serializability(plan, &mut dealer, targets, &mut verdict, &mut tell).await,
             Check::Watches => watches(plan, &mut dealer, targets, &mut verdict, &mut tell).await,
+            Check::Availability => availability(plan, &mut dealer, targets, &mut verdict, &mut tell).await,
             Check::Durability => durability(plan, &mut dealer, targets, &mut verdict, &mut tell).await,
         };
         if judged.is_err() {
@@ -122,6 +130,32 @@ pub async fn run(plan: &Plan, targets: &mut Targets, mut tell: impl FnMut(&str))
     }
     verdict.violated(&broken);
     Ok(verdict)
+}
+
+async fn availability(
+    plan: &Plan,
+    dealer: &mut Dealer,
+    targets: &mut Targets,
+    verdict: &mut Verdict,
+    tell: &mut impl FnMut(&str),
+) -> anyhow::Result<()> {
+    let prefixes = match targets {
+        Targets::Own(cluster) if cluster.system == System::Braid => leaders::prefixes(cluster).await?,
+        _ => plan.prefixes.iter().cloned().map(Into::into).collect(),
+    };
+    let probes = Probes::start(&plan.endpoints, &prefixes);
+    probes.all_served(&[]).await.context("availability")?;
+    tell("availability: steady puts to every region through every endpoint");
+    dealer.probes = Some(probes);
+    let dealt = dealer.run(plan, targets, tell).await;
+    dealer.probes = None;
+    verdict.seen.push(format!(
+        "availability: a put every {:?} to each of {} prefixes through each of {} endpoints",
+        availability::INTERVAL,
+        prefixes.len(),
+        plan.endpoints.len()
+    ));
+    dealt
 }
 
 async fn watches(

@@ -16,14 +16,9 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Page(String);
 
 impl Page {
-    /// Reads a server's page. HTTP/1.0, so that the answer ends with the connection.
+    /// Reads a server's page.
     pub async fn read(endpoint: &Address) -> anyhow::Result<Self> {
-        let host = endpoint.url().trim_start_matches("http://");
-        let mut stream = TcpStream::connect(host).await?;
-        stream.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).await?;
-        let mut page = String::new();
-        timeout(TIMEOUT, stream.read_to_string(&mut page)).await??;
-        Ok(Self(page))
+        get(endpoint, "/metrics").await.map(Self)
     }
 
     /// The sum of a metric over all labels; 0 if it does not exist.
@@ -31,6 +26,23 @@ impl Page {
         let lines = self.0.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() as u64
     }
+}
+
+/// Fails unless a process says on `/health` that it is well.
+pub async fn check_health(endpoint: &Address) -> anyhow::Result<()> {
+    let answer = get(endpoint, "/health").await?;
+    anyhow::ensure!(answer.split(' ').nth(1) == Some("200"), "/health: {}", answer.lines().last().unwrap_or_default());
+    Ok(())
+}
+
+/// A whole answer, with its head. HTTP/1.0, so that it ends with the connection.
+async fn get(endpoint: &Address, path: &str) -> anyhow::Result<String> {
+    let host = endpoint.url().trim_start_matches("http://");
+    let mut stream = TcpStream::connect(host).await?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).await?;
+    let mut page = String::new();
+    timeout(TIMEOUT, stream.read_to_string(&mut page)).await??;
+    Ok(page)
 }
 
 #[cfg(test)]

@@ -45,7 +45,8 @@ pub struct Way {
 }
 
 impl Way {
-    fn back(self) -> Self {
+    /// The other direction.
+    pub fn back(self) -> Self {
         Self { from: self.to, to: self.from }
     }
 }
@@ -63,13 +64,13 @@ pub struct Relays {
 struct Map {
     /// The processes that may connect: the servers by their numbers, then others.
     processes: OnceLock<Vec<Arc<AtomicU32>>>,
-    closed: watch::Sender<Option<Way>>,
+    closed: watch::Sender<Vec<Way>>,
 }
 
 impl Relays {
     /// Relays to servers that listen, or will listen, on these ports of 127.0.0.1. Must be called inside a runtime.
     pub fn start(servers: &[u16]) -> anyhow::Result<Self> {
-        let map = Arc::new(Map { processes: OnceLock::new(), closed: watch::Sender::new(None) });
+        let map = Arc::new(Map { processes: OnceLock::new(), closed: watch::Sender::new(Vec::new()) });
         let (mut ports, mut serving) = (Vec::new(), JoinSet::new());
         for (to, server) in servers.iter().enumerate() {
             let listener = Bound::bind((Ipv4Addr::LOCALHOST, 0)).context("a relay cannot listen on 127.0.0.1")?;
@@ -86,20 +87,25 @@ impl Relays {
         &self.ports
     }
 
-    /// Sets the processes that may connect, by their ids: the servers in their order, then others, which are never blocked. Before this
+    /// Sets the processes that may connect, by their ids: the servers in their order, then others, which have no relay. Before this
     /// call no connection gets through, and later only those of these processes. Only the first call counts.
     pub fn know(&self, processes: Vec<Arc<AtomicU32>>) {
         self.map.processes.get_or_init(|| processes);
     }
 
-    /// Blocks one direction, and opens the one that was blocked before.
+    /// Blocks one direction, and opens all others.
     pub fn close(&self, way: Way) {
-        self.map.closed.send_replace(Some(way));
+        self.close_all(vec![way]);
+    }
+
+    /// Blocks these directions, and opens all others.
+    pub fn close_all(&self, ways: Vec<Way>) {
+        self.map.closed.send_replace(ways);
     }
 
     /// Opens every direction. Data that was held back arrives.
     pub fn open(&self) {
-        self.map.closed.send_replace(None);
+        self.close_all(Vec::new());
     }
 }
 
@@ -151,7 +157,7 @@ async fn relay(map: Arc<Map>, caller: TcpStream, to: usize, server: SocketAddr) 
 }
 
 /// Forwards data until the sender closes the connection, which then also closes the other side, or until the receiver has closed it.
-async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Way, mut closed: watch::Receiver<Option<Way>>) {
+async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Way, mut closed: watch::Receiver<Vec<Way>>) {
     let mut buffer = vec![0; BUFFER];
     loop {
         let read = from.read(&mut buffer).await;
@@ -165,9 +171,9 @@ async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Way, mut 
 }
 
 /// Waits until a direction is open.
-async fn passes(closed: &mut watch::Receiver<Option<Way>>, way: Way) {
+async fn passes(closed: &mut watch::Receiver<Vec<Way>>, way: Way) {
     // An error means that the relays have ended, so this connection ends too.
-    let _ = closed.wait_for(|closed| *closed != Some(way)).await.map(drop);
+    let _ = closed.wait_for(|closed| !closed.contains(&way)).await.map(drop);
 }
 
 #[cfg(test)]

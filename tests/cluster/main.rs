@@ -24,6 +24,7 @@
 //! - `restart`: stop, start again, everything is there.
 //! - `differential`: random programs, every answer compared with a model of etcd.
 //! - `kill`: processes are killed under load; every acknowledged write survives.
+//! - `stalls`: processes stay alive, but a link is broken or a disk hangs.
 //! - `elections`: how long a failover takes is a setting.
 //! - `examples`: the programs of `docs/examples`.
 //! - `leases`: leases, locks and elections; stores are killed and paused under them.
@@ -81,6 +82,7 @@ mod restart;
 mod serializability;
 mod slow;
 mod space;
+mod stalls;
 mod startup;
 mod tls;
 mod to_tls;

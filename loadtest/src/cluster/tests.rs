@@ -3,7 +3,16 @@ use super::*;
 
 fn flags(system: System) -> Vec<String> {
     let (listen, peer) = ("http://l", "http://p");
-    let flags = Flags { name: "n1", client: "http://c", listen, peer, cluster: "n1=http://p", token: "t" };
+    let flags = Flags {
+        role: Role::Server,
+        name: "n1",
+        client: "http://c",
+        listen,
+        peer,
+        cluster: "n1=http://p",
+        placement: &[],
+        token: "t",
+    };
     flags.args(system, Path::new("/d"), &Setup { flags: vec!["--more".into()], ..Setup::default() })
 }
 

@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Endpoints, Output};
 use crate::cluster::{Binary, Cluster, Setup, System, disk_folder};
-use crate::disk::Disk;
+use crate::disk::{Disk, Medium};
 use crate::faults::targets::{RunningMember, Targets};
 use crate::faults::{self, Check, Fault, Plan, Verdict};
 use crate::relay;
@@ -45,10 +45,17 @@ Only if named, or with --faults all, and only for members that loadtest starts:
                    or with `unshare --map-root-user --mount loadtest faults ..`
   cut              what one member sends to another is lost for half of --every; the other direction works. For this, the
                    members connect to each other through relays in loadtest    (at least two members)
+  broken-link      everything between two processes is lost for half of --every, first between the leader (of placement,
+                   or of etcd) and a process that leads a region. Uses the same relays
+  hung-disk        every write to a leader's disk waits for half of --every. Each member's data is on a small loop device,
+                   which needs root
+  no-placement     a store that leads a region reaches other stores, but no member of placement, for half of --every
+                   (braid with --separate-roles or --extra-stores 2)
 
 Examples:
   loadtest faults --braid-bin target/release/braid --extra-stores 1 --seconds 120
   loadtest faults --braid-bin target/release/braid --extra-stores 1 --faults all --seconds 600 --every 8
+  loadtest faults --braid-bin target/release/braid --checks availability --faults broken-link --seconds 21 --every 20
   loadtest faults --etcd-bin auto --faults kill,pause
   loadtest faults --braid-bin target/debug/braid --checks watches --faults transfer-leader --seconds 60
   loadtest faults --endpoints a:2379,b:2379,c:2379 --checks durability --faults split,transfer-leader
@@ -69,6 +76,9 @@ pub struct Faults {
     /// Number of members to start; for braid 1, 3 or 5
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     members: u8,
+    /// Start a proxy, a placement member and a store in place of each braid server
+    #[arg(long, requires = "braid_bin", conflicts_with_all = ["endpoints", "etcd_bin", "pids"])]
+    separate_roles: bool,
     /// Number of additional braid stores to start, so that replicas can move; they are not killed
     #[arg(long, value_name = "N", default_value_t = 0)]
     extra_stores: u8,
@@ -87,7 +97,8 @@ pub struct Faults {
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     faults: Vec<Named>,
     /// Checks to run, one after the other: serializability (the cluster must be empty; also checks a watch on all keys), watches (of all
-    /// kinds, opened and closed all the time; no other client may compact), durability
+    /// kinds, opened and closed all the time; no other client may compact), durability, availability (measures the longest time in
+    /// which a region takes no put through a healthy member)
     #[arg(long, value_name = "NAME,..", value_delimiter = ',', default_value = "serializability,watches,durability")]
     checks: Vec<Check>,
     /// Duration of each check
@@ -203,10 +214,8 @@ impl Faults {
     async fn targets(&self, binary: Option<&Binary>, faults: &[Fault], folder: &Path) -> anyhow::Result<Targets> {
         if let Some(binary) = binary {
             // By default, progress notifications come every ten minutes. Both systems use this name for the flag.
-            let mut flags = vec!["--experimental-watch-progress-notify-interval=1s".to_owned()];
-            if binary.system == System::Braid {
-                flags.extend(["--initial-regions".to_owned(), self.regions.to_string()]);
-            }
+            let proxy_flags = vec!["--experimental-watch-progress-notify-interval=1s".to_owned()];
+            let regions = (binary.system == System::Braid).then(|| format!("--initial-regions={}", self.regions));
             ensure!(
                 binary.system == System::Braid || self.extra_stores == 0,
                 "--extra-stores: etcd has no extra stores"
@@ -214,16 +223,23 @@ impl Faults {
             let setup = Setup {
                 members: self.members.into(),
                 stores: self.extra_stores.into(),
-                flags,
-                relays: faults.contains(&Fault::Cut),
-                disks: faults.contains(&Fault::FullDisk),
+                separate_roles: self.separate_roles,
+                proxy_flags,
+                placement_flags: regions.into_iter().collect(),
+                relays: faults.iter().any(|fault| fault.needs_relays()),
+                disks: match faults.contains(&Fault::HungDisk) {
+                    true => Some(Medium::Loop),
+                    false => faults.contains(&Fault::FullDisk).then_some(Medium::Memory),
+                },
                 ..Setup::default()
             };
             if setup.relays {
-                eprintln!("cut: the members dial each other through relays in loadtest");
+                eprintln!("the members dial each other through relays in loadtest");
             }
-            if setup.disks {
-                eprintln!("full-disk: each member's data is on a small file system of its own, in memory");
+            match setup.disks {
+                Some(Medium::Memory) => eprintln!("each member's data is on a small file system of its own, in memory"),
+                Some(Medium::Loop) => eprintln!("each member's data is on a small loop device of its own"),
+                None => {}
             }
             let mut cluster = Cluster::start(binary, &setup, folder)?;
             unless_interrupted(cluster.ready(READY)).await?;
@@ -294,19 +310,23 @@ impl Faults {
 fn lacks(system: System, fault: Fault, folder: &Path) -> Option<String> {
     match fault {
         _ if system == System::Etcd && fault.is_asked() => Some("etcd has no regions".to_owned()),
-        Fault::FullDisk => Disk::lacks(folder),
-        Fault::Cut => relay::lacks(),
+        Fault::FullDisk => Disk::lacks(folder, Medium::Memory),
+        Fault::HungDisk => Disk::lacks(folder, Medium::Loop),
+        Fault::NoPlacement if system == System::Etcd => Some("etcd has no placement".to_owned()),
+        _ if fault.needs_relays() => relay::lacks(),
         _ => None,
     }
 }
 
 fn print(summary: &Summary) {
-    let Verdict { dealt, waited, refused, seen, violations } = &summary.details;
+    let Verdict { dealt, waited, without_put, refused, seen, violations } = &summary.details;
     let blows: Vec<_> = dealt.iter().map(|(fault, count)| format!("{count} x {fault}")).collect();
     println!("faults          {}", if blows.is_empty() { "none".to_owned() } else { blows.join(", ") });
-    let waits: Vec<_> = waited.iter().map(|(fault, seconds)| format!("{seconds:.1} s at {fault}")).collect();
-    if !waits.is_empty() {
-        println!("clients waited  up to {}", waits.join(", "));
+    for (title, longest) in [("clients waited", waited), ("without a put", without_put)] {
+        let waits: Vec<_> = longest.iter().map(|(fault, seconds)| format!("{seconds:.1} s at {fault}")).collect();
+        if !waits.is_empty() {
+            println!("{title:16}up to {}", waits.join(", "));
+        }
     }
     for fault in &summary.never_dealt {
         println!("NOT TRIED       {fault}: {}", refused.get(fault).map_or("its turn never came", String::as_str));
@@ -376,6 +396,6 @@ mod tests {
         assert_eq!(parsed(&[]).wanted(), Fault::USUAL);
         assert_eq!(parsed(&["--faults", "all"]).wanted(), Fault::ALL);
         assert_eq!(parsed(&["--faults", "cut,kill"]).wanted(), [Fault::Cut, Fault::Kill]);
-        assert!("some".parse::<Named>().unwrap_err().ends_with("cut, all"));
+        assert!("some".parse::<Named>().unwrap_err().ends_with("no-placement, all"));
     }
 }

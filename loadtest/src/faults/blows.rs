@@ -7,3 +7,4 @@ pub mod full_disk;
 pub mod kill;
 pub mod pause;
 pub mod restart;
+pub mod stall;

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::admin::Admin;
+use super::availability::Probes;
+use super::blows::stall::Stall;
 use super::blows::{cut, empty_folder, full_disk, kill, pause, restart};
+use super::recovery::NoRecovery;
 use super::schedule::{Blow, Schedule};
 use super::targets::Targets;
 use super::weather::Weather;
@@ -21,13 +24,17 @@ pub struct Dealt {
     pub fault: Fault,
     /// Why it was not injected; none if it was.
     pub refused: Option<String>,
-    /// The longest that a client waited meanwhile for an answer from healthy members.
-    pub waited: Duration,
+    /// The longest that a client waited meanwhile for an answer from healthy members; none if probes ran instead.
+    pub waited: Option<Duration>,
+    /// The longest that a region took no put through a healthy member; none without probes or without such a member.
+    pub without_put: Option<Duration>,
 }
 
 /// Injects faults.
 #[derive(Debug)]
 pub struct Dealer {
+    /// While there are probes, they measure each fault.
+    pub probes: Option<Probes>,
     schedule: Schedule,
     admin: Admin,
     weather: Weather,
@@ -47,7 +54,7 @@ impl Dealer {
         let admin = Admin::new(&plan.endpoints, keys.collect(), plan.seed);
         let schedule = Schedule::new(plan.faults.clone(), members, plan.seed);
         let interrupts = signal(SignalKind::interrupt())?;
-        Ok(Self { schedule, admin, weather, interrupts, dealt: Vec::new() })
+        Ok(Self { probes: None, schedule, admin, weather, interrupts, dealt: Vec::new() })
     }
 
     /// The object that is told of every fault.
@@ -73,15 +80,8 @@ impl Dealer {
                 }
             }
             let Some(fault) = self.schedule.draw() else { break };
-            self.weather.waits().begin();
-            let dealt = self.deal(fault, plan.every / 2, targets).await.with_context(|| fault.to_string())?;
-            let waited = self.weather.waits().longest();
-            let (what, refused) = match dealt {
-                Ok(what) => (format!("{what}; clients waited up to {:.1} s", waited.as_secs_f64()), None),
-                Err(why) => (format!("not done: {why}"), Some(why)),
-            };
-            tell(&format!("{fault}: {what}"));
-            self.dealt.push(Dealt { fault, refused, waited });
+            let dealt = self.measure(fault, plan.every / 2, targets, tell).await.with_context(|| fault.to_string())?;
+            self.dealt.push(dealt);
         }
         tokio::select! {
             () = sleep_until(end) => {}
@@ -90,21 +90,62 @@ impl Dealer {
         Ok(())
     }
 
+    /// Injects one fault, and reports what clients saw of it and of its repair.
+    async fn measure(
+        &mut self,
+        fault: Fault,
+        down: Duration,
+        targets: &mut Targets,
+        tell: &mut impl FnMut(&str),
+    ) -> anyhow::Result<Dealt> {
+        let blow = self.aim(fault, targets).await;
+        let broken = blow.as_ref().map(Blow::members).unwrap_or_default();
+        self.weather.waits().begin();
+        self.probes.iter().for_each(Probes::reset);
+        let outcome = match blow {
+            Ok(blow) => self.deal(fault, blow, down, targets).await?,
+            Err(why) => {
+                sleep(down).await;
+                Err(format!("{why:#}"))
+            }
+        };
+        let (waited, without_put) = match &self.probes {
+            None => (Some(self.weather.waits().longest()), None),
+            Some(probes) => {
+                probes.all_served(&[]).await.context(NoRecovery("puts do not continue".to_owned()))?;
+                (None, probes.longest(&broken))
+            }
+        };
+        tell(&match (&outcome, waited, without_put) {
+            (Err(why), ..) => format!("{fault}: not done: {why}"),
+            (Ok(what), Some(time), _) => format!("{fault}: {what}; clients waited up to {:.1} s", time.as_secs_f64()),
+            (Ok(what), _, Some(time)) => format!("{fault}: {what}; up to {:.1} s without a put", time.as_secs_f64()),
+            (Ok(what), None, None) => format!("{fault}: {what}; no endpoint was healthy"),
+        });
+        Ok(Dealt { fault, refused: outcome.err(), waited, without_put })
+    }
+
+    /// Chooses what a fault hits. The error says why it cannot be injected.
+    async fn aim(&mut self, fault: Fault, targets: &mut Targets) -> anyhow::Result<Blow> {
+        if let Some(lacks) = targets.lacks(fault) {
+            bail!(lacks);
+        }
+        if !fault.is_stall() {
+            return self.schedule.aim(fault).context("there is no member to break");
+        }
+        let round = self.dealt.iter().filter(|dealt| dealt.fault == fault).count();
+        Stall::aim(targets.own()?, fault, round).await.map(Blow::Stall)
+    }
+
     /// Injects one fault that lasts for `down`, and waits until it is repaired. The inner error says why it could not be injected; the
     /// outer one may be that the cluster does not recover.
     async fn deal(
         &mut self,
         fault: Fault,
+        blow: Blow,
         down: Duration,
         targets: &mut Targets,
     ) -> anyhow::Result<Result<String, String>> {
-        if let Some(lacks) = targets.lacks(fault) {
-            sleep(down).await;
-            return Ok(Err(lacks));
-        }
-        let Some(blow) = self.schedule.aim(fault) else {
-            return Ok(Err("there is no member to break".to_owned()));
-        };
         let members = blow.members();
         members.iter().for_each(|member| self.weather.strikes(*member));
         let how = match blow {
@@ -120,6 +161,7 @@ impl Dealer {
             Blow::EmptyFolder { members, times } => empty_folder::deal(targets.own()?, &members, down * times).await?,
             Blow::FullDisk { member, wholly } => full_disk::deal(targets.own()?, member, wholly, down).await?,
             Blow::Cut(way) => cut::deal(targets.own()?, way, down).await?,
+            Blow::Stall(stall) => stall.deal(targets.own()?, down).await?,
         };
         let begin = Instant::now();
         for member in &members {

@@ -27,11 +27,17 @@ pub enum Fault {
     FullDisk,
     /// Lose what one member sends to another for a while; the other direction works.
     Cut,
+    /// Lose everything between two processes for a while; both reach all others.
+    BrokenLink,
+    /// Make every write to a member's disk wait for a while.
+    HungDisk,
+    /// Separate a store from all members of placement for a while; it reaches other stores.
+    NoPlacement,
 }
 
 impl Fault {
     /// All types.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 12] = [
         Self::Kill,
         Self::Pause,
         Self::Restart,
@@ -41,6 +47,9 @@ impl Fault {
         Self::EmptyFolder,
         Self::FullDisk,
         Self::Cut,
+        Self::BrokenLink,
+        Self::HungDisk,
+        Self::NoPlacement,
     ];
 
     /// The default faults. The others take long, or need members that are started in a special way.
@@ -59,7 +68,20 @@ impl Fault {
             Self::EmptyFolder => "empty-folder",
             Self::FullDisk => "full-disk",
             Self::Cut => "cut",
+            Self::BrokenLink => "broken-link",
+            Self::HungDisk => "hung-disk",
+            Self::NoPlacement => "no-placement",
         }
+    }
+
+    /// Whether processes must connect to each other through relays for it.
+    pub fn needs_relays(self) -> bool {
+        matches!(self, Self::Cut | Self::BrokenLink | Self::NoPlacement)
+    }
+
+    /// Whether it is aimed at leaders. The members for other faults are drawn.
+    pub fn is_stall(self) -> bool {
+        matches!(self, Self::BrokenLink | Self::HungDisk | Self::NoPlacement)
     }
 
     /// Whether it uses braid's admin service. Others affect processes.

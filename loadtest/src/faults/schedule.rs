@@ -3,6 +3,7 @@
 use braid_judges::Random;
 
 use super::Fault;
+use super::blows::stall::Stall;
 use crate::relay::Way;
 
 /// The longest time that members run with empty folders, as a multiple of the other faults. Some are back before the cluster has noticed,
@@ -36,6 +37,8 @@ pub enum Blow {
     },
     /// See `blows::cut`.
     Cut(Way),
+    /// See `blows::stall`.
+    Stall(Stall),
 }
 
 impl Blow {
@@ -48,6 +51,7 @@ impl Blow {
             }
             Self::EmptyFolder { members, .. } => members.clone(),
             Self::Cut(way) => vec![way.from, way.to],
+            Self::Stall(stall) => stall.members.clone(),
         }
     }
 }
@@ -100,7 +104,7 @@ impl Schedule {
         self.faults.draw(&mut self.random)
     }
 
-    /// The details of a fault: the members it affects, and how; none if there is no member for it.
+    /// The details of a fault: the members it affects, and how; none if there is no member for it, or if they are not drawn.
     pub fn aim(&mut self, fault: Fault) -> Option<Blow> {
         match fault {
             Fault::Split | Fault::TransferLeader | Fault::MovePeer => Some(Blow::Order),
@@ -110,6 +114,7 @@ impl Schedule {
             Fault::EmptyFolder => self.member().map(|first| self.empty_folders(first)),
             Fault::FullDisk => self.member().map(|member| Blow::FullDisk { member, wholly: self.random.below(2) == 0 }),
             Fault::Cut => self.ways.draw(&mut self.random).map(Blow::Cut),
+            Fault::BrokenLink | Fault::HungDisk | Fault::NoPlacement => None,
         }
     }
 
@@ -143,7 +148,7 @@ mod tests {
     fn every_fault_and_member_comes_equally_often_and_the_seed_decides_the_order() {
         let drawn = |seed| {
             let mut schedule = schedule(seed);
-            let faults: Vec<_> = (0..36).map(|_| schedule.draw().unwrap()).collect();
+            let faults: Vec<_> = (0..4 * Fault::ALL.len()).map(|_| schedule.draw().unwrap()).collect();
             let blows: Vec<_> = (0..9).map(|_| schedule.aim(Fault::Kill).unwrap()).collect();
             (faults, blows)
         };

@@ -14,6 +14,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Fault;
+use super::blows::stall::EXTRA_STORES_MIN;
 use super::recovery::NoRecovery;
 use crate::client::Address;
 use crate::cluster::Cluster;
@@ -130,15 +131,25 @@ impl Targets {
     pub fn lacks(&self, fault: Fault) -> Option<String> {
         match (self, fault) {
             (_, Fault::Split | Fault::TransferLeader | Fault::MovePeer) => None,
+            (Self::Own(cluster), Fault::EmptyFolder | Fault::FullDisk) if cluster.has_separate_roles() => {
+                Some("this needs servers, not --separate-roles".into())
+            }
+            (Self::Own(cluster), Fault::NoPlacement) if !cluster.has_separate_roles() => {
+                (cluster.members.len() < 3 || cluster.stores.len() < EXTRA_STORES_MIN).then(|| {
+                    format!("this needs --separate-roles, or three servers and --extra-stores {EXTRA_STORES_MIN}")
+                })
+            }
             (Self::Own(cluster), Fault::EmptyFolder) => (cluster.members.len() < 3)
                 .then(|| "this needs at least three members: with fewer, no other member has the folder's data".into()),
-            (Self::Own(cluster), Fault::FullDisk) => {
+            (Self::Own(cluster), Fault::FullDisk | Fault::HungDisk) => {
                 cluster.disks.is_empty().then(|| "the members were started without disks of their own".into())
             }
-            (Self::Own(cluster), Fault::Cut) => (cluster.members.len() < 2 || cluster.relays.is_none())
-                .then(|| "this needs at least two members, with relays between them".into()),
+            (Self::Own(cluster), Fault::Cut | Fault::BrokenLink) => (cluster.members.len() < 2
+                || cluster.relays.is_none())
+            .then(|| "this needs at least two members, with relays between them".into()),
             (Self::Own(_), _) => None,
             (Self::Running(_), Fault::EmptyFolder | Fault::FullDisk | Fault::Cut) => Some(NOT_OWN.into()),
+            (Self::Running(_), Fault::BrokenLink | Fault::HungDisk | Fault::NoPlacement) => Some(NOT_OWN.into()),
             (Self::Running(members), _) if members.is_empty() => {
                 Some("give the members' process ids with --pids, in the order of --endpoints".into())
             }

@@ -15,6 +15,8 @@ pub struct Verdict {
     pub dealt: BTreeMap<Fault, u64>,
     /// The longest that a client waited for an answer from healthy members, in seconds, by type of fault.
     pub waited: BTreeMap<Fault, f64>,
+    /// The longest that a region took no put through a healthy member, in seconds, by type of fault. From the check `availability`.
+    pub without_put: BTreeMap<Fault, f64>,
     /// Faults that could not be injected, with the last reason. They may have been injected at other times.
     pub refused: BTreeMap<Fault, String>,
     /// What was done and observed, a line for each check.
@@ -34,8 +36,12 @@ impl Verdict {
             match blow.refused {
                 None => {
                     *self.dealt.entry(blow.fault).or_default() += 1;
-                    let waited = self.waited.entry(blow.fault).or_default();
-                    *waited = waited.max(blow.waited.as_secs_f64());
+                    for (longest, time) in [(&mut self.waited, blow.waited), (&mut self.without_put, blow.without_put)]
+                    {
+                        let Some(time) = time else { continue };
+                        let longest = longest.entry(blow.fault).or_default();
+                        *longest = longest.max(time.as_secs_f64());
+                    }
                 }
                 Some(why) => {
                     self.refused.insert(blow.fault, why);
@@ -61,7 +67,8 @@ mod tests {
         let blow = |fault, refused: Option<&str>, seconds| Dealt {
             fault,
             refused: refused.map(str::to_owned),
-            waited: Duration::from_secs(seconds),
+            waited: Some(Duration::from_secs(seconds)),
+            without_put: (seconds < 3).then(|| Duration::from_secs(seconds)),
         };
         verdict.count(vec![
             blow(Fault::Kill, None, 1),
@@ -74,5 +81,6 @@ mod tests {
         assert_eq!(verdict.never_dealt(&[Fault::Kill, Fault::Split, Fault::MovePeer]), [Fault::MovePeer]);
         assert_eq!(verdict.refused[&Fault::MovePeer], "no store");
         assert_eq!(verdict.waited, BTreeMap::from([(Fault::Kill, 3.0), (Fault::Split, 2.0)]));
+        assert_eq!(verdict.without_put, BTreeMap::from([(Fault::Kill, 2.0), (Fault::Split, 2.0)]));
     }
 }

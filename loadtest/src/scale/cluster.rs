@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::cgroup::{Group, Limiter, Throttled};
 use crate::admin::Admin;
 use crate::client::Address;
-use crate::cluster::{Binary, Member};
+use crate::cluster::{Binary, Member, Role};
 use crate::process::{Process, Spec, free_port};
 use crate::resources;
 
@@ -209,7 +209,7 @@ impl Cluster {
         ];
         let (process, data_dir) = self.spawn("proxy", &name, &mut flags, &[], false)?;
         let client = client.parse().map_err(anyhow::Error::msg)?;
-        self.proxies.push(Member { name, client, data_dir, process });
+        self.proxies.push(Member { name, role: Role::Proxy, client, data_dir, process });
         Ok(())
     }
 

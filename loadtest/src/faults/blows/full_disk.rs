@@ -17,7 +17,7 @@ const LITTLE: u64 = 192 << 20;
 /// Causes the fault. `wholly`: no free byte is left. This is always used for etcd, which does not check the free space.
 pub async fn deal(cluster: &mut Cluster, number: usize, wholly: bool, down: Duration) -> anyhow::Result<String> {
     let wholly = wholly || cluster.system == System::Etcd;
-    let disk = cluster.disks.get(number).context("the members have no disks of their own")?;
+    let disk = cluster.disks.get(&number).context("the members have no disks of their own")?;
     let member = &mut cluster.members[number];
     disk.fill(if wholly { 0 } else { LITTLE })?;
     sleep(down).await;

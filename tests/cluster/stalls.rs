@@ -1,0 +1,63 @@
+//! Faults of `loadtest` in which a process stays alive: a broken link, a hanging disk, a store without placement.
+
+use std::time::Duration;
+
+use braid_loadtest::cluster::{Binary, Cluster, Setup, System};
+use braid_loadtest::disk::{Disk, Medium};
+use braid_loadtest::faults::availability::Probes;
+use braid_loadtest::faults::blows::stall::Stall;
+use braid_loadtest::faults::targets::Targets;
+use braid_loadtest::faults::{self, Check, Fault, Plan, leaders};
+use tempfile::TempDir;
+use tokio::time::timeout;
+
+use crate::harness::{PATIENCE, texts, turn};
+
+/// A cluster with two regions, and the faults that this machine allows: only root with loop devices can make a disk hang.
+async fn start(setup: Setup, folder: &TempDir) -> (Cluster, Vec<Fault>) {
+    let lacks = Disk::lacks(folder.path(), Medium::Loop).inspect(|why| eprintln!("no disk hangs in this test: {why}"));
+    let disks = lacks.is_none().then_some(Medium::Loop);
+    let setup = Setup { relays: true, disks, placement_flags: texts(&["--initial-regions=2"]), ..setup };
+    let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
+    let mut cluster = Cluster::start(&binary, &setup, folder.path()).unwrap();
+    cluster.ready(PATIENCE).await.unwrap();
+    (cluster, [Fault::BrokenLink, Fault::NoPlacement].into_iter().chain(disks.map(|_| Fault::HungDisk)).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_one_process_of_each_role_every_fault_stops_puts_until_it_is_repaired() {
+    let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
+    let (cluster, faults) = start(Setup { members: 1, separate_roles: true, ..Setup::default() }, &folder).await;
+    let prefixes = leaders::prefixes(&cluster).await.unwrap();
+    assert_eq!(prefixes.len(), 2);
+    let probes = Probes::start(&cluster.endpoints(), &prefixes);
+    probes.all_served(&[]).await.unwrap();
+    for fault in faults {
+        let guard = Stall::aim(&cluster, fault, 0).await.unwrap().begin(&cluster).unwrap();
+        assert!(timeout(Duration::from_secs(1), probes.all_served(&[])).await.is_err(), "{fault} has no effect");
+        drop(guard);
+        probes.all_served(&[]).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_recover_from_every_fault_and_the_time_without_a_put_is_reported() {
+    let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
+    let (cluster, faults) = start(Setup { stores: 2, ..Setup::default() }, &folder).await;
+    let (endpoints, mut targets) = (cluster.endpoints(), Targets::Own(cluster));
+    for fault in faults {
+        let plan = Plan {
+            endpoints: endpoints.clone(),
+            checks: vec![Check::Availability],
+            faults: vec![fault],
+            duration: Duration::from_secs(2),
+            every: Duration::from_secs(1),
+            clients: 1,
+            watchers: 0,
+            prefixes: texts(&["a/"]),
+            seed: 1,
+        };
+        let verdict = faults::run(&plan, &mut targets, |step| eprintln!("{step}")).await.unwrap();
+        assert!(verdict.violations.is_empty() && verdict.without_put.contains_key(&fault), "{verdict:?}");
+    }
+}
