@@ -25,7 +25,7 @@ mod binary;
 mod role;
 mod secure;
 
-pub use binary::{Binary, System};
+pub use binary::{Binary, System, progress_flag};
 pub use role::Role;
 
 /// How to set up a cluster, except for its location.

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::backup;
 use crate::client::Address;
-use crate::cluster::{Binary, Cluster, Setup, System};
+use crate::cluster::{Binary, Cluster, Setup, System, progress_flag};
 use crate::faults::logs;
 use crate::loader::Loader;
 use crate::measure::FILLERS;
@@ -64,15 +64,6 @@ const READY: Duration = Duration::from_secs(60);
 
 /// Interval between two updates of the progress bar.
 const PROGRESS: Duration = Duration::from_secs(1);
-
-/// A member's flags, as kubeadm sets them, so that API servers learn soon that nothing has changed. `version` is the program's.
-fn flags(version: &str) -> Vec<String> {
-    let flag = match version.contains("etcd Version: 3.5.") {
-        true => "--experimental-watch-progress-notify-interval",
-        false => "--watch-progress-notify-interval",
-    };
-    vec![flag.to_owned(), "5s".to_owned()]
-}
 
 /// What to run.
 #[derive(Debug, Clone)]
@@ -127,11 +118,12 @@ pub async fn run(binary: &Binary, plan: &Plan, restores: bool, folder: &Path) ->
         ensure!(disturbance.fits(binary.system), "{disturbance} needs braid: etcd has no regions and no stores");
     }
     let version = binary.version()?;
+    // As kubeadm sets it, so that API servers learn soon that nothing has changed.
+    let flags = vec![progress_flag(&version, 5)];
     let home = folder.join("cluster");
     std::fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
     let quota_bytes = Setup::default().quota_bytes.max(plan.nodes * plan.pods_per_node * POD_QUOTA_BYTES);
-    let mut cluster =
-        Cluster::start(binary, &Setup { flags: flags(&version), quota_bytes, ..Setup::default() }, &home)?;
+    let mut cluster = Cluster::start(binary, &Setup { flags, quota_bytes, ..Setup::default() }, &home)?;
     cluster.ready(READY).await?;
     let (endpoints, objects, start) = (cluster.endpoints(), plan.objects(), Instant::now());
     match restores {

@@ -81,6 +81,12 @@ impl Binary {
     }
 }
 
+/// The flag for the time between progress notifications of watches, for a program with this [`Binary::version`].
+pub fn progress_flag(version: &str, seconds: u32) -> String {
+    let is_old = ["etcd Version: 3.4.", "etcd Version: 3.5."].iter().any(|old| version.starts_with(old));
+    format!("--{}watch-progress-notify-interval={seconds}s", if is_old { "experimental-" } else { "" })
+}
+
 /// Whether a file is an ELF program.
 pub(super) fn is_program(path: &Path) -> bool {
     let mut magic = [0; 4];

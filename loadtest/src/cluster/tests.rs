@@ -17,6 +17,14 @@ fn flags(system: System) -> Vec<String> {
 }
 
 #[test]
+fn each_version_gets_the_name_that_it_knows_for_progress_notifications() {
+    assert_eq!(progress_flag("etcd Version: 3.5.1", 1), "--experimental-watch-progress-notify-interval=1s");
+    for version in ["etcd Version: 3.7.1", "braid 0.2.0"] {
+        assert_eq!(progress_flag(version, 5), "--watch-progress-notify-interval=5s");
+    }
+}
+
+#[test]
 fn both_systems_take_the_same_flags() {
     let (braid, etcd) = (flags(System::Braid), flags(System::Etcd));
     assert_eq!(braid[0], "server");

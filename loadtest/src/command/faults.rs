@@ -11,7 +11,7 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Endpoints, Output};
-use crate::cluster::{Binary, Cluster, Setup, System, disk_folder};
+use crate::cluster::{Binary, Cluster, Setup, System, disk_folder, progress_flag};
 use crate::disk::{Disk, Medium};
 use crate::faults::targets::{RunningMember, Targets};
 use crate::faults::{self, Check, Fault, Plan, Verdict};
@@ -213,8 +213,8 @@ impl Faults {
     /// The members to break: started here, with what these faults need, or those of a running cluster.
     async fn targets(&self, binary: Option<&Binary>, faults: &[Fault], folder: &Path) -> anyhow::Result<Targets> {
         if let Some(binary) = binary {
-            // By default, progress notifications come every ten minutes. Both systems use this name for the flag.
-            let proxy_flags = vec!["--experimental-watch-progress-notify-interval=1s".to_owned()];
+            // By default, progress notifications come every ten minutes.
+            let proxy_flags = vec![progress_flag(&binary.version()?, 1)];
             let regions = (binary.system == System::Braid).then(|| format!("--initial-regions={}", self.regions));
             ensure!(
                 binary.system == System::Braid || self.extra_stores == 0,
