@@ -83,6 +83,7 @@ if [ -n "$tests" ]; then
     # Chromium, and what tests click through the console with.
     have chromedriver || missing="$missing chromium-driver"
     have curl || missing="$missing curl"
+    have shellcheck || missing="$missing shellcheck"
 fi
 
 if [ -n "$missing" ]; then
@@ -121,6 +122,19 @@ if [ -n "$tests" ] && ! have promtool && ! [ -x "$tools/usr/bin/promtool" ]; the
         echo "setup: would fetch the package prometheus into $tools, for its promtool"
     elif ! have apt-get || ! mkdir -p "$tools" || ! { fetch_promtool || { apt-get update && fetch_promtool; }; }; then
         echo "setup: promtool, which comes with Prometheus, cannot be fetched; the tests of alert rules will fail" >&2
+    fi
+fi
+
+# ---- nextest, which runs all test programs in one pool. conda-forge has it ready; without micromamba it is compiled, once.
+
+nextest=0.9.132
+if [ -n "$tests" ] && ! have cargo-nextest && ! [ -x "$BRAID_CACHE/tools/bin/cargo-nextest" ]; then
+    if [ -n "$dry_run" ]; then
+        echo "setup: would install cargo-nextest $nextest into $BRAID_CACHE/tools"
+    elif ! have micromamba || ! micromamba create -q -y -p "$BRAID_CACHE/tools" -c conda-forge "cargo-nextest=$nextest"; then
+        echo "setup: compiling cargo-nextest once; that takes minutes"
+        CARGO_PROFILE_DEV_DEBUG=false "$CARGO" install --locked --debug --no-default-features --root "$BRAID_CACHE/tools" \
+            "cargo-nextest@$nextest" || fail "cannot install cargo-nextest $nextest; install it yourself, or run: rustup update stable"
     fi
 fi
 

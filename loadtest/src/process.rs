@@ -7,10 +7,13 @@ use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr as UnixAddress, UnixDatagram};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -204,6 +207,20 @@ fn spawn(spec: &Spec) -> anyhow::Result<Child> {
 /// and the server's start.
 const PORTS: std::ops::Range<u64> = 20_000..32_000;
 
+/// How many of its newest ports a process keeps others from choosing. Each takes an open file.
+const CLAIMS_MAX: usize = 256;
+
+/// Keeps other processes from choosing `port`, also before its server has started and while that is down. False if one has chosen it.
+fn claim(port: u16) -> bool {
+    static CLAIMS: Mutex<VecDeque<UnixDatagram>> = Mutex::new(VecDeque::new());
+    let name = UnixAddress::from_abstract_name(format!("braid-port-{port}"));
+    let Ok(claim) = name.and_then(|name| UnixDatagram::bind_addr(&name)) else { return false };
+    let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+    claims.truncate(CLAIMS_MAX - 1);
+    claims.push_front(claim);
+    true
+}
+
 /// A free TCP port of 127.0.0.1. A process gets no port twice until it has had all others.
 pub fn free_port() -> anyhow::Result<u16> {
     static GIVEN: AtomicU64 = AtomicU64::new(0);
@@ -213,7 +230,7 @@ pub fn free_port() -> anyhow::Result<u16> {
     for _ in 0..count {
         let port = PORTS.start + (first + GIVEN.fetch_add(1, Ordering::Relaxed)) % count;
         let port = u16::try_from(port).expect("below 65536");
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        if claim(port) && TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return Ok(port);
         }
     }

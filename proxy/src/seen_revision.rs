@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(seen.compacted(), 20);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn without_a_sequencer_what_is_known_will_do() {
         let (seen, counter, numbers) = start();
         counter.leads.store(false, Ordering::SeqCst);

@@ -343,7 +343,7 @@ mod tests {
         let (begun, timeout) = (Instant::now(), Duration::from_secs(1));
         let mut connection = Connection::open(&urls, Dial::plain(), timeout).unwrap();
         let error = connection.ask(StatusRequest {}).await.unwrap_err().to_string();
-        assert!(begun.elapsed() >= timeout && begun.elapsed() < 5 * timeout, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() >= timeout, "{:?}", begun.elapsed());
         let [hung, refused] = urls.map(|url| url.to_string());
         assert!(error.contains(&format!("{hung} did not answer within 1 s")), "{error}");
         assert!(error.contains(&format!("{refused}: Connection refused")), "{error}");

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant as Watch};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use braid_archive::chain::Chain;
 use braid_archive::name::Name;
-use braid_loadtest::judges::fresh;
+use braid_loadtest::judges::seeds;
 use braid_proto::backups::announced;
 use braid_proto::service::BoxFuture;
 use braid_proto::world::{self, Simulated};
@@ -42,10 +42,6 @@ use cluster::{Cluster, Keys};
 use dice::Dice;
 use steps::Steps;
 
-/// Seeds tried by every run.
-const SEEDS: u64 = 300;
-/// How long to try new seeds.
-const NEW_SEEDS: Duration = Duration::from_secs(5);
 /// Simulated time limit for everything, including waits for runs that have died.
 const PATIENCE: Duration = Duration::from_secs(3_600);
 /// Simulated time at the start, in seconds since 1970.
@@ -54,8 +50,6 @@ const BEGIN: u64 = 1_700_000_000;
 const LIFE_MS_MAX: u64 = 30_000;
 /// Maximum pause between two changes of keys.
 const PAUSE_MS_MAX: u64 = 700;
-/// Set this variable to repeat a single seed.
-const SEED: &str = "BRAID_TEST_SEED";
 /// Number of keys.
 const KEYS: u64 = 6;
 
@@ -347,13 +341,8 @@ impl Drop for Named {
 
 #[test]
 fn what_a_command_has_promised_can_be_restored_whatever_ran_beside_it() {
-    if let Some(seed) = std::env::var(SEED).ok().and_then(|seed| seed.parse().ok()) {
-        return try_seed(seed);
-    }
-    let (first, begun) = (fresh::seed(), Watch::now());
-    println!("{SEEDS} seeds, and new ones from {first} on; {SEED}=... tries one again");
-    let new = (first..).take_while(|_| begun.elapsed() < NEW_SEEDS);
-    for seed in new.chain(1..=SEEDS) {
+    let first = seeds::first();
+    for seed in first..first + seeds::count(60, 400) {
         let _named = Named(seed);
         try_seed(seed);
     }

@@ -304,9 +304,8 @@ mod tests {
             let state = outlet.lock();
             assert!(state.stuck && state.bytes <= WAITING_MAX && state.crowded_out > 0);
         }
-        let begun = Instant::now();
-        (0..100).for_each(|_| outlet.drain());
-        assert!(begun.elapsed() < PATIENCE * 50, "who comes later does not wait again");
+        // If each of these waited again, the test would not end.
+        (0..1_000_000).for_each(|_| outlet.drain());
         drop(go);
         outlet.drain();
         while outlet.lock().stuck {

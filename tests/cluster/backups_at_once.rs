@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use braid_loadtest::judges::fresh;
 use braid_loadtest::judges::random::Random;
+use braid_loadtest::judges::seeds;
 use braid_loadtest::process::{Process, Spec};
 use etcd_client::Client;
 
@@ -15,8 +15,6 @@ use crate::past::{HIDDEN, bucket_at, command, says};
 
 /// Puts in one round. They are its clock: commands begin and die between two of them.
 const PUTS: u64 = 200;
-/// Set this variable to repeat the choices of a run.
-const SEED: &str = "BRAID_TEST_SEED";
 /// What the commands do, each as often as it is here.
 const DEEDS: [&[&str]; 5] =
     [&["create"], &["create"], &["create", "--full"], &["follow", "--every", "1s"], &["follow", "--every", "1s"]];
@@ -97,8 +95,7 @@ impl Place {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_backup_that_is_listed_restores_exactly_whatever_was_killed() {
-    let seed = std::env::var(SEED).ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(fresh::seed);
-    println!("{SEED}={seed} makes the same choices");
+    let seed = seeds::first();
     let (cluster, bucket) = (Cluster::dev(&["--initial-split-keys", "k/00300"]), Bucket::default());
     let endpoint = cluster.endpoints[0].clone();
     let mut client = Client::connect([&endpoint], None).await.expect("a connection");

@@ -13,7 +13,7 @@ use braid_loadtest::differential::split::Splitter;
 use braid_loadtest::judges::differential::{Limits, Plan, Session, run};
 use braid_loadtest::judges::model::Dialect;
 use braid_loadtest::judges::programs::{Shape, universe};
-use braid_loadtest::judges::{Random, fresh};
+use braid_loadtest::judges::{Random, seeds};
 use braid_store_core::eval::EFFECT_CHANGES_MAX;
 use bytes::Bytes;
 use etcd_client::{Client, Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp, TxnOpResponse};
@@ -83,16 +83,22 @@ fn reshape(endpoint: &str, regions: usize, random: &mut Random) -> bool {
         && admin(&["region", "merge", &id(at), "--into", &id(at - 1), "--wait"]).status.success()
 }
 
+/// The keys of programs at which no region starts in the beginning. A seed could otherwise draw only splits that are refused.
+fn uncut_keys() -> Vec<Bytes> {
+    let is_cut = |key: &Bytes| SIXTEEN.split(',').any(|cut| cut == key.escape_ascii().to_string());
+    universe().into_iter().filter(|key| !is_cut(key)).collect()
+}
+
 /// Runs programs and fails at the first answer that is not etcd's.
 async fn judge(case: &Case) {
     let cluster = Cluster::dev(case.flags);
     let regions = || cluster.admin(&["region", "list"])["regions"].as_array().map_or(0, Vec::len);
     wait_for("the regions", || (regions() == case.regions).then_some(()));
     let known = case.regions as u64 + if case.reshapes { 100 } else { 0 };
-    let new = fresh::seed();
+    let new = seeds::first();
     let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let mut server = Server::connect(&endpoints).await.expect("the cluster is reachable");
-    let splitter = Splitter::start(&endpoints[0], new, case.splits, 2 * REQUESTS, universe()).await;
+    let splitter = Splitter::start(&endpoints[0], new, case.splits, 2 * REQUESTS, uncut_keys()).await;
     server.split_with(splitter.expect("the cluster is reachable"));
     let limits = Limits { prefix: Bytes::new(), compactions: true };
     let mut sessions = [Session::open("braid", server, Dialect::Etcd, limits).await.expect("an empty store")];

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use braid_loadtest::judges::fresh;
+use braid_loadtest::judges::seeds;
 use braid_loadtest::process::Process;
 use serde_json::Value;
 
@@ -19,8 +19,6 @@ mod recovery;
 
 /// Pairs of a run.
 const PAIRS: u64 = 4;
-/// Tries these numbers again.
-const SEED: &str = "BRAID_TEST_SEED";
 /// Names a [`Deed`]: all pairs with it are tried, instead of those of the seed.
 const ONLY: &str = "BRAID_TEST_DEED";
 /// How placement refuses a store that is removed already.
@@ -420,18 +418,11 @@ fn pairs_with(name: &str) -> Vec<[Deed; 2]> {
     all.filter(|pair| pair.contains(&deed)).collect()
 }
 
-/// The seed of this run, which is printed.
-fn seed() -> u64 {
-    let seed = std::env::var(SEED).ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(fresh::seed);
-    println!("{SEED}={seed} tries these pairs again");
-    seed
-}
-
 #[test]
 fn what_two_administrators_do_at_once_is_done() {
     let chosen = match std::env::var(ONLY) {
         Ok(name) => pairs_with(&name),
-        Err(_) => pairs(seed()).collect(),
+        Err(_) => pairs(seeds::first()).collect(),
     };
     let office = Office::open();
     for (number, deeds) in (0..).zip(chosen) {

@@ -64,7 +64,6 @@
 mod answer;
 pub mod differential;
 pub mod durability;
-pub mod fresh;
 pub mod leases;
 pub mod model;
 mod moment;
@@ -73,6 +72,7 @@ pub mod random;
 pub mod ranges;
 mod recorder;
 mod request;
+pub mod seeds;
 pub mod serializability;
 mod violation;
 pub mod watches;

@@ -113,3 +113,8 @@ fn free_ports_differ_and_can_be_bound() {
     let listeners: Vec<_> = ports.into_iter().map(bind).collect();
     assert_eq!(listeners.len(), 20);
 }
+
+#[test]
+fn a_port_that_was_chosen_cannot_be_claimed_again() {
+    assert!(!claim(free_port().unwrap()));
+}

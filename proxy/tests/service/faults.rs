@@ -295,6 +295,7 @@ async fn a_page_waits_no_longer_for_a_leader_than_any_request() {
 
 #[tokio::test]
 async fn without_a_timeout_of_the_client_the_proxys_own_ends_a_request() {
+    clock::ignore_stalls();
     let cluster = Cluster::impatient(Duration::from_millis(300)).await;
     let mut client = cluster.client().await;
     cluster.world.script(1, Script::Hang);

@@ -1,9 +1,10 @@
 //! Two of three stores are lost. One administrator recovers the regions, while another one removes one of these stores: with `--force`
 //! if the seed is odd. In either order the regions continue with all their keys, and the removal counts only if it was forced.
 
+use braid_loadtest::judges::seeds;
 use serde_json::Value;
 
-use super::{REMOVED, at_once, said, seed};
+use super::{REMOVED, at_once, said};
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, braid, wait_for};
 use crate::kill::{prefixes, wait_whole};
@@ -35,7 +36,7 @@ fn without_quorum(keys: &[String]) -> Cluster {
 
 #[test]
 fn regions_are_recovered_while_a_lost_store_is_removed() {
-    let is_forced = !seed().is_multiple_of(2);
+    let is_forced = !seeds::first().is_multiple_of(2);
     let keys = prefixes();
     let cluster = without_quorum(&keys);
     let lost = LOST.join(",");

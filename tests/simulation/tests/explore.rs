@@ -1,12 +1,12 @@
-//! Runs seeds that no earlier commit has run, and checks that seeds reach a list of situations.
+//! Runs seeds that draw every kind of setup, and checks that they reach a list of situations.
 
-use braid_judges::fresh;
+use braid_judges::seeds;
 use braid_simulation::seen::Seen;
 use braid_simulation::situations::RARE;
 use braid_simulation::{Setup, apart, run};
 
-/// Seeds that a commit adds to those that every run goes through.
-const NEW_SEEDS: u64 = 100;
+/// How many seeds are run.
+const SEEDS: u64 = 100;
 
 /// Log messages of situations that this many seeds reach many times. If one is missing, the simulation no longer tests that code.
 const SITUATIONS: [&str; 13] = [
@@ -29,10 +29,10 @@ const SITUATIONS: [&str; 13] = [
 const TRIES: u64 = 100;
 
 #[test]
-fn new_seeds_find_nothing_and_come_to_all_known_situations() {
-    let (seen, first) = (Seen::listen(), fresh::seed());
-    println!("seeds {first} to {}", first + NEW_SEEDS - 1);
-    let seeds: Vec<u64> = (first..first + NEW_SEEDS).collect();
+fn a_hundred_seeds_find_nothing_and_come_to_all_known_situations() {
+    let (seen, first) = (Seen::listen(), seeds::first());
+    println!("seeds {first} to {}", first + SEEDS - 1);
+    let seeds: Vec<u64> = (first..first + SEEDS).collect();
     let logged = apart::results(&seeds, |seed| {
         let report = run(Setup::of(*seed));
         assert!(report.is_well(), "{report}");

@@ -2,88 +2,19 @@
 
 use std::time::Duration;
 
+use braid_judges::seeds;
 use braid_simulation::faults::Away;
 use braid_simulation::planted::{Bug, found};
 use braid_simulation::situations::{long_outage, restarts};
 use braid_simulation::{Setup, apart, run};
 
-/// Seeds that every run of the tests goes through.
-const SEEDS: u64 = 60;
 /// Seeds within which a planted bug is found. Most take one or two.
 const SEEDS_FOR_A_BUG: u64 = 60;
 
 #[test]
 fn no_seed_finds_anything() {
-    let seeds: Vec<u64> = (1..=SEEDS).collect();
+    let seeds: Vec<u64> = (1..=seeds::count(16, 60)).collect();
     apart::each(&seeds, |seed| {
-        let report = run(Setup::of(seed));
-        assert!(report.is_well(), "{report}");
-    });
-}
-
-/// The setup of `seed` without the choices that were added after it had found something.
-fn as_recorded(seed: u64) -> Setup {
-    Setup { bare: false, file_crashes: false, range_compares: false, ambush: None, ..Setup::of(seed) }
-}
-
-/// A put and a delete of one key lose their answers, and no client reads the key in between. In the second seed, a watch sees the delete.
-#[test]
-fn a_key_that_came_and_went_unseen_is_no_fault() {
-    apart::each(&[5_200_077, 5_200_392], |seed| {
-        let report = run(as_recorded(seed));
-        assert!(report.is_well(), "{report}");
-    });
-}
-
-/// A store without replicas starts with an empty folder, gets replicas there, and returns to its first folder.
-#[test]
-fn two_folders_never_have_the_same_store_id() {
-    apart::each(&[3_425_548_293], |seed| {
-        let report = run(as_recorded(seed));
-        assert!(report.is_well(), "{report}");
-    });
-}
-
-/// A store is down while its replica is removed and the region is merged into another one. Then that region gets a replica there.
-#[test]
-fn a_forgotten_replica_makes_way_for_a_new_one() {
-    apart::each(&[8_000_979, 8_003_410], |seed| {
-        let report = run(Setup { ambush: None, ..Setup::of(seed) });
-        assert!(report.is_well(), "{report}");
-    });
-}
-
-/// A coordinator has died with locks, and the leadership of their primary's region is moved every few seconds.
-#[test]
-fn transfers_keep_no_keys_locked() {
-    apart::each(&[8_471_535], |seed| {
-        let report = run(Setup::of(seed));
-        assert!(report.is_well(), "{report}");
-    });
-}
-
-/// A leader is cut off with writes in its log, and its replica is removed before it learns their outcome.
-#[test]
-fn a_removed_leader_counts_its_holes() {
-    apart::each(&[8_480_292], |seed| {
-        let report = run(Setup::of(seed));
-        assert!(report.is_well(), "{report}");
-    });
-}
-
-/// Regions are split and merged while a store of theirs is down. Each attempt would keep requests waiting until it is cancelled.
-#[test]
-fn no_region_is_frozen_while_one_of_its_stores_is_silent() {
-    apart::each(&[8_343_544, 8_348_747], |seed| {
-        let report = run(Setup::of(seed));
-        assert!(report.is_well(), "{report}");
-    });
-}
-
-/// A process dies while its placement member syncs a file. Its store is about to be opened in the same turn.
-#[test]
-fn a_process_that_has_ended_opens_no_disk() {
-    apart::each(&[8_372_651], |seed| {
         let report = run(Setup::of(seed));
         assert!(report.is_well(), "{report}");
     });

@@ -155,14 +155,14 @@ async fn a_new_leader_goes_on_with_the_window_of_the_last_one() {
     let begin = tokio::time::Instant::now();
     eventually("half a window to pass", async || (begin.elapsed() > window / 2).then_some(())).await;
     let leader = group.leader().await.id();
-    let killed = tokio::time::Instant::now();
     group.kill(leader).await;
     let compacted = async || {
         group.hear_store(false).await;
-        (group.status().await.compacted > 0).then_some(())
+        Some(group.status().await.compacted).filter(|compacted| *compacted > 0)
     };
-    eventually("a compaction", compacted).await;
-    assert!(killed.elapsed() < window, "{:?} after the leader was lost", killed.elapsed());
+    // The new leader's revisions start far above the last one's, and so would samples that it took only as the leader.
+    let first = eventually("a compaction", compacted).await;
+    assert!(first <= 100, "compacted at {first}");
     group.stop_all().await;
 }
 
