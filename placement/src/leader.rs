@@ -284,6 +284,12 @@ impl Shared {
         self.members().iter().map(|member| self.others.addr_of(member)).collect()
     }
 
+    /// Whether a member or a store of the cluster has this address.
+    pub fn has_process_at(&self, address: &str) -> bool {
+        self.addresses().iter().any(|known| known == address)
+            || self.stores().iter().any(|store| store.peer_addr == address)
+    }
+
     /// What the leader of `term` has learned. Everything from earlier terms is forgotten.
     pub fn memory(&self, term: Term) -> MutexGuard<'_, Memory> {
         let mut memory = self.memory.lock();

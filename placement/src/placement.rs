@@ -39,7 +39,7 @@ use crate::membership::{self, Gate};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::recovery::alone;
 use crate::roll::{self, MEMBERS_MAX, MemberConfig};
-use crate::service::{AdminService, MembersService, PlacementService, SequencerService, UsersService};
+use crate::service::{AdminService, MembersService, PlacementService, RelayService, SequencerService, UsersService};
 use crate::users;
 
 #[cfg(test)]
@@ -194,7 +194,9 @@ impl Placement {
         let shared = || Arc::clone(&self.shared);
         let placement = PlacementServer::new(PlacementService::new(shared()));
         let admin = AdminServer::new(AdminService::new(shared()));
+        let knows = shared();
         routes
+            .add_service(RelayService::new(move |address| knows.has_process_at(address)))
             .add_service(MembersServer::new(MembersService::new(shared())))
             .add_service(
                 // Stores of an older version report all their regions in one message.

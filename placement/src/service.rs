@@ -4,11 +4,13 @@
 pub(crate) mod admin;
 mod members;
 mod placement;
+mod relay;
 mod sequencer;
 mod users;
 
 pub use admin::AdminService;
 pub use members::MembersService;
 pub use placement::PlacementService;
+pub use relay::RelayService;
 pub use sequencer::SequencerService;
 pub use users::UsersService;

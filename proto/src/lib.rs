@@ -24,6 +24,7 @@ pub mod pieces;
 pub mod range;
 pub mod readiness;
 pub mod region;
+pub mod relay;
 pub mod room;
 pub mod service;
 pub mod span;

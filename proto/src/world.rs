@@ -61,6 +61,11 @@ pub trait Simulated {
         false
     }
 
+    /// See [`log_hangs`].
+    fn log_hangs(&self) -> bool {
+        false
+    }
+
     /// See [`limit`].
     fn limit(&self, usual: usize, place: &Location<'_>) -> usize {
         _ = place;
@@ -231,6 +236,11 @@ pub fn delay() -> Duration {
 /// Whether the disk of a simulated machine takes no rows at the moment. Whatever works on other threads waits then.
 pub fn is_stuck() -> bool {
     here().is_some_and(|simulated| simulated.is_stuck())
+}
+
+/// Whether the raft log of a simulated machine takes no writes at the moment. Its raft workers stand still then.
+pub fn log_hangs() -> bool {
+    here().is_some_and(|simulated| simulated.log_hangs())
 }
 
 /// How often work that is stuck looks whether it can continue.

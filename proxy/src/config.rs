@@ -43,6 +43,8 @@ pub struct Database {
     pub capacity_bytes: u64,
     /// Regions whose data cannot be read there.
     pub damaged_regions: usize,
+    /// Why one of them cannot finish requests, if so.
+    pub unfit: Option<&'static str>,
 }
 
 /// Checks whether a placement member takes part in its group; the error says why not.

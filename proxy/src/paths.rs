@@ -112,6 +112,7 @@ pub const ROWS: &[Row] = &[
     row("/braid.Users/", &[Cluster], Refused, Nothing),
     row("/braid.Members/", &[Cluster], Refused, Nothing),
     row("/braid.Meeting/", &[Cluster], Refused, Nothing),
+    row("/braid.Relay/", &[Cluster], Refused, Nothing),
     row("/v3/", &[Clients], Allowed, OfCall),
     row("/v3beta/", &[Clients], Allowed, OfCall),
     row("/console/api/", &[Clients], Own, OfCall),

@@ -3,7 +3,7 @@
 //! | Part | Healthy if |
 //! |---|---|
 //! | placement member | its group has a leader that responds, which requires a majority |
-//! | store | none of its regions is damaged, and each has a leader |
+//! | store | none of its regions is damaged, each has a leader, and it can finish requests |
 //!
 //! To be ready, they also need their data: the member a peer in its group, the store the replicas that regions depend on.
 //!
@@ -157,7 +157,7 @@ impl StorePage {
 
 fn judge(store: &Condition) -> Result<(), String> {
     match (store.damaged_regions, store.leaderless_regions) {
-        (0, 0) => Ok(()),
+        (0, 0) => store.unfit.map_or(Ok(()), |why| Err(why.to_owned())),
         (0, leaderless) => Err(format!("{leaderless} regions of this store have no known leader")),
         (damaged, _) => Err(format!("{damaged} regions of this store are damaged; see its log")),
     }

@@ -71,6 +71,7 @@ fn database(stores: &[Box<dyn Fn() -> Condition + Send + Sync>]) -> Database {
         bytes: sum.bytes + store.data_bytes,
         capacity_bytes: sum.capacity_bytes + store.capacity_bytes,
         damaged_regions: sum.damaged_regions + store.damaged_regions,
+        unfit: sum.unfit.or(store.unfit),
     })
 }
 

@@ -34,6 +34,7 @@ mod compaction;
 mod earlier_writes;
 pub mod engine;
 mod errands;
+mod fitness;
 mod flow;
 mod force;
 mod frontier;

@@ -4,6 +4,7 @@ mod connection;
 mod outgoing;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::RangeRequest;
@@ -13,12 +14,13 @@ use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{
     Busy, ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, GrantLeaseRequest,
-    LeaseRange, LockRequest, MergeRegionRequest, MergeRegionResponse, Refusal, RegionEpoch, RegionRequest,
+    LeaseRange, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Refusal, RegionEpoch, RegionRequest,
     RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest,
     TransferLeaderResponse, WatchFeed, WatchOrder, region_request,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
+use braid_store_client::operation::rule;
 use braid_store_core::eval::Request;
 use braid_store_core::pipeline::{LeaseWork, Work, busy};
 use bytes::Bytes;
@@ -63,6 +65,9 @@ impl RegionService for LocalRegions {
         let epoch = request.epoch.unwrap_or_default();
         let timeout = Duration::from_millis(request.timeout_ms.into());
         if let Some(op) = &request.op {
+            if is_out_of_touch(&region) && !rule(op).any_replica {
+                return ready(refusal(Refusal { reason: Some(Reason::NotLeader(NotLeader { leader: None })) }));
+            }
             region.touched(op);
         }
         match request.op {
@@ -166,6 +171,11 @@ impl RegionService for LocalRegions {
     fn follow(&self, orders: BoxStream<'static, WatchOrder>) -> Option<BoxStream<'static, WatchFeed>> {
         Some(self.regions.publisher().follow(orders))
     }
+}
+
+/// Whether the peer cannot tell who leads, because its raft worker hangs and it has no leader lease (rule V2).
+fn is_out_of_touch(region: &RegionPeer) -> bool {
+    region.shared().log_hangs.load(Ordering::Relaxed) && !region.handle().lease(region.handle().term())
 }
 
 /// Calls `serve` once the region's counts are built. The region evaluates one request after the other, and a scan of all its keys would

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::config::HostConfig;
+use braid_host::fitness::Part;
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, PeerHandle, Transport};
 use braid_placement_client::{ClientError, Numbers, PlacementClient};
+use braid_proto::clocks::Now;
 use braid_proto::elections;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
@@ -22,6 +24,7 @@ use tokio::time::Instant;
 use crate::compaction::{self, Compaction};
 use crate::engine::{Boundary, EngineOptions, NewestRecords};
 use crate::errands::PerStore;
+use crate::fitness;
 use crate::flow::{self, Flow};
 use crate::heartbeat::{Heartbeat, Times, Unled};
 use crate::machine::Machine;
@@ -102,6 +105,8 @@ pub struct Condition {
     pub damaged_regions: usize,
     /// Regions whose peer here knows no leader.
     pub leaderless_regions: usize,
+    /// Why it cannot finish requests, if so.
+    pub unfit: Option<&'static str>,
 }
 
 /// Why a store does not start.
@@ -155,7 +160,7 @@ pub struct Store {
     stop: signal::Sender<bool>,
     refused: signal::Receiver<String>,
     /// The tasks that end after `stop`, in the order in which a stop waits for them.
-    tasks: [JoinHandle<()>; 5],
+    tasks: [JoinHandle<()>; 6],
     publisher: Arc<Publisher>,
     space: Arc<Space>,
 }
@@ -193,6 +198,8 @@ impl Store {
         let flow = tokio::spawn(flow::run(Arc::clone(&host), Arc::clone(&shared.flow), stopped.clone()));
         let disk_check = tokio::spawn(reclaim::keep(Arc::clone(&host), Arc::clone(&shared), stopped.clone()));
         tokio::spawn(renew::missed(Arc::downgrade(&host), Arc::clone(&shared), stopped.clone()));
+        let fitness =
+            tokio::spawn(fitness::run(Arc::clone(&host), Arc::clone(&shared), Arc::clone(&placement), stopped.clone()));
         let (refuse, refused) = signal::channel(String::new());
         let heartbeat = Heartbeat {
             refused: refuse,
@@ -214,7 +221,7 @@ impl Store {
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
         let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped));
-        let tasks = [heartbeat, ticker, rounds, flow, disk_check];
+        let tasks = [heartbeat, ticker, rounds, flow, disk_check, fitness];
         Ok(Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space })
     }
 
@@ -279,6 +286,7 @@ impl Store {
                 capacity_bytes: space.sizes().0,
                 damaged_regions: all.iter().filter(|region| region.is_damaged()).count(),
                 leaderless_regions: all.iter().filter(|region| region.handle().leader().is_none()).count(),
+                unfit: host.vitals().stalled(Now::monotonic()).map(Part::complaint),
             }
         }
     }
@@ -346,6 +354,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         unrest,
         ended: Ended::default(),
         flow: Arc::new(Flow::default()),
+        log_hangs: false.into(),
         errands: PerStore { publisher, revocations: Arc::default() },
     })
 }

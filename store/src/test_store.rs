@@ -91,6 +91,7 @@ impl TestStore {
             unrest,
             ended: Ended::default(),
             flow: Arc::new(Flow::default()),
+            log_hangs: false.into(),
             errands: PerStore { publisher, revocations: Arc::default() },
         });
         let region = |id| Region {

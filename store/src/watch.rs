@@ -129,6 +129,12 @@ impl Publisher {
         Following { connection: Arc::new(Connection { publisher: Arc::clone(self), feed }) }
     }
 
+    /// Ends the connections of all proxies, which then look for the leaders of their regions again.
+    pub fn disconnect_all(&self) {
+        let feeds: Vec<Arc<Feed>> = self.feeds.lock().values().cloned().collect();
+        feeds.iter().for_each(|feed| feed.close());
+    }
+
     /// Serves a proxy in this process; see [`braid_proto::service::RegionService::follow`].
     pub fn follow(self: &Arc<Self>, mut orders: BoxStream<'static, WatchOrder>) -> BoxStream<'static, WatchFeed> {
         let following = self.connect();

@@ -4,9 +4,10 @@
 //! others who leads ([`PlacementClient::successor`]). An address where no placement member answers, or one of another cluster, is skipped
 //! like a member that has failed, and the error names it.
 
-use std::collections::HashMap;
 use std::error::Error;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_proto::elections::reach;
@@ -28,10 +29,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::metadata::MetadataValue;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Request, Response, Status};
 
+use crate::detours::Detours;
 use crate::faces::{Faces, Leader};
+use crate::link::Link;
 use crate::members::Members;
 
 /// Metadata key for the caller's cluster. Processes of other clusters refuse the call.
@@ -79,6 +81,8 @@ enum Repeat {
 /// A client of placement. Cheap to share; connects when it is first used.
 pub struct PlacementClient {
     state: Mutex<State>,
+    detours: Arc<Detours>,
+    answers: AtomicU64,
     /// Identifies this start of the process. Every other start has another value, also that of a process with a copy of its folder.
     life: u64,
     /// Set when placement reports that another process runs this process's store.
@@ -90,8 +94,6 @@ struct State {
     /// Which member has answered at which address.
     faces: Faces,
     cluster: ClusterId,
-    /// Connections by address: to the endpoints, and to leaders that members have named.
-    channels: HashMap<String, Channel>,
 }
 
 macro_rules! calls {
@@ -126,9 +128,17 @@ impl PlacementClient {
     /// # Panics
     /// If `endpoints` is empty.
     pub fn new(endpoints: Vec<String>) -> Self {
+        let detours = Arc::<Detours>::default();
+        detours.know(&endpoints);
         let (members, faces) = (Members::new(endpoints), Faces::default());
-        let state = State { members, faces, cluster: ClusterId::INVALID, channels: HashMap::new() };
-        Self { state: Mutex::new(state), life: world::draw().max(1), is_copy: watch::Sender::new(false) }
+        let state = State { members, faces, cluster: ClusterId::INVALID };
+        Self {
+            state: Mutex::new(state),
+            detours,
+            answers: AtomicU64::new(0),
+            life: world::draw().max(1),
+            is_copy: watch::Sender::new(false),
+        }
     }
 
     /// Sets the cluster of this process. From now on, answers from other clusters are ignored.
@@ -218,7 +228,7 @@ impl PlacementClient {
     ///
     /// # Errors
     /// If the member's address is invalid. Then another member is next.
-    pub(crate) fn channel(&self) -> Result<(String, Channel), String> {
+    pub(crate) fn channel(&self) -> Result<(String, Link), String> {
         let target = self.state.lock().members.target().to_owned();
         match self.channel_to(&target) {
             Ok(channel) => Ok((target, channel)),
@@ -230,28 +240,25 @@ impl PlacementClient {
     }
 
     /// A channel to one member, connected when it is first used.
-    fn channel_to(&self, member: &str) -> Result<Channel, String> {
-        let mut state = self.state.lock();
-        if let Some(channel) = state.channels.get(member) {
-            return Ok(channel.clone());
-        }
-        let endpoint =
-            Endpoint::from_shared(format!("http://{member}")).map_err(|error| format!("{member}: {error}"))?;
-        let endpoint = endpoint
-            .connect_timeout(reach(Duration::from_secs(1)))
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(Duration::from_secs(5))
-            .keep_alive_timeout(Duration::from_secs(3))
-            .keep_alive_while_idle(true);
-        let channel = world::connect_lazily(endpoint);
-        state.channels.insert(member.to_owned(), channel.clone());
-        Ok(channel)
+    fn channel_to(&self, member: &str) -> Result<Link, String> {
+        self.detours.link(member, self.detours.via(member).as_deref())
+    }
+
+    /// How this process gets around broken links.
+    pub fn detours(&self) -> &Arc<Detours> {
+        &self.detours
+    }
+
+    /// How many calls placement's leader has answered.
+    pub fn answers(&self) -> u64 {
+        self.answers.load(Ordering::Relaxed)
     }
 
     /// Updates the addresses of placement's members. An empty list means that they are not known, and changes nothing.
     pub fn know(&self, addresses: &[String]) {
         if !addresses.is_empty() {
             self.state.lock().members.know(addresses);
+            self.detours.know(&self.endpoints());
         }
     }
 
@@ -293,7 +300,7 @@ impl PlacementClient {
         &self,
         repeat: Repeat,
         deadline: Instant,
-        send: impl Fn(Channel) -> F,
+        send: impl Fn(Link) -> F,
         header: impl Fn(&R) -> Option<&PlacementHeader>,
     ) -> Result<R, ClientError>
     where
@@ -313,6 +320,7 @@ impl PlacementClient {
                             self.refused(&member, &refused.not_leader);
                             format!("{member} does not lead")
                         } else {
+                            self.answers.fetch_add(1, Ordering::Relaxed);
                             return Ok(response);
                         }
                     }
@@ -321,6 +329,7 @@ impl PlacementClient {
                         Err(why) => why,
                     },
                     Err(status) if may_try_again(repeat, &status) => {
+                        self.detours.doubt(&member);
                         self.failed(&member);
                         format!("{member}: {}", explain(&status))
                     }
@@ -351,7 +360,7 @@ impl PlacementClient {
     ///
     /// # Errors
     /// It does not lead, or does not say so.
-    async fn leads(&self, member: &str, channel: Channel) -> Result<(), String> {
+    async fn leads(&self, member: &str, channel: Link) -> Result<(), String> {
         let asked = timeout(reach(WORD), Grpc::new(channel).get_status(StatusRequest {})).await;
         let why = match asked {
             Ok(Ok(answer)) => {
@@ -381,7 +390,7 @@ impl PlacementClient {
         }
     }
 
-    /// Sends a call to `member` once. If the call may be repeated, it is abandoned as soon as another member leads.
+    /// Sends a call to `member` once. If the call may be repeated, it is abandoned as soon as there is another way.
     async fn attempt<R>(
         &self,
         repeat: Repeat,
@@ -395,20 +404,30 @@ impl PlacementClient {
         }
         let left = deadline.saturating_duration_since(Instant::now());
         let until = deadline.min(Instant::now() + ATTEMPT.max(left / 2));
-        let mut call = pin!(call);
+        let (mut call, via) = (pin!(call), self.detours.via(member));
         let answer = match timeout_at(until.min(Instant::now() + DOUBT), &mut call).await {
             Ok(answer) => answer,
             Err(_) => tokio::select! {
                 biased;
                 answer = timeout_at(until, call) => answer.unwrap_or_else(late),
-                leader = self.successor(member) => Err(Status::unavailable(format!("no answer, and {leader} leads now"))),
+                way = self.other_way(member, via.as_deref()) => Err(Status::unavailable(format!("no answer, and {way}"))),
             },
         };
         answer.map(Response::into_inner)
     }
 
+    /// `silent` does not answer a call that went through `via`. Returns, with the reason, when it is worth repeating the call.
+    pub(crate) async fn other_way(&self, silent: &str, via: Option<&str>) -> String {
+        self.detours.doubt(silent);
+        tokio::select! {
+            biased;
+            leader = self.successor(silent) => format!("{leader} leads now"),
+            () = self.detours.bypassed(silent, via) => "another member reaches it".to_owned(),
+        }
+    }
+
     /// Returns as soon as another member names a leader that is not `silent`. That leader is asked next.
-    pub(crate) async fn successor(&self, silent: &str) -> String {
+    async fn successor(&self, silent: &str) -> String {
         if !self.state.lock().faces.knows(silent) {
             // If it is only slow, it says who it is. That is needed because the other members may know it by another address.
             self.stranger(silent).await;
@@ -444,7 +463,7 @@ impl PlacementClient {
 }
 
 /// A member's header, which says who it is and who leads.
-async fn header_of(channel: Channel) -> Option<PlacementHeader> {
+async fn header_of(channel: Link) -> Option<PlacementHeader> {
     Grpc::new(channel).get_status(StatusRequest {}).await.ok()?.into_inner().header
 }
 

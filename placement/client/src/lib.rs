@@ -2,18 +2,23 @@
 //!
 //! - [`PlacementClient`]: one method per call. It finds the leader, follows hints to a new one, and retries until the caller's deadline.
 //! - [`Numbers`]: gets revisions for this process. It batches, repeats and orders numbering requests (rules N2, N5, N6, Q1).
+//! - [`Detours`]: reaches members and stores through another member while the link to them is broken.
 //!
 //! This crate does not depend on the placement service, only on its messages.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
 mod client;
+mod detours;
 mod faces;
 pub mod holes;
+mod link;
 mod members;
 mod numbers;
 mod numbers_core;
 
 pub use client::{CLUSTER_KEY, ClientError, PlacementClient};
+pub use detours::Detours;
+pub use link::Link;
 pub use numbers::{Numbers, NumbersConfig};
 pub use numbers_core::{Block, NumberError};

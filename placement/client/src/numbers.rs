@@ -10,7 +10,8 @@
 //! threads made the requests, and a callback that makes another request neither recurses nor blocks. A caller drives for at most [`ROUNDS`]
 //! rounds, then the task takes over.
 //!
-//! A frozen sequencer does not answer, but its stream stays open. So while an answer is late, the client looks for a new leader.
+//! A frozen sequencer does not answer, but its stream stays open. So while an answer is late, the client looks for a new leader,
+//! and for another way to the old one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -30,6 +31,7 @@ use tonic::{Code, Streaming};
 
 use crate::client::{DOUBT, PlacementClient, explain, no_member};
 use crate::holes;
+use crate::link::Link;
 use crate::numbers_core::{Answered, Block, Core, Next, NumberError};
 
 /// Receives the result of a request. Runs on the thread that got the answer, so it must not block.
@@ -85,6 +87,10 @@ struct State {
     core: Core<Done>,
     driver: Driver,
     stopped: bool,
+    /// How many requests a sequencer has answered.
+    answers: u64,
+    /// The leader that the local member has named last.
+    hint: String,
 }
 
 /// Who sends requests, takes their answers and runs the callbacks.
@@ -115,7 +121,7 @@ impl Numbers {
     ) -> Arc<Self> {
         let core = Core::new(config.client_id, config.cluster_id, config.patience);
         let numbers = Arc::new(Self {
-            state: Mutex::new(State { core, driver: Driver::Nobody, stopped: false }),
+            state: Mutex::new(State { core, driver: Driver::Nobody, stopped: false, answers: 0, hint: String::new() }),
             local_leads: AtomicBool::new(local.is_some()),
             local,
             heard_epoch: AtomicU64::new(0),
@@ -179,6 +185,12 @@ impl Numbers {
         self.compacted.load(Ordering::Acquire)
     }
 
+    /// How many requests a sequencer has answered, and whether one is waiting now.
+    pub fn progress(&self) -> (u64, bool) {
+        let state = self.state.lock();
+        (state.answers, state.driver != Driver::Nobody)
+    }
+
     /// Stops the client. Waiting callers get an error.
     pub fn stop(&self) {
         self.stop.send_replace(true);
@@ -219,7 +231,9 @@ impl Numbers {
         let answer = self.local.as_ref()?.number(request);
         let leads = match &answer.refusal {
             Some(Refusal::NotLeader(leader)) => {
-                if !leader.is_empty() {
+                // A member that is cut off, or whose disk hangs, keeps naming an old leader. That must not undo what others have said.
+                let before = std::mem::replace(&mut self.state.lock().hint, leader.clone());
+                if !leader.is_empty() && before != *leader {
                     self.placement.learn_leader(leader);
                 }
                 if answer.withheld {
@@ -238,6 +252,7 @@ impl Numbers {
         self.counting_holes(|state| {
             let answered = state.core.answer(answer);
             if matches!(answered, Answered::Dealt(_)) {
+                state.answers += 1;
                 let (epoch, revision) = state.core.heard();
                 self.heard_epoch.store(epoch, Ordering::Release);
                 self.heard_revision.store(revision, Ordering::Release);
@@ -383,6 +398,8 @@ impl Numbers {
         stream: &mut Option<Stream>,
         asked: &mut bool,
     ) -> Result<NumberAnswer, String> {
+        let detours = self.placement.detours();
+        stream.take_if(|open| open.via != detours.via(&open.member));
         if stream.is_none()
             && let Some(answer) = self.ask_local(request)
         {
@@ -392,9 +409,10 @@ impl Numbers {
             Some(open) => (open.member.clone(), None),
             None => self.placement.channel().map(|(member, channel)| (member, Some(channel)))?,
         };
+        let via = detours.via(&member);
         let exchange = async {
             if let Some(channel) = channel {
-                *stream = Some(Stream::open(&member, channel, &self.placement).await?);
+                *stream = Some(Stream::open(&member, via.clone(), channel, &self.placement).await?);
             }
             let Some(open) = stream else { return Err(format!("no stream to {member}")) };
             *asked = true;
@@ -409,12 +427,15 @@ impl Numbers {
                 answer = timeout(self.config.answer_timeout - doubt, exchange) => {
                     answer.unwrap_or_else(|_| Err(format!("{member} does not answer")))
                 }
-                leader = self.placement.successor(&member) => {
-                    Err(format!("{member} does not answer, and {leader} leads now"))
+                way = self.placement.other_way(&member, via.as_deref()) => {
+                    Err(format!("{member} does not answer, and {way}"))
                 }
             },
         };
-        answer.inspect_err(|_| self.placement.failed(&member))
+        answer.inspect_err(|_| {
+            detours.doubt(&member);
+            self.placement.failed(&member);
+        })
     }
 }
 
@@ -438,6 +459,8 @@ impl Drop for Baton<'_> {
 /// One open `Number` call.
 struct Stream {
     member: String,
+    /// The member that passes it on, if any.
+    via: Option<String>,
     requests: mpsc::Sender<NumberRequest>,
     answers: Streaming<NumberAnswer>,
 }
@@ -445,7 +468,8 @@ struct Stream {
 impl Stream {
     async fn open(
         member: &str,
-        channel: tonic::transport::Channel,
+        via: Option<String>,
+        channel: Link,
         placement: &PlacementClient,
     ) -> Result<Self, String> {
         let (requests, outgoing) = mpsc::channel(1);
@@ -455,7 +479,7 @@ impl Stream {
             _ => format!("{member}: {}", explain(&status)),
         })?;
         let answers = answers.into_inner();
-        Ok(Stream { member: member.to_owned(), requests, answers })
+        Ok(Stream { member: member.to_owned(), via, requests, answers })
     }
 
     async fn exchange(&mut self, request: &NumberRequest) -> Result<NumberAnswer, String> {

@@ -16,7 +16,7 @@ enum Check {
     DataCorruption,
     /// A key can be read from some replica.
     SerializableRead,
-    /// A key can be read linearizably.
+    /// A key can be read linearizably, and the stores of this process can finish requests.
     LinearizableRead,
     /// The member in this process has a vote, and its stores have their data; or it has neither.
     NonLearner,
@@ -54,7 +54,10 @@ impl Check {
                 damaged => Err(format!("{damaged} regions are damaged in this process's store; see its log")),
             },
             Self::SerializableRead => read(shared, true).await.map_err(message),
-            Self::LinearizableRead => read(shared, false).await.map_err(message),
+            Self::LinearizableRead => {
+                read(shared, false).await.map_err(message)?;
+                shared.config.database.as_ref().and_then(|look| look().unfit).map_or(Ok(()), |why| Err(why.to_owned()))
+            }
             Self::NonLearner => ready::takes_part(shared).await,
         }
     }

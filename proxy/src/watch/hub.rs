@@ -296,7 +296,7 @@ impl Hub {
         let Some(hub) = self.this.upgrade() else { return };
         let way = match self.regions.local(store).filter(|service| service.can_be_followed()) {
             Some(service) => Way::Here(service),
-            None => Way::There(self.regions.address(store)),
+            None => Way::There(self.regions.address(store), self.regions.detours()),
         };
         let mut stopped = self.stop.subscribe();
         let cluster_id = self.cluster_id;

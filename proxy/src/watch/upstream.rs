@@ -8,6 +8,7 @@
 //!    connection has lasted for a while.
 //! 4. A store is silent if it has sent nothing for `SILENT` although it owes a response: a frozen process keeps its connections. Stores of
 //!    older versions do not answer everything, so for them only HTTP/2 pings detect that.
+//! 5. The connection also ends when a [detour](Detours) to the store begins or ends.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last
 //! order was sent, and a few nudges, which [`super::merge::stream`] limits.
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use braid_placement_client::Detours;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;
@@ -50,7 +52,7 @@ pub enum Way {
     /// It is in this process.
     Here(Arc<dyn RegionService>),
     /// It listens at this address; `None` if the address is unknown.
-    There(Option<String>),
+    There(Option<String>, Arc<Detours>),
 }
 
 /// Receives what a store sends.
@@ -76,9 +78,12 @@ pub async fn run(
 ) {
     // Whether an order was sent since the store's last message.
     let owes = Arc::new(AtomicBool::new(false));
-    let opened = match way {
-        Way::Here(service) => here(&*service, orders),
-        Way::There(address) => there(cluster_id, store, address, orders, Arc::clone(&owes)).await,
+    let opened = match &way {
+        Way::Here(service) => here(&**service, orders),
+        Way::There(Some(address), detours) => {
+            there(cluster_id, store, address, detours, orders, Arc::clone(&owes)).await
+        }
+        Way::There(None, _) => Err(Down::Unknown),
     };
     let (end, stood) = match opened {
         Ok(feeds) => {
@@ -92,6 +97,9 @@ pub async fn run(
         End::Silent => ("it owes a response and is silent".to_owned(), REST),
     };
     tracing::info!(%store, why, "no watch stream to a store");
+    if let Way::There(Some(address), detours) = &way {
+        detours.doubt(address);
+    }
     listener.lost(store);
     tokio::time::sleep(pause(stood).max(rest)).await;
     listener.rested(store);
@@ -114,12 +122,13 @@ fn here(service: &dyn RegionService, mut orders: mpsc::UnboundedReceiver<WatchOr
 async fn there(
     cluster_id: ClusterId,
     store: StoreId,
-    address: Option<String>,
+    address: &str,
+    detours: &Arc<Detours>,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
     owes: Arc<AtomicBool>,
 ) -> Result<Feeds, Down> {
-    let address = address.ok_or(Down::Unknown)?;
-    let channel = connection::connect(&address).await?;
+    let via = detours.via(address);
+    let channel = connection::link(address, via.as_deref()).await?;
     let mut client = RegionWatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut greeted = false;
     let orders = stream::poll_fn(move |context| {
@@ -135,7 +144,9 @@ async fn there(
             })
         })
     });
-    Ok(connection::opened(client.follow(orders)).await?.boxed())
+    let (address, detours) = (address.to_owned(), Arc::clone(detours));
+    let rerouted = async move { detours.changed(&address, via.as_deref()).await };
+    Ok(connection::opened(client.follow(orders)).await?.take_until(rerouted).boxed())
 }
 
 /// Passes on the store's messages until the connection ends or goes silent. Returns the reason.

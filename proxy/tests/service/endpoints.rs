@@ -136,7 +136,7 @@ async fn status_speaks_of_this_endpoint_and_of_placements_leader() {
     let world = World::new(&[]);
     world.put("a", "v");
     let cluster = Cluster::start(world, &[1, 2, 3], Default::default(), |config| {
-        let database = Database { bytes: 40_960, capacity_bytes: 2 << 30, damaged_regions: 0 };
+        let database = Database { bytes: 40_960, capacity_bytes: 2 << 30, ..Database::default() };
         config.database = Some(Arc::new(move || database));
     })
     .await;

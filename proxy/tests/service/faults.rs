@@ -104,7 +104,7 @@ async fn a_region_that_moved_away_is_found_through_placement() {
 }
 
 #[tokio::test]
-async fn busy_and_timed_out_are_asked_again_at_the_same_store() {
+async fn busy_and_timed_out_are_asked_again_at_the_same_store_unless_another_one_leads() {
     let (cluster, mut client) = warm().await;
     let busy = || Script::Refuse(Reason::Busy(Busy { what: "split".into(), retry_after_ms: 1 }));
     for _ in 0..3 {
@@ -112,7 +112,9 @@ async fn busy_and_timed_out_are_asked_again_at_the_same_store() {
     }
     cluster.world.script(1, Script::Refuse(Reason::TimedOut(TimedOut { what: "no number".into() })));
     client.put("k", "1").await.expect("served");
-    assert_eq!(cluster.world.take_calls(), ["s1 r1 put"; 5]);
+    let mut calls = cluster.world.take_calls();
+    calls.sort();
+    assert_eq!(calls, [&["s1 r1 put"; 5][..], &["s2 r1 frontier", "s3 r1 frontier"]].concat());
 }
 
 #[tokio::test]
@@ -219,7 +221,9 @@ async fn silence_ends_at_the_deadline() {
     fails_as(txn, error::TIMEOUT);
     let mut calls = cluster.world.take_calls();
     calls.sort();
-    assert_eq!(calls, ["s1 r1 put", "s1 r1 read", "s1 r1 txn"]);
+    // The other replicas are asked again and again whether they lead.
+    calls.dedup_by(|call, before| call == before && call.ends_with("frontier"));
+    assert_eq!(calls, ["s1 r1 put", "s1 r1 read", "s1 r1 txn", "s2 r1 frontier", "s3 r1 frontier"]);
 }
 
 #[tokio::test]
@@ -295,7 +299,6 @@ async fn a_page_waits_no_longer_for_a_leader_than_any_request() {
 
 #[tokio::test]
 async fn without_a_timeout_of_the_client_the_proxys_own_ends_a_request() {
-    clock::ignore_stalls();
     let cluster = Cluster::impatient(Duration::from_millis(300)).await;
     let mut client = cluster.client().await;
     cluster.world.script(1, Script::Hang);

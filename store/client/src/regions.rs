@@ -17,7 +17,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_placement_client::PlacementClient;
+use braid_placement_client::{Detours, PlacementClient};
 use braid_proto::elections::reach;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
@@ -42,6 +42,7 @@ use crate::route::Route;
 use crate::router::{NoRoute, Router};
 use crate::stores::{Answering, Stores};
 
+mod overdue;
 mod silent;
 use silent::{InHand, Question};
 
@@ -109,7 +110,7 @@ struct Attempts<'a> {
 impl RegionClient {
     /// The regions of `cluster_id`, found through `placement`.
     pub fn connect(cluster_id: ClusterId, placement: Arc<PlacementClient>) -> Arc<Self> {
-        let stores = Arc::new(Stores::new(cluster_id));
+        let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours())));
         let router = Router::new(placement, Arc::clone(&stores));
         Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled: Semaphore::new(STALLED_MAX) })
     }
@@ -157,6 +158,9 @@ impl RegionClient {
             tracing::trace!(region = %route.region, %store, attempt = attempts.count, ?refusal, "refused");
             if !matches!(refusal.reason, Some(refusal::Reason::Unknown(_) | refusal::Reason::TimedOut(_))) {
                 patience = patience.after_reading(begun.elapsed());
+            }
+            if matches!(refusal.reason, Some(refusal::Reason::TimedOut(_))) {
+                self.doubt_leader(ask.anchor, store);
             }
             match retry::decide(kind, refusal, attempts.count) {
                 Step::TooLarge => return Err(NoAnswer::TooLarge),
@@ -293,11 +297,18 @@ impl RegionClient {
         self.stores.address(store)
     }
 
-    /// The store that most likely leads a region: the one that is believed to, or else the replica whose turn it is.
+    /// The ways around broken links.
+    pub fn detours(&self) -> Arc<Detours> {
+        Arc::clone(&self.stores.detours)
+    }
+
+    /// The store that most likely leads a region: the one that is believed to, or else the replica whose turn it is. Stores that requests
+    /// have found silent are passed over, unless all are.
     pub fn likely_leader(&self, route: &Route, attempt: u32) -> StoreId {
-        let turn = usize::try_from(attempt).unwrap_or(usize::MAX);
-        let attempts = Attempts { turns: turn, ..Attempts::default() };
-        route.leader().unwrap_or_else(|| next_peer(&route.peers, &attempts, false))
+        let of_turn = |turns| next_peer(&route.peers, &Attempts { turns, ..Attempts::default() }, false);
+        let turn = attempt as usize;
+        let mut stores = route.leader().into_iter().chain((turn..).take(route.peers.len()).map(of_turn));
+        stores.find(|store| !self.stores.is_silent(*store)).unwrap_or_else(|| of_turn(turn))
     }
 
     /// Updates the route of `key` after `store` has refused an order for this region on another stream. `refusal` is `None` if the store

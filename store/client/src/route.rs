@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId};
@@ -39,6 +39,8 @@ pub struct Route {
     pub peers: Vec<Peer>,
     /// How long it has not answered anyone in this process.
     pub trouble: Trouble,
+    /// Whether its replicas are being asked if one of them has replaced the leader.
+    pub(crate) is_checked: AtomicBool,
     /// Store id of the leader; 0: unknown.
     leader: AtomicU64,
     /// Stores that did not lead or could not be reached, and when that was.
@@ -55,6 +57,7 @@ impl Route {
             range: KeyRange { start: region.start, end: region.end },
             peers: region.peers,
             trouble: Trouble::default(),
+            is_checked: AtomicBool::new(false),
             leader: AtomicU64::new(leader.0),
             denials: Mutex::default(),
             changed: Notify::new(),

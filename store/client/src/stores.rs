@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_placement_client::Detours;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{NotLeader, Refusal, RegionRequest, RegionResponse, Store, Unknown, refusal, region_response};
 use braid_proto::service::{BoxFuture, RegionService};
@@ -23,6 +24,8 @@ use remote::Remote;
 /// Every store that this process can reach.
 pub struct Stores {
     cluster_id: ClusterId,
+    /// The ways around broken links.
+    pub detours: Arc<Detours>,
     local: RwLock<HashMap<StoreId, Arc<dyn RegionService>>>,
     remote: RwLock<HashMap<StoreId, Arc<Remote>>>,
     /// The addresses of the stores in this process, as reported by placement.
@@ -31,8 +34,14 @@ pub struct Stores {
 
 impl Stores {
     /// Starts without stores. Those of this process are added, the others are learned from placement.
-    pub fn new(cluster_id: ClusterId) -> Self {
-        Self { cluster_id, local: RwLock::default(), remote: RwLock::default(), local_addresses: RwLock::default() }
+    pub fn new(cluster_id: ClusterId, detours: Arc<Detours>) -> Self {
+        Self {
+            cluster_id,
+            detours,
+            local: RwLock::default(),
+            remote: RwLock::default(),
+            local_addresses: RwLock::default(),
+        }
     }
 
     /// From now on, `store` is called directly, because it runs in this process.
@@ -70,6 +79,11 @@ impl Stores {
         remotes.iter().filter(|(_, remote)| silent(remote)).map(|(id, _)| *id).collect()
     }
 
+    /// Whether requests have found that `store` is silent or cannot be reached.
+    pub fn is_silent(&self, store: StoreId) -> bool {
+        self.remote.read().get(&store).is_some_and(|remote| remote.is_silent())
+    }
+
     /// Sends a request to `store`. `None`: its address is unknown.
     pub fn call(&self, store: StoreId, request: RegionRequest) -> Option<Answering> {
         if let Some(local) = self.local(store) {
@@ -102,7 +116,8 @@ impl Stores {
         for store in news {
             if is_news(&remotes, store) {
                 let id = StoreId(store.id);
-                let remote = Arc::new(Remote::new(self.cluster_id, id, store.peer_addr.clone()));
+                let remote =
+                    Arc::new(Remote::new(self.cluster_id, id, store.peer_addr.clone(), Arc::clone(&self.detours)));
                 tracing::debug!(store = %id, address = store.peer_addr, "learned where a store is");
                 remotes.insert(id, remote);
             }
@@ -124,6 +139,8 @@ pub enum Word {
     Answer(RegionResponse),
     /// The store has fallen silent before it has answered. It may still process the request, and then the answer arrives here.
     Silence(Answering),
+    /// The time is up. The answer may still arrive here.
+    Overdue(Answering),
 }
 
 impl Answering {
@@ -131,7 +148,8 @@ impl Answering {
     /// the client waits.
     pub async fn by(mut self, deadline: Instant) -> Option<RegionResponse> {
         loop {
-            match self.word(deadline).await? {
+            match self.word(deadline).await {
+                Word::Overdue(_) => return None,
                 Word::Answer(answer) => return Some(answer),
                 Word::Silence(rest) => self = rest,
             }
@@ -139,16 +157,17 @@ impl Answering {
     }
 
     /// The same, but also returns when the store falls silent, so that the caller can ask another one.
-    pub async fn word(self, deadline: Instant) -> Option<Word> {
-        let answer = match self {
-            Self::Here(answer) => timeout_at(deadline, answer).await.ok()?,
-            Self::There(answer) => match timeout_at(deadline, answer).await.ok()? {
-                Ok(Answer::Whole(answer)) => answer,
-                Ok(Answer::Late(rest)) => return Some(Word::Silence(Self::There(rest))),
-                begun => Box::pin(remote::whole(begun)).await,
+    pub async fn word(mut self, deadline: Instant) -> Word {
+        let answer = match &mut self {
+            Self::Here(answer) => timeout_at(deadline, answer).await.ok(),
+            Self::There(answer) => match timeout_at(deadline, answer).await {
+                Ok(Ok(Answer::Whole(answer))) => Some(answer),
+                Ok(Ok(Answer::Late(rest))) => return Word::Silence(Self::There(rest)),
+                Ok(begun) => Some(Box::pin(remote::whole(begun)).await),
+                Err(_) => None,
             },
         };
-        Some(Word::Answer(answer))
+        answer.map_or(Word::Overdue(self), Word::Answer)
     }
 }
 

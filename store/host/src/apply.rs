@@ -198,6 +198,7 @@ impl Host {
     }
 
     fn apply(&mut self, core: &Arc<Core>, committed: Committed) {
+        core.apply_moved.store(true, Ordering::Relaxed);
         let region = committed.region;
         let ended = |delegate: &Delegate| delegate.handle.0.gone.load(Ordering::Acquire);
         if self.buried.contains(&region) || self.live.get(&region).is_some_and(ended) {

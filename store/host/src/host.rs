@@ -30,6 +30,7 @@ use crate::bell::{self, Bell, Ringing};
 use crate::config::{HostConfig, Timing};
 use crate::dice::Dice;
 use crate::error::{AbortOnPanic, OpenError};
+use crate::fitness::Vitals;
 use crate::garbage::{Garbage, Truncated};
 use crate::gc::Keep;
 use crate::handle::{PeerHandle, Post};
@@ -83,6 +84,8 @@ pub(crate) struct Core {
     pub snapshot_pace: Arc<Pace>,
     /// Bytes of committed entries on their way to the apply thread.
     pub apply_bytes: AtomicUsize,
+    /// Set whenever the apply thread takes up entries, and cleared by ticks.
+    pub apply_moved: AtomicBool,
     /// Disk space for data that other hosts replicate to this one.
     pub room: Arc<Room>,
     /// Before this time, peers from an earlier start neither vote nor campaign.
@@ -248,6 +251,7 @@ impl Host {
             snapshots_running: Arc::default(),
             snapshot_pace: Arc::clone(&snapshot_pace),
             apply_bytes: AtomicUsize::new(0),
+            apply_moved: AtomicBool::new(false),
             room: Arc::default(),
             still_until: Now::monotonic().plus(timing.quiet()),
             neighbours: ArcSwap::default(),
@@ -294,6 +298,17 @@ impl Host {
             }
             None => {}
         }
+    }
+
+    /// Whether this host can do the work of a leader.
+    pub fn vitals(&self) -> &Vitals {
+        self.core.env.support.vitals()
+    }
+
+    /// See [`SupportTable::fitness_of`].
+    #[cfg(test)]
+    pub fn fitness_of(&self, other: u64) -> Option<braid_proto::pb::Fitness> {
+        self.core.env.support.fitness_of(other, Now::monotonic())
     }
 
     /// How quickly this host has done its own work recently.

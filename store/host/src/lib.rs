@@ -37,6 +37,7 @@ mod data_loss;
 mod destroy;
 mod dice;
 mod error;
+pub mod fitness;
 mod force;
 mod garbage;
 mod gc;

@@ -72,6 +72,7 @@ mod tell;
 mod tests;
 mod transfer;
 mod truncate;
+mod unfit;
 
 use clock::Clock;
 use election::Election;

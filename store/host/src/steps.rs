@@ -39,6 +39,7 @@ impl Steps {
         let mut rest = Duration::MAX;
         for part in 0..4 {
             rest = rest.min(match (first + part) % 4 {
+                0 if world::log_hangs() => world::STUCK,
                 0 => self.work(),
                 1 => self.apply(1 + world::draw() % APPLIED_MAX),
                 2 => self.help(),

@@ -42,10 +42,11 @@ pub use braid_proto::clocks::Now;
 #[cfg(not(test))]
 use braid_proto::clocks::cycles;
 use braid_proto::clocks::{Moment, cycles::Rate};
-use braid_proto::pb::Domain;
+use braid_proto::pb::{Domain, Fitness};
 use braid_proto::{elections, pb};
 use parking_lot::{Mutex, RwLock};
 
+use crate::fitness::Vitals;
 use crate::seqlock::SeqLock;
 use crate::{config, meters};
 
@@ -171,6 +172,7 @@ pub struct SupportTable {
     hosts: RwLock<BTreeMap<u64, Arc<Host>>>,
     rate: Mutex<Rate>,
     tempo: Tempo,
+    vitals: Vitals,
     /// Kind of these hosts; `None`: their response times are not among the metrics.
     domain: Option<Domain>,
 }
@@ -184,7 +186,7 @@ impl SupportTable {
         assert!(config.margin < config.period, "margin {:?} >= period {:?}", config.margin, config.period);
         assert!(!config.interval.is_zero(), "support interval is zero");
         let (hosts, rate, tempo) = (RwLock::default(), Mutex::default(), Tempo::default());
-        SupportTable { host_id, incarnation, config, hosts, rate, tempo, domain: None }
+        SupportTable { host_id, incarnation, config, hosts, rate, tempo, vitals: Vitals::default(), domain: None }
     }
 
     /// The same for hosts of `domain`, whose round trips are among the process's metrics.
@@ -195,6 +197,18 @@ impl SupportTable {
     /// How fast this host does its own work.
     pub fn tempo(&self) -> &Tempo {
         &self.tempo
+    }
+
+    /// Whether this host can do the work of a leader.
+    pub fn vitals(&self) -> &Vitals {
+        &self.vitals
+    }
+
+    /// What `host` has said last about its fitness. `None`: it has not been heard for a whole period.
+    pub fn fitness_of(&self, host: u64, now: Now) -> Option<Fitness> {
+        let host = self.known(host)?;
+        let pair = host.pair.lock();
+        (pair.incarnation != 0 && now.since(pair.heard) < self.config.period).then_some(pair.fitness)
     }
 
     /// The support held from `host`; the same cell for the life of the table.
@@ -252,7 +266,9 @@ impl SupportTable {
         let sent = Moment { at: now, cycles: cycles::now() };
         self.rate.lock().look(sent);
         let others = peers.filter(|&peer| peer != self.host_id);
-        others.filter_map(|peer| Some((peer, self.host(peer).pair.lock().request(&self.config, sent)?))).collect()
+        let fitness = self.vitals.fitness(now).into();
+        let request = |peer| self.host(peer).pair.lock().request(&self.config, sent);
+        others.filter_map(|peer| Some((peer, pb::Support { fitness, ..request(peer)? }))).collect()
     }
 
     /// Handles what a frame from `from` says about support, and returns the grant to send back, if it asked for one. `now` must be read
@@ -271,6 +287,9 @@ impl SupportTable {
             host.cell.publish(SupportPeriod { incarnation: from_incarnation, since: Now(0), until: Now(0) }, 0);
         }
         pair.heard = pair.heard.max(now);
+        if support.request_seq != 0 || support.grant_seq != 0 {
+            pair.fitness = support.fitness();
+        }
         if support.grant_seq != 0
             && support.grant_incarnation == self.incarnation
             && let Some(sent) = pair.answered(support.grant_seq)
@@ -301,6 +320,7 @@ impl SupportTable {
             // Always true of this host. A request that waits for the same frame is sent with these values.
             takes_loaded: true,
             patience_ms: self.config.patience.as_millis() as u64,
+            fitness: self.vitals.fitness(now).into(),
         })
     }
 
@@ -340,6 +360,8 @@ struct Pair {
     promised: Now,
     /// How much longer than promised the other host stays with this one; `None`: it has not said so yet.
     patience: Option<Duration>,
+    /// What it has said last about itself.
+    fitness: Fitness,
     /// When it was last heard.
     heard: Now,
     /// Another incarnation that sends frames, and since when.

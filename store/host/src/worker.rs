@@ -40,6 +40,7 @@ mod deaths;
 mod outbox;
 mod patience;
 mod rounds;
+mod unfit;
 
 use births::EarlyVotes;
 use patience::Patience;

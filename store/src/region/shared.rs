@@ -1,7 +1,7 @@
 //! What the region peers of a store share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use braid_placement_client::Numbers;
 use braid_proto::id::RegionId;
@@ -41,6 +41,8 @@ pub struct Shared {
     pub ended: Ended,
     /// Slows puts down when compaction is behind.
     pub flow: Arc<Flow>,
+    /// Whether a raft worker hangs, so that what peers know about their leaders may be old.
+    pub log_hangs: AtomicBool,
     /// What the modules behind [`Errands`] share.
     pub errands: <RegionPeer as Errands>::PerStore,
 }

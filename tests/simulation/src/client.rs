@@ -11,22 +11,24 @@ use braid_proto::etcd::etcdserverpb::WatchRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use braid_proto::key::KeyRange;
 use braid_proto::world;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
 
 use crate::Setup;
 use crate::computers::{self, Outcome};
 use crate::net::Address;
 use crate::planted::Bug;
 use crate::scene::Scene;
-use crate::server::{CLIENT_PORT, name};
+use crate::server::name;
 use crate::setup::MINUTE;
 
 mod administrator;
 mod auditor;
+mod bulk;
+mod channel;
 mod compactor;
 mod lease_holder;
 mod lister;
@@ -36,6 +38,8 @@ mod racer;
 mod rights;
 mod watch_probe;
 mod witness;
+
+pub(super) use channel::{Channel, connect_to};
 
 /// How long a client waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -69,6 +73,8 @@ pub struct Book {
     pub locks_are_scarce: bool,
     /// Whether work is done in tiny steps, each of which may be late. A watch may need minutes to catch up then.
     pub crawls: bool,
+    /// The keys of the last large delete or revocation, and until when it ran. Requests for them wait for it.
+    pub bulk_work: Rc<RefCell<Option<(KeyRange, Duration)>>>,
     /// The real state of the cluster.
     pub scene: Rc<Scene>,
     /// Wrong reports, and requests that waited without a reason.
@@ -162,7 +168,7 @@ impl Book {
         if took_the_present && answer == Answer::refused(&Status::from(error::COMPACTED)) {
             self.violated("untrue words", "a request that names no revision is told that it is compacted".to_owned());
         }
-        self.judge_patience(&request, steady, &answer);
+        self.judge_patience(channel.server, &request, steady, &answer);
         if answer.revision().is_none() {
             sleep(PAUSE).await;
             *channel = self.connect(random);
@@ -206,11 +212,6 @@ impl Book {
         *self.beside.borrow_mut() -= 1;
         Ok(())
     }
-}
-
-pub(super) fn connect_to(server: &str) -> Channel {
-    let endpoint = Endpoint::from_shared(format!("http://{server}:{CLIENT_PORT}")).expect("an address");
-    world::connect_lazily(endpoint.connect_timeout(Duration::from_secs(1)))
 }
 
 pub(super) async fn call(channel: Channel, request: Request) -> Answer {

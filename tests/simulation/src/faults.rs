@@ -11,10 +11,14 @@ use crate::ambush::Ambush;
 use crate::client::Book;
 use crate::computers::Computers;
 use crate::crash::{self, CUES, Last};
-use crate::machine;
+use crate::machine::{self, Stuck};
 use crate::net::{self, Address, Way};
 use crate::server::{Folder, Machine, PLACEMENT_PORT, STORE_PORT, name};
 use crate::setup::Setup;
+
+mod handicap;
+
+pub use handicap::Handicap;
 
 /// A fault that lasts for a while.
 enum Trouble {
@@ -153,6 +157,7 @@ pub struct Faults {
     /// The server that most of them hit.
     favourite: Option<Address>,
     outage: Option<Outage>,
+    handicap: Option<Handicap>,
     /// When the last server is back from an outage.
     outage_ends: Duration,
     /// The number of faults so far.
@@ -198,6 +203,7 @@ impl Faults {
             kinds,
             favourite: setup.favourite,
             outage: setup.outage,
+            handicap: setup.handicap,
             outage_ends: Duration::ZERO,
             dealt: 0,
         }
@@ -268,6 +274,9 @@ impl Faults {
         if let Some(outage) = self.outage.take_if(|outage| began + outage.from <= now) {
             self.deal_outage(&mut on, outage);
         }
+        if let Some(handicap) = self.handicap.take_if(|_| began + Handicap::FROM <= now) {
+            self.deal_handicap(&mut on, handicap);
+        }
         for (_, trouble) in &self.troubles {
             if let Trouble::Flaps(one, other) = trouble
                 && self.random.below(FLAPS) == 0
@@ -323,7 +332,7 @@ impl Faults {
             return None;
         }
         if kind == Kind::Stuck {
-            return Some(on.stick(server));
+            return Some(on.stick(server, Stuck::Rows));
         }
         let random = &mut self.random;
         // A crashed process loses no writes; a machine without power may lose those that were not synced.
@@ -368,6 +377,7 @@ impl Faults {
         let ways: Vec<Way> = match kind {
             Kind::Reset => {
                 on.disturb(server, other);
+                on.book.scene.slows_down(true);
                 return self.add(until, Trouble::Flaps(server, other));
             }
             Kind::Slow => {
@@ -419,9 +429,9 @@ impl Faults {
         }
     }
 
-    /// Whether an outage is planned or in progress.
+    /// Whether an outage or a handicap is planned or in progress.
     pub fn has_outage(&self, now: Duration) -> bool {
-        self.outage.is_some() || now < self.outage_ends
+        self.outage.is_some() || self.handicap.is_some() || now < self.outage_ends
     }
 }
 
@@ -434,6 +444,7 @@ impl Struck<'_, '_> {
 
     fn slow_down(&mut self, from: Address, to: Address, by: u64) -> Trouble {
         self.disturb(from, to);
+        self.book.scene.slows_down(true);
         net::slow_down(from, to, by);
         Trouble::Slow(from, to)
     }
@@ -455,10 +466,10 @@ impl Struck<'_, '_> {
         Trouble::Frozen(server)
     }
 
-    fn stick(&mut self, server: Address) -> Trouble {
+    fn stick(&mut self, server: Address, stuck: Stuck) -> Trouble {
         self.disturb(server, server);
         self.book.scene.troubles(server);
-        machine::gets_stuck(server, true);
+        machine::gets_stuck(server, Some(stuck));
         Trouble::Stuck(server)
     }
 
@@ -544,12 +555,16 @@ impl Struck<'_, '_> {
             }
             Trouble::Slow(from, to) => {
                 self.book.scene.falls_silent(false, self.computers.elapsed());
+                self.book.scene.slows_down(false);
                 net::slow_down(from, to, 0);
             }
-            Trouble::Flaps(..) => self.book.scene.falls_silent(false, self.computers.elapsed()),
+            Trouble::Flaps(..) => {
+                self.book.scene.falls_silent(false, self.computers.elapsed());
+                self.book.scene.slows_down(false);
+            }
             Trouble::Stuck(server) => {
                 self.book.scene.falls_silent(false, self.computers.elapsed());
-                machine::gets_stuck(server, false);
+                machine::gets_stuck(server, None);
             }
             Trouble::Frozen(server) => {
                 let now = self.computers.elapsed();

@@ -1,7 +1,7 @@
 //! Implements [`braid_proto::world`] for simulated machines: their clock, randomness and connections.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::panic::Location;
@@ -46,11 +46,20 @@ struct Machines {
     broken: Option<&'static str>,
 }
 
+/// What a disk does not write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stuck {
+    /// Rows. The raft log goes on.
+    Rows,
+    /// Anything.
+    All,
+}
+
 thread_local! {
     /// How many microseconds the clock of a computer counts in a second, if that is not a million.
     static RATES: RefCell<BTreeMap<Address, u64>> = RefCell::default();
     /// Computers whose disk takes no rows at the moment.
-    static STUCK: RefCell<BTreeSet<Address>> = RefCell::default();
+    static STUCK: RefCell<BTreeMap<Address, Stuck>> = RefCell::default();
 }
 
 /// How many microseconds the clock of a machine counts in a second, if clocks drift.
@@ -64,13 +73,22 @@ pub fn has_clock(computer: Address, rate: u64) {
 }
 
 /// Makes the disk of this computer stop taking rows, or take them again.
-pub fn gets_stuck(computer: Address, stuck: bool) {
-    STUCK.with_borrow_mut(|all| if stuck { all.insert(computer) } else { all.remove(&computer) });
+pub fn gets_stuck(computer: Address, stuck: Option<Stuck>) {
+    STUCK.with_borrow_mut(|all| match stuck {
+        Some(stuck) => all.insert(computer, stuck),
+        None => all.remove(&computer),
+    });
+}
+
+/// Whether the disk of this computer takes no rows.
+pub fn has_stuck_disk(computer: Address) -> bool {
+    STUCK.with_borrow(|all| all.contains_key(&computer))
 }
 
 /// Runs this thread in the simulation that `setup` describes, until the guard is dropped.
 pub fn enter(setup: &Setup) -> Guard {
-    let Setup { seed, threads, small, lists, minute, broken, .. } = *setup;
+    let Setup { seed, threads, small, minute, broken, .. } = *setup;
+    let lists = setup.lists || setup.bulk;
     let dice = RefCell::new(SmallRng::seed_from_u64(seed));
     RATES.take();
     STUCK.take();
@@ -139,7 +157,11 @@ impl Simulated for Machines {
     }
 
     fn is_stuck(&self) -> bool {
-        computers::current().is_some_and(|computer| STUCK.with_borrow(|stuck| stuck.contains(&computer)))
+        computers::current().is_some_and(has_stuck_disk)
+    }
+
+    fn log_hangs(&self) -> bool {
+        computers::current().is_some_and(|computer| STUCK.with_borrow(|all| all.get(&computer) == Some(&Stuck::All)))
     }
 
     /// Each call site has its own limit, for the whole run. Half of them keep the usual one, unless a client has many keys.

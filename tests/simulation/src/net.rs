@@ -275,6 +275,11 @@ pub fn cut(way: Way) {
     NET.with_borrow_mut(|net| _ = net.cuts.entry(way).or_default());
 }
 
+/// Whether any traffic from one computer to another is cut.
+pub fn is_cut(from: Address, to: Address) -> bool {
+    NET.with_borrow(|net| net.cuts.keys().any(|way| (way.from, way.to) == (from, to)))
+}
+
 /// Slows this traffic down until the simulation ends.
 pub fn comes_late(late: Option<Late>) {
     NET.with_borrow_mut(|net| net.late = late);

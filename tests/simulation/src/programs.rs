@@ -21,9 +21,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 
-use crate::client::{Book, call, connect_to};
+use crate::client::{Book, Channel, call, connect_to};
 use crate::computers::{Computers, Outcome};
 use crate::server::{Folder, Machine, name};
 use crate::setup::MINUTE;
@@ -170,6 +169,7 @@ async fn ask(setup: Setup, found: Rc<RefCell<Result<Agreement, String>>>) -> Out
         favourite: None,
         applies_late: false,
         locks_are_scarce: false,
+        bulk_work: Rc::default(),
         crawls: false,
         scene: Rc::default(),
         untrue: Rc::default(),

@@ -2,9 +2,9 @@
 
 use crate::planted::Bug;
 use crate::situations::{
-    broken_connections, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hasty, inherited_leases,
-    late_leases, late_numbers, late_rows, late_shares, leases, long_reads, no_room, one_way, outage, overtaken,
-    power_cuts, restarts, stuck,
+    broken_connections, broken_link, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hanging_disk, hasty,
+    inherited_leases, late_leases, late_numbers, late_rows, late_shares, leases, long_reads, no_placement, no_room,
+    one_way, outage, overtaken, power_cuts, restarts, stuck,
 };
 use crate::{Setup, programs, run};
 
@@ -19,6 +19,7 @@ const WRONG: Symptoms =
     &["wrong answer", "wrong list", "stale read", "lost write", "repeated write", "split transaction", "snapshot:"];
 const HOLES: Symptoms = &["uncounted holes"];
 const WAITS: Symptoms = &["clients still wait"];
+const KEPT_WAITING: Symptoms = &["kept waiting"];
 const TWO_LEADERS: Symptoms = &["two leases"];
 /// A replica finds that a write was evaluated on other data than it has.
 const SUPERSEDES: Symptoms = &["supersedes"];
@@ -65,7 +66,7 @@ const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Sympt
 }
 
 /// All rules, each with its symptoms, and the first seed that has noticed its breach.
-pub const RULES: [Rule; 56] = [
+pub const RULES: [Rule; 59] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", Bug::NumbersAhead, &["real time"]).since(5),
     rare("R3", restarts, HOLES),
@@ -122,6 +123,9 @@ pub const RULES: [Rule; 56] = [
     line("C2", &["compaction:", UNLIKE_ETCD]),
     line("C3", &[UNLIKE_ETCD]),
     rare("A1", changing_rights, &["rights:"]).since(5),
+    rare("V1", no_placement, KEPT_WAITING),
+    rare("V2", hanging_disk, KEPT_WAITING),
+    rare("V3", broken_link, KEPT_WAITING),
 ];
 
 impl Rule {

@@ -23,7 +23,7 @@ use crate::client::Book;
 use crate::computers::{Computers, Outcome};
 use crate::counters::Counters;
 use crate::destructions::Destructions;
-use crate::faults::{Faults, Struck};
+use crate::faults::{Faults, Handicap, Struck};
 use crate::leases::Leases;
 use crate::scene::Scene;
 use crate::server::{Folder, Machine, name};
@@ -133,7 +133,9 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     book.scene.set(machines.clone());
     Faults::before_first_start(&setup, &machines);
     let (mut faults, mut leases, mut destructions) = (Faults::new(&setup), Leases::default(), Destructions::default());
-    let troubles = TROUBLES + setup.outage.map_or(Duration::ZERO, |outage| outage.length);
+    let troubles = TROUBLES
+        + setup.outage.map_or(Duration::ZERO, |outage| outage.length)
+        + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH);
     let look = |computers: &Computers<'_>| {
         leases.look(computers, &machines);
         destructions.look(&book.scene);
@@ -211,7 +213,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     let keys = Keys::new(&prefixes, 3).expect("prefixes that differ");
     let mut record = Recorder::new(1);
     record.accounts(keys.accounts());
-    let beside = [setup.leases, setup.compactions.is_some(), setup.lists, setup.races, setup.relays]
+    let beside = [setup.leases, setup.compactions.is_some(), setup.lists, setup.races, setup.relays, setup.bulk]
         .map(u32::from)
         .iter()
         .sum::<u32>();
@@ -229,6 +231,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         favourite: setup.favourite,
         applies_late,
         locks_are_scarce: setup.small,
+        bulk_work: Rc::default(),
         crawls: applies_late && setup.small,
         scene: Rc::new(Scene::new(setup.late.map(|late| late.to).or(setup.slow_disks.first().map(|(slow, _)| *slow)))),
         untrue: Rc::default(),
@@ -261,6 +264,9 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     }
     if setup.lists {
         clients.push(Box::pin(book.clone().list(seed)));
+    }
+    if setup.bulk {
+        clients.push(Box::pin(book.clone().delete_in_bulk(seed)));
     }
     if setup.races {
         clients.push(Box::pin(book.clone().race(seed)));

@@ -11,7 +11,8 @@ use braid_proto::pb::{Region, StoredLock};
 use braid_store::engine::LOCKS;
 use prost::Message as _;
 
-use crate::net::Address;
+use crate::machine;
+use crate::net::{self, Address};
 use crate::server::Machine;
 use crate::truth::Truth;
 
@@ -28,8 +29,10 @@ pub struct Scene {
     /// Servers whose folder has ever changed. Their members need a leader to get their votes back, so they may have none while others are
     /// gone.
     refitted: RefCell<BTreeSet<Address>>,
-    /// The number of cut links and frozen servers. Requests to them hang.
+    /// The number of disturbed links, stuck disks and frozen servers. Requests to them hang.
     silent: Cell<i64>,
+    /// How many of these are only slow, or keep breaking. No server can tell that it should avoid them.
+    slow: Cell<i64>,
     /// When a fault of a server or a link last began or ended.
     changed: Cell<Duration>,
     /// Whether a process was killed, and its work in progress lost.
@@ -47,7 +50,8 @@ pub struct Steady(Duration);
 impl Scene {
     /// A cluster in which the server `behind` always gets messages late, so requests that need it wait.
     pub fn new(behind: Option<Address>) -> Self {
-        Self { behind: Cell::new(behind), silent: Cell::new(behind.is_some().into()), ..Self::default() }
+        let slow = Cell::new(behind.is_some().into());
+        Self { behind: Cell::new(behind), silent: slow.clone(), slow, ..Self::default() }
     }
 
     /// Sets the servers.
@@ -76,6 +80,11 @@ impl Scene {
     pub fn falls_silent(&self, silent: bool, now: Duration) {
         self.silent.set(self.silent.get() + if silent { 1 } else { -1 });
         self.changed.set(now);
+    }
+
+    /// Notes that a disturbed link is only slow, or keeps breaking; false: that is over.
+    pub fn slows_down(&self, slow: bool) {
+        self.slow.set(self.slow.get() + if slow { 1 } else { -1 });
     }
 
     /// Whether all servers answer in time, and have done so since shortly before `now`.
@@ -121,31 +130,46 @@ impl Scene {
         self.ended.get()
     }
 
-    /// Whether nothing has changed for a long time, and all running servers answer.
+    /// Whether nothing has changed for a long time, and nothing is slow. Links may be cut, disks stuck, and servers frozen.
     pub fn steady(&self, now: Duration) -> Option<Steady> {
-        let steady = self.silent.get() == 0 && self.changed.get() + SETTLED <= now;
+        let steady = self.slow.get() == 0 && self.changed.get() + SETTLED <= now;
         steady.then(|| Steady(self.changed.get()))
     }
 
-    /// Whether requests for `keys` have what they need: a majority of placement's group, of each of their regions, and of the primary of
-    /// each lock on them. The cluster must be steady.
-    pub fn serves(&self, keys: &[KeyRange]) -> bool {
-        let mut missing = self.lost_ranges();
+    /// Whether requests for `keys` at `server` have what they need: it is one of some working servers that all reach each other, and hold a
+    /// majority of placement's group, of each region of the keys, and of the primary of each lock on them. The cluster must be steady.
+    pub fn serves(&self, server: Address, keys: &[KeyRange]) -> bool {
+        let count = self.machines.borrow().len() as u64;
+        let works = |server: &Address| self.gone_since(*server).is_none() && !machine::has_stuck_disk(*server);
+        let is_whole = |team: &BTreeSet<Address>| {
+            team.iter().all(|one| works(one) && team.iter().all(|other| !net::is_cut(*one, *other)))
+        };
+        let teams =
+            (0..1_u64 << count).rev().map(|bits| (1..=count).filter(|number| bits >> (number - 1) & 1 == 1).collect());
+        teams.filter(is_whole).any(|team| team.contains(&server) && self.team_serves(&team, keys))
+    }
+
+    fn team_serves(&self, team: &BTreeSet<Address>, keys: &[KeyRange]) -> bool {
+        let mut missing = self.lost_ranges(team);
         let is_stuck = |lock: &StoredLock| missing.iter().any(|lost| lost.contains(&lock.primary));
         let locked: Vec<_> = self.locks().into_iter().filter(is_stuck).flat_map(|lock| lock.ranges).collect();
         missing.extend(locked.into_iter().map(|range| KeyRange { start: range.start, end: range.end }));
-        self.has_placement() && !missing.iter().any(|missing| keys.iter().any(|keys| keys.overlaps(missing)))
+        self.has_placement(team) && !missing.iter().any(|missing| keys.iter().any(|keys| keys.overlaps(missing)))
     }
 
     /// The same for all keys of the region that has the clients' `key`.
-    pub fn serves_region_of(&self, key: &str) -> bool {
+    pub fn serves_region_of(&self, server: Address, key: &str) -> bool {
         let (truth, key) = (self.truth(), user_key(key.as_bytes()));
-        self.serves(&truth.regions.values().map(Region::range).filter(|range| range.contains(&key)).collect::<Vec<_>>())
+        self.serves(
+            server,
+            &truth.regions.values().map(Region::range).filter(|range| range.contains(&key)).collect::<Vec<_>>(),
+        )
     }
 
-    fn has_placement(&self) -> bool {
+    fn has_placement(&self, team: &BTreeSet<Address>) -> bool {
         let members = self.machines.borrow().iter().filter(|machine| machine.has_member()).count();
-        let mut voteless: BTreeSet<Address> = self.gone.borrow().keys().copied().collect();
+        let all = 1..=self.machines.borrow().len() as u64;
+        let mut voteless: BTreeSet<Address> = all.filter(|server| !team.contains(server)).collect();
         if !voteless.is_empty() {
             voteless.extend(self.refitted.borrow().iter());
         }
@@ -154,25 +178,25 @@ impl Scene {
 
     /// The ranges of the regions without a majority. Running replicas may not know of the last change of peers. Then they need a majority
     /// of the previous ones.
-    fn lost_ranges(&self) -> Vec<KeyRange> {
+    fn lost_ranges(&self, team: &BTreeSet<Address>) -> Vec<KeyRange> {
         let servers = self.servers_by_store();
-        let is_gone = |store: u64| servers.get(&store).is_none_or(|server| self.gone_since(*server).is_some());
-        let known = Truth::from(self.of_running(MemoryDisk::replicas));
+        let is_gone = |store: u64| servers.get(&store).is_none_or(|server| !team.contains(server));
+        let known = Truth::from(self.of_stores(|server| team.contains(&server), MemoryDisk::replicas));
         let truth = self.truth();
         let unaware = known.without_quorum(is_gone).filter(|region| truth.regions.contains_key(&region.id));
         truth.without_quorum(is_gone).chain(unaware).map(Region::range).collect()
     }
 
-    /// What `read` finds on the disks of the running stores.
-    fn of_running<T>(&self, read: impl Fn(&MemoryDisk) -> Vec<T>) -> Vec<T> {
+    /// What `read` finds on the disks of the stores of some servers.
+    fn of_stores<T>(&self, counts: impl Fn(Address) -> bool, read: impl Fn(&MemoryDisk) -> Vec<T>) -> Vec<T> {
         let machines = self.machines.borrow();
-        let running = machines.iter().filter(|machine| self.gone_since(machine.number).is_none());
+        let running = machines.iter().filter(|machine| counts(machine.number));
         running.flat_map(|machine| read(&machine.folder.lock().disks[1])).collect()
     }
 
     /// The locks on the disks of the running servers.
     fn locks(&self) -> Vec<StoredLock> {
-        let rows = self.of_running(|disk| disk.rows(LOCKS)).into_iter();
+        let rows = self.of_stores(|server| self.gone_since(server).is_none(), |disk| disk.rows(LOCKS)).into_iter();
         rows.map(|(_, lock)| StoredLock::decode(&*lock).expect("the row of a lock")).collect()
     }
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use braid_judges::Random;
 
 use crate::ambush::Change;
-use crate::faults::{ALWAYS, Away, Kind, Outage};
+use crate::faults::{ALWAYS, Away, Handicap, Kind, Outage};
 use crate::net::{Address, Late};
 use crate::planted::Bug;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
-use crate::situations::long_outage;
+use crate::situations::{handicapped, long_outage, long_work};
 
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
@@ -62,6 +62,10 @@ pub struct Setup {
     pub crashes: bool,
     /// Most servers are down at once for a while.
     pub outage: Option<Outage>,
+    /// One server is alive but cannot do all its work, for a long time.
+    pub handicap: Option<Handicap>,
+    /// Whether a client deletes hundreds of keys at once, by their prefix or their lease.
+    pub bulk: bool,
     /// Longest time that work waits for another thread.
     pub threads: Duration,
     /// Whether limits that are in the thousands on real machines are small.
@@ -143,6 +147,8 @@ impl Setup {
             freezes: random.below(2) == 0,
             crashes: random.below(2) == 0,
             outage: None,
+            handicap: None,
+            bulk: false,
             threads: Duration::from_millis([0, 8, 400][random.below(3) as usize]),
             small: random.below(3) == 0,
             lists: false,
@@ -204,6 +210,10 @@ impl Setup {
         self.ambush = Change::ALL.get(random.below(8) as usize).copied().filter(|_| self.orders.is_some());
         if self.seed.is_multiple_of(LONG_OUTAGES) {
             *self = long_outage(self.clone());
+        } else if let Some(handicap) = Handicap::ALL.get(random.below(48) as usize) {
+            *self = handicapped(*handicap, self.clone());
+        } else if random.below(25) == 0 {
+            *self = long_work(self.clone());
         }
     }
 
@@ -223,7 +233,7 @@ impl Setup {
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
-        let calm = Self { ambush: None, ..calm };
+        let calm = Self { ambush: None, handicap: None, bulk: false, ..calm };
         let calm = Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
         Self { bug: Some(bug), ..if bug.needs_outage() { long_outage(calm) } else { calm } }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::Setup;
-use crate::faults::{Away, Kind, Outage};
+use crate::faults::{Away, Handicap, Kind, Outage};
 use crate::net::Late;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
 use crate::setup::SHORT_MINUTE;
@@ -30,6 +30,7 @@ fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
     let calm = Setup { lists: false, small: false, threads: Duration::ZERO, late: None, favourite: None, ..calm };
     let calm = Setup { slow_disks: Vec::new(), separate: false, file_crashes: false, ambush: None, ..calm };
+    let calm = Setup { handicap: None, bulk: false, ..calm };
     Setup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
 }
 
@@ -146,6 +147,34 @@ pub fn long_outage(setup: Setup) -> Setup {
     let outage = Some(Outage { left: 3, from, length: Duration::from_secs(40) });
     let steady = Setup { faults: None, ambush: None, late: None, slow_disks: Vec::new(), rights: false, ..setup };
     Setup { servers: 5, outage, separate: false, requests: 30, rest: Duration::from_millis(1_500), ..steady }
+}
+
+/// One server has this handicap, nothing else fails, and clients keep asking.
+pub fn handicapped(handicap: Handicap, setup: Setup) -> Setup {
+    let Setup { servers, separate, .. } = setup;
+    let steady = Setup { servers, separate, races: false, relays: false, ..busy(setup) };
+    Setup { handicap: Some(handicap), requests: 25, rest: Duration::from_secs(2), ..steady }
+}
+
+/// The link between two servers is broken for long.
+pub fn broken_link(setup: Setup) -> Setup {
+    handicapped(Handicap::BrokenLink, setup)
+}
+
+/// A leader's disk hangs for long.
+pub fn hanging_disk(setup: Setup) -> Setup {
+    handicapped(Handicap::HangingDisk, setup)
+}
+
+/// A leader does not reach placement for long.
+pub fn no_placement(setup: Setup) -> Setup {
+    handicapped(Handicap::NoPlacement, setup)
+}
+
+/// Deletes and revocations take several seconds, because they are large, are done in tiny steps, and each step takes a long round trip.
+pub fn long_work(setup: Setup) -> Setup {
+    let slow = Setup { small: true, latency: Duration::from_millis(20), races: false, relays: false, ..busy(setup) };
+    Setup { bulk: true, clients: 2, requests: 20, rest: Duration::from_secs(1), ..slow }
 }
 
 /// The regions with the records of leases get new leaders.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use braid_judges::seeds;
-use braid_simulation::faults::Away;
+use braid_simulation::faults::{Away, Handicap};
 use braid_simulation::planted::{Bug, found};
-use braid_simulation::situations::{long_outage, restarts};
+use braid_simulation::seen::Seen;
+use braid_simulation::situations::{handicapped, long_outage, long_work, restarts};
 use braid_simulation::{Setup, apart, run};
 
 /// Seeds within which a planted bug is found. Most take one or two.
@@ -65,6 +66,38 @@ fn two_of_five_servers_that_are_away_hold_up_only_who_needs_them() {
         let report = run(long_outage(Setup { clients: 4, ..Setup::of(seed) }));
         assert!(report.is_well(), "{report}");
     });
+}
+
+#[test]
+fn a_server_that_is_alive_but_cannot_work_keeps_nobody_waiting() {
+    let seeds = 1..=seeds::count(1, 5);
+    let setups: Vec<_> = seeds.flat_map(|seed| Handicap::ALL.map(|handicap| (seed, handicap))).collect();
+    apart::each(&setups, |(seed, handicap)| {
+        let seen = Seen::listen();
+        let report = run(Setup { orders: None, ..handicapped(handicap, Setup::of(seed)) });
+        assert!(report.is_well(), "{report}");
+        let reaction = match handicap {
+            Handicap::BrokenLink => "a process is reached only through a placement member: check the network to it",
+            Handicap::HangingDisk => "this store cannot finish requests; others lead if they can",
+            Handicap::StuckRows | Handicap::NoPlacement => "handed over by a leader that cannot finish requests",
+            Handicap::NoStores | Handicap::Frozen => "a store has fallen silent: requests go to others",
+        };
+        assert!(seen.has(reaction), "{handicap:?} with seed {seed} never came to: {reaction}");
+    });
+}
+
+#[test]
+fn deletes_and_revocations_that_take_seconds_end_and_confuse_nobody() {
+    let seeds: Vec<u64> = (1..=seeds::count(3, 8)).collect();
+    let logged = apart::results(&seeds, |seed| {
+        let seen = Seen::listen();
+        let report = run(long_work(Setup::of(*seed)));
+        assert!(report.is_well(), "{report}");
+        seen.texts().into_keys().collect()
+    });
+    for text in ["a delete has taken seconds", "a revocation has taken seconds"] {
+        assert!(logged.concat().contains(text), "no seed came to: {text}");
+    }
 }
 
 #[test]

@@ -8,11 +8,13 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use braid_proto::elections::reach;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{FrontierRequest, RegionResponse, Unknown, refusal, region_request, region_response};
 use futures::future::{BoxFuture, Either, select};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use super::overdue::OVERDUE;
 use super::{Ask, NoAnswer, RegionClient, refusal_for, result_of, unknown_store};
 use crate::deadline::Patience;
 use crate::lost;
@@ -85,14 +87,35 @@ impl RegionClient {
     ) -> Result<region_response::Result, NoAnswer> {
         let patience = patience.for_answer(question.op);
         let Some(answering) = self.send(route, store, question.op, patience) else { return Ok(unknown_store()) };
-        match answering.word(patience.deadline).await {
-            Some(Word::Answer(answer)) => result_of(Some(answer)),
-            Some(Word::Silence(rest)) if question.kind == Kind::Read => {
+        let late = match answering.word(patience.deadline.min(Instant::now() + reach(OVERDUE))).await {
+            Word::Answer(answer) => return result_of(Some(answer)),
+            // Boxed, because few requests get here.
+            word => Box::pin(self.await_late(word, store, question, in_hand, patience)),
+        };
+        late.await
+    }
+
+    /// Continues with a request that `store` has not answered soon.
+    async fn await_late(
+        &self,
+        word: Word,
+        store: StoreId,
+        question: Question<'_>,
+        in_hand: &mut Option<InHand>,
+        patience: Patience,
+    ) -> Result<region_response::Result, NoAnswer> {
+        let word = match word {
+            Word::Overdue(rest) => self.await_overdue(rest, question, store, patience.deadline).await,
+            word => word,
+        };
+        match word {
+            Word::Answer(answer) => result_of(Some(answer)),
+            Word::Silence(rest) if question.kind == Kind::Read => {
                 *in_hand = Some(InHand { store, answer: Box::pin(rest.by(patience.deadline)) });
                 Ok(silence())
             }
-            Some(Word::Silence(rest)) => Box::pin(self.outlast(rest, question, store, patience)).await,
-            None => result_of(None),
+            Word::Silence(rest) => self.outlast(rest, question, store, patience).await,
+            Word::Overdue(_) => result_of(None),
         }
     }
 

@@ -4,6 +4,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use braid_placement_client::Link;
 use braid_proto::elections::reach;
 use braid_proto::world;
 use thiserror::Error;
@@ -46,6 +47,9 @@ pub enum Down {
     /// It has closed the stream.
     #[error("the store has closed it")]
     Closed,
+    /// A detour to it has begun or ended.
+    #[error("the way to it has changed")]
+    Rerouted,
 }
 
 /// Connects to the store at `address` ("host:port").
@@ -63,6 +67,17 @@ pub async fn connect(address: &str) -> Result<Channel, Down> {
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
     Ok(timeout(reach(CONNECT_TIMEOUT), world::connect(endpoint)).await??)
+}
+
+/// The same through the placement member at `via`, if there is one.
+///
+/// # Errors
+/// If that cannot be reached in time.
+pub async fn link(address: &str, via: Option<&str>) -> Result<Link, Down> {
+    match via {
+        Some(via) => Link::relayed(connect(via).await?, address).ok_or_else(|| Down::Address(address.to_owned())),
+        None => connect(address).await.map(Link::direct),
+    }
 }
 
 /// Waits for the store's first answer, which opens a stream.

@@ -257,6 +257,16 @@ impl Outbox {
         self.trouble.still_lasts(Instant::now())
     }
 
+    /// Whether new requests are refused at once.
+    pub fn is_refusing(&self) -> bool {
+        matches!(self.state.lock().gate, Gate::Shut | Gate::Silent)
+    }
+
+    /// Whether the store owes an answer.
+    pub fn is_owed(&self) -> bool {
+        !self.state.lock().sent.is_empty()
+    }
+
     /// Passes on the answers in one frame.
     pub fn answer(&self, responses: Vec<TaggedResponse>) {
         self.trouble.answered();

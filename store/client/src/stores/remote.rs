@@ -10,6 +10,7 @@
 //!    store stays silent although they are. New requests are refused at once until the next attempt to connect. If that takes long,
 //!    requests that wait for it are refused, too, because another store most likely leads by then.
 //! 5. The pauses between attempts grow. There are attempts only while there is something to send.
+//! 6. A store that is silent or cannot be reached may get a [detour](Detours). The connection follows when that begins or ends.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use braid_placement_client::Detours;
 use braid_proto::elections::reach;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_client::RegionStoreClient;
@@ -33,9 +35,16 @@ use super::connection::{self, Down, Pause};
 use super::outbox::{Answer, Next, Outbox};
 use super::pulse::{Finding, LOOK};
 use super::{lost, refusal_of};
+use crate::retry;
 
 /// How long requests wait for an attempt to connect.
 const PATIENCE: Duration = Duration::from_millis(500);
+/// How long new requests are held back, so that those under way are answered before the connection takes another way.
+const DRAIN: Duration = Duration::from_millis(200);
+/// How often that is checked.
+const DRAIN_LOOK: Duration = Duration::from_millis(5);
+/// The longest pause between two attempts to leave a detour that works.
+const DRAIN_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// A store in another process. Dropping it closes the connection.
 pub struct Remote {
@@ -50,12 +59,13 @@ struct Shared {
     store_id: StoreId,
     address: String,
     outbox: Outbox,
+    detours: Arc<Detours>,
 }
 
 impl Remote {
     /// The store `store_id` at `address` ("host:port"). Connects with the first request.
-    pub fn new(cluster_id: ClusterId, store_id: StoreId, address: String) -> Self {
-        let shared = Arc::new(Shared { cluster_id, store_id, address, outbox: Outbox::default() });
+    pub fn new(cluster_id: ClusterId, store_id: StoreId, address: String, detours: Arc<Detours>) -> Self {
+        let shared = Arc::new(Shared { cluster_id, store_id, address, outbox: Outbox::default(), detours });
         Self { shared, started: AtomicBool::new(false), alive: watch::channel(()).0 }
     }
 
@@ -67,6 +77,11 @@ impl Remote {
     /// How long it has answered nothing, although it was asked.
     pub fn unanswered_for(&self) -> Option<Duration> {
         self.shared.outbox.unanswered_for()
+    }
+
+    /// Whether it is silent or cannot be reached.
+    pub fn is_silent(&self) -> bool {
+        self.shared.outbox.is_refusing()
     }
 
     fn start_once(&self) {
@@ -131,7 +146,14 @@ impl Shared {
         loop {
             std::future::poll_fn(|context| self.outbox.poll_waiting(context)).await;
             let mut stood = Duration::ZERO;
-            match self.connect_soon().await {
+            let via = self.detours.via(&self.address);
+            let via = via.as_deref();
+            let connected = tokio::select! {
+                biased;
+                connected = self.connect_soon(via) => connected,
+                () = self.detours.changed(&self.address, via) => Err(Down::Rerouted),
+            };
+            match connected {
                 Ok(answers) => {
                     logged.clear();
                     let begun = Instant::now();
@@ -140,11 +162,13 @@ impl Shared {
                         biased;
                         end = self.serve(answers) => end,
                         end = self.look_after() => end,
+                        () = self.leave(via) => Down::Rerouted,
                     };
                     tracing::info!(store = %self.store_id, address = self.address, why = %end, "lost a store's connection");
                     stood = begun.elapsed();
                 }
                 Err(why) => {
+                    self.detours.doubt(&self.address);
                     let why = why.to_string();
                     if why != logged {
                         tracing::info!(store = %self.store_id, address = self.address, why, "cannot reach a store");
@@ -154,18 +178,19 @@ impl Shared {
             }
             metrics::counter!("braid_proxy_store_disconnects_total").increment(1);
             self.outbox.close();
-            sleep(pause.after(stood)).await;
+            _ = timeout(pause.after(stood), self.detours.changed(&self.address, via)).await;
             self.outbox.wait();
         }
     }
 
     /// Connects. If this takes long, requests stop waiting, because the machine of a frozen process still accepts connections.
-    async fn connect_soon(self: &Arc<Self>) -> Result<Streaming<ResponseFrame>, Down> {
-        let mut connecting = pin!(self.connect());
+    async fn connect_soon(self: &Arc<Self>, via: Option<&str>) -> Result<Streaming<ResponseFrame>, Down> {
+        let mut connecting = pin!(self.connect(via));
         match timeout(reach(PATIENCE), &mut connecting).await {
             Ok(connected) => connected,
             Err(_) => {
                 self.outbox.refuse();
+                self.detours.doubt(&self.address);
                 connecting.await
             }
         }
@@ -180,6 +205,7 @@ impl Shared {
             match self.outbox.look() {
                 Finding::Well | Finding::Doubtful => {}
                 Finding::Silent => {
+                    self.detours.doubt(&self.address);
                     metrics::counter!("braid_proxy_store_silences_total").increment(1);
                     tracing::info!(store = %self.store_id, address = self.address, "a store has fallen silent: requests go to others");
                 }
@@ -188,8 +214,30 @@ impl Shared {
         }
     }
 
-    async fn connect(self: &Arc<Self>) -> Result<Streaming<ResponseFrame>, Down> {
-        let channel = connection::connect(&self.address).await?;
+    /// Returns when the connection through `via` has to make room for one that takes another way. A detour that still works is left only
+    /// when nothing is under way on it, so that no request fails because a link has recovered.
+    async fn leave(&self, via: Option<&str>) {
+        for attempt in 0.. {
+            self.detours.changed(&self.address, via).await;
+            if self.outbox.is_refusing() {
+                return;
+            }
+            self.outbox.wait();
+            let drained = async {
+                while self.outbox.is_owed() {
+                    sleep(DRAIN_LOOK).await;
+                }
+            };
+            if timeout(reach(DRAIN), drained).await.is_ok() || self.detours.via(&self.address).is_some() {
+                return;
+            }
+            self.outbox.open();
+            sleep(retry::doubled(attempt, DRAIN * 10, DRAIN_PAUSE_MAX)).await;
+        }
+    }
+
+    async fn connect(self: &Arc<Self>, via: Option<&str>) -> Result<Streaming<ResponseFrame>, Down> {
+        let channel = connection::link(&self.address, via).await?;
         let mut client = RegionStoreClient::new(channel).max_decoding_message_size(usize::MAX);
         let frames = Frames { shared: Arc::clone(self), connection: self.outbox.ended(), greeted: false };
         connection::opened(client.serve(frames)).await
@@ -240,7 +288,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_store_that_stays_silent_loses_its_connection() {
         let (cluster_id, store_id, address) = (ClusterId(1), StoreId(1), String::new());
-        let shared = Shared { cluster_id, store_id, address, outbox: Outbox::default() };
+        let shared = Shared { cluster_id, store_id, address, outbox: Outbox::default(), detours: Arc::default() };
         shared.outbox.open();
         let _answer = shared.outbox.push(RegionRequest::default());
         let sent = shared.outbox.poll_frame(0, &mut Context::from_waker(Waker::noop()));

@@ -15,6 +15,9 @@ const QUORUM_SLACK: u64 = 8;
 const REPORT_TICKS: u64 = 5;
 /// Ticks without any event before a peer falls asleep. A peer that is used now and then stays awake.
 const QUIET_TICKS: u64 = 10;
+/// Election timeouts for which a peer on an unfit host lets others campaign first. After that it may be the only one with the whole log,
+/// so it gets elected and hands over.
+const DEFERRED_ELECTIONS: usize = 3;
 
 /// How long a peer has been awake, and quiet.
 #[derive(Default)]
@@ -23,6 +26,8 @@ pub(super) struct Clock {
     pub ticks: u64,
     /// The tick count when something last happened to the peer.
     stirred: u64,
+    /// Ticks in a row for which it has let others campaign first.
+    deferred: usize,
 }
 
 impl Clock {
@@ -75,6 +80,11 @@ impl Peer {
         // is left.
         let at_the_end = self.raw.raft.election_elapsed + 1 >= env.timing.election_ticks;
         if at_the_end && (!self.guard.may_campaign(now.0) || self.guard.bound(promised) || self.has_unwritten()) {
+            return;
+        }
+        let defers = at_the_end && self.defers_to_others(now, env);
+        self.clock.deferred = if defers { self.clock.deferred + 1 } else { 0 };
+        if (1..=DEFERRED_ELECTIONS * env.timing.election_ticks).contains(&self.clock.deferred) {
             return;
         }
         self.tick_election(env);

@@ -12,6 +12,8 @@ use crate::support::Now;
 
 /// How many entries the target of a transfer may lack. Nothing can be proposed while it catches up.
 const TRANSFER_LAG_MAX: u64 = 128;
+/// Why a transfer to a silent peer is refused.
+pub(super) const SILENT_TARGET: &str = "the target has not answered its leader lately: if its store is up, try again";
 
 /// A handover under way.
 pub(super) struct Transfer {
@@ -25,14 +27,14 @@ pub(super) struct Transfer {
 
 impl Peer {
     /// Hands over to `to`, as requested.
-    pub(super) fn propose_transfer(&mut self, term: u64, to: u64, done: Transferred, env: &Env) {
-        match self.judge_transfer(term, to) {
+    pub(super) fn propose_transfer(&mut self, term: u64, to: u64, done: Transferred, now: Now, env: &Env) {
+        match self.judge_transfer(term, to, now, env) {
             Ok(()) => self.begin_transfer(to, done, env),
             Err(why) => done(Err(why)),
         }
     }
 
-    fn judge_transfer(&self, term: u64, to: u64) -> Result<(), String> {
+    fn judge_transfer(&self, term: u64, to: u64, now: Now, env: &Env) -> Result<(), String> {
         if !self.leads(term) {
             return Err("this peer does not lead".to_owned());
         }
@@ -46,16 +48,21 @@ impl Peer {
         if to == self.peer_id() {
             return Err("the target leads already".to_owned());
         }
-        if region.peer(PeerId(to)).is_none_or(|peer| peer.learner) {
-            return Err("the target is no voter of the region".to_owned());
+        let target =
+            region.peer(PeerId(to)).filter(|peer| !peer.learner).ok_or("the target is no voter of the region")?;
+        self.judge_lag(to)?;
+        if self.raw.raft.prs().get(to).is_none_or(|progress| !progress.recent_active) {
+            return Err(SILENT_TARGET.to_owned());
         }
+        self.judge_fitness(target, now, env)
+    }
+
+    /// Checks that `to` has nearly all of the log.
+    pub(super) fn judge_lag(&self, to: u64) -> Result<(), String> {
         let progress = self.raw.raft.prs().get(to).ok_or("the target is no voter of the region")?;
         let lag = self.raw.raft.raft_log.last_index() - progress.matched;
         if lag > TRANSFER_LAG_MAX {
             return Err(format!("the target lacks {lag} entries: try again when it has caught up"));
-        }
-        if !progress.recent_active {
-            return Err("the target has not answered its leader lately: if its store is up, try again".to_owned());
         }
         Ok(())
     }
@@ -74,7 +81,7 @@ impl Peer {
         self.begin_transfer(to, done, env);
     }
 
-    fn begin_transfer(&mut self, to: u64, done: Transferred, env: &Env) {
+    pub(super) fn begin_transfer(&mut self, to: u64, done: Transferred, env: &Env) {
         let deadline = self.clock.ticks + 2 * env.timing.election_ticks as u64;
         self.transfer = Some(Box::new(Transfer { to, term: self.raw.raft.term, deadline, done }));
         self.raw.transfer_leader(to);

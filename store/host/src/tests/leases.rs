@@ -111,6 +111,23 @@ fn hosts_with_different_election_timeouts_never_have_two_leases() {
 }
 
 #[test]
+fn no_transfer_begins_to_a_host_that_has_fallen_silent_beside_a_resting_leader() {
+    let mut cluster = Cluster::steady_three();
+    cluster.put(1, "k", "v");
+    let (leader, handle, term) = cluster.leader(1);
+    let to = leader % 3 + 1;
+    cluster.await_value(to, "k", "v");
+    let is_heard = |cluster: &Cluster| cluster.nodes[&leader].host.fitness_of(to).is_some();
+    eventually("contact", || is_heard(&cluster).then_some(()));
+    cluster.stop(to);
+    eventually("silence", || (!is_heard(&cluster)).then_some(()));
+    let (sender, receiver) = std::sync::mpsc::channel();
+    handle.transfer_leader(term, braid_proto::id::PeerId(10 + to), Box::new(move |ended| _ = sender.send(ended)));
+    assert!(receiver.recv().unwrap().unwrap_err().contains("has not answered"));
+    eventually("the lease of the same term", || handle.lease(term).then_some(()));
+}
+
+#[test]
 fn a_failed_transfer_ends_the_lease_of_the_term_and_the_leader_begins_a_new_one() {
     let cluster = Cluster::three();
     cluster.put(1, "k", "v");

@@ -30,9 +30,11 @@ impl Worker {
 
     /// Ticks all peers that are awake.
     pub(super) fn tick(&mut self, now: Now) {
-        if self.index == 0 {
+        self.note_vitals(now);
+        if self.index == 0 && !self.is_choked(now) {
             self.core.ask_support(now);
         }
+        self.step_aside(now);
         let env = &self.core.env;
         let elections = self.patience.runs(now, env.support.heard(), &env.timing);
         self.look_around(now);

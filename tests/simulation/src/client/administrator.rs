@@ -13,8 +13,8 @@ use braid_proto::pb::{
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 
+use super::channel::Channel;
 use super::{Book, PATIENCE};
 use crate::computers::Outcome;
 

@@ -13,8 +13,8 @@ use braid_proto::pb::{
 use futures::future::join;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 
+use super::channel::Channel;
 use super::{Book, PATIENCE, PAUSE};
 use crate::computers::{self, Outcome};
 use crate::planted::Words as _;
@@ -76,7 +76,7 @@ impl Book {
 
     /// Checks that an acknowledged write is visible at the same process, even to a serializable read (rule Q4).
     async fn read_own_write(&self, mut channel: Channel, random: &mut Random) {
-        let asked = computers::elapsed();
+        let (asked, server) = (computers::elapsed(), channel.server);
         let put = Request::put(OWN, format!("{CLIENT}.{}.{}", random.below(1_000_000), asked.as_millis()));
         let Some(written) = self.one(&mut channel, random, CLIENT, put).await.revision() else { return };
         let range = RangeRequest { key: OWN.into(), serializable: true, ..RangeRequest::default() };
@@ -87,7 +87,8 @@ impl Book {
         // A replica has everything up to the revision in its header, whatever happens. Only that revision may be old, for a while after a
         // leader did not answer in time, and while any lock in the region waits for a lost one.
         let (lacks, is_old) = (found < written, header < written);
-        let may_be_old = || self.applies_late || !self.scene.is_calm(asked) || !self.scene.serves_region_of(OWN);
+        let may_be_old =
+            || self.applies_late || !self.scene.is_calm(asked) || !self.scene.serves_region_of(server, OWN);
         if lacks != is_old || lacks && !may_be_old() {
             let text =
                 format!("what was written at @{written} is missing at the same server: @{found}, header @{header}");

@@ -7,8 +7,8 @@ use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 
+use super::channel::Channel;
 use super::{Book, PATIENCE, PAUSE, now};
 use crate::computers::Outcome;
 
@@ -87,7 +87,7 @@ impl Book {
         self.one(channel, random, client, put).await;
     }
 
-    async fn grant(&self, channel: Channel, id: i64, seconds: u64) -> Result<i64, Status> {
+    pub(super) async fn grant(&self, channel: Channel, id: i64, seconds: u64) -> Result<i64, Status> {
         let (sent, ttl) = (now(), seconds.cast_signed());
         let granted = in_time(LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl, id })).await?;
         let ttl = Duration::from_secs(granted.ttl.unsigned_abs());

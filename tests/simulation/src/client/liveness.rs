@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 
 use super::{Book, now};
 use crate::computers;
+use crate::net::Address;
 use crate::scene::Steady;
 
 /// What a request touches.
@@ -36,23 +37,27 @@ fn keys(request: &Request) -> Vec<KeyRange> {
 }
 
 impl Book {
-    /// Whether a request for `keys` has no reason to wait, now or at any time since the cluster became `steady`.
-    pub(super) fn must_answer(&self, keys: &[KeyRange], steady: Option<Steady>) -> bool {
-        steady.is_some() && self.scene.steady(computers::elapsed()) == steady && self.scene.serves(keys)
+    /// Whether a request for `keys` at `server` has no reason to wait, now or at any time since the cluster became `steady`.
+    pub(super) fn must_answer(&self, server: Address, keys: &[KeyRange], steady: Option<Steady>) -> bool {
+        !self.meets_bulk_work(keys)
+            && steady.is_some()
+            && self.scene.steady(computers::elapsed()) == steady
+            && self.scene.serves(server, keys)
     }
 
     /// Judges a request that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
-    pub(super) fn judge_patience(&self, request: &Request, steady: Option<Steady>, answer: &Answer) {
+    pub(super) fn judge_patience(&self, server: Address, request: &Request, steady: Option<Steady>, answer: &Answer) {
         let Answer::Refused { code, message } = answer else { return };
         let is_given_up = lost::is(&Status::new(*code, message)) || message == error::NO_LEADER.message;
         let is_late = *code == Code::DeadlineExceeded || message.contains("timed out") || is_given_up;
         // A put with a lease that is ending is refused only when all its keys are gone, in whatever region.
         let keys = if self.has_ending_lease(request) { vec![KeyRange::default()] } else { keys(request) };
         let may_lock = matches!(request, Request::Txn(_) | Request::DeleteRange(_));
-        if is_late && !(may_lock && self.locks_are_scarce) && self.must_answer(&keys, steady) {
+        if is_late && !(may_lock && self.locks_are_scarce) && self.must_answer(server, &keys, steady) {
             let (at, locks) = (computers::elapsed(), self.scene.describe_locks());
-            let text =
-                format!("at {at:?}, {request:?} has what it needs, and was not answered: {message}; locks: {locks:?}");
+            let text = format!(
+                "at {at:?}, {request:?} at n{server} has what it needs, and was not answered: {message}; locks: {locks:?}"
+            );
             self.violated("kept waiting", text);
         }
     }

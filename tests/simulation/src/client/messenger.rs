@@ -6,9 +6,9 @@ use std::time::Duration;
 use braid_judges::{Random, Request};
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use tokio::time::sleep;
-use tonic::transport::Channel;
 
 use super::Book;
+use super::channel::Channel;
 use crate::computers::Outcome;
 
 /// Its client id in the record.

@@ -8,9 +8,9 @@ use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use futures::future::join_all;
 use tokio::time::sleep;
-use tonic::transport::Channel;
 
 use super::Book;
+use super::channel::Channel;
 use crate::computers::Outcome;
 
 /// The first of their client ids in the record.

@@ -14,9 +14,9 @@ use braid_proto::etcd::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, PutRequest,
 };
 use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::channel::Channel;
 use super::{Book, PATIENCE, PAUSE};
 use crate::computers::Outcome;
 

@@ -70,8 +70,7 @@ impl Book {
         let (begun, steady) = (computers::elapsed(), self.scene.steady(computers::elapsed()));
         while received.get().is_none_or(|received| received < wanted) {
             if computers::elapsed() > begun + SOON {
-                let is_there = self.scene.gone_since(server).is_none();
-                if is_there && self.must_answer(&[KeyRange::user(key.as_bytes(), b"")], steady) {
+                if self.must_answer(server, &[KeyRange::user(key.as_bytes(), b"")], steady) {
                     let (server, received) = (name(server), received.get());
                     let text =
                         format!("a watch of {key} at {server} should have got @{wanted}, and has reached {received:?}");

@@ -12,8 +12,8 @@ use braid_proto::pb::{RegionCheckRequest, RegionCheckResponse, RegionListRequest
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
-use tonic::transport::Channel;
 
+use super::channel::Channel;
 use super::{Book, PATIENCE, PAUSE, now};
 use crate::computers::Outcome;
 

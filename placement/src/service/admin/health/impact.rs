@@ -12,6 +12,8 @@ use crate::planner::{StoreState, StoreView};
 pub struct Impact {
     /// Some of their regions have no quorum, or nobody has reported some keys, which may be theirs.
     pub stops: bool,
+    /// Some of their regions have a quorum, but no known leader.
+    pub lacks_leaders: bool,
     /// Other regions have no quorum. That is not due to these stores.
     pub others_stop: bool,
     /// Placement's leader is new, and does not know yet whether all regions have a quorum.
@@ -36,6 +38,7 @@ impl Impact {
         let silent: Vec<&StoreView> = stores.iter().copied().filter(|store| !store.is_up()).collect();
         Self {
             stops: !stopped.is_disjoint(&held) || regions::gaps(scene, |id| stopped.contains(&id)).is_some(),
+            lacks_leaders: map.leaderless().any(|id| held.contains(&id)),
             others_stop: !stopped.is_subset(&held),
             is_unknown: regions::awaited(scene).is_some(),
             full: scene.names(map.stores().filter(shares).map(|store| store.id)),
@@ -61,6 +64,9 @@ impl Impact {
                 format!("Start it again, and free some space on {full}: some keys cannot be read or written until then")
             }
             (false, "", _) if self.is_unknown => format!("Start it again; it is not known yet what {others} can serve"),
+            (false, "", _) if self.lacks_leaders => {
+                "Start it again; some keys cannot be read or written until their regions have new leaders".to_owned()
+            }
             (false, "", true) => format!("Start it again; {others} serve its keys until then"),
             (false, "", false) => format!("Start it again; {others} serve everything until then"),
             (false, full, _) => format!("Start it again, and free some space on {full}: puts may fail until then"),
@@ -93,6 +99,11 @@ mod tests {
         let of = |stops, full: &str, is_long| Impact { stops, full: full.to_owned(), is_long, ..Impact::default() };
         for (impact, rank, cure) in [
             (of(false, "", false), Rank::Warning, "Start it again; the other 2 serve everything until then"),
+            (
+                Impact { lacks_leaders: true, ..Impact::default() },
+                Rank::Warning,
+                "Start it again; some keys cannot be read or written until their regions have new leaders",
+            ),
             (of(false, "", true), Rank::Error, "Start it again; the other 2 serve everything until then"),
             (
                 of(false, "n2 (s1)", false),

@@ -210,3 +210,38 @@ async fn a_lock_on_its_way_to_a_frozen_leader_is_given_up_with_the_region() {
         other => panic!("{other:?}"),
     }
 }
+
+/// A leader whose disk hangs: it takes every request, and finishes none.
+struct Hanging;
+
+impl RegionService for Hanging {
+    fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
+        Box::pin(std::future::pending())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_leave_a_leader_that_is_alive_and_finishes_nothing() {
+    let put = region_request::Op::Put(PutRequest::default());
+    // A client may also give up before its answer counts as overdue.
+    for (limit, error) in [(LONG, TIMEOUT_LEADER_FAIL), (OVERDUE / 10, braid_proto::error::TIMEOUT)] {
+        let (regions, heir) = led_by(&Frozen::default()).await;
+        regions.add_local(FROZEN, Arc::new(Hanging));
+        heir.leads.store(true, Ordering::SeqCst);
+        let first = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &put }, Patience::within(limit)).await;
+        assert!(matches!(&first, Err(NoAnswer::Failed(status)) if status.message() == error.message), "{first:?}");
+        heir.asked_more_than(0).await;
+        assert!(matches!(ask(&regions, put.clone()).await, Ok(region_response::Result::Put(_))));
+        assert_eq!(heir.puts.load(Ordering::SeqCst), 1, "the first put is not repeated");
+    }
+}
+
+#[tokio::test]
+async fn watches_are_not_sent_to_a_store_that_requests_have_found_silent() {
+    let (regions, _) = led_by(&Frozen::default()).await;
+    let route = regions.router.known(b"k").expect("known");
+    assert_eq!(regions.likely_leader(&route, 0), FROZEN);
+    let (put, patience) = (region_request::Op::Put(PutRequest::default()), Patience::within(LONG));
+    let _unanswered = regions.send(&route, FROZEN, &put, patience).expect("an address").word(patience.deadline).await;
+    assert_eq!([0, 1, 2].map(|attempt| regions.likely_leader(&route, attempt)), [HEIR; 3]);
+}

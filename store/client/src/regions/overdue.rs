@@ -1,0 +1,99 @@
+//! Handles stores that are alive, but do not finish a request (rule V2).
+//!
+//! Such a store may be working, or wait for a lock. But its disk may also hang, and then it never learns that it was replaced. So while an
+//! answer is overdue, the region's other replicas are asked whether they lead, once for all requests. If one does, the route changes, and
+//! requests that still wait continue as if the store had [fallen silent](super::silent).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use braid_proto::elections::reach;
+use braid_proto::id::StoreId;
+use braid_proto::pb::refusal::Reason;
+use braid_proto::pb::{FrontierRequest, region_request, region_response};
+use braid_proto::world;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::silent::Question;
+use super::{RegionClient, leader_has_answered};
+use crate::deadline::Patience;
+use crate::operation::rule;
+use crate::route::Route;
+use crate::stores::{Answering, Word};
+
+/// An answer is overdue after this time. No other store can have been elected much sooner.
+pub(super) const OVERDUE: Duration = Duration::from_secs(1);
+/// The shortest pause between two checks of one region.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+
+impl RegionClient {
+    /// Waits on for an overdue answer of `store`.
+    pub(super) async fn await_overdue(
+        &self,
+        mut answering: Answering,
+        question: Question<'_>,
+        store: StoreId,
+        deadline: Instant,
+    ) -> Word {
+        // The replica in this process was not chosen for leading.
+        if rule(question.op).any_replica && self.stores.is_local(store) {
+            return answering.word(deadline).await;
+        }
+        let begun = Instant::now();
+        loop {
+            let leader = self.router.known(question.key).and_then(|route| route.leader());
+            let is_replaced = leader.is_some_and(|leader| leader != store);
+            if !is_replaced {
+                self.doubt_leader(question.key, store);
+            }
+            // A leader that was replaced gets this time, too: after a handover, its answer is on its way.
+            let until = deadline.min(Instant::now() + reach(PAUSE_MIN) + begun.elapsed() / 8);
+            answering = match answering.word(until).await {
+                Word::Overdue(rest) if until < deadline => rest,
+                word => return word,
+            };
+            if is_replaced {
+                return Word::Silence(answering);
+            }
+        }
+    }
+
+    /// `store` has not finished a request for `key` in time. Finds out in the background whether another store leads.
+    pub(super) fn doubt_leader(&self, key: &[u8], store: StoreId) {
+        let (Some(regions), Some(route)) = (self.me.upgrade(), self.router.known(key)) else { return };
+        if world::breaks("V2") || route.is_checked.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        tokio::spawn(async move {
+            let others = route.peers.iter().filter(|peer| peer.store_id != store.0);
+            join_all(others.map(|peer| regions.check_lead(&route, StoreId(peer.store_id)))).await;
+            drop(regions);
+            sleep(PAUSE_MIN).await;
+            route.is_checked.store(false, Ordering::Relaxed);
+        });
+    }
+
+    /// Asks `store` whether it leads, and updates the route. Whom it names as the leader is not believed, because that may be old.
+    async fn check_lead(&self, route: &Arc<Route>, store: StoreId) {
+        let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
+        let patience = Patience::within(reach(OVERDUE));
+        let reason = match self.ask_replica(route, store, &op, patience).await {
+            Ok(region_response::Result::Refusal(refusal)) => refusal.reason,
+            Ok(_) => return leader_has_answered(route, store),
+            Err(_) => return,
+        };
+        let has_moved = match reason {
+            Some(Reason::EpochMismatch(mismatch)) => return self.router.learn(mismatch.current),
+            Some(Reason::NotLeader(not)) => {
+                not.leader.is_some_and(|named| route.peers.iter().all(|peer| peer.store_id != named.store_id))
+            }
+            Some(Reason::RegionNotFound(_)) => true,
+            _ => false,
+        };
+        if has_moved && route.trouble.may_ask(Instant::now()) {
+            self.refresh(route, &route.range.start, patience).await;
+        }
+    }
+}

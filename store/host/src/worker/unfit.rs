@@ -1,0 +1,47 @@
+//! What a worker does about the [fitness](crate::fitness) of its host.
+
+use std::sync::atomic::Ordering;
+
+use braid_proto::pb::Fitness;
+
+use super::{APPLY_BYTES_MAX, Now, Worker};
+use crate::fitness::Part;
+
+/// The most handovers that begin in one tick, so that their messages fit into the queues.
+const HANDOVERS_MAX: usize = 512;
+
+impl Worker {
+    /// Records that this worker runs, and whether the apply thread does.
+    pub(super) fn note_vitals(&self, now: Now) {
+        let (core, vitals) = (&self.core, self.core.env.support.vitals());
+        vitals.note(Part::Log(self.index), now);
+        if core.apply_moved.swap(false, Ordering::Relaxed) || core.apply_bytes.load(Ordering::Acquire) == 0 {
+            vitals.note(Part::Apply, now);
+        }
+    }
+
+    /// Whether so much waits for a stalled apply thread that peers send nothing, and so cannot hand over. The host then lets its support
+    /// lapse, which frees the others to elect new leaders.
+    pub(super) fn is_choked(&self, now: Now) -> bool {
+        self.core.apply_bytes.load(Ordering::Acquire) >= APPLY_BYTES_MAX && self.can_be_relieved(now)
+    }
+
+    /// Has the leaders of an unfit host hand over, also those that sleep.
+    pub(super) fn step_aside(&mut self, now: Now) {
+        if !self.can_be_relieved(now) {
+            return;
+        }
+        let heirs = self.peers.iter().filter_map(|(region, peer)| Some((*region, peer.heir(now, &self.core.env)?)));
+        for (region, heir) in heirs.take(HANDOVERS_MAX).collect::<Vec<_>>() {
+            self.touch(region);
+            self.peers.get_mut(&region).expect("just seen").step_aside(heir, &self.core.env);
+        }
+    }
+
+    /// Whether this host is unfit, and another one is fit.
+    fn can_be_relieved(&self, now: Now) -> bool {
+        let support = &self.core.env.support;
+        support.vitals().fitness(now) == Fitness::Unfit
+            && self.standings.iter().any(|other| support.fitness_of(other.host, now) == Some(Fitness::Fit))
+    }
+}

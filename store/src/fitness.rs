@@ -1,0 +1,108 @@
+//! A store's part of [`braid_host::fitness`]: it tells its host whether the sequencer answers, and turns callers away while its log hangs.
+//!
+//! A raft worker that hangs never learns that its leaders were replaced. So requests and watches are sent away from here (rule V2).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use braid_host::Host;
+use braid_host::fitness::Part;
+use braid_placement_client::PlacementClient;
+use braid_proto::clocks::Now;
+use braid_proto::world;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::region::Shared;
+
+/// Pause between two checks.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// After this many checks without any answer from placement, an idle store asks for a bound. Heartbeats come sooner.
+const PROBE_AFTER: u32 = 11;
+
+/// Checks the store until `stop` is set.
+pub async fn run(
+    host: Arc<Host>,
+    shared: Arc<Shared>,
+    placement: Arc<PlacementClient>,
+    mut stop: watch::Receiver<bool>,
+) {
+    let (mut contact, mut stalled) = (Contact::default(), None);
+    host.vitals().note(Part::Sequencer, Now::monotonic());
+    while timeout(CHECK_EVERY, stop.changed()).await.is_err() {
+        let (now, (numbers, waits)) = (Now::monotonic(), shared.numbers.progress());
+        match contact.check(numbers, placement.answers(), waits) {
+            Finding::Well => host.vitals().note(Part::Sequencer, now),
+            Finding::Probe => shared.numbers.request(0, Box::new(drop)),
+            Finding::Unanswered => {}
+        }
+        let before = std::mem::replace(&mut stalled, host.vitals().stalled(now));
+        match stalled {
+            _ if stalled == before => {}
+            Some(part) => {
+                tracing::warn!(why = part.complaint(), "this store cannot finish requests; others lead if they can")
+            }
+            None => tracing::info!("this store can finish requests again"),
+        }
+        let hangs = matches!(stalled, Some(Part::Log(_))) && !world::breaks("V2");
+        shared.log_hangs.store(hangs, Ordering::Relaxed);
+        if hangs {
+            shared.errands.publisher.disconnect_all();
+        }
+    }
+}
+
+/// Follows the answers of placement to this process. Pure.
+#[derive(Debug, Default)]
+struct Contact {
+    /// Answers of the sequencer so far.
+    numbers: u64,
+    /// Other answers of placement's leader so far.
+    calls: u64,
+    /// Checks in a row without either.
+    quiet: u32,
+    /// Whether the sequencer was asked since its last answer.
+    is_owed: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Finding {
+    /// The sequencer answers, as far as is known.
+    Well,
+    /// Only a request can tell.
+    Probe,
+    /// A request waits.
+    Unanswered,
+}
+
+impl Contact {
+    /// `waits`: a request waits for the sequencer now.
+    fn check(&mut self, numbers: u64, calls: u64, waits: bool) -> Finding {
+        let has_answered = std::mem::replace(&mut self.numbers, numbers) != numbers;
+        let is_heard = std::mem::replace(&mut self.calls, calls) != calls;
+        self.quiet = if has_answered || is_heard { 0 } else { self.quiet.saturating_add(1) };
+        self.is_owed = !has_answered && (self.is_owed || waits || self.quiet >= PROBE_AFTER);
+        match (self.is_owed, waits) {
+            (false, _) => Finding::Well,
+            (true, false) => Finding::Probe,
+            (true, true) => Finding::Unanswered,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_store_asks_the_sequencer_only_when_heartbeats_fail_and_then_until_it_answers() {
+        let mut contact = Contact::default();
+        assert!((0..=100).all(|check| contact.check(0, check / 10, false) == Finding::Well));
+        assert!((1..PROBE_AFTER).all(|_| contact.check(0, 10, false) == Finding::Well));
+        assert_eq!(contact.check(0, 10, false), Finding::Probe);
+        assert_eq!(contact.check(0, 11, true), Finding::Unanswered, "a heartbeat is no revision");
+        assert_eq!(contact.check(0, 12, false), Finding::Probe, "the request was given up");
+        assert_eq!(contact.check(1, 12, true), Finding::Well, "under load, some request always waits");
+    }
+}

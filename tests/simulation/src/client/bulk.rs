@@ -1,0 +1,93 @@
+//! A client that puts hundreds of keys and removes them at once, by their prefix or by their lease. With small limits that takes seconds,
+//! during which the other clients must get right answers. It must end, or the run makes no progress.
+
+use std::time::Duration;
+
+use braid_judges::{Random, Request};
+use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
+use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnRequest};
+use braid_proto::key::KeyRange;
+use tokio::time::sleep;
+use tonic::Code;
+
+use super::channel::Channel;
+use super::{Book, PATIENCE, PAUSE, now};
+use crate::computers::{self, Outcome};
+
+/// Its client id in the record.
+const CLIENT: u32 = 700;
+/// Its keys.
+const KEYS: u32 = 600;
+/// Keys that it puts in one transaction, within etcd's limit.
+const AT_ONCE: u32 = 100;
+/// Its keys sort after those that other clients put and delete, and before the accounts.
+const PREFIX: &str = "i/";
+const END: &str = "i0";
+/// Its lease does not expire within a run.
+const TTL_SECONDS: u64 = 3_600;
+/// Work that takes this long is logged, so that tests can tell that it was reached.
+const LONG: Duration = Duration::from_secs(2);
+
+impl Book {
+    /// Removes its keys once in each way.
+    pub async fn delete_in_bulk(self, seed: u64) -> Outcome {
+        let mut random = Random::new(seed, 20_000);
+        let mut channel = self.connect(&mut random);
+        self.begins().await;
+        if self.fill_and_empty(&mut channel, &mut random, 0).await >= LONG {
+            tracing::info!("a delete has taken seconds");
+        }
+        if let Ok(lease) = self.grant(channel.clone(), 0, TTL_SECONDS).await
+            && self.fill_and_empty(&mut channel, &mut random, lease).await >= LONG
+        {
+            tracing::info!("a revocation has taken seconds");
+        }
+        *self.beside.borrow_mut() -= 1;
+        Ok(())
+    }
+
+    /// Whether a request for `keys` that ends now may have waited for this client's keys to be removed.
+    pub(super) fn meets_bulk_work(&self, keys: &[KeyRange]) -> bool {
+        self.bulk_work.borrow().as_ref().is_some_and(|(range, until)| {
+            computers::elapsed().saturating_sub(PATIENCE) <= *until && keys.iter().any(|keys| keys.overlaps(range))
+        })
+    }
+
+    /// Puts the keys with `lease`, or without one if it is 0, and removes them. Returns how long it took until they could be changed again.
+    async fn fill_and_empty(&self, channel: &mut Channel, random: &mut Random, lease: i64) -> Duration {
+        for first in (0..KEYS).step_by(AT_ONCE as usize) {
+            self.one(channel, random, CLIENT, puts(first, lease)).await;
+        }
+        let (begun, range) = (computers::elapsed(), KeyRange::user(PREFIX.as_bytes(), END.as_bytes()));
+        self.bulk_work.replace(Some((range.clone(), Duration::MAX)));
+        let delete =
+            Request::DeleteRange(DeleteRangeRequest { key: PREFIX.into(), range_end: END.into(), prev_kv: false });
+        if lease == 0 {
+            self.one(channel, random, CLIENT, delete.clone()).await;
+        } else {
+            self.record.borrow_mut().revokes(lease, now());
+            let mut leases = LeaseClient::new(channel.clone());
+            while leases
+                .lease_revoke(LeaseRevokeRequest { id: lease })
+                .await
+                .is_err_and(|why| why.code() != Code::NotFound)
+            {
+                sleep(PAUSE).await;
+            }
+        }
+        // The answer comes before the rows are gone. This delete finds nothing, but waits for that.
+        while self.one(channel, random, CLIENT, delete.clone()).await.revision().is_none() {}
+        self.bulk_work.replace(Some((range, computers::elapsed())));
+        computers::elapsed() - begun
+    }
+}
+
+fn puts(first: u32, lease: i64) -> Request {
+    let put = |number| {
+        let (key, value) = (format!("{PREFIX}{number:03}"), format!("{CLIENT}.{number}.{}", u8::from(lease != 0)));
+        let put = PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() };
+        RequestOp { request: Some(Op::RequestPut(put)) }
+    };
+    Request::Txn(TxnRequest { success: (first..first + AT_ONCE).map(put).collect(), ..TxnRequest::default() })
+}
