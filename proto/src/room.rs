@@ -2,18 +2,31 @@
 //!
 //! Requests that wait for a lock can fill such a queue. If it then refused the lock's owner, they would all wait until their time is up. So
 //! owners have more room. They can wait for locks too, so requests that never do have the most.
+//!
+//! Requests for other keys must pass too. So a region lets only [`PARKED_MAX`] requests wait for locks, and a full connection still has
+//! a few places for each region ([`Reserve`]).
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 use crate::pb::region_request::Op;
 use crate::pb::{LockRequest, RegionRequest};
+
+/// If so many requests wait for locks in a region, it refuses further [usual](Room::Usual) ones that would have to wait.
+pub const PARKED_MAX: usize = Room::Usual.limit() / 4 * 3;
+/// The places in a connection's [`Reserve`].
+pub const RESERVE: usize = 8_192;
+/// How many of them one region can take.
+pub const RESERVE_PER_REGION: usize = 128;
 
 /// What a request means for others that wait for locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Room {
     /// Nothing.
     Usual,
-    /// Its sender may have locks, and keeps them until it has the answer.
+    /// Its sender may have locks, and keeps them until it has the answer. Or it renews or ends a lease, and may have to wait.
     Owner,
-    /// It ends a lock, or says whether one still counts. It waits for none.
+    /// It ends a lock, says whether one still counts, or renews leases. It waits for no lock.
     Ending,
 }
 
@@ -28,12 +41,58 @@ impl Room {
     }
 }
 
+/// Places of a connection beyond the limits of [`Room`], so that regions whose requests wait do not shut out the others.
+#[derive(Debug, Default)]
+pub struct Reserve {
+    /// Each place that is taken holds a reference to this, and one to its region's counter.
+    all: Arc<()>,
+    regions: BTreeMap<u64, Weak<()>>,
+}
+
+/// A place in a [`Reserve`]. It is free again when this is dropped.
+#[derive(Debug)]
+pub struct Place {
+    _counters: [Arc<()>; 2],
+}
+
+/// A connection has no room for a request.
+#[derive(Debug)]
+pub struct Full;
+
+impl Reserve {
+    /// Admits `request` to a connection that has `in_progress` requests in all. Returns its place, if it needs one of the reserve.
+    ///
+    /// # Errors
+    /// It has to be refused as busy.
+    pub fn admit(&mut self, request: &RegionRequest, in_progress: usize) -> Result<Option<Place>, Full> {
+        let taken = Arc::strong_count(&self.all) - 1;
+        if in_progress < request.room().limit() + taken {
+            return Ok(None);
+        }
+        let counter = self.regions.get(&request.region_id);
+        if taken >= RESERVE || counter.map_or(0, Weak::strong_count) >= RESERVE_PER_REGION {
+            return Err(Full);
+        }
+        let counter = counter.and_then(Weak::upgrade).unwrap_or_else(|| {
+            let counter = Arc::new(());
+            self.regions.retain(|_, other| other.strong_count() > 0);
+            self.regions.insert(request.region_id, Arc::downgrade(&counter));
+            counter
+        });
+        Ok(Some(Place { _counters: [Arc::clone(&self.all), counter] }))
+    }
+}
+
 impl RegionRequest {
     /// See [`Room`].
     pub fn room(&self) -> Room {
         match &self.op {
             Some(Op::Lock(lock)) => lock.room(),
             Some(Op::Decide(_) | Op::Release(_) | Op::Commit(_) | Op::Hold(_) | Op::Outcome(_)) => Room::Ending,
+            Some(Op::KeepLease(keep)) if !keep.ids.is_empty() => Room::Ending,
+            // A lease that is asked for alone may be ending, and then the answer waits.
+            Some(Op::KeepLease(_) | Op::DetachLease(_)) => Room::Owner,
+            Some(Op::AttachedKeys(keys)) if keys.close => Room::Owner,
             _ if self.holds_locks => Room::Owner,
             _ => Room::Usual,
         }

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use braid_proto::pb::{RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse};
-use braid_proto::room::Room;
+use braid_proto::room::{Full, RESERVE, Reserve, Room};
 use braid_proto::service::RegionService;
 use braid_proto::world;
 use braid_store_core::pipeline::busy;
-use futures::StreamExt as _;
 use futures::stream::Stream;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
@@ -57,11 +57,11 @@ async fn answer(
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
 ) {
     // There is room for the answers to all requests that may be in progress, so sending one hardly ever waits.
-    let (sender, receiver) = mpsc::channel(Room::Ending.limit());
+    let (sender, receiver) = mpsc::channel(Room::Ending.limit() + RESERVE);
     let in_pieces = first.as_ref().is_some_and(|frame| frame.takes_pieces);
     let writer = tokio::spawn(write(in_pieces, receiver, outgoing.clone()));
     let mut frames = futures::stream::iter(first.map(Ok)).chain(frames).fuse();
-    let mut in_progress = InProgress::new();
+    let (mut in_progress, mut reserve) = (InProgress::new(), Reserve::default());
     loop {
         tokio::select! {
             biased;
@@ -88,9 +88,10 @@ async fn answer(
                 for TaggedRequest { id, request } in frame.requests {
                     let request = request.unwrap_or_default();
                     let timeout_ms = request.timeout_ms;
-                    let answer = match in_progress.len() < request.room().limit() {
-                        true => local.call(request),
-                        false => ready(refusal(busy("too many requests of this connection are in progress"))),
+                    let answer = match reserve.admit(&request, in_progress.len()) {
+                        Ok(None) => local.call(request),
+                        Ok(Some(place)) => local.call(request).inspect(move |_| drop(place)).boxed(),
+                        Err(Full) => ready(refusal(busy("too many requests of this connection are in progress"))),
                     };
                     in_progress.push(id, timeout_ms, now, answer);
                 }

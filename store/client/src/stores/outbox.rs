@@ -21,6 +21,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use braid_proto::pb::{Busy, RegionRequest, RegionResponse, TaggedRequest, TaggedResponse, TooLarge, refusal};
+use braid_proto::room::{Full, Place, Reserve};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -95,8 +96,11 @@ struct State {
     gate: Gate,
     /// How many connections have ended. Frames are refused to connections that have.
     ended: u64,
-    waiting: VecDeque<(RegionRequest, Reply)>,
+    waiting: VecDeque<(RegionRequest, Reply, Option<Place>)>,
     sent: BTreeMap<u64, SentRequest>,
+    reserve: Reserve,
+    /// The places in the reserve of requests that were sent.
+    places: BTreeMap<u64, Place>,
     /// Requests whose pieces still arrive although no caller waits, so the store has to be told. There is at most one entry for each piece
     /// that was already on its way.
     unwanted: Vec<u64>,
@@ -132,26 +136,19 @@ impl Outbox {
     pub fn push(&self, request: RegionRequest) -> oneshot::Receiver<Answer> {
         let (reply, answer) = oneshot::channel();
         let mut state = self.state.lock();
-        let refused = if matches!(state.gate, Gate::Shut | Gate::Silent) {
-            Some(not_sent())
-        } else if state.waiting.len() + state.sent.len() >= request.room().limit() {
-            Some(refusal_of(refusal::Reason::Busy(Busy {
-                what: "too many requests to one store are in progress".to_owned(),
-                retry_after_ms: 20,
-            })))
-        } else {
-            None
-        };
-        if let Some(refused) = refused {
-            let is_unreachable = state.gate != Gate::Open;
-            drop(state);
-            if is_unreachable {
-                self.trouble.unanswered(Instant::now());
+        let place = match state.admit(&request) {
+            Ok(place) => place,
+            Err(refused) => {
+                let is_unreachable = state.gate != Gate::Open;
+                drop(state);
+                if is_unreachable {
+                    self.trouble.unanswered(Instant::now());
+                }
+                _ = reply.send(Answer::Whole(*refused));
+                return answer;
             }
-            _ = reply.send(Answer::Whole(refused));
-            return answer;
-        }
-        state.waiting.push_back((request, reply));
+        };
+        state.waiting.push_back((request, reply, place));
         let writer = state.writer.take();
         drop(state);
         if let Some(writer) = writer {
@@ -247,7 +244,7 @@ impl Outbox {
         let waiting = std::mem::take(&mut state.waiting);
         let put_off: Vec<_> = state.sent.values_mut().filter_map(SentRequest::put_off).collect();
         drop(state);
-        waiting.into_iter().for_each(|(_, reply)| _ = reply.send(Answer::Whole(not_sent())));
+        waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
         put_off.into_iter().for_each(|(reply, answer)| _ = reply.send(Answer::Late(answer)));
         finding
     }
@@ -302,7 +299,7 @@ impl Outbox {
         state.gate = Gate::Shut;
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
-        waiting.into_iter().for_each(|(_, reply)| _ = reply.send(Answer::Whole(not_sent())));
+        waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
     }
 
     /// There is no connection: all requests in progress get an answer that says so, and so do new ones.
@@ -315,6 +312,7 @@ impl Outbox {
         if !(waiting.is_empty() && sent.is_empty()) {
             self.trouble.unanswered(Instant::now());
         }
+        state.places.clear();
         state.unwanted.clear();
         state.abandoned.clear();
         (state.pulse, state.doubtful) = (Pulse::default(), false);
@@ -323,7 +321,7 @@ impl Outbox {
         if let Some(writer) = writer {
             writer.wake();
         }
-        waiting.into_iter().for_each(|(_, reply)| _ = reply.send(Answer::Whole(not_sent())));
+        waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
         for sent in sent.into_values() {
             // Callers that wait for more pieces notice that their channel is closed.
             if let SentRequest::Asked(reply) = sent {
@@ -344,6 +342,16 @@ impl Outbox {
 }
 
 impl State {
+    fn admit(&mut self, request: &RegionRequest) -> Result<Option<Place>, Box<RegionResponse>> {
+        if matches!(self.gate, Gate::Shut | Gate::Silent) {
+            return Err(not_sent().into());
+        }
+        self.reserve.admit(request, self.waiting.len() + self.sent.len()).map_err(|Full| {
+            let what = "too many requests to one store are in progress".to_owned();
+            refusal_of(refusal::Reason::Busy(Busy { what, retry_after_ms: 20 })).into()
+        })
+    }
+
     fn next_frame(&mut self) -> Next {
         let mut bytes = 0;
         let mut requests = Vec::with_capacity(self.waiting.len().min(FRAME_REQUESTS_MAX));
@@ -354,7 +362,7 @@ impl State {
             requests.push(TaggedRequest { id: self.last_id, request: Some(RegionRequest::default()) });
         }
         while bytes < FRAME_BYTES && requests.len() < FRAME_REQUESTS_MAX {
-            let Some((request, reply)) = self.waiting.pop_front() else { break };
+            let Some((request, reply, place)) = self.waiting.pop_front() else { break };
             if reply.is_closed() {
                 continue;
             }
@@ -366,6 +374,7 @@ impl State {
             bytes += size;
             self.last_id += 1;
             self.sent.insert(self.last_id, SentRequest::Asked(reply));
+            self.places.extend(place.map(|place| (self.last_id, place)));
             requests.push(TaggedRequest { id: self.last_id, request: Some(request) });
         }
         Next { requests, unwanted: std::mem::take(&mut self.unwanted), abandoned: std::mem::take(&mut self.abandoned) }
@@ -375,6 +384,7 @@ impl State {
     fn take_in(&mut self, tagged: TaggedResponse) -> Option<(Reply, Answer)> {
         let TaggedResponse { id, response, piece, more } = tagged;
         let sent = self.sent.remove(&id);
+        let place = self.places.remove(&id);
         if piece.is_empty() {
             let Some(SentRequest::Asked(reply)) = sent else { return None };
             return Some((reply, Answer::Whole(response.unwrap_or_default())));
@@ -393,6 +403,7 @@ impl State {
         pieces.push(piece);
         if more {
             self.sent.insert(id, SentRequest::Coming(pieces, whole));
+            self.places.extend(place.map(|place| (id, place)));
         } else {
             // The caller may have stopped waiting, which is fine.
             _ = whole.send(pieces);

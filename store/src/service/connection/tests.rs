@@ -13,6 +13,7 @@ use braid_proto::pb::{
     MergeRegionResponse, RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, TransferLeaderRequest,
     TransferLeaderResponse, region_request, region_response,
 };
+use braid_proto::room::RESERVE_PER_REGION;
 use braid_proto::service::BoxFuture;
 use braid_store_client::stores::remote::Remote;
 use bytes::Bytes;
@@ -216,4 +217,17 @@ async fn an_older_proxy_gets_whole_answers() {
     }
     seen.sort_unstable();
     assert_eq!(seen, [1, 70]);
+}
+
+#[tokio::test]
+async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
+    let (begun, requests) = mpsc::unbounded_channel();
+    let taken = Room::Usual.limit() + RESERVE_PER_REGION;
+    let regions = std::iter::repeat_n(1, taken).chain([2, 1]);
+    let tagged = (1..).zip(regions).map(|(id, region)| TaggedRequest { id, request: Some(values(region)) });
+    let frame = RequestFrame { requests: tagged.collect(), ..RequestFrame::default() };
+    let (answers, mut outgoing) = mpsc::channel(FRAMES_READY);
+    tokio::spawn(serve(Arc::new(Blocked(begun)), Some(frame), futures::stream::pending(), answers));
+    let refused = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
+    assert_eq!((requests.len(), refused.responses[0].id), (taken + 1, taken as u64 + 2));
 }

@@ -3,7 +3,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Wake;
 
 use braid_proto::etcd::etcdserverpb::PutRequest;
-use braid_proto::pb::{DecideRequest, RegionResponse, region_request, region_response};
+use braid_proto::pb::{DecideRequest, KeepLeaseRequest, RegionResponse, region_request, region_response};
+use braid_proto::room::{RESERVE, RESERVE_PER_REGION, Room};
 
 use super::*;
 use crate::retry::CONNECTION_LOST;
@@ -199,7 +200,7 @@ fn too_many_requests_are_refused_as_busy_and_those_that_end_locks_last() {
     let (outbox, mut kept) = (Outbox::default(), Vec::new());
     let owner = RegionRequest { holds_locks: true, ..request(1) };
     let decision = RegionRequest { op: Some(region_request::Op::Decide(DecideRequest::default())), ..request(1) };
-    for (request, taken) in [(request(1), 16_384), (owner, 8_192), (decision, 8_192)] {
+    for (request, taken) in [(request(1), 16_384 + RESERVE_PER_REGION), (owner, 8_192), (decision, 8_192)] {
         kept.extend((0..taken).map(|_| outbox.push(request.clone())));
         assert!(kept.iter_mut().all(|answer| answer.try_recv().is_err()), "they wait to be sent");
         let answer = outbox.push(request).try_recv().expect("answered");
@@ -282,5 +283,27 @@ fn a_store_that_was_silent_may_lose_its_connection_as_well() {
     let mut refused = outbox.push(request(9));
     for answer in [&mut waiting, &mut refused] {
         assert!(matches!(reason(answer.try_recv().expect("answered")), refusal::Reason::NotLeader(_)));
+    }
+}
+
+#[test]
+fn requests_that_wait_in_one_region_leave_room_for_keep_alives_and_other_regions() {
+    let (outbox, mut kept) = (Outbox::default(), Vec::new());
+    outbox.open();
+    let mut is_taken = |request| {
+        let mut answer = outbox.push(request);
+        answer.try_recv().is_err().then(|| kept.push(answer)).is_some()
+    };
+    while is_taken(request(1)) {}
+    assert_eq!((0..Room::Usual.limit()).filter(|_| is_taken(request(2))).count(), RESERVE_PER_REGION);
+    let last = std::iter::from_fn(|| frame(&outbox)).flatten().last().expect("sent");
+    assert!(!is_taken(request(2)), "they keep their places until they are answered");
+    outbox.answer(vec![TaggedResponse { id: last.id, ..TaggedResponse::default() }]);
+    assert!(is_taken(request(2)));
+    let others = (0..2 * RESERVE as u64).filter(|number| is_taken(request(3 + number % 100))).count();
+    assert_eq!(others, RESERVE - 2 * RESERVE_PER_REGION);
+    for ids in [vec![7], Vec::new()] {
+        let op = Some(region_request::Op::KeepLease(KeepLeaseRequest { id: 7, ids }));
+        assert!(is_taken(RegionRequest { op, ..request(1) }));
     }
 }
