@@ -76,7 +76,9 @@ impl Lease for LeaseService {
         let patience = self.shared.patience(request.metadata()).naming_lost();
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let _writing = caller.writes();
-        rights::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], patience).await?;
+        let reading = patience.reading(request.metadata());
+        rights::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], reading).await?;
+        let patience = Patience { deadline: reading.renewed().deadline, ..patience };
         let _changing = self.shared.may_change(|| false, patience).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         let revision = revoke(&self.shared, request.get_ref().id, patience).await?;
@@ -103,6 +105,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let patience = self.shared.patience(request.metadata()).naming_lost();
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
+        let reading = patience.reading(request.metadata());
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let state = state(&self.shared, id, false, patience).await?;
         // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
@@ -118,7 +121,7 @@ impl Lease for LeaseService {
         }
         let LeaseStateResponse { granted_ttl, ttl, ranges, .. } = state;
         let keys = match keys {
-            true => keys::of_lease(&self.shared, id, ranges, patience).await?,
+            true => keys::of_lease(&self.shared, id, ranges, reading).await?,
             false => Vec::new(),
         };
         caller.may_all(Access::Read, keys.iter().map(|key| &key[..]))?;
@@ -134,7 +137,7 @@ impl Lease for LeaseService {
         let list = list::list(&self.shared, patience).await?;
         if caller.root().is_err() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();
-            rights::may_all(&self.shared, &caller, Access::Read, &ids, patience).await?;
+            rights::may_all(&self.shared, &caller, Access::Read, &ids, patience.reading(request.metadata())).await?;
         }
         Ok(Response::new(list))
     }

@@ -39,7 +39,10 @@ pub async fn wait_for_earlier_writes(
                 return Err(());
             }
             let locked = spans.iter().find_map(|span| pipeline.locked(span, revision, masked));
-            let wiped = spans.iter().flat_map(|span| pipeline.wiped(span, revision)).collect();
+            let (wiped, locked) = match locked.map_or_else(|| pipeline.wiped(spans, revision, region.data()), Err) {
+                Ok(wiped) => (wiped, None),
+                Err(blocker) => (Vec::new(), Some(blocker)),
+            };
             let in_flight = spans.iter().filter_map(|span| pipeline.in_flight(span, revision)).max();
             let (sender, receiver) = oneshot::channel();
             match (&locked, in_flight) {

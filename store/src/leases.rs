@@ -7,13 +7,15 @@ use braid_proto::elections::{self, Elections};
 use braid_proto::id::Term;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::{
-    KeepLeaseResponse, KeptLease, LeaseRange, LeaseStateResponse, ListLeasesResponse, RegionEpoch, RegionResponse,
-    RegisterLeaseRequest, region_request, region_response,
+    KeepLeaseResponse, KeptLease, LeaseRange, LeaseStateRequest, LeaseStateResponse, ListLeasesResponse, RegionEpoch,
+    RegionResponse, RegisterLeaseRequest, RevokeLeaseResponse, region_request, region_response,
 };
-use braid_store_client::deadline::Patience;
+use braid_proto::service::BoxFuture;
+use braid_store_client::bound;
+use braid_store_client::deadline::{Patience, in_time_for};
 use braid_store_client::locks::LockTerms;
 use braid_store_client::regions::Ask;
-use braid_store_core::pipeline::{Keep, LeaseWork, Pipeline, Registered, Woken};
+use braid_store_core::pipeline::{Keep, LeaseWork, Pipeline, Registered, Woken, revocation_continues};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::region::{RegionPeer, Reply, Waker, refusal};
@@ -27,7 +29,7 @@ const REVOKE_PATIENCE: Duration = Duration::from_secs(10);
 /// Revocations over several regions that one store carries out at the same time. Others wait their turn.
 const REVOCATIONS_MAX: usize = 256;
 
-/// How long one attempt to delete the keys of a lease may take. This leaves time for the others after waiting for a region that is lost.
+/// How long a revocation may go without progress. This leaves time for the others after waiting for a region that is lost.
 fn revoke_patience(elections: Elections) -> Duration {
     elections.outlast(REVOKE_PATIENCE)
 }
@@ -134,7 +136,8 @@ pub async fn state(region: Arc<RegionPeer>, id: i64, at_once: bool, epoch: Regio
         let mut answer = LeaseStateResponse { revision, ..LeaseStateResponse::default() };
         if let Some(found) = found {
             answer.granted_ttl = found.row.ttl;
-            answer.ttl = found.left_ms.div_euclid(1_000);
+            // For clients, -1 means that the lease and its keys are gone.
+            answer.ttl = found.left_ms.max(0) / 1_000;
             answer.ranges = found.row.ranges;
         }
         return region.judged(term, epoch, region_response::Result::LeaseState(answer)).await;
@@ -192,6 +195,36 @@ pub async fn register(region: Weak<RegionPeer>, question: u64, id: i64, range: K
     if let Some(region) = region.upgrade() {
         region.with(|pipeline, effects| pipeline.registered(id, question, registered, effects));
     }
+}
+
+/// The response to a revocation, given the `answer` of the pipeline. If another leader takes it over, this waits there until the lease is
+/// gone. So a transfer, split or merge fails no revocation. It is not sent again, because it could hit a new lease with the same id.
+pub fn revoked(
+    region: &RegionPeer,
+    id: i64,
+    answer: BoxFuture<RegionResponse>,
+    timeout: Duration,
+) -> BoxFuture<RegionResponse> {
+    let (cluster, numbers) = (Arc::clone(&region.shared().cluster), region.shared().numbers.clone());
+    let patience = Patience::within(in_time_for(timeout));
+    let gone = async move {
+        let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once: false });
+        let anchor = lease_key(id);
+        let state = cluster.ask(Ask { anchor: &anchor, within: |_: &_| true, op: &op }, patience).await;
+        // If the state is that of a living lease, it was granted since.
+        let Ok(region_response::Result::LeaseState(_)) = state else { return None };
+        let revision = bound::take(&numbers, patience).await.ok()?.revision;
+        Some(RegionResponse { result: Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision })) })
+    };
+    Box::pin(async move {
+        let answer = answer.await;
+        match &answer.result {
+            Some(region_response::Result::Refusal(why)) if *why == revocation_continues() => {
+                gone.await.unwrap_or(answer)
+            }
+            _ => answer,
+        }
+    })
 }
 
 /// Tries to delete the keys of a lease that is being revoked, and tells the pipeline the result. The pipeline then has the record removed,

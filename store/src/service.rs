@@ -125,7 +125,8 @@ impl RegionService for LocalRegions {
                 lease_work(&region, epoch, id, work)
             }
             Some(region_request::Op::RevokeLease(revoke)) => {
-                lease_work(&region, epoch, revoke.id, LeaseWork::Revoke(revoke.id))
+                let answer = lease_work(&region, epoch, revoke.id, LeaseWork::Revoke(revoke.id));
+                leases::revoked(&region, revoke.id, answer, timeout)
             }
             Some(region_request::Op::RegisterLease(register)) => {
                 let LeaseRange { start, end } = register.range.unwrap_or_default();
@@ -144,7 +145,7 @@ impl RegionService for LocalRegions {
                 work(&region, epoch, LeaseWork::Attach(attach.id).into(), true)
             }
             Some(region_request::Op::AttachedKeys(keys)) => {
-                let keys = LeaseWork::Keys { id: keys.lease, close: keys.close };
+                let keys = LeaseWork::Keys { id: keys.lease, close: keys.close, after: keys.after };
                 work(&region, epoch, keys.into(), true)
             }
             Some(region_request::Op::DetachLease(detach)) => {

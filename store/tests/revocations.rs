@@ -179,6 +179,34 @@ async fn a_region_whose_leader_is_dead_is_waited_for() {
     cluster.heal().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_of_the_records_region_fails_no_revocation() {
+    let cluster = Cluster::start().await;
+    let world = &cluster.world;
+    grant(world).await;
+    let before = put(world, &["n/1"], LEASE).await;
+    let ranges = async || {
+        let op = region_request::Op::LeaseState(LeaseStateRequest { id: LEASE, at_once: true });
+        match world.ask(&lease_key(LEASE), op, PATIENCE).await {
+            region_response::Result::LeaseState(state) => state.ranges,
+            other => panic!("{other:?}"),
+        }
+    };
+    let unmarked = ranges().await;
+    world.sequencer.stop();
+    let transfer = async {
+        // The mark removes the range of the record's own region, which has no keys.
+        while ranges().await == unmarked {
+            tokio::task::yield_now().await;
+        }
+        cluster.lead('a', 2).await;
+        world.sequencer.restart();
+    };
+    let (revision, ()) = tokio::join!(revoke(world), transfer);
+    assert!(revision > before && !is_there(world).await);
+    assert_eq!(keys(world, revision).await, [""; 0]);
+}
+
 /// How far a revocation is when the leader of the record's region dies.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Stage {

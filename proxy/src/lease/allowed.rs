@@ -23,6 +23,7 @@ use braid_store_client::deadline::Patience;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::keep_alive::given_up;
@@ -148,7 +149,8 @@ impl<R> Allowed<R> {
 }
 
 async fn look(shared: Arc<Shared>, credentials: Credentials, id: i64) -> Looked {
-    let patience = Patience::within(shared.config.request_timeout);
+    // The time limit is for each page of the lease's keys.
+    let patience = Patience::within(shared.config.request_timeout).reading(&MetadataMap::new());
     let version = shared.auth.version();
     let found = match shared.auth.caller(&credentials, RightsAge::Newest, patience).await {
         Ok(caller) => super::rights::may_all(&shared, &caller, Access::Write, &[id], patience).await.map_err(|why| {

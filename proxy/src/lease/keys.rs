@@ -1,11 +1,13 @@
 //! The keys of a lease, from every region that may have some.
 //!
-//! If a region has more keys than fit into a response, it only returns their first and last one, and the keys are found by reading the
-//! range in between.
+//! Regions list them in pages. A store of version 0.1.0 lists all at once. If it has more keys than fit into a response, it only returns
+//! their first and last one, and the keys are found by reading the range in between.
 
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::{KeyRange, strip_user};
-use braid_proto::pb::{AttachedKeysRequest, AttachedKeysResponse, LeaseRange, region_request, region_response};
+use braid_proto::pb::{
+    AttachedKeysRequest, AttachedKeysResponse, LeaseRange, ListedKeys, region_request, region_response,
+};
 use braid_store_client::bound;
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
@@ -57,10 +59,7 @@ fn keys_in(shared: &Shared, id: i64, span: KeyRange, patience: Patience) -> BoxF
 
 /// The keys of `piece`, which was a single region when it was looked up.
 async fn keys_of_piece(shared: &Shared, id: i64, piece: KeyRange, patience: Patience) -> Result<Vec<Bytes>, Status> {
-    let op = region_request::Op::AttachedKeys(AttachedKeysRequest { lease: id, close: false });
-    let within = |range: &KeyRange| range.contains_range(&piece);
-    let ask = Ask { anchor: &piece.start, within, op: &op };
-    match shared.regions.ask(ask, patience).await {
+    match list(shared, id, &piece, patience).await {
         Ok(region_response::Result::AttachedKeys(answer)) if answer.keys.is_empty() && answer.count > 0 => {
             let mut attempt = 0;
             loop {
@@ -80,6 +79,29 @@ async fn keys_of_piece(shared: &Shared, id: i64, piece: KeyRange, patience: Pati
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
         Err(NoAnswer::Spread | NoAnswer::TooLarge) => keys_in(shared, id, piece, patience).await,
+    }
+}
+
+/// The response of the region of `piece`, with the keys of all its pages.
+async fn list(
+    shared: &Shared,
+    id: i64,
+    piece: &KeyRange,
+    patience: Patience,
+) -> Result<region_response::Result, NoAnswer> {
+    let (mut keys, mut after) = (Vec::new(), ListedKeys::default());
+    loop {
+        let op = region_request::Op::AttachedKeys(AttachedKeysRequest { lease: id, close: false, after: Some(after) });
+        let within = |range: &KeyRange| range.contains_range(piece);
+        let mut page = match shared.regions.ask(Ask { anchor: &piece.start, within, op: &op }, patience).await? {
+            region_response::Result::AttachedKeys(page) if page.is_page => page,
+            other => return Ok(other),
+        };
+        keys.append(&mut page.keys);
+        if !page.more {
+            return Ok(region_response::Result::AttachedKeys(AttachedKeysResponse { keys, ..page }));
+        }
+        after = ListedKeys { count: page.count, first: page.first, last: page.last };
     }
 }
 

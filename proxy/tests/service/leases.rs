@@ -8,7 +8,7 @@ use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::key::{lease_key, user_key};
 use braid_proto::pb::refusal::Reason;
-use braid_proto::pb::{DiskFull, Unknown, region_response};
+use braid_proto::pb::{AttachedKeysResponse, DiskFull, LeaseRange, LeaseStateResponse, Unknown, region_response};
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -263,4 +263,16 @@ async fn all_leases_are_listed_by_what_is_left() {
     cluster.world.put("k", "v");
     assert_eq!(list().await, (vec![-3, 6, 1_500, 2_500, 5], 2));
     assert_eq!(cluster.world.take_calls().len(), 6, "each region that holds leases, twice");
+}
+
+#[tokio::test]
+async fn the_keys_of_a_lease_are_gathered_from_all_pages() {
+    let cluster = Cluster::local(&[]).await;
+    let state = LeaseStateResponse { granted_ttl: 60, ranges: vec![LeaseRange::default()], ..Default::default() };
+    cluster.world.script(1, Script::Answer(region_response::Result::LeaseState(state)));
+    for (count, key, more) in [(1, b"a", true), (2, b"b", false)] {
+        let page = AttachedKeysResponse { keys: vec![user_key(key)], count, is_page: true, more, ..Default::default() };
+        cluster.world.script(1, Script::Answer(region_response::Result::AttachedKeys(page)));
+    }
+    assert_eq!(time_to_live(&mut client(&cluster).await, 7, true).await.keys, ["a", "b"]);
 }

@@ -142,6 +142,7 @@ impl State {
             last: keys.last().cloned().unwrap_or_default(),
             keys: if keys.len() > NAMED_MAX { Vec::new() } else { keys },
             revision: self.revision,
+            ..AttachedKeysResponse::default()
         }
     }
 

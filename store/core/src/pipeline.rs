@@ -78,6 +78,7 @@ use entries::Entries;
 use evaluate::Evaluator;
 pub use leases::{
     EXPIRING_MAX, Keep, LeaseState, LeaseTable, LeaseWork, Registered, checkpoint_ms, extension_ms, lease_keys_at_once,
+    revocation_continues,
 };
 pub use multi::{ASK_TICKS, Blocker, LOCKS_MAX, SILENT_TICKS_MAX, TxnOutcome};
 use queue::Queued;

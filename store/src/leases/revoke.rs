@@ -11,6 +11,8 @@
 //!   └────── anything has moved or is in the way, or the outcome of 3 is not known
 //! ```
 //!
+//! Regions list their keys in pages, and time limits count from the last answer. So they do not depend on the number of keys or regions.
+//!
 //! A region that does not respond in step 1 is skipped after five seconds. The revocation continues without it, and then fails. Otherwise
 //! the lock of a dead client would not be passed on because of a region that has nothing to do with it. The lease remains until all of its
 //! keys are gone, and meanwhile no region can register it.
@@ -31,8 +33,8 @@ use braid_proto::error;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
-    AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, DetachLeaseResponse, LockRange, LockRead,
-    Share, Wipe, region_request, region_response,
+    AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, DetachLeaseResponse, ListedKeys, LockRange,
+    LockRead, Share, Wipe, region_request, region_response,
 };
 use braid_proto::world;
 use braid_store_client::RegionClient;
@@ -45,14 +47,15 @@ use braid_store_client::route::Route;
 use braid_store_core::pipeline::lease_keys_at_once;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 /// Up to this many keys of one region are locked one by one, so that others can use the keys between them.
 pub const LISTED_KEYS_MAX: usize = 4_096;
-/// The same over all regions. What is read under the locks is in memory until the decision, including the values.
+/// The same over all regions. What is read under the locks is in memory until the decision.
 const LISTED_KEYS_SUM_MAX: usize = 16_384;
 /// Bytes of such keys over all regions. They are sent with the locks and stored with them.
 const LISTED_BYTES_MAX: usize = 4 << 20;
@@ -83,6 +86,8 @@ pub struct NotDone {
 enum Failed {
     /// Start again. This has the reason for the metric, and the error for the caller if no time is left.
     Again(&'static str, Status),
+    /// The locks were not granted, for example because a large delete has them.
+    NotLocked(Status),
     /// A region does not respond.
     Lost(Status),
     /// There is more than can be listed: start again with ranges.
@@ -98,10 +103,15 @@ struct Revocation<'a> {
     large: &'a Semaphore,
     lease: i64,
     ranges: &'a [KeyRange],
+    /// As it was when the revocation had just `begun`. See [`Self::patience`].
     patience: Patience,
+    begun: Instant,
+    /// When it last made progress.
+    progressed: Mutex<Instant>,
 }
 
 /// A region's part of the ranges.
+#[derive(Clone, PartialEq)]
 struct Piece {
     region: RegionId,
     /// At least one, in key order.
@@ -110,7 +120,7 @@ struct Piece {
 
 /// The answer of a region that has closed the lease.
 struct Closed {
-    region: RegionId,
+    piece: Piece,
     keys: AttachedKeysResponse,
 }
 
@@ -124,7 +134,7 @@ struct Closing {
 /// Deletes all keys of `lease` at one revision. They are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
 /// revision at which no key is left: the one at which they were deleted, if that is known. 0: there are no ranges, and no region was asked.
 /// The lease's record must say that it is being revoked. `terms`: what this store has heard so far. `large`: its
-/// [`LARGE_MAX`] turns.
+/// [`LARGE_MAX`] turns. `patience` is for each step.
 ///
 /// # Errors
 /// See [`NotDone`].
@@ -137,16 +147,20 @@ pub async fn carry_out(
     patience: Patience,
 ) -> Result<i64, NotDone> {
     let Some(first) = ranges.first() else { return Ok(0) };
-    let revocation = Revocation { cluster, terms, large, lease, ranges, patience };
+    let begun = Instant::now();
+    let revocation =
+        Revocation { cluster, terms, large, lease, ranges, patience, begun, progressed: Mutex::new(begun) };
     let not_done = |attempts, why| NotDone { lease, attempts, why };
     if let Some(revision) = revocation.detach(first).await.map_err(|why| not_done(1, why))? {
         return Ok(revision);
     }
-    let (mut attempts, mut wide) = (0, false);
+    let (mut attempts, mut wide, mut long_lists) = (0, false, Vec::new());
     loop {
-        let (reason, why) = match revocation.attempt(wide).await {
+        let was_wide = wide;
+        let (reason, why) = match revocation.attempt(wide, &mut long_lists).await {
             Ok(revision) => return Ok(revision),
             Err(Failed::Again(reason, why)) => (reason, why),
+            Err(Failed::NotLocked(why)) => ("not_locked", why),
             Err(Failed::Lost(why)) => ("lost", why),
             Err(Failed::TooLarge) if !wide => {
                 wide = true;
@@ -162,14 +176,26 @@ pub async fn carry_out(
         tracing::debug!(lease, attempts, reason, %why, "the revocation of a lease begins again");
         let pause = retry::pause(attempts);
         attempts += 1;
-        if patience.is_over() || lost::is(&why) {
+        // A later call would have to find these out again, and might never get further.
+        let has_learned = wide != was_wide || !long_lists.is_empty();
+        if (patience.is_over() && !has_learned) || lost::is(&why) {
             return Err(not_done(attempts, why));
         }
-        sleep_until(patience.deadline.min(Instant::now() + pause)).await;
+        sleep(pause).await;
     }
 }
 
 impl Revocation<'_> {
+    /// Starts the time limits again.
+    fn note_progress(&self) {
+        *self.progressed.lock() = Instant::now();
+    }
+
+    /// The patience for the next step.
+    fn patience(&self) -> Patience {
+        Patience { deadline: self.patience.deadline + (*self.progressed.lock() - self.begun), ..self.patience }
+    }
+
     /// Lets one region do everything. `None`: it does not hold all the ranges, or has more keys than fit in one entry.
     async fn detach(&self, first: &KeyRange) -> Result<Option<i64>, Status> {
         let op = region_request::Op::DetachLease(DetachLeaseRequest { lease: self.lease });
@@ -183,26 +209,29 @@ impl Revocation<'_> {
         }
     }
 
-    /// One attempt. `wide`: no keys are listed.
-    async fn attempt(&self, wide: bool) -> Result<i64, Failed> {
-        let Closing { closed, lost } = self.close().await?;
+    /// One attempt. `wide`: no keys are listed. If it only fails to get its locks, it leaves its `long_lists` for the next one.
+    async fn attempt(&self, wide: bool, long_lists: &mut Vec<Closed>) -> Result<i64, Failed> {
+        self.note_progress();
+        let Closing { closed, lost } = self.close(&std::mem::take(long_lists)).await?;
         if lost.is_some() {
             metrics::counter!("braid_store_lease_partial_revocations_total").increment(1);
         }
-        let revision = match closed.iter().map(|closed| closed.keys.count).sum::<i64>() > SMALL_KEYS_MAX {
-            true => Box::pin(self.delete_in_turn(&closed, wide)).await?,
-            false => self.delete(&closed, wide).await?,
+        let deleted = match closed.iter().map(|closed| closed.keys.count).sum::<i64>() > SMALL_KEYS_MAX {
+            true => Box::pin(self.delete_in_turn(&closed, wide)).await,
+            false => self.delete(&closed, wide).await,
         };
+        if matches!(deleted, Err(Failed::NotLocked(_))) {
+            long_lists.extend(closed.into_iter().filter(|closed| closed.keys.count > LISTED_KEYS_MAX as i64));
+        }
+        let revision = deleted?;
         lost.map_or(Ok(revision), |why| Err(Failed::Lost(why)))
     }
 
     /// Deletes the keys of a large revocation. Its wait for a turn does not count, or in a long queue none would have time left.
     async fn delete_in_turn(&self, closed: &[Closed], wide: bool) -> Result<i64, Failed> {
-        let begun = Instant::now();
         let turn = self.large.acquire().await;
-        let patience = Patience { deadline: self.patience.deadline + begun.elapsed(), ..self.patience };
-        let revocation = Revocation { patience, ..*self };
-        let mut deleting = pin!(revocation.delete(closed, wide));
+        self.note_progress();
+        let mut deleting = pin!(self.delete(closed, wide));
         if let Ok(deleted) = timeout(TURN_MAX, &mut deleting).await {
             return deleted;
         }
@@ -216,50 +245,52 @@ impl Revocation<'_> {
         if parts.is_empty() {
             return Ok(closed.iter().map(|closed| closed.keys.revision).max().unwrap_or_default());
         }
-        let (locks, taken) = Locks::take(self.cluster, self.terms, &parts, self.patience).await?;
+        let (locks, taken) = Locks::take(self.cluster, self.terms, &parts, self.patience()).await?;
+        self.note_progress();
         let shares = match shares(self.lease, &parts, &taken) {
             Ok(shares) => shares,
             Err(why) => {
-                locks.release(self.patience).await;
+                locks.release(self.patience()).await;
                 return Err(Failed::With(why));
             }
         };
         let mut read = taken.iter().flat_map(|lock| &lock.data).flat_map(|data| &data.kvs);
         if !read.any(|kv| kv.lease == self.lease) && !self.has_keys_within(&parts).await {
-            locks.release(self.patience).await;
+            locks.release(self.patience()).await;
             return Err(Failed::Again("nothing_left", error::TIMEOUT.into()));
         }
-        Ok(locks.decide(shares, self.patience).await?)
+        Ok(locks.decide(shares, self.patience()).await?)
     }
 
     /// Whether a locked range still has a key of the lease between its ends. Its region lists them again, now that nobody can change them.
     async fn has_keys_within(&self, parts: &[Part]) -> bool {
-        let patience = self.closing_patience().under_locks();
         for part in parts.iter().filter(|part| part.reads[0].count_only) {
             let range = KeyRange { start: part.ranges[0].start.clone(), end: part.ranges[0].end.clone() };
-            let listed = self.close_in(Piece { region: part.region, ranges: vec![range.clone()] }, patience).await;
-            if listed.is_ok_and(|Closed { keys, .. }| keys.count > 0 && range.contains(&keys.first)) {
+            let piece = Piece { region: part.region, ranges: vec![range.clone()] };
+            let listed = self.page(&piece, ListedKeys::default(), self.closing_patience().under_locks()).await;
+            if listed.is_ok_and(|keys| keys.count > 0 && range.contains(&keys.first)) {
                 return true;
             }
         }
         false
     }
 
-    /// A region that has not listed its keys by then counts as lost.
+    /// A region that has not sent its next page by then counts as lost.
     fn closing_patience(&self) -> Patience {
-        Patience { deadline: self.patience.deadline.min(Instant::now() + lost_after()), ..self.patience }
+        let patience = self.patience();
+        Patience { deadline: patience.deadline.min(*self.progressed.lock() + lost_after()), ..patience }
     }
 
-    /// Lets every region close the lease, and collects their answers.
-    async fn close(&self) -> Result<Closing, Failed> {
+    /// Lets every region close the lease, and collects their answers. What was `listed` before is not listed again.
+    async fn close(&self, listed: &[Closed]) -> Result<Closing, Failed> {
         let mut pieces = Vec::new();
         for range in self.ranges {
-            let found = self.cluster.pieces(range, self.patience).await;
+            let found = self.cluster.pieces(range, self.patience()).await;
             pieces.extend(found.map_err(|why| Failed::Again("no_route", why))?);
         }
-        let patience = self.closing_patience();
-        let answers = by_region(pieces).into_iter().map(|piece| self.close_in(piece, patience));
-        let mut answers = stream::iter(answers).buffered(CLOSED_AT_ONCE);
+        self.note_progress();
+        let answers = by_region(pieces).into_iter().map(|piece| self.close_in(piece, listed));
+        let mut answers = stream::iter(answers).buffer_unordered(CLOSED_AT_ONCE);
         let mut closing = Closing { closed: Vec::new(), lost: None };
         while let Some(answer) = answers.next().await {
             match answer {
@@ -268,6 +299,7 @@ impl Revocation<'_> {
                 Err(failed) => return Err(failed),
             }
         }
+        closing.closed.sort_by(|a, b| a.piece.ranges[0].start.cmp(&b.piece.ranges[0].start));
         // Two pieces may have been merged into one region, which then answers twice.
         let filled = closing.closed.iter().map(|closed| &closed.keys).filter(|keys| keys.count > 0);
         match filled.clone().zip(filled.skip(1)).all(|(keys, next)| keys.last < next.first) {
@@ -276,14 +308,39 @@ impl Revocation<'_> {
         }
     }
 
-    async fn close_in(&self, piece: Piece, patience: Patience) -> Result<Closed, Failed> {
-        let op = region_request::Op::AttachedKeys(AttachedKeysRequest { lease: self.lease, close: true });
+    /// Collects the pages of one region. The keys themselves are kept only while they are few enough to be locked one by one.
+    async fn close_in(&self, piece: Piece, listed: &[Closed]) -> Result<Closed, Failed> {
+        let before = listed.iter().find(|closed| closed.piece == piece);
+        let mut keys = before.map(|closed| closed.keys.clone()).unwrap_or_default();
+        loop {
+            let AttachedKeysResponse { count, first, last, keys: earlier, .. } = keys;
+            keys = self.page(&piece, ListedKeys { count, first, last }, self.closing_patience()).await?;
+            if keys.is_page {
+                keys.keys.splice(..0, earlier);
+            }
+            if keys.count > LISTED_KEYS_MAX as i64 || keys.keys.iter().map(Bytes::len).sum::<usize>() > LISTED_BYTES_MAX
+            {
+                keys.keys = Vec::new();
+            }
+            if !keys.more {
+                return Ok(Closed { piece, keys });
+            }
+        }
+    }
+
+    async fn page(&self, piece: &Piece, after: ListedKeys, patience: Patience) -> Result<AttachedKeysResponse, Failed> {
+        let op = region_request::Op::AttachedKeys(AttachedKeysRequest {
+            lease: self.lease,
+            close: true,
+            after: Some(after),
+        });
         let within = |region: &KeyRange| piece.ranges.iter().all(|range| region.contains_range(range));
         let anchor = &piece.ranges[0].start;
         let ask = Ask { anchor, within, op: &op };
         match self.cluster.ask(ask, patience).await {
             Ok(region_response::Result::AttachedKeys(keys)) if keys.count <= 0 || bounded(&keys) => {
-                Ok(Closed { region: piece.region, keys })
+                self.note_progress();
+                Ok(keys)
             }
             Ok(other) => Err(Failed::With(unexpected(other))),
             Err(NoAnswer::Spread | NoAnswer::TooLarge) => Err(Failed::Again("split", error::TIMEOUT.into())),
@@ -311,7 +368,7 @@ impl From<NotLocked> for Failed {
             NotLocked::Again(reason) => Self::Again(reason, error::TIMEOUT.into()),
             NotLocked::TooLarge => Self::TooLarge,
             NotLocked::Answer(answer) => Self::With(unexpected(answer)),
-            NotLocked::Failed(why) => Self::Again("not_locked", why),
+            NotLocked::Failed(why) => Self::NotLocked(why),
             NotLocked::Unattached(leases) => {
                 tracing::error!(?leases, "a region asks for leases that a revocation has not named");
                 Self::With(Status::internal("braid: a region asks for leases that a revocation has not named"))
@@ -338,7 +395,7 @@ fn by_region(pieces: Vec<(Arc<Route>, KeyRange)>) -> Vec<Piece> {
 fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
     let (mut listed, mut bytes) = (0, 0);
     let mut parts = Vec::new();
-    for Closed { region, keys } in closed.iter().filter(|closed| closed.keys.count > 0) {
+    for Closed { piece, keys } in closed.iter().filter(|closed| closed.keys.count > 0) {
         let all_named = i64::try_from(keys.keys.len()) == Ok(keys.count);
         let count = listed + keys.keys.len();
         let size = bytes + keys.keys.iter().map(Bytes::len).sum::<usize>();
@@ -356,15 +413,16 @@ fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
             start: range.start.clone(),
             end: range.end.clone(),
             count_only,
+            keys_only: true,
             ..LockRead::default()
         };
-        let end = |key: &Bytes| LockRead { count_only: false, keys_only: true, ..read(&KeyRange::single(key.clone())) };
+        let end = |key: &Bytes| LockRead { count_only: false, ..read(&KeyRange::single(key.clone())) };
         let ends = [&keys.first, &keys.last].into_iter().filter(|_| count_only).map(end);
         let reads = ranges.iter().map(read).chain(ends).collect();
         let lock = |range: KeyRange| LockRange { start: range.start, end: range.end, exclusive: true };
         let ranges = ranges.into_iter().map(lock).collect();
         let (attaches, compares) = (Vec::new(), Vec::new());
-        parts.push(Part { region: *region, ranges, reads, puts: false, attaches, compares });
+        parts.push(Part { region: piece.region, ranges, reads, puts: false, attaches, compares });
     }
     parts
 }

@@ -110,3 +110,19 @@ async fn a_revocation_ends_when_its_leader_does_not_lead_any_more() {
     drop((turns, peer));
     test_store.close().await;
 }
+
+/// For clients, -1 means that the lease and its keys are gone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_that_is_overdue_has_no_negative_time() {
+    let test_store = TestStore::open(1);
+    let peer = with_lease(&test_store).await;
+    for late_ms in [1, 1_500] {
+        peer.with(|pipeline, _| pipeline.at(pipeline.leases().get(LEASE).expect("granted").deadline + late_ms));
+        match state(Arc::clone(&peer), LEASE, true, peer.handle().region().region_epoch()).await.result {
+            Some(region_response::Result::LeaseState(state)) => assert_eq!((state.granted_ttl, state.ttl), (60, 0)),
+            other => panic!("{other:?}"),
+        }
+    }
+    drop(peer);
+    test_store.close().await;
+}

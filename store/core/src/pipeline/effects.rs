@@ -175,8 +175,9 @@ impl Work {
             Self::Decide(_) | Self::Release(_) | Self::GiveBack(_) | Self::Commit(_) | Self::Step(_) | Self::Tidy => {
                 Room::Ending
             }
-            // A revocation may list the keys again under its locks.
-            Self::Lease(LeaseWork::Keys { close: true, .. }) => Room::Owner,
+            // A keep-alive waits for it.
+            Self::Lease(LeaseWork::ClearRest(_)) => Room::Ending,
+            Self::Lease(LeaseWork::Keys { close: true, .. } | LeaseWork::Detach(_)) => Room::Owner,
             Self::Evaluate(_) | Self::Lease(_) | Self::Restore(_) | Self::Load(_) => Room::Usual,
         }
     }

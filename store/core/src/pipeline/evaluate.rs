@@ -3,14 +3,16 @@
 //! This file handles requests of clients. `multi` and `leases` handle the work for transactions over several regions and for leases.
 
 use braid_proto::error::{CORRUPT, EtcdStatus};
+use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, region_response};
+use braid_proto::room::{PARKED_MAX, Room};
 
-use super::answers::{error, judge, refuse, reply, too_large};
+use super::answers::{busy, error, judge, refuse, reply, too_large};
 use super::barrier::Barrier;
 use super::queue::{Awaited, Queued};
 use super::reign::Reign;
 use super::unproposed::{Item, Numbering};
-use super::{BatchId, Effect, IN_FLIGHT_BYTES_MAX, Lasting, Work};
+use super::{BatchId, Effect, IN_FLIGHT_BYTES_MAX, Lasting, LeaseWork, Work};
 use crate::epoch;
 use crate::eval::{self, Context, Evaluated, Leases, WaitFor};
 use crate::view::{BaseView, Damaged, View};
@@ -44,7 +46,9 @@ impl<R, W> Evaluator<'_, R, W> {
     }
 
     fn evaluate(&mut self, head: Queued<R>) -> Result<(), Damaged> {
-        if matches!(head.work, Work::Evaluate(_)) && head.to.as_ref().is_some_and(self.lasting.is_gone) {
+        let needs_caller =
+            matches!(head.work, Work::Evaluate(_) | Work::Lease(LeaseWork::Keys { .. } | LeaseWork::Detach(_)));
+        if needs_caller && head.to.as_ref().is_some_and(self.lasting.is_gone) {
             // With a slow disk, most clients may give up before it is their turn. Their requests would delay those who still wait.
             return Ok(());
         }
@@ -71,7 +75,7 @@ impl<R, W> Evaluator<'_, R, W> {
         if !self.reign.locks.is_empty() {
             let accesses = request.accesses();
             if self.reign.locks.hinder(&accesses) {
-                self.reign.queue.park(head, accesses);
+                self.park(head, accesses);
                 return Ok(());
             }
         }
@@ -120,6 +124,15 @@ impl<R, W> Evaluator<'_, R, W> {
     }
 
     // ------------------------------------------------------------ for all kinds of work
+
+    /// Parks `head` until a lock that blocks its `accesses` is released. If too many wait already, it is refused, and its sender repeats
+    /// it. So the queue keeps room for requests that need not wait.
+    pub fn park(&mut self, head: Queued<R>, accesses: Vec<(KeyRange, bool)>) {
+        match !head.was_parked && head.work.room() == Room::Usual && self.reign.queue.parked().len() >= PARKED_MAX {
+            true => self.refuse(head.to, busy("too many requests wait for locks")),
+            false => self.reign.queue.park(head, accesses),
+        }
+    }
 
     /// Requests a bound, and sets `head` aside until it arrives. Others pass: it is evaluated only then, so evaluation, numbers and the log
     /// still have the same order (rule N1).

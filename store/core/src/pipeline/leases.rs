@@ -15,7 +15,7 @@ use std::sync::LazyLock;
 use braid_proto::error;
 use braid_proto::id::Term;
 use braid_proto::key::{KeyRange, lease_key};
-use braid_proto::pb::{LeaseRange, ListedLease, Refusal, RegionEpoch, StoredLease, region_response};
+use braid_proto::pb::{LeaseRange, ListedKeys, ListedLease, Refusal, RegionEpoch, StoredLease, region_response};
 
 use super::answers::{busy, refuse};
 use super::evaluate::Evaluator;
@@ -41,7 +41,7 @@ pub use table::{EXPIRING_MAX, LeaseTable, checkpoint_ms, extension_ms};
 #[cfg(test)]
 pub use turns::TURN_KEYS;
 pub use turns::Turns;
-pub use until_gone::UntilGone;
+pub use until_gone::{UntilGone, revocation_continues};
 
 /// Work on leases.
 #[derive(Clone, Debug, PartialEq)]
@@ -87,6 +87,8 @@ pub enum LeaseWork {
         id: i64,
         /// Also close it here, so that no more keys can be attached.
         close: bool,
+        /// List only the page after these keys. `None`: all keys, for version 0.1.0.
+        after: Option<ListedKeys>,
     },
     /// Close it here, and delete the keys of this region that have it.
     Detach(i64),
@@ -227,7 +229,7 @@ impl<R, W> Evaluator<'_, R, W> {
             LeaseWork::Rest(id) => self.rest(id),
             LeaseWork::ClearRest(id) => self.clear_rest(head.to, id),
             LeaseWork::Attach(id) => self.attach(head, id),
-            LeaseWork::Keys { id, close } => self.keys(head, id, close)?,
+            LeaseWork::Keys { id, close, after } => self.keys(head, id, close, after)?,
             LeaseWork::Detach(id) => self.detach(head, id)?,
         }
         Ok(())

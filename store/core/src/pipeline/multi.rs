@@ -20,7 +20,7 @@ use super::queue::Queued;
 use super::reign::Reign;
 use super::terms::State;
 use super::{Effect, LONG_TICKS, Pipeline, Woken, Work};
-use crate::view::Damaged;
+use crate::view::{BaseView, Damaged};
 
 mod deciding;
 mod denied;
@@ -189,11 +189,15 @@ impl<R, W> Pipeline<R, W> {
     }
 
     /// What is deleted at `revision`, although the region still has to wipe it. Call this at the same moment as [`Self::locked`].
-    pub fn wiped(&self, range: &KeyRange, revision: i64) -> Vec<KeyRange> {
-        let locks = self.state.reign().into_iter().flat_map(|reign| reign.locks.iter());
-        let wipes = locks.filter_map(|lock| lock.wiped_at(revision)).flatten();
-        let ranges = wipes.map(|wipe| KeyRange { start: wipe.start.clone(), end: wipe.end.clone() });
-        ranges.map(|wiped| wiped.intersect(range)).filter(|wiped| !wiped.is_empty()).collect()
+    ///
+    /// # Errors
+    /// The keys of a revoked lease are looked up in `base`, one by one. If `spans` have too many, the read has to wait after all.
+    pub fn wiped(&self, spans: &[KeyRange], revision: i64, base: &dyn BaseView) -> Result<Vec<KeyRange>, Blocker> {
+        let mut wiped = Vec::new();
+        for lock in self.state.reign().into_iter().flat_map(|reign| reign.locks.iter()) {
+            wiped.extend(wiping::left(lock, spans, revision, base)?);
+        }
+        Ok(wiped)
     }
 
     /// Wakes `reader` when the lock is released.
@@ -223,7 +227,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 self.reign.barrier = self.reign.barrier.take().or(passed);
                 match may_lock {
                     MayLock::Now => self.lock(to, request, &wanted)?,
-                    MayLock::Later => self.reign.queue.park(Queued { to, work: Work::Lock(request), ..head }, wanted),
+                    MayLock::Later => self.park(Queued { to, work: Work::Lock(request), ..head }, wanted),
                     MayLock::Not => {
                         let conflict = LockResponse { conflict: true, ..LockResponse::default() };
                         self.reply(to, region_response::Result::Lock(conflict));

@@ -33,12 +33,23 @@ pub struct Queued<R> {
     pub was_parked: bool,
     /// The keys of a lease that it has listed so far.
     pub listing: Option<Box<Listing>>,
+    /// For a list of a lease's keys: the newest seq when it was first evaluated. It does not wait for later locks.
+    pub arrived: Option<u64>,
 }
 
 impl<R> Queued<R> {
     /// The region's own work, for which nobody waits.
     pub fn own(work: Work) -> Self {
-        Self { to: None, work, epoch: None, missing: Vec::new(), is_bounded: false, was_parked: false, listing: None }
+        Self {
+            to: None,
+            work,
+            epoch: None,
+            missing: Vec::new(),
+            is_bounded: false,
+            was_parked: false,
+            listing: None,
+            arrived: None,
+        }
     }
 }
 
@@ -153,7 +164,7 @@ impl<R> Queue<R> {
     }
 
     /// Work that waits for locks to be released, in order of arrival.
-    pub fn parked(&self) -> impl Iterator<Item = &Parked<R>> {
+    pub fn parked(&self) -> impl ExactSizeIterator<Item = &Parked<R>> {
         self.parked.iter()
     }
 

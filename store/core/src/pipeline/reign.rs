@@ -8,7 +8,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, StoredLease, StoredLock, region_response};
 use braid_proto::world;
 
-use super::answers::{judge, refuse, unknown};
+use super::answers::{judge, refuse};
 use super::barrier::Barrier;
 use super::entries::Entries;
 use super::leases::{Attached, LeaseTable, Turns, UntilGone};
@@ -124,13 +124,12 @@ impl<R, W> Reign<R, W> {
     pub fn end(mut self, refusal: &Refusal, effects: &mut Vec<Effect<R, W>>) {
         let refuse_it = |to| refuse(to, refusal.clone());
         let lost = |reader| Effect::Wake { reader, woken: Woken::Lost };
-        let (until_gone, revokers, lease_readers) = self.until_gone.into_parts();
+        self.until_gone.hand_over_all(effects);
+        let (until_gone, lease_readers) = self.until_gone.into_parts();
         let (unanswered, readers) = self.waiters.into_parts();
         let work = self.queue.into_work().chain(self.attached.into_work()).chain(until_gone);
         effects.extend(self.unproposed.take_all().filter_map(|item| item.to).map(refuse_it));
         effects.extend(work.filter_map(|queued| queued.to).map(refuse_it));
-        // The next leader continues the revocations that are marked in their records.
-        effects.extend(revokers.map(|to| refuse(to, unknown("the lease is being revoked"))));
         effects.extend(lease_readers.map(lost));
         effects.extend(unanswered.map(refuse_it));
         effects.extend(readers.map(lost));

@@ -384,6 +384,49 @@ async fn a_region_that_is_lost_keeps_its_keys_and_holds_up_no_others() {
     assert_eq!(world.keys(), ["o"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn regions_that_make_progress_are_not_lost_however_long_they_take() {
+    let keys: Vec<String> = (0..8 * CLOSED_AT_ONCE).map(|number| format!("k{number:03}")).collect();
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    // One region with many pages, and many regions with one.
+    for cuts in [&keys[1..2], &keys[1..]] {
+        let world = World::new(cuts, &keys.iter().map(|key| (*key, LEASE)).collect::<Vec<_>>());
+        world.state().page_keys = Some(4);
+        world.state().key_time = Duration::from_secs(1);
+        assert_eq!(world.revoke(&[("", "")]).await, 101);
+        assert_eq!(world.deleted().len(), keys.len());
+        assert_eq!(world.state().listed, keys.len());
+    }
+}
+
+/// Large leases whose keys are mixed wait for each other's wipes.
+#[tokio::test(start_paused = true)]
+async fn a_long_list_is_not_made_again_while_its_range_is_locked() {
+    let world = World::new(&["m"], &[]);
+    (0..=LISTED_KEYS_MAX).for_each(|number| world.put(&format!("k{number:04}"), LEASE));
+    world.state().page_keys = Some(1_000);
+    world.state().hold("k0007", other_txn());
+    let mut revocation = pin!(world.revoke(&[("", "")]));
+    assert!(timeout(3 * PATIENCE, &mut revocation).await.is_err());
+    world.state().locks.clear();
+    revocation.await;
+    assert_eq!(world.keys(), [""; 0]);
+    assert_eq!(world.state().listed, LISTED_KEYS_MAX + 1);
+}
+
+#[tokio::test]
+async fn a_leader_that_knows_no_pages_replaces_those_before() {
+    let world = World::new(&["m"], &[("a", LEASE), ("b", LEASE), ("c", LEASE)]);
+    world.state().page_keys = Some(2);
+    world.on("keys", |state, request| {
+        let page = state.serve(request);
+        state.page_keys = None;
+        Some(page)
+    });
+    world.revoke(&[("", "")]).await;
+    assert_eq!(world.locks_asked(), ["r1 lock wait a,b,c"]);
+}
+
 #[tokio::test]
 async fn an_error_of_a_region_ends_it() {
     let world = two_regions();
@@ -421,8 +464,8 @@ fn keys_are_listed_while_they_are_few() {
     let closed = |region, count: usize| {
         let keys: Vec<Bytes> = (0..count).map(|n| user_key(format!("{region}{n:06}").as_bytes())).collect();
         let (first, last) = (keys[0].clone(), keys[count - 1].clone());
-        let keys = AttachedKeysResponse { count: count as i64, first, last, keys, revision: 1 };
-        Closed { region: RegionId(region), keys }
+        let keys = AttachedKeysResponse { count: count as i64, first, last, keys, ..Default::default() };
+        Closed { piece: Piece { region: RegionId(region), ranges: Vec::new() }, keys }
     };
     let wide =
         |closed: &[Closed]| -> Vec<bool> { parts(closed, false).iter().map(|part| part.reads[0].count_only).collect() };

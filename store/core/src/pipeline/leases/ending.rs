@@ -6,7 +6,7 @@ use super::LeaseWork;
 use super::lease::Became;
 use super::table::EXPIRING_MAX;
 use crate::pipeline::Effect;
-use crate::pipeline::answers::{refuse, timed_out, unknown};
+use crate::pipeline::answers::{refuse, timed_out};
 use crate::pipeline::barrier::Barrier;
 use crate::pipeline::reign::Reign;
 
@@ -54,7 +54,10 @@ impl<R, W> Reign<R, W> {
                 // The record contains the lease's own region from the start. A revocation may have closed the lease meanwhile.
                 Became::Granted if !self.leases.is_ending(id) => self.attached.insert(id),
                 Became::Granted | Became::Changed => {}
-                Became::Revoking => self.revoke_elsewhere(id, effects),
+                Became::Revoking => {
+                    self.until_gone.mark(id);
+                    self.revoke_elsewhere(id, effects);
+                }
                 Became::Gone(revision) => {
                     self.until_gone.answer_revokers(id, revision.unwrap_or_default(), effects);
                     self.settle_lease(id, effects);
@@ -84,8 +87,7 @@ impl<R, W> Reign<R, W> {
     pub fn cut_leases(&mut self, range: &KeyRange, effects: &mut Vec<Effect<R, W>>) {
         self.attached.close_all();
         for id in self.leases.cut(|id| range.contains(&lease_key(id))) {
-            let why = "the region was split while a lease was being revoked";
-            effects.extend(self.until_gone.revokers(id).into_iter().map(|to| refuse(to, unknown(why))));
+            self.until_gone.hand_over(id, effects);
             self.settle_lease(id, effects);
         }
     }

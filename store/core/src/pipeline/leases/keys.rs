@@ -4,11 +4,14 @@
 //! A lease may have very many keys, and others wait while they are read. So a list is made in steps, and others get their turn in between.
 //! The list then contains the keys that had the lease when their step was made. If the lease is being revoked, it was closed before the
 //! first step, so no key can be missing. A step also sees writes in flight. If some of them are cancelled, the list starts again.
+//!
+//! Each step is a request of its own, a page, so that the caller sees progress and needs no time limit for the whole list. Only callers of
+//! version 0.1.0 ask for all steps at once.
 
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
-use braid_proto::pb::{AttachedKeysResponse, Change, DetachLeaseResponse, region_response};
+use braid_proto::pb::{AttachedKeysResponse, Change, DetachLeaseResponse, ListedKeys, region_response};
 use bytes::Bytes;
 
 use crate::eval::{LOOKS_MAX, looks_at_once};
@@ -26,7 +29,7 @@ pub fn lease_keys_at_once() -> usize {
     wiped_at_once()
 }
 
-/// The maximum size of the keys in one response, in bytes.
+/// The maximum size of the keys in one response, in bytes. A page ends with the key that exceeds it.
 const KEYS_BYTES_MAX: usize = 8 << 20;
 
 /// A list of a lease's keys that is being made.
@@ -39,6 +42,15 @@ pub struct Listing {
 }
 
 impl Listing {
+    /// An empty page that follows these keys.
+    fn after(ListedKeys { count, first, last }: ListedKeys) -> Self {
+        Self { found: AttachedKeysResponse { count, first, last, is_page: true, ..Default::default() }, bytes: 0 }
+    }
+
+    fn is_full_page(&self) -> bool {
+        self.found.is_page && self.bytes > KEYS_BYTES_MAX
+    }
+
     fn add(&mut self, key: &Bytes) {
         if self.found.count == 0 {
             self.found.first = key.clone();
@@ -46,7 +58,7 @@ impl Listing {
         self.found.last = key.clone();
         self.found.count += 1;
         self.bytes += key.len() + 8;
-        match self.bytes > KEYS_BYTES_MAX {
+        match self.bytes > KEYS_BYTES_MAX && !self.found.is_page {
             true => self.found.keys = Vec::new(),
             false => self.found.keys.push(key.clone()),
         }
@@ -64,36 +76,58 @@ pub struct Deletes {
 
 impl<R, W> Evaluator<'_, R, W> {
     /// Lists the keys that have the lease.
-    pub fn keys(&mut self, mut head: Queued<R>, id: i64, close: bool) -> Result<(), Damaged> {
+    pub fn keys(
+        &mut self,
+        mut head: Queued<R>,
+        id: i64,
+        close: bool,
+        after: Option<ListedKeys>,
+    ) -> Result<(), Damaged> {
         // If it is parked, it starts again.
-        let mut listing = head.listing.take().unwrap_or_default();
+        let mut listing = head.listing.take().unwrap_or_else(|| after.map(Listing::after).unwrap_or_default().into());
+        // Only these transactions can have been acknowledged before the request. Waiting for later ones too might never end.
+        let arrived = *head.arrived.get_or_insert(self.lasting.seq);
+        let may_be_earlier = |lock: &Lock| lock.made <= arrived && !(lock.is_record() && lock.is_undecided());
         if close {
             self.reign.attached.close(id);
-            let Some(free) = self.park_if_locked(head, id, &Deletes::default()) else { return Ok(()) };
-            head = free;
         }
-        let listed = self.list_more(id, &mut listing);
-        let is_whole = self.readable(&mut head.to, listed)?;
-        if !is_whole {
+        if self.reign.locks.any(|lock| lock.attaches(id) && (close || may_be_earlier(lock))) {
+            // The end of such a lock wakes all parked work.
+            self.park(head, Vec::new());
+            return Ok(());
+        }
+        // A client gets the keys of one moment, unless there are very many.
+        let is_shared = listing.found.is_page && (close || listing.found.count > 0);
+        let most = if is_shared { self.reign.turns.share() } else { looks_at_once() };
+        let listed = self.list_more(id, &mut listing, most);
+        let more = !self.readable(&mut head.to, listed)?;
+        if more && !listing.found.is_page {
             self.interrupt(Queued { listing: Some(listing), ..head });
             return Ok(());
         }
-        let found = AttachedKeysResponse { revision: BEFORE, ..listing.found };
-        if close {
+        let found = AttachedKeysResponse { revision: BEFORE, more, ..listing.found };
+        let awaited = match close {
             // The revocation then goes on without this region, as if it were lost, instead of waiting with all the others.
-            if let Some(accesses) = self.stalled(&found) {
-                self.reign.queue.park(head, accesses);
-                return Ok(());
-            }
-        } else {
-            // A transaction that is decided elsewhere may have changed them.
-            let spans = found.keys.iter().map(|key| KeyRange::single(key.clone())).collect();
-            let Some(free) = self.park_if(head, id, spans, false) else { return Ok(()) };
-            head = free;
+            true => self.stalled(&found),
+            false => self.locked_by(&found.keys, may_be_earlier),
+        };
+        if let Some(accesses) = awaited {
+            self.park(head, accesses);
+            return Ok(());
         }
         let rests_on = self.reign.overlay.newest_write();
         self.push_bound(head.to, region_response::Result::AttachedKeys(found), rests_on);
         Ok(())
+    }
+
+    /// The reads of `keys`, if a lock that `counts` is in their way. Its transaction may be decided elsewhere, and have changed them.
+    fn locked_by(&self, keys: &[Bytes], counts: impl Fn(&Lock) -> bool) -> Option<Vec<(KeyRange, bool)>> {
+        let locks = &self.reign.locks;
+        if !locks.any(&counts) {
+            return None;
+        }
+        let accesses: Vec<_> = keys.iter().map(|key| (KeyRange::single(key.clone()), false)).collect();
+        (!locks.hinder_only(&accesses, |lock| !counts(lock))).then_some(accesses)
     }
 
     /// What a revocation would lock to delete the `found` keys, if an overdue lock is in the way there.
@@ -102,7 +136,8 @@ impl<R, W> Evaluator<'_, R, W> {
         if !locks.any(Lock::is_overdue) {
             return None;
         }
-        let accesses: Vec<_> = match found.keys.len() as i64 == found.count && found.keys.len() <= LOOKS_MAX {
+        let are_named = found.is_page || found.keys.len() as i64 == found.count;
+        let accesses: Vec<_> = match are_named && found.count <= LOOKS_MAX as i64 {
             true => found.keys.iter().map(|key| (KeyRange::single(key.clone()), true)).collect(),
             false => {
                 vec![(KeyRange { start: found.first.clone(), end: KeyRange::single(found.last.clone()).end }, true)]
@@ -120,7 +155,10 @@ impl<R, W> Evaluator<'_, R, W> {
             self.refuse(head.to, too_large());
             return Ok(());
         }
-        let Some(head) = self.park_if_locked(head, id, &found) else { return Ok(()) };
+        if let Some(accesses) = self.hindered(id, &found) {
+            self.park(head, accesses);
+            return Ok(());
+        }
         let response = |revision| region_response::Result::DetachLease(DetachLeaseResponse { revision });
         if found.changes.is_empty() {
             let rests_on = self.reign.overlay.newest_write();
@@ -151,15 +189,18 @@ impl<R, W> Evaluator<'_, R, W> {
         Ok(found)
     }
 
-    /// Adds the next keys to the list, as many as one request may read while others wait. Returns whether there are no more.
-    fn list_more(&mut self, id: i64, listing: &mut Listing) -> Result<bool, Damaged> {
+    /// Adds the next keys to the list, `most` at most. Returns whether there are no more.
+    fn list_more(&mut self, id: i64, listing: &mut Listing, most: usize) -> Result<bool, Damaged> {
         let mut range = self.lasting.region.range();
         if listing.found.count > 0 {
-            range.start = KeyRange::single(listing.found.last.clone()).end;
+            range.start = range.start.max(KeyRange::single(listing.found.last.clone()).end);
         }
-        let (mut left, mut is_whole) = (looks_at_once(), true);
+        if range.is_empty() {
+            return Ok(true);
+        }
+        let (mut left, mut is_whole) = (most, true);
         self.view().attached(id, &range, &mut |key, _| {
-            is_whole = left > 0;
+            is_whole = left > 0 && !listing.is_full_page();
             if !is_whole {
                 return ControlFlow::Break(());
             }
@@ -167,31 +208,23 @@ impl<R, W> Evaluator<'_, R, W> {
             listing.add(key);
             ControlFlow::Continue(())
         })?;
-        self.reign.turns.count(looks_at_once() - left);
+        self.reign.turns.count(most - left);
         Ok(is_whole)
     }
 
-    /// Returns `head`, unless a transaction over several regions has locked what it would delete, or may still attach the lease here. In
-    /// that case it is parked.
-    pub fn park_if_locked(&mut self, head: Queued<R>, id: i64, found: &Deletes) -> Option<Queued<R>> {
-        let keys = if self.reign.locks.is_empty() { &[][..] } else { &found.changes };
-        let spans = keys.iter().map(|change| KeyRange::single(change.key.clone())).collect();
-        self.park_if(head, id, spans, true)
-    }
-
-    fn park_if(&mut self, head: Queued<R>, id: i64, spans: Vec<KeyRange>, attaching: bool) -> Option<Queued<R>> {
+    /// What the `found` deletes have to wait for, if a transaction over several regions has locked their keys, or may still attach the
+    /// lease here.
+    pub fn hindered(&self, id: i64, found: &Deletes) -> Option<Vec<(KeyRange, bool)>> {
         let locks = &self.reign.locks;
         if locks.is_empty() {
-            return Some(head);
+            return None;
         }
-        let accesses: Vec<_> = spans.into_iter().map(|span| (span, attaching)).collect();
-        let is_hindered = (attaching && locks.attaches(id)) || locks.hinder(&accesses);
-        if !is_hindered {
-            return Some(head);
+        // They may wait for long, so they do not keep others from their keys. The end of such a lock wakes all parked work.
+        if locks.any(|lock| lock.is_overdue() && lock.attaches(id)) {
+            return Some(Vec::new());
         }
-        // It may wait for long, so it does not keep others from its keys. The end of such a lock wakes all parked work.
-        let is_stalled = attaching && locks.any(|lock| lock.is_overdue() && lock.row.attaches.contains(&id));
-        self.reign.queue.park(head, if is_stalled { Vec::new() } else { accesses });
-        None
+        let accesses: Vec<_> =
+            found.changes.iter().map(|change| (KeyRange::single(change.key.clone()), true)).collect();
+        (locks.attaches(id) || locks.hinder(&accesses)).then_some(accesses)
     }
 }

@@ -55,11 +55,10 @@ impl<R, W> Evaluator<'_, R, W> {
         let elsewhere = outside(&row.ranges, &self.lasting.region.range());
         let found = if row.ranges == elsewhere { Ok(Deletes::default()) } else { self.find_attached(id) };
         let found = self.readable(&mut head.to, found)?;
-        if elsewhere.is_empty() && !found.too_large {
-            if let Some(head) = self.park_if_locked(head, id, &found) {
-                self.reign.attached.close(id);
-                self.delete_lease(head.to, id, found.changes);
-            }
+        // It never waits for a lock without the mark: meanwhile, new transactions could use the lease without end.
+        if elsewhere.is_empty() && !found.too_large && self.hindered(id, &found).is_none() {
+            self.reign.attached.close(id);
+            self.delete_lease(head.to, id, found.changes);
             return Ok(());
         }
         // The mark can be written at once, but deleting the keys may have to wait. All later leaders will find the mark and continue.

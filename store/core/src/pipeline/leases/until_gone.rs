@@ -1,17 +1,24 @@
 //! What waits until a lease is gone: work that would create or revoke it again, clients that have revoked it, and readers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use braid_proto::pb::{RevokeLeaseResponse, region_response};
+use braid_proto::pb::{Refusal, RevokeLeaseResponse, region_response};
 
-use crate::pipeline::answers::reply;
+use crate::pipeline::answers::{refuse, reply, unknown};
 use crate::pipeline::queue::Queued;
 use crate::pipeline::{Effect, Woken};
+
+/// Refusal of a revocation that is certain to be completed, but by another leader.
+pub fn revocation_continues() -> Refusal {
+    unknown("another leader completes the revocation of the lease")
+}
 
 /// See the module documentation.
 pub struct UntilGone<R, W> {
     work: BTreeMap<i64, Vec<Queued<R>>>,
     revokers: BTreeMap<i64, Vec<R>>,
+    /// The leases in `revokers` whose mark is applied.
+    marked: BTreeSet<i64>,
     readers: BTreeMap<i64, Vec<W>>,
     /// The amount of waiting work.
     queued: usize,
@@ -20,7 +27,13 @@ pub struct UntilGone<R, W> {
 impl<R, W> UntilGone<R, W> {
     /// Nobody waits.
     pub fn new() -> Self {
-        Self { work: BTreeMap::new(), revokers: BTreeMap::new(), readers: BTreeMap::new(), queued: 0 }
+        Self {
+            work: BTreeMap::new(),
+            revokers: BTreeMap::new(),
+            marked: BTreeSet::new(),
+            readers: BTreeMap::new(),
+            queued: 0,
+        }
     }
 
     /// The amount of waiting work.
@@ -39,6 +52,25 @@ impl<R, W> UntilGone<R, W> {
         self.revokers.entry(id).or_default().extend(to);
     }
 
+    /// The mark in the record of `id` is applied, so every later leader continues its revocation.
+    pub fn mark(&mut self, id: i64) {
+        self.marked.insert(id);
+    }
+
+    /// Tells the clients that have revoked `id` that this leader does not complete it.
+    pub fn hand_over(&mut self, id: i64, effects: &mut Vec<Effect<R, W>>) {
+        let is_marked = self.marked.contains(&id);
+        let why = || if is_marked { revocation_continues() } else { unknown("the lease is being revoked") };
+        effects.extend(self.revokers(id).into_iter().map(|to| refuse(to, why())));
+    }
+
+    /// The same for all leases.
+    pub fn hand_over_all(&mut self, effects: &mut Vec<Effect<R, W>>) {
+        while let Some(id) = self.revokers.keys().next().copied() {
+            self.hand_over(id, effects);
+        }
+    }
+
     /// `reader` waits until `id` is gone.
     pub fn wait(&mut self, id: i64, reader: W) {
         self.readers.entry(id).or_default().push(reader);
@@ -46,6 +78,7 @@ impl<R, W> UntilGone<R, W> {
 
     /// Takes out the clients that have revoked `id`.
     pub fn revokers(&mut self, id: i64) -> Vec<R> {
+        self.marked.remove(&id);
         self.revokers.remove(&id).unwrap_or_default()
     }
 
@@ -79,9 +112,9 @@ impl<R, W> UntilGone<R, W> {
         });
     }
 
-    /// What still waits when the reign ends: work, clients that have revoked leases, and readers.
-    pub fn into_parts(self) -> (impl Iterator<Item = Queued<R>>, impl Iterator<Item = R>, impl Iterator<Item = W>) {
-        let Self { work, revokers, readers, .. } = self;
-        (work.into_values().flatten(), revokers.into_values().flatten(), readers.into_values().flatten())
+    /// What still waits when the reign ends: work and readers.
+    pub fn into_parts(self) -> (impl Iterator<Item = Queued<R>>, impl Iterator<Item = W>) {
+        let Self { work, readers, .. } = self;
+        (work.into_values().flatten(), readers.into_values().flatten())
     }
 }

@@ -131,6 +131,11 @@ impl Lock {
         self.ended.is_none() && !self.row.ranges.is_empty() && !(wipes && world::breaks("M8"))
     }
 
+    /// Whether its transaction may still attach `lease` to keys here.
+    pub fn attaches(&self, lease: i64) -> bool {
+        self.stands() && self.row.attaches.contains(&lease)
+    }
+
     /// Whether it blocks a read, or a write, of `span`.
     pub fn hinders(&self, span: &KeyRange, writes: bool) -> bool {
         self.blocks() && self.has_locked(span, writes)
@@ -170,8 +175,7 @@ impl Lock {
     /// revision, these keys are deleted.
     pub fn wiped_at(&self, revision: i64) -> Option<&[Wipe]> {
         let row = &self.row;
-        let whole = row.wipes.iter().all(|wipe| wipe.lease == 0);
-        let only_wipes = row.revision > 0 && row.revision <= revision && row.changes.is_empty() && whole;
+        let only_wipes = row.revision > 0 && row.revision <= revision && row.changes.is_empty();
         (only_wipes && self.stands()).then_some(&row.wipes)
     }
 

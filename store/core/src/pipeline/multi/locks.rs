@@ -131,7 +131,7 @@ impl LockTable {
 
     /// Whether a transaction may still attach `lease` to keys here.
     pub fn attaches(&self, lease: i64) -> bool {
-        self.locks.iter().any(|lock| lock.stands() && lock.row.attaches.contains(&lease))
+        self.locks.iter().any(|lock| lock.attaches(lease))
     }
 
     /// Whether `holds` is true for any lock.

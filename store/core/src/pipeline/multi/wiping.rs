@@ -7,9 +7,10 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, CommitResponse, LockRow, LockToken, Wipe, region_response};
 use braid_proto::world;
 
+use super::{Blocker, Lock};
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::unproposed::{Item, Numbering};
-use crate::view::{Damaged, View};
+use crate::view::{BaseView, Damaged, View};
 
 /// The number of keys that one entry of a wipe deletes. Applying them takes a few milliseconds, for which other regions have to wait.
 pub const WIPE_KEYS: usize = 256;
@@ -58,6 +59,35 @@ impl<R, W> Evaluator<'_, R, W> {
         }
         Ok(())
     }
+}
+
+/// What `lock` has left to wipe in `spans`, for a read at `revision`. See [`crate::pipeline::Pipeline::wiped`].
+pub fn left(lock: &Lock, spans: &[KeyRange], revision: i64, base: &dyn BaseView) -> Result<Vec<KeyRange>, Blocker> {
+    let mut left = Vec::new();
+    for wipe in lock.wiped_at(revision).unwrap_or_default() {
+        let range = KeyRange { start: wipe.start.clone(), end: wipe.end.clone() };
+        for span in spans.iter().map(|span| range.intersect(span)).filter(|span| !span.is_empty()) {
+            if wipe.lease == 0 {
+                left.push(span);
+                continue;
+            }
+            let read = base.attached(wipe.lease, &span, &mut |key, _| {
+                left.push(KeyRange::single(key.clone()));
+                if left.len() > wiped_at_once() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            // The wipe needs the same data, and reports if it cannot be read.
+            if read.is_err() || left.len() > wiped_at_once() {
+                return Err(Blocker::Share(lock.token()));
+            }
+            // A step that is being applied may have taken a key out of the index that the reader would still see.
+            if let Some((seq, next)) = &lock.next
+                && next.wipes.first().is_none_or(|rest| span.start < rest.start)
+            {
+                return Err(Blocker::InFlight(*seq));
+            }
+        }
+    }
+    Ok(left)
 }
 
 /// Takes the next keys to delete. What remains is left in `wipes`.

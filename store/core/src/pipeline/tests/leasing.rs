@@ -11,6 +11,8 @@ use crate::eval::LOOKS_MAX;
 use crate::pipeline::leases::{EXPIRING_MAX, Keep, TURN_KEYS, checkpoint_ms, extension_ms, lease_keys_at_once};
 use crate::pipeline::{LeaseWork, Registered, Until};
 
+mod contended;
+mod large;
 mod overdue;
 mod unreadable;
 
@@ -150,7 +152,7 @@ fn keys_are_named_although_a_later_write_was_taken_back() {
     script.submit(3, put("b", 7));
     let (batch, _) = script.asked();
     script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
-    script.work(4, LeaseWork::Keys { id: 7, close: false }.into());
+    script.work(4, LeaseWork::Keys { id: 7, close: false, after: None }.into());
     let (batch, _) = script.asked();
     script.numbered(batch, 11);
     assert_eq!(script.answered(4), None, "it depends on the first put");
@@ -172,14 +174,21 @@ fn with_many_keys() -> (Script, Vec<Bytes>) {
 /// The answer that lists these keys.
 fn listed(keys: Vec<Bytes>, revision: i64) -> region_response::Result {
     let (count, first, last) = (keys.len() as i64, keys[0].clone(), keys[keys.len() - 1].clone());
-    region_response::Result::AttachedKeys(AttachedKeysResponse { count, first, last, keys, revision })
+    region_response::Result::AttachedKeys(AttachedKeysResponse {
+        count,
+        first,
+        last,
+        keys,
+        revision,
+        ..Default::default()
+    })
 }
 
 /// Otherwise a lease with very many keys would stall its region.
 #[test]
 fn others_are_served_while_the_keys_of_a_lease_are_listed() {
     let (mut script, keys) = with_many_keys();
-    script.work(2, LeaseWork::Keys { id: 7, close: true }.into());
+    script.work(2, LeaseWork::Keys { id: 7, close: true, after: None }.into());
     script.submit(3, put("a", 0));
     assert_eq!(script.go_on(10), 11);
     assert!(matches!(script.answer(3), region_response::Result::Put(_)));
@@ -215,7 +224,7 @@ fn work_that_has_waited_for_a_lock_waits_for_no_turn() {
     let request = LockRequest { primary, ranges, wait: true, ..LockRequest::default() };
     let [first, second] = [1, 2].map(|low| TxnId { high: 1, low });
     script.work(2, Work::Lock(LockRequest { txn: Some(first), ..request.clone() }));
-    script.work(3, LeaseWork::Keys { id: 7, close: false }.into());
+    script.work(3, LeaseWork::Keys { id: 7, close: false, after: None }.into());
     script.work(4, Work::Lock(LockRequest { txn: Some(second), ..request }));
     script.go_on(10);
     assert_eq!(script.answered(3), None);
@@ -229,8 +238,8 @@ fn a_long_list_of_keys_lets_other_leases_go_first() {
     let (mut script, _) = with_many_keys();
     let record = Record { create_revision: 5, mod_revision: 5, version: 1, lease: 7, value: Bytes::new() };
     script.applied.0.extend((0..LOOKS_MAX).map(|number| (user_key(format!("x{number}").as_bytes()), record.clone())));
-    script.work(2, LeaseWork::Keys { id: 7, close: true }.into());
-    script.work(3, LeaseWork::Keys { id: 8, close: true }.into());
+    script.work(2, LeaseWork::Keys { id: 7, close: true, after: None }.into());
+    script.work(3, LeaseWork::Keys { id: 8, close: true, after: None }.into());
     script.resume();
     script.go_on(10);
     assert!(script.answered(3).is_some() && script.answered(2).is_none());
@@ -242,7 +251,7 @@ fn a_key_is_listed_although_a_step_saw_its_delete_before_that_was_taken_back() {
     let (mut script, keys) = with_many_keys();
     script.submit(2, delete("00000"));
     let (batch, _) = script.asked();
-    script.work(3, LeaseWork::Keys { id: 7, close: true }.into());
+    script.work(3, LeaseWork::Keys { id: 7, close: true, after: None }.into());
     script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
     assert_eq!(script.answers(), ["2 timed out"]);
     script.resume();
@@ -298,7 +307,7 @@ fn an_answer_that_was_on_its_way_when_the_lease_was_closed_is_void() {
     let mut script = Script::leading(10);
     script.submit(1, put("a", 8));
     script.asks_for(8);
-    script.work(2, LeaseWork::Keys { id: 8, close: true }.into());
+    script.work(2, LeaseWork::Keys { id: 8, close: true, after: None }.into());
     script.go_on(10);
     let none = AttachedKeysResponse { revision: 10, ..Default::default() };
     assert_eq!(script.answer(2), region_response::Result::AttachedKeys(none));
@@ -694,7 +703,7 @@ fn an_answer_to_a_question_of_a_former_term_does_not_count() {
     let former = script.question;
     script.pipeline.on_follower(Term(6), None, &mut script.effects);
     script.pipeline.on_leader(Term(7), Vec::new(), Vec::new(), &mut script.effects);
-    script.work(2, LeaseWork::Keys { id: 8, close: true }.into());
+    script.work(2, LeaseWork::Keys { id: 8, close: true, after: None }.into());
     script.submit(3, put("b", 8));
     script.asks_for(8);
     script.pipeline.registered(8, former, Registered::Found, &mut script.effects);
@@ -740,7 +749,7 @@ fn a_lock_names_leases_that_are_attached_and_keeps_them_open() {
     script.go_on(10);
     assert!(matches!(script.answer(3), region_response::Result::Lock(answer) if answer.token.is_some()));
 
-    script.work(4, LeaseWork::Keys { id: 8, close: true }.into());
+    script.work(4, LeaseWork::Keys { id: 8, close: true, after: None }.into());
     script.work(5, LeaseWork::Detach(8).into());
     assert_eq!((script.answered(4), script.answered(5)), (None, None), "the transaction may still attach it");
     script.work(6, Work::Release(TxnId { high: 1, low: 2 }));
@@ -750,4 +759,18 @@ fn a_lock_names_leases_that_are_attached_and_keeps_them_open() {
     script.effects.clear();
     script.work(7, lock(true));
     assert!(matches!(script.answer(7), region_response::Result::Lock(answer) if answer.unattached == [8]));
+}
+
+/// A mark that is not applied may be lost with the term, and then the lease lives on.
+#[test]
+fn a_revocation_is_certain_to_continue_only_if_its_mark_is_applied() {
+    for is_applied in [false, true] {
+        let mut script = Script::with_spread_lease();
+        script.work(3, LeaseWork::Revoke(7).into());
+        if is_applied {
+            script.go_on(10);
+        }
+        script.pipeline.on_follower(Term(6), None, &mut script.effects);
+        assert_eq!(script.answer(3) == region_response::Result::Refusal(revocation_continues()), is_applied);
+    }
 }

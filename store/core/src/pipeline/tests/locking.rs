@@ -6,7 +6,7 @@ use braid_proto::pb::{
     Change, CommitRequest, DecideRequest, LockRange, LockRead, LockRequest, LockToken, LockedData, Share, StoredLock,
     TxnId, Wipe,
 };
-use braid_proto::room::Room;
+use braid_proto::room::{PARKED_MAX, Room};
 
 use super::*;
 use crate::eval::LOOKS_MAX;
@@ -67,7 +67,7 @@ pub(super) fn decide(shares: Vec<Share>) -> Work {
     Work::Decide(DecideRequest { txn: Some(M), shares })
 }
 
-fn commit(revision: i64, share: Share) -> Work {
+pub(super) fn commit(revision: i64, share: Share) -> Work {
     Work::Commit(CommitRequest { txn: Some(M), revision, share: Some(share) })
 }
 
@@ -231,8 +231,11 @@ fn evaluations_wait_for_locks_in_order_of_arrival() {
 fn work_that_waits_for_a_lock_leaves_room_for_its_owner() {
     let mut script = Script::leading(10);
     let (token, _) = script.locked(1, lock(M, "a", &["k"], true));
-    for _ in 0..Room::Usual.limit() {
+    for _ in 0..PARKED_MAX {
         script.pipeline.submit(2, Work::Evaluate(put("k", "waits")), EPOCH, true, &mut script.effects);
+    }
+    for _ in PARKED_MAX..Room::Usual.limit() {
+        script.pipeline.submit(2, lock(OTHER, "a", &["k"], true), EPOCH, true, &mut script.effects);
     }
     script.pump();
     script.work(3, lock(OTHER, "x", &["x"], true));
@@ -242,6 +245,18 @@ fn work_that_waits_for_a_lock_leaves_room_for_its_owner() {
     script.work(5, commit(30, share(token, "k", vec![change("k", "by M", 0)], vec![0])));
     script.settle();
     assert_eq!(script.answers(), ["5 Commit(CommitResponse)"]);
+}
+
+#[test]
+fn work_that_waits_for_a_lock_leaves_room_for_other_keys() {
+    let mut script = Script::leading(10);
+    script.locked(1, lock(M, "a", &["k"], true));
+    (0..Room::Usual.limit()).for_each(|_| script.submit(2, put("k", "waits")));
+    let refused = script.answers();
+    assert_eq!(refused.iter().filter(|answer| answer.contains("usy")).count(), Room::Usual.limit() - PARKED_MAX);
+    script.submit(3, put("other", "passes"));
+    script.number(10);
+    assert_eq!(script.answers(), ["3 put @11"]);
 }
 
 /// H6: a lock does not overtake what was evaluated before it.
@@ -745,8 +760,9 @@ fn a_wipe_goes_in_chunks_and_survives_its_leader() {
     assert_eq!(script.blocker("k000000", 30), Some(Blocker::Share(token)), "nobody sees what is half done");
     let all = KeyRange { start: key("a"), end: key("z") };
     assert_eq!(script.pipeline.locked(&all, 30, true), None, "a reader that leaves out deleted keys may pass");
-    assert_eq!(script.pipeline.wiped(&all, 29), []);
-    let [left] = &script.pipeline.wiped(&all, 30)[..] else { panic!("one range is left") };
+    let wiped = |at| script.pipeline.wiped(std::slice::from_ref(&all), at, &script.applied).expect("no wait");
+    assert_eq!(wiped(29), []);
+    let [left] = &wiped(30)[..] else { panic!("one range is left") };
     assert!(left.contains(&key(&format!("k{:06}", keys - 1))) && left.end == key("l"));
     assert_eq!(script.blocker("k000000", 29), None);
     script.pipeline.on_follower(Term(6), None, &mut script.effects);

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_placement_client::PlacementClient;
 use braid_proto::etcd::mvccpb::KeyValue;
@@ -58,6 +59,12 @@ pub struct State {
     tokens: u64,
     /// Maximum number of keys that an answer lists.
     pub keys_named_max: usize,
+    /// The number of keys in a page. `None`: regions list all keys at once, as in version 0.1.0.
+    pub page_keys: Option<usize>,
+    /// How long it takes to list one key.
+    pub key_time: Duration,
+    /// How many keys were listed.
+    pub listed: usize,
     /// Requests that a hook holds back.
     pub late: Vec<RegionRequest>,
     hooks: BTreeMap<&'static str, VecDeque<Hook>>,
@@ -98,6 +105,9 @@ impl World {
             locks: Vec::new(),
             tokens: 0,
             keys_named_max: usize::MAX,
+            page_keys: None,
+            key_time: Duration::ZERO,
+            listed: 0,
             late: Vec::new(),
             hooks: BTreeMap::new(),
             log: Vec::new(),
@@ -189,11 +199,17 @@ impl RegionService for FakeStore {
         let hook = state.hooks.get_mut(name).and_then(VecDeque::pop_front);
         let instead = hook.and_then(|hook| hook(&mut state, request.clone()));
         let answer = instead.unwrap_or_else(|| state.serve(request));
+        let listed = if let Answer::AttachedKeys(found) = &answer { found.keys.len() } else { 0 };
+        state.listed += listed;
+        let takes = state.key_time * listed as u32;
         drop(state);
         self.asked.send_modify(|count| *count += 1);
         // Others get their turn, as if the request went over a network.
         Box::pin(async move {
             tokio::task::yield_now().await;
+            if !takes.is_zero() {
+                tokio::time::sleep(takes).await;
+            }
             RegionResponse { result: Some(answer) }
         })
     }
@@ -252,18 +268,24 @@ impl State {
                 self.keys.retain(|key, _| !keys.contains(key));
                 Answer::DetachLease(DetachLeaseResponse { revision: self.revision })
             }
-            Op::AttachedKeys(AttachedKeysRequest { lease, close }) => {
+            Op::AttachedKeys(AttachedKeysRequest { lease, close, after }) => {
                 assert!(close, "the lease is being revoked");
                 self.closed.insert(region.id);
                 let keys = self.attached(&region_range(&region), lease);
                 let mut keys: Vec<Bytes> = keys.iter().map(|key| user_key(key.as_bytes())).collect();
+                if let Some((after, most)) = after.zip(self.page_keys) {
+                    return Answer::AttachedKeys(AttachedKeysResponse {
+                        revision: self.revision,
+                        ..page(keys, after, most)
+                    });
+                }
                 let (count, revision) = (keys.len() as i64, self.revision);
                 let first = keys.first().cloned().unwrap_or_default();
                 let last = keys.last().cloned().unwrap_or_default();
                 if keys.len() > self.keys_named_max {
                     keys.clear();
                 }
-                Answer::AttachedKeys(AttachedKeysResponse { keys, count, first, last, revision })
+                Answer::AttachedKeys(AttachedKeysResponse { keys, count, first, last, revision, ..Default::default() })
             }
             Op::Lock(lock) => self.lock(region.id, lock),
             Op::Release(release) => {
@@ -318,7 +340,8 @@ impl State {
             }
             for wipe in &share.wipes {
                 let range = KeyRange { start: wipe.start.clone(), end: wipe.end.clone() };
-                gone.extend((wipe.first_sub..).zip(self.attached(&range, wipe.lease)));
+                let wiped = self.within(&range).filter(|(_, (lease, _))| wipe.lease == 0 || *lease == wipe.lease);
+                gone.extend((wipe.first_sub..).zip(wiped.map(|(key, _)| key.clone())));
             }
         }
         assert!(gone.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1), "{gone:?}");
@@ -347,6 +370,15 @@ impl Held {
     fn holds(&self, key: &str) -> bool {
         self.ranges.iter().any(|range| range.contains(&user_key(key.as_bytes())))
     }
+}
+
+fn page(mut keys: Vec<Bytes>, after: ListedKeys, most: usize) -> AttachedKeysResponse {
+    keys.retain(|key| *key > after.last);
+    let more = keys.len() > most;
+    keys.truncate(most);
+    let first = keys.first().filter(|_| after.count == 0).cloned().unwrap_or(after.first);
+    let (count, last) = (after.count + keys.len() as i64, keys.last().cloned().unwrap_or(after.last));
+    AttachedKeysResponse { keys, count, first, last, revision: 0, is_page: true, more }
 }
 
 fn region_range(region: &Region) -> KeyRange {

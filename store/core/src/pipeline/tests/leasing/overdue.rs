@@ -38,7 +38,7 @@ fn a_revocation_that_waits_for_it_keeps_nobody_from_its_keys() {
 fn keys_under_it_are_not_listed_for_a_revocation() {
     for (locked, is_listed) in [("a", false), ("b", true)] {
         let mut script = with_overdue_lock(locked, Vec::new());
-        script.work(4, LeaseWork::Keys { id: 7, close: true }.into());
+        script.work(4, LeaseWork::Keys { id: 7, close: true, after: None }.into());
         script.go_on(20);
         assert_eq!(script.answered(4).is_some(), is_listed, "{locked}");
         script.work(5, Work::Release(M));
@@ -51,7 +51,7 @@ fn keys_under_it_are_not_listed_for_a_revocation() {
 #[test]
 fn they_are_listed_as_soon_as_the_primary_answers_again() {
     let mut script = with_overdue_lock("a", Vec::new());
-    script.work(4, LeaseWork::Keys { id: 7, close: true }.into());
+    script.work(4, LeaseWork::Keys { id: 7, close: true, after: None }.into());
     let asked = |effect: &Effect<u32, u32>| if let Effect::Ask { token, .. } = effect { Some(*token) } else { None };
     let token = script.effects.iter().find_map(asked).expect("the primary was asked");
     script.pipeline.on_outcome(token, TxnOutcome::Later, 0);

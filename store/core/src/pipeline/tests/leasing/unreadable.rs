@@ -36,7 +36,7 @@ fn a_lease_that_is_over_is_tried_again_after_growing_pauses() {
 #[test]
 fn requests_for_keys_that_cannot_be_read_get_an_error() {
     let mut script = Script::with_leased_key();
-    let work = [LeaseWork::Revoke(7), LeaseWork::Keys { id: 7, close: false }, LeaseWork::Detach(7)];
+    let work = [LeaseWork::Revoke(7), LeaseWork::Keys { id: 7, close: false, after: None }, LeaseWork::Detach(7)];
     for (id, work) in (3..).zip(work) {
         script.pipeline.submit(id, work.into(), EPOCH, true, &mut script.effects);
         assert!(script.misses(&KeyRange::default()));

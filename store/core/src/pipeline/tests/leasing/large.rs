@@ -1,0 +1,93 @@
+//! Leases with more keys than are listed or deleted at once.
+
+use braid_proto::pb::{ListedKeys, Share, Wipe};
+
+use super::super::locking::{M, commit, share};
+use super::*;
+
+fn first_page(close: bool) -> Work {
+    LeaseWork::Keys { id: 7, close, after: Some(ListedKeys::default()) }.into()
+}
+
+impl Script {
+    /// The page for request `id`, and how many turns it has waited.
+    fn page(&mut self, id: u32) -> (AttachedKeysResponse, usize) {
+        let mut turns = 0;
+        loop {
+            self.go_on(10);
+            if let Some(region_response::Result::AttachedKeys(page)) = self.answered(id) {
+                return (page, turns);
+            }
+            self.effects.retain(|effect| matches!(effect, Effect::Resume { .. }));
+            self.resume();
+            turns += 1;
+        }
+    }
+}
+
+#[test]
+fn pages_add_up_to_all_keys() {
+    for (close, pages) in [(true, 5), (false, 2)] {
+        let (mut script, keys) = with_many_keys();
+        let (mut found, mut after) = (Vec::new(), ListedKeys::default());
+        for number in 1..=pages {
+            script.work(2, LeaseWork::Keys { id: 7, close, after: Some(after) }.into());
+            let (page, _) = script.page(2);
+            assert_eq!((page.is_page, page.more), (true, number < pages));
+            found.extend(page.keys);
+            after = ListedKeys { count: page.count, first: page.first, last: page.last };
+        }
+        assert_eq!(found, keys);
+        assert_eq!(
+            (after.count as usize, Some(&after.first), Some(&after.last)),
+            (keys.len(), keys.first(), keys.last())
+        );
+    }
+}
+
+/// Otherwise it would take a healthy region for lost.
+#[test]
+fn a_revocation_gets_its_page_soon_behind_many_others() {
+    for close in [true, false] {
+        let (mut script, _) = with_many_keys();
+        (0..32).for_each(|_| script.work(2, first_page(close)));
+        script.work(3, first_page(true));
+        let (_, turns) = script.page(3);
+        assert!(turns <= 2, "{turns} turns");
+    }
+}
+
+#[test]
+fn keys_are_not_listed_for_a_caller_that_has_left() {
+    let (mut script, _) = with_many_keys();
+    script.work(2, LeaseWork::Keys { id: 7, close: true, after: None }.into());
+    script.pipeline = script.pipeline.with_gone(|_| true);
+    script.resume();
+    assert!(script.effects.is_empty() && script.pipeline.depth() == (0, 0), "{:?}", script.effects);
+}
+
+#[test]
+fn reads_of_few_keys_pass_while_a_lease_is_wiped() {
+    let (script, keys) = with_many_keys();
+    let mut script = script.with_key("03000/other", "v", 5);
+    let KeyRange { start, end } = user_range("0", "1");
+    let ranges = vec![LockRange { start: start.clone(), end: end.clone(), exclusive: true }];
+    script.work(2, Work::Lock(LockRequest { txn: Some(M), primary: user_key(b"!"), ranges, ..Default::default() }));
+    script.go_on(10);
+    let region_response::Result::Lock(lock) = script.answer(2) else { panic!("not locked") };
+    let (token, wipes) = (lock.token.expect("granted"), vec![Wipe { start, end, first_sub: 0, lease: 7 }]);
+    script.work(3, commit(11, Share { wipes, ..share(token, "0", Vec::new(), Vec::new()) }));
+    let decided = script.proposed();
+    script.apply(decided);
+
+    let read = |start, end, revision| {
+        let span = user_range(start, end);
+        assert_eq!(script.pipeline.locked(&span, revision, true), None);
+        script.pipeline.wiped(&[span], revision, &script.applied)
+    };
+    assert_eq!(read("03000/other", "03000/other\0", 11), Ok(Vec::new()));
+    assert_eq!(read("03000", "03001", 11), Ok(vec![KeyRange::single(keys[3_000].clone())]));
+    assert_eq!(read("03000", "03001", 10), Ok(Vec::new()));
+    assert!(matches!(read("00000", "00001", 11), Err(Blocker::InFlight(_))));
+    assert_eq!(read("0", "1", 11), Err(Blocker::Share(token)));
+}
