@@ -61,3 +61,18 @@ async fn servers_recover_from_every_fault_and_the_time_without_a_put_is_reported
         assert!(verdict.violations.is_empty() && verdict.without_put.contains_key(&fault), "{verdict:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_region_takes_puts_while_a_fault_lasts() {
+    let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
+    let (cluster, faults) = start(Setup { stores: 2, ..Setup::default() }, &folder).await;
+    let probes = Probes::start(&cluster.endpoints(), &leaders::prefixes(&cluster).await.unwrap());
+    for fault in faults {
+        probes.all_served(&[]).await.unwrap();
+        let stall = Stall::aim(&cluster, fault, 0).await.unwrap();
+        let _lasts = stall.begin(&cluster).unwrap();
+        // The servers at both ends of a broken link still serve their own clients.
+        let excused = if fault == Fault::BrokenLink { &[][..] } else { &stall.members };
+        probes.all_served(excused).await.unwrap_or_else(|why| panic!("{fault}: {why}"));
+    }
+}
