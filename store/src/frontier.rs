@@ -38,7 +38,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::earlier_writes::wait_for_earlier_writes;
 use crate::region::{RegionPeer, refusal};
 use crate::request_scope::RequestScope;
-use chase::{ANSWER_PATIENCE, Chase, Leader};
+use chase::{ANSWER_PATIENCE, Chase, LEADER_PATIENCE, Leader};
 
 pub use chase::Near;
 
@@ -119,7 +119,7 @@ pub async fn near(region: &Arc<RegionPeer>, floor: i64, within: Duration) -> Nea
             // Here a question ends at once and wakes the readers, who would ask again and again.
             return Near::Alone;
         }
-        let wait = promise.chase.lock().join(floor, leader(region), Instant::now());
+        let wait = promise.chase.lock().join(floor, serving_leader(region), Instant::now());
         if wait.ask {
             region.shared().runtime.spawn(chase(Arc::clone(region)));
         }
@@ -150,7 +150,7 @@ async fn chase(region: Arc<RegionPeer>) {
     let (mut begun, mut attempt) = (Instant::now(), FIRST_ATTEMPT);
     loop {
         // A leader that is elected while another one is asked has not been silent yet.
-        let asked = leader(&region);
+        let asked = serving_leader(&region);
         let wanted = promise.chase.lock().wanted();
         let word = word_or_sign_of_life(&region, wanted).await;
         if matches!(word, Word::NotYet) {
@@ -247,7 +247,8 @@ async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Word {
             timeout(ANSWER_PATIENCE, promise_at(region, wanted, term)).await.ok().and_then(|answer| answer.result)
         }
         (None, (_, Some(leader))) => ask_once(region, leader, wanted).await,
-        (None, (_, None)) => None,
+        // Behind a broken link raft knows no leader, although requests reach one.
+        (None, (_, None)) => ask(region, wanted, Patience::within(LEADER_PATIENCE)).await,
     };
     match answer {
         Some(region_response::Result::Frontier(answer)) => Word::Confirmed(answer),
@@ -291,6 +292,16 @@ pub async fn has_newest(region: &RegionPeer) -> bool {
 fn leader(region: &RegionPeer) -> Leader {
     let handle = region.handle();
     (handle.term(), handle.leader().map(|leader| StoreId(leader.store_id)))
+}
+
+/// The leader that raft knows, or else the one that answers the requests of this process.
+fn serving_leader(region: &RegionPeer) -> Leader {
+    let (term, known) = leader(region);
+    let routed = || {
+        let route = region.shared().cluster.router.known(&region.handle().region().start)?;
+        route.leader().filter(|_| route.region == region.id() && !route.trouble.any())
+    };
+    (term, known.or_else(routed))
 }
 
 /// Serves a request for the frontier.

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// may miss what its client knows.
 pub const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 /// How long a read waits for a leader to be elected. A planned transfer takes less, even on a busy machine.
-const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+pub const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 /// How long a replica may take to apply the index in its leader's answer. After that, the leader is asked to read.
 const APPLY_PATIENCE: Duration = Duration::from_millis(20);
 /// A leader that did not answer is tried again after this time.

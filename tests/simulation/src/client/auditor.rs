@@ -87,8 +87,8 @@ impl Book {
         // A replica has everything up to the revision in its header, whatever happens. Only that revision may be old, for a while after a
         // leader did not answer in time, and while any lock in the region waits for a lost one.
         let (lacks, is_old) = (found < written, header < written);
-        let may_be_old =
-            || self.applies_late || !self.scene.is_calm(asked) || !self.scene.serves_region_of(server, OWN);
+        let has_settled = self.scene.is_calm(asked) || self.scene.steady(asked).is_some();
+        let may_be_old = || self.applies_late || !has_settled || !self.scene.serves_region_of(server, OWN);
         if lacks != is_old || lacks && !may_be_old() {
             let text =
                 format!("what was written at @{written} is missing at the same server: @{found}, header @{header}");
