@@ -54,7 +54,8 @@ impl RegionClient {
                 Word::Overdue(rest) if until < deadline => rest,
                 word => return word,
             };
-            if is_replaced {
+            // A store that was replaced during a revocation waits for its end at the new leader, and answers then.
+            if is_replaced && !matches!(question.op, region_request::Op::RevokeLease(_)) {
                 return Word::Silence(answering);
             }
         }

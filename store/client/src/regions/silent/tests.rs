@@ -245,3 +245,24 @@ async fn watches_are_not_sent_to_a_store_that_requests_have_found_silent() {
     let _unanswered = regions.send(&route, FROZEN, &put, patience).expect("an address").word(patience.deadline).await;
     assert_eq!([0, 1, 2].map(|attempt| regions.likely_leader(&route, attempt)), [HEIR; 3]);
 }
+
+/// A former leader that answers a revocation when its successor has completed it.
+struct Revoking;
+
+impl RegionService for Revoking {
+    fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
+        Box::pin(async {
+            sleep(OVERDUE * 5).await;
+            RegionResponse { result: Some(region_response::Result::RevokeLease(Default::default())) }
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_revocation_outlasts_a_transfer() {
+    let (regions, heir) = led_by(&Frozen::default()).await;
+    regions.add_local(FROZEN, Arc::new(Revoking));
+    heir.leads.store(true, Ordering::SeqCst);
+    let answer = ask(&regions, region_request::Op::RevokeLease(Default::default())).await;
+    assert!(matches!(answer, Ok(region_response::Result::RevokeLease(_))), "{answer:?}");
+}
