@@ -125,6 +125,11 @@ mod tests {
     }
 
     #[test]
+    fn a_host_that_does_not_say_how_it_is_gets_no_leaders_from_unfit_ones() {
+        assert_eq!(braid_proto::pb::Support::default().fitness(), Fitness::Unsure);
+    }
+
+    #[test]
     fn one_worker_that_hangs_is_enough_and_is_named_first() {
         let vitals = Vitals::default();
         [Part::Apply, Part::Log(0), Part::Log(1)].into_iter().for_each(|part| vitals.note(part, at(0)));
