@@ -20,12 +20,16 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
     for member in members {
         let name = &member.name;
         if !member.silent.is_empty() {
-            let (rank, cure) = match impact(member) {
+            let impact = impact(member);
+            // The heartbeats of its store may come through another member.
+            let is_heard = impact.as_ref().is_some_and(|impact| impact.since.is_empty()) && left > all / 2;
+            let state = if is_heard { "is cut off from placement's leader, or has just stopped" } else { "is down" };
+            let (rank, cure) = match impact {
                 _ if left <= all / 2 => {
                     (Rank::Outage, "Start it again; without a majority nothing can be written".to_owned())
                 }
                 None => (Rank::Warning, format!("Start it again; the other {left} are enough until then")),
-                Some(impact) if impact.since.is_empty() => (impact.rank(), impact.cure(&format!("the other {left}"))),
+                Some(impact) if is_heard => (impact.rank(), "Its store still reports: check the network".to_owned()),
                 Some(impact) => {
                     (impact.rank(), format!("{}. {}", impact.cure(&format!("the other {left}")), impact.since))
                 }
@@ -34,7 +38,7 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
             found.add(
                 rank,
                 format!(
-                    "{name} is down. {cure}. If it is running, see why: placement member {name} does not answer at \
+                    "{name} {state}. {cure}. If it is running, see why: placement member {name} does not answer at \
                      {peer_addr} ({silent}), {left} of {all} do"
                 ),
             );
@@ -109,6 +113,7 @@ mod tests {
             said(&members, Some(Impact { since, ..Impact::default() })),
             "n3 is down. Start it again; the other 2 serve everything until then. It has been silent for 8 s. If it is",
         );
+        begins(said(&members, Some(Impact::default())), "n3 is cut off from placement's leader, or has just stopped. ");
         begins(said(&members, None), "n3 is down. Start it again; the other 2 are enough until then. If it is running");
         begins(said(&members[1..], None), "n3 is down. Start it again; without a majority nothing can be written. ");
     }
