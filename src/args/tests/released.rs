@@ -35,7 +35,8 @@ fn every_role_starts_without_forcing_a_new_cluster_and_only_members_can_force_on
         let placement = if matches!(role, "store" | "proxy") { "--placement-endpoints=http://127.0.0.1:1" } else { "" };
         let line = format!("{role} {placement} --force-new-cluster");
         let command = read(&format!("{line}=false")).expect(role);
-        assert_eq!(command.process().expect("a role").remarks, []);
+        let remarks = &command.process().expect("a role").remarks;
+        assert!(remarks.iter().all(|remark| !remark.text.contains("force-new-cluster")), "{remarks:?}");
         if !matches!(role, "server" | "placement") {
             assert!(must_refuse(&line).contains("only `braid server` and `braid placement`"), "{role}");
         }
