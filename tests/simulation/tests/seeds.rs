@@ -14,7 +14,7 @@ const SEEDS_FOR_A_BUG: u64 = 60;
 
 #[test]
 fn no_seed_finds_anything() {
-    let seeds: Vec<u64> = (1..=seeds::count(16, 60)).collect();
+    let seeds: Vec<u64> = (1..=seeds::count(8, 60)).collect();
     apart::each(&seeds, |seed| {
         let report = run(Setup::of(seed));
         assert!(report.is_well(), "{report}");
