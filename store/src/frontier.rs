@@ -264,11 +264,21 @@ async fn ask_once(region: &RegionPeer, leader: StoreId, wanted: i64) -> Option<r
         return ask(region, wanted, patience).await;
     }
     match cluster.ask_store(leader, &region.handle().region(), &question(region, wanted), patience).await.ok()? {
-        // This replica lags behind a split or merge. Without an answer, its readers would take it for cut off, and get old data.
-        region_response::Result::Refusal(Refusal { reason: Some(refused::Reason::EpochMismatch(_)) }) => {
+        // This replica has missed a split, a merge or a handover. Without an answer, its readers would take it for cut off, and get old
+        // data.
+        region_response::Result::Refusal(Refusal { reason: Some(reason) }) if points_elsewhere(&reason) => {
             ask(region, wanted, patience).await
         }
         answer => Some(answer),
+    }
+}
+
+/// Whether a refusal shows that another region or store serves the keys now.
+fn points_elsewhere(reason: &refused::Reason) -> bool {
+    match reason {
+        refused::Reason::NotLeader(not) => not.leader.is_some(),
+        refused::Reason::EpochMismatch(_) | refused::Reason::RegionNotFound(_) => true,
+        _ => false,
     }
 }
 
@@ -443,7 +453,7 @@ fn answer(revision: i64, index: u64) -> RegionResponse {
 mod tests {
     use braid_host::RegionMachine as _;
     use braid_proto::id::RegionId;
-    use braid_proto::pb::{EpochMismatch, LoadedRows, Peer, Region, RegionRequest};
+    use braid_proto::pb::{EpochMismatch, LoadedRows, NotLeader, Peer, Region, RegionRequest};
     use braid_proto::service::{BoxFuture, RegionService};
     use futures::FutureExt as _;
 
@@ -480,6 +490,26 @@ mod tests {
         let test_store = behind(1);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
         let heard = ask_once(&region, StoreId(2), WANTED).await;
+        assert!(matches!(heard, Some(region_response::Result::Frontier(_))), "{heard:?}");
+        test_store.close().await;
+    }
+
+    /// A store that has handed over to store 2.
+    struct FormerLeader;
+
+    impl RegionService for FormerLeader {
+        fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
+            let reason = refused::Reason::NotLeader(NotLeader { leader: Some(Peer::voter(9, 2)) });
+            Box::pin(std::future::ready(refusal(Refusal { reason: Some(reason) })))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_replica_that_has_missed_a_handover_hears_from_the_new_leader() {
+        let test_store = behind(1);
+        test_store.shared.cluster.add_local(StoreId(3), Arc::new(FormerLeader));
+        let region = test_store.regions.get(RegionId(1)).expect("just created");
+        let heard = ask_once(&region, StoreId(3), WANTED).await;
         assert!(matches!(heard, Some(region_response::Result::Frontier(_))), "{heard:?}");
         test_store.close().await;
     }

@@ -124,7 +124,7 @@ pub const RULES: [Rule; 59] = [
     line("C3", &[UNLIKE_ETCD]),
     rare("A1", changing_rights, &["rights:"]).since(5),
     rare("V1", no_placement, KEPT_WAITING),
-    rare("V2", hanging_disk, KEPT_WAITING),
+    rare("V2", hanging_disk, KEPT_WAITING).since(2),
     rare("V3", broken_link, KEPT_WAITING),
 ];
 
