@@ -33,6 +33,7 @@ mod goals;
 mod restart;
 pub mod roles;
 mod row;
+pub mod sizes;
 pub mod table;
 
 pub use row::{ALL, ALL_KEYS, Row, Work, Yardstick};

@@ -102,9 +102,19 @@ impl KeySpace {
 
     /// Puts every key once.
     pub async fn fill(&self, loader: &Loader, seed: u64, bar: &ProgressBar) -> anyhow::Result<Loaded> {
+        loader.load(self.count, self.entries(seed), bar).await
+    }
+
+    /// The same with transactions, which is far faster.
+    pub async fn fill_in_bulk(&self, loader: &Loader, seed: u64, bar: &ProgressBar) -> anyhow::Result<Loaded> {
+        // etcd's default limits are 128 operations and 1.5 MiB.
+        let at_once = ((1 << 20) / self.entry_bytes()).clamp(1, 128);
+        loader.load_by(at_once, self.count, self.entries(seed), bar).await
+    }
+
+    fn entries(&self, seed: u64) -> impl Fn(u64) -> (Bytes, Bytes) + use<> {
         let space = self.clone();
-        let entry = move |number| (space.key(number), Random::new(seed, number).bytes(space.value_bytes).into());
-        loader.load(self.count, entry, bar).await
+        move |number| (space.key(number), Random::new(seed, number).bytes(space.value_bytes).into())
     }
 }
 

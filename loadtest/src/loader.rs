@@ -1,4 +1,4 @@
-//! Fills a cluster with numbered entries. Each client has one put in flight, and retries it until it is acknowledged.
+//! Fills a cluster with numbered entries. Each client has one request in flight, and retries it until it is acknowledged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use crate::client::Address;
 use crate::histogram::{Latencies, Summary};
-use crate::session::{Policy, Pool, Session};
+use crate::session::{Policy, Pool, Puts, Session};
 
 /// How to load.
 #[derive(Debug, Clone)]
@@ -70,8 +70,16 @@ impl Loader {
     where
         F: Fn(u64) -> (Bytes, Bytes) + Send + Sync + 'static,
     {
+        self.load_by(1, count, entry, bar).await
+    }
+
+    /// The same, with `at_once` puts in each request.
+    pub async fn load_by<F>(&self, at_once: u64, count: u64, entry: F, bar: &ProgressBar) -> anyhow::Result<Loaded>
+    where
+        F: Fn(u64) -> (Bytes, Bytes) + Send + Sync + 'static,
+    {
         let pool = Pool::new(&self.endpoints, self.connections, self.policy);
-        let source = Arc::new(Source { next: AtomicU64::new(0), count, entry, bar: bar.clone() });
+        let source = Arc::new(Source { next: AtomicU64::new(0), at_once, count, entry, bar: bar.clone() });
         let start = Instant::now();
         let mut clients = JoinSet::new();
         for number in 0..self.clients {
@@ -88,6 +96,7 @@ impl Loader {
 /// The source of the clients' entries.
 struct Source<F> {
     next: AtomicU64,
+    at_once: u64,
     count: u64,
     entry: F,
     bar: ProgressBar,
@@ -99,19 +108,23 @@ where
 {
     let mut tally = Tally::default();
     loop {
-        let index = source.next.fetch_add(1, Ordering::Relaxed);
+        let index = source.next.fetch_add(source.at_once, Ordering::Relaxed);
         if index >= source.count {
             tally.retries = session.retries();
             return Ok(tally);
         }
-        let (key, value) = (source.entry)(index);
-        tally.bytes += (key.len() + value.len()) as u64;
-        let start = Instant::now();
-        let reply = session.call(PutRequest { key, value, ..PutRequest::default() }).await?;
+        let entries = (index..source.count.min(index + source.at_once)).map(&source.entry);
+        let mut puts: Vec<_> = entries.map(|(key, value)| PutRequest { key, value, ..PutRequest::default() }).collect();
+        tally.bytes += puts.iter().map(|put| (put.key.len() + put.value.len()) as u64).sum::<u64>();
+        let (start, count) = (Instant::now(), puts.len() as u64);
+        let header = match count {
+            1 => session.call(puts.remove(0)).await?.header,
+            _ => session.call(Puts(puts)).await?.header,
+        };
         tally.latencies.record(start.elapsed());
-        tally.puts += 1;
-        tally.revision = tally.revision.max(reply.header.map_or(0, |header| header.revision));
-        source.bar.inc(1);
+        tally.puts += count;
+        tally.revision = tally.revision.max(header.map_or(0, |header| header.revision));
+        source.bar.inc(count);
     }
 }
 

@@ -9,7 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use braid_proto::etcd::etcdserverpb::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
+};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
@@ -135,6 +137,23 @@ impl Idempotent for PutRequest {
 
     fn describe(&self) -> String {
         format!("put of {}", self.key.escape_ascii())
+    }
+}
+
+/// Puts in one transaction.
+#[derive(Clone)]
+pub struct Puts(pub Vec<PutRequest>);
+
+impl Idempotent for Puts {
+    type Reply = TxnResponse;
+
+    fn send(self, kv: &mut Kv) -> impl Future<Output = Result<Response<TxnResponse>, Status>> + Send {
+        let op = |put| RequestOp { request: Some(request_op::Request::RequestPut(put)) };
+        kv.txn(TxnRequest { success: self.0.into_iter().map(op).collect(), ..TxnRequest::default() })
+    }
+
+    fn describe(&self) -> String {
+        format!("{} and of the next keys", self.0.first().map(Idempotent::describe).unwrap_or_default())
     }
 }
 

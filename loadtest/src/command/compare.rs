@@ -8,12 +8,13 @@ use clap::Args;
 
 use super::WatchShape;
 use crate::cluster::{Binary, Setup, System, disk_folder};
-use crate::compare::{self, ALL, ALL_KEYS, Options, Row, chart, table};
+use crate::compare::{self, ALL, ALL_KEYS, Options, Row, chart, sizes, table};
 use crate::keys::KeySpace;
 
 /// Shown by `compare --help`.
 const EXAMPLES: &str = "\
 Examples:
+  loadtest compare --sizes --markdown table.md --chart chart.svg
   loadtest compare --all --markdown table.md --chart chart.svg
   loadtest compare --braid-bin target/release/braid --rows put:64,get:256 --rounds 5
   loadtest compare --etcd-bin /usr/local/bin/etcd --rows restart:3,page-500-count:1 --keys 1000000
@@ -42,12 +43,18 @@ pub struct Compare {
         long,
         value_name = "ROW,..",
         value_delimiter = ',',
-        default_value = "put:64,put:256,get:64,get:256,txn:256,put:1"
+        default_value = "put:64,put:256,get:64,get:256,txn:256,put:1",
+        default_value_if("sizes", clap::builder::ArgPredicate::IsPresent, sizes::ROWS)
     )]
     rows: Vec<Row>,
     /// Measure all standard rows, with a million keys that are loaded once
     #[arg(long, conflicts_with = "rows")]
     all: bool,
+    /// Measure the rows at several sizes, each on new clusters, and count entries, syncs, messages and bytes read. A size is KEYS or
+    /// KEYS/REGIONS; with :alone, only braid is measured. The usual ones go up to 30 million keys, and need 35 GB of disk
+    #[arg(long, value_name = "SIZE,..", value_delimiter = ',', num_args = 0..=1, default_missing_value = sizes::SIZES)]
+    #[arg(conflicts_with_all = ["all", "keys", "braid_regions", "warmup_seconds", "secure", "cost_of_security"])]
+    sizes: Vec<sizes::Size>,
     /// How often each row is measured on each side. Rows with fewer connections than members are measured equally often at each member, so
     /// possibly more often
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
@@ -157,13 +164,19 @@ impl Compare {
             std::fs::write(path, "").with_context(|| format!("cannot write {}", path.display()))?;
         }
         let folder = disk_folder(self.work_dir.as_deref())?;
-        let outcome = compare::run(&options, folder.path(), |step| eprintln!("{step}"))?;
-        let table = table::markdown(&outcome);
+        let tell = |step: &str| eprintln!("{step}");
+        let (table, json, chart, failed) = if self.sizes.is_empty() {
+            let outcome = compare::run(&options, folder.path(), tell)?;
+            (table::markdown(&outcome), serde_json::to_string_pretty(&outcome), chart::of(&outcome), outcome.failed())
+        } else {
+            let outcome = sizes::run(&options, &self.sizes, folder.path(), tell)?;
+            (outcome.markdown(), serde_json::to_string_pretty(&outcome), outcome.chart(), outcome.failed())
+        };
         print!("{table}");
-        write(self.json.as_deref(), || Ok(serde_json::to_string_pretty(&outcome)?))?;
-        write(self.markdown.as_deref(), || Ok(table))?;
-        write(self.chart.as_deref(), || Ok(chart::of(&outcome)))?;
-        anyhow::ensure!(outcome.failed() == 0, "{} operations failed", outcome.failed());
+        write(self.json.as_deref(), &json?)?;
+        write(self.markdown.as_deref(), &table)?;
+        write(self.chart.as_deref(), &chart)?;
+        anyhow::ensure!(failed == 0, "{failed} operations failed");
         Ok(())
     }
 
@@ -194,9 +207,9 @@ fn variable(text: &str) -> Result<(String, String), String> {
     variable.ok_or_else(|| format!("{text:?}: an environment variable looks like NAME=VALUE"))
 }
 
-fn write(path: Option<&Path>, text: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<()> {
+fn write(path: Option<&Path>, text: &str) -> anyhow::Result<()> {
     let Some(path) = path else { return Ok(()) };
-    std::fs::write(path, text()?).with_context(|| format!("cannot write {}", path.display()))
+    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ const BOTTOM: f64 = 46.0;
 const LEAST: f64 = 1.0 / 64.0;
 const MOST: f64 = 1024.0;
 
-const LEGEND: &str = "Bars: CPU time, with the lowest and the highest round. Dots: speed. Red lines: its goals.";
+const LEGEND: &str = "Bars: CPU time, with the lowest and the highest round. Dots: speed.";
 
 const STYLE: &str = "\
   .back { fill: #ffffff } .text { fill: #1f2328 } .dim { fill: #59636e } .line { stroke: #d1d9e0 }
@@ -95,7 +95,8 @@ pub fn svg(title: &str, below: &str, bars: &[Bar]) -> String {
     push(&mut out, format_args!("<title>{}</title>\n<style>\n{STYLE}\n</style>", escaped(title)));
     push(&mut out, format_args!(r#"<rect class="back" width="{WIDTH}" height="{height}"/>"#));
     text(&mut out, "title text", "start", 16.0, 24.0, title);
-    small(&mut out, 42.0, LEGEND);
+    let goals = if bars.iter().any(|bar| bar.wanted.is_some()) { " Red lines: its goals." } else { "" };
+    small(&mut out, 42.0, &format!("{LEGEND}{goals}"));
     for tick in axis.ticks() {
         let (x, class) = (axis.x(tick), if tick == 1.0 { "one" } else { "line" });
         push(

@@ -15,7 +15,7 @@ pub fn role(group: &str) -> &'static str {
         "raft" | "raft-helper" | "raft-snapshot" => "raft",
         "log-gc" | "re-metrics" | "re-purge" => "log",
         "apply" => "apply",
-        "compaction" => "RocksDB",
+        "compaction" | "spill" => "RocksDB",
         _ if group.starts_with("rocksdb") => "RocksDB",
         _ => "other",
     }

@@ -66,7 +66,7 @@ fn line(row: &RowOutcome) -> String {
 }
 
 /// A ratio with its lowest and highest round.
-fn spread(ratio: Ratio) -> String {
+pub(super) fn spread(ratio: Ratio) -> String {
     let Ratio { median, min, max } = ratio;
     if median.is_nan() { "–".to_owned() } else { format!("{median:.2} ({min:.2}..{max:.2})") }
 }
