@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use braid_proto::machine::memory;
 use tracing::warn;
 
 /// The memory that is assumed if the system does not tell.
@@ -36,31 +37,6 @@ impl CacheSizes {
             memtable: (share / 32).clamp(4 << 20, 32 << 20),
         }
     }
-}
-
-/// The lowest of the machine's memory, and the limits of the process's control group and of those above it.
-fn memory(root: &Path) -> Option<u64> {
-    let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
-    let kib = |line: &str| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok();
-    let mut limits: Vec<u64> = read(Path::new("proc/meminfo")).lines().filter_map(kib).map(|kib| kib << 10).collect();
-    for line in read(Path::new("proc/self/cgroup")).lines() {
-        let Some((controllers, group)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(":/")) else {
-            continue;
-        };
-        let (mount, files): (_, &[&str]) = match controllers {
-            "" => ("sys/fs/cgroup", &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
-            }
-            _ => continue,
-        };
-        // A container may see its own group at the top, whatever its name is.
-        for group in Path::new(group).ancestors() {
-            let limit = |file| read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok();
-            limits.extend(files.iter().filter_map(limit));
-        }
-    }
-    limits.into_iter().min()
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@
 //! 3. A step of an operator is done when reports show it. Nothing else is stored: a new placement leader starts without operators, and
 //!    repairs what the previous one left half done.
 //!
-//! Balancing always comes to an end: bytes and leaders move only if that reduces the sum of squares over all stores (`near` has an
-//! exception that ends by itself), replicas never move closer together, and only one scheduler moves hot regions. There are deliberately no
+//! Balancing always comes to an end: bytes and leaders move only if that reduces the sum of squares over all stores (`near` and
+//! `gather` have exceptions that end), replicas never move closer together, and only one scheduler moves hot regions. There are deliberately no
 //! I/O, clocks or randomness.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +31,7 @@ pub mod choose;
 mod config;
 pub mod drain;
 mod full;
+mod gather;
 pub mod hot;
 mod labels;
 mod leaders;
@@ -223,6 +224,7 @@ impl Planner {
     /// Does the periodic work. Call it about once a second.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Order> {
         self.judge_slow(now_ms);
+        self.map.gathering = self.map.gathering.next(&self.map, &self.config, now_ms);
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
         for kind in Kind::ALL {
             if self.is_paused(kind) {

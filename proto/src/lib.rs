@@ -20,6 +20,7 @@ pub mod invariant;
 pub mod key;
 pub mod key_set;
 pub mod limits_reached;
+pub mod machine;
 pub mod pieces;
 pub mod range;
 pub mod readiness;

@@ -279,10 +279,8 @@ impl Inner {
 
     fn bytes(&self, families: &[&str]) -> u64 {
         let families = families.iter().filter_map(|family| self.db.cf_handle(family));
-        families
-            .flat_map(|family| SIZES.map(|size| self.db.property_int_value_cf(family, size).ok().flatten()))
-            .flatten()
-            .sum()
+        let below = |family| SIZES.iter().filter_map(move |size| self.db.property_int_value_cf(family, size).ok()?);
+        families.map(|family| self.db.buffered(family).bytes + below(family).sum::<u64>()).sum()
     }
 
     /// Rewrites all history once, unless it is stopped. Rests `rest` times as long as it works.

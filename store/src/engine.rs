@@ -12,7 +12,7 @@
 //!   it writes.
 //! - A read at R looks at `latest` first. If the record there is not newer than R, it is the answer. Only keys that have changed since R
 //!   are looked up in `history`. The few changes between a bound and its read come from a ring in memory (`recent`).
-//! - The most recently written records are in memory too (`newest`).
+//! - The most recently written records are in memory too: the database's write buffer keeps them.
 //! - Counts come from buckets in memory ([`braid_store_core::buckets`]), corrected by the changes after R.
 //! - Data and apply state are written in one batch. What readers need to know besides the data is published under the same lock, so a
 //!   snapshot includes both (`region`).
@@ -38,7 +38,6 @@ mod locks;
 mod look;
 mod merge;
 mod moment;
-mod newest;
 mod options;
 mod point;
 mod pressure;
@@ -63,8 +62,7 @@ pub use lease_index::{collect, forget};
 pub use loaded::rows_of;
 pub use look::{Effort, Look, QUICK_LOOKS_MAX, Still, quick_looks};
 pub use merge::merge;
-pub use newest::NewestRecords;
-pub use options::{EngineOptions, column_families, data_ranges, file_options};
+pub use options::{EngineOptions, buffer, column_families, data_ranges, file_options};
 pub use point::{Gone, Unread};
 pub use pressure::{Debt, LEVEL0_FULL, LEVEL0_SLOW, Pressure};
 pub use region::RegionData;

@@ -4,7 +4,7 @@
 //! wait for too, so clients would get no answer for seconds. Therefore puts wait here, before they are evaluated, and without holding
 //! anything:
 //!
-//! 1. Once a second, [`Debt`] says how far compaction is behind: from 0, where puts are not slowed down yet, to 1, where hardly any are let
+//! 1. Once a second, [`Debt`] says how far spills or compaction are behind: from 0, where puts are not slowed down yet, to 1, where hardly any are let
 //!    through.
 //! 2. The rest, up to 1, is the share of the usual bytes per second that is let through.
 //! 3. A put waits for its turn, for [`PATIENCE`] at most, and not longer than its timeout leaves time for the write. If that is not enough,
@@ -126,8 +126,14 @@ pub async fn run(host: Arc<Host>, flow: Arc<Flow>, mut stop: watch::Receiver<boo
         let limit = brake.limit(debt, rate);
         flow.pace.set(limit);
         if limit > 0 && free >= FREE_LOOKS {
-            let Debt { level0_files, pending_bytes } = debt;
-            tracing::warn!(limit, level0_files, pending_bytes, "compaction is behind: puts are slowed down");
+            let Debt { level0_files, pending_bytes, buffer_percent } = debt;
+            tracing::warn!(
+                limit,
+                level0_files,
+                pending_bytes,
+                buffer_percent,
+                "compaction is behind: puts are slowed down"
+            );
         }
         free = if limit > 0 { 0 } else { free.saturating_add(1) };
         metrics::gauge!("braid_store_put_limit_bytes_per_second").set(limit as f64);
@@ -176,7 +182,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(60);
 
     fn files(level0_files: u64) -> Debt {
-        Debt { level0_files, pending_bytes: 0 }
+        Debt { level0_files, ..Debt::default() }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId};
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
     Domain, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
-    StoreStats, UnledReplica,
+    StorePace, StoreStats, UnledReplica,
 };
 use braid_proto::{certificate, elections, invariant, world};
 use prost::Message as _;
@@ -26,10 +26,12 @@ use crate::regions::Regions;
 use crate::reports::{self, Reports};
 use crate::space::free_bytes;
 
+mod cpu;
 #[cfg(test)]
 mod tests;
 mod times;
 
+pub use cpu::CpuMeter;
 pub use times::Times;
 
 /// Time between two heartbeats.
@@ -86,6 +88,8 @@ pub struct Heartbeat {
     pub unled: Unled,
     /// What placement's leader has said about other stores. It is repeated to the next leader.
     pub times: Times,
+    /// How busy the process is.
+    pub cpu: CpuMeter,
 }
 
 /// What is kept between two heartbeats about regions without a leader.
@@ -151,7 +155,7 @@ impl Heartbeat {
             dropped_below: self.compaction.dropped_below(),
             lonely,
             leaderless,
-            pace: Some(self.host.pace()),
+            pace: Some(StorePace { busy_percent: self.cpu.busy_percent(), ..self.host.pace() }),
             broken_invariants: invariant::count(),
             certificate: certificate::first_to_end(),
             links: self.links(),

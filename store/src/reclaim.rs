@@ -76,6 +76,7 @@ impl Reclaimer {
     }
 
     fn write_down(&self, db: &DB) -> Result<(), braid_rows::Error> {
+        db.spill()?;
         for name in FAMILIES {
             let family = db.cf_handle(name).expect("a family of the engine");
             if db.property_int_value_cf(family, ROWS_IN_MEMORY)?.is_some_and(|rows| rows > 0) {

@@ -40,17 +40,20 @@ mod ended;
 mod frontiers;
 mod life;
 pub mod renew;
+mod rounds;
 mod shared;
 mod unrest;
 
 use damage::GivenUp;
 use life::Life;
+use rounds::Round;
 use unrest::Mark;
 
 pub use answers::{etcd_error, refusal};
 pub use barrier::{LOCKS_PATIENCE, Undrained};
 pub use effects::Errands;
 pub use ended::Ended;
+pub use rounds::StoreRounds;
 pub use shared::{Busy, Peers, Shared};
 pub use unrest::Unrest;
 
@@ -82,6 +85,8 @@ pub struct RegionPeer {
     restless: Arc<Mark>,
     /// How many of the store's leases are counted for it. Written under the pipeline's lock.
     counted_leases: AtomicUsize,
+    /// How many of its requests are counted for the next round; 0: it does not wait for one. Written under the pipeline's lock.
+    counted_held: AtomicUsize,
     /// The terms that it has given up lately.
     given_up: GivenUp,
     /// The terms that it has handed over lately because its data is damaged.
@@ -96,7 +101,7 @@ impl RegionPeer {
     pub fn open(db: Arc<DB>, handle: PeerHandle, shared: Arc<Shared>, peers: &Arc<Peers>) -> Arc<Self> {
         let region = handle.region();
         let mut parent = None;
-        let data = RegionData::open_child(db, &region, Arc::clone(&shared.boundary), &shared.newest, &mut || {
+        let data = RegionData::open_child(db, &region, Arc::clone(&shared.boundary), &mut || {
             parent = parent_of(peers, &region);
             parent.as_ref().map(|parent| parent.data().max_applied())
         });
@@ -116,6 +121,7 @@ impl RegionPeer {
             ticks: AtomicBool::new(false),
             restless: Mark::new(),
             counted_leases: AtomicUsize::new(0),
+            counted_held: AtomicUsize::new(0),
             given_up: GivenUp::default(),
             handed_over: GivenUp::default(),
             peers: Arc::downgrade(peers),
@@ -192,26 +198,39 @@ impl RegionPeer {
 
     /// Runs `event` on the pipeline, lets the pipeline continue, and carries out the effects.
     pub fn with<T>(&self, event: impl FnOnce(&mut Pipeline<Reply, Waker>, &mut Effects) -> T) -> T {
+        self.with_round(None, event, |effect| self.carry_out(effect))
+    }
+
+    /// The same, for an event whose entries belong to `round`.
+    fn with_round<T>(
+        &self,
+        round: Option<&Arc<Round>>,
+        event: impl FnOnce(&mut Pipeline<Reply, Waker>, &mut Effects) -> T,
+        carry_out: impl FnMut(Effect<Reply, Waker>),
+    ) -> T {
         let mut effects = Effects::new();
-        let result = {
+        let (result, counted, held) = {
             let mut pipeline = self.pipeline.lock();
             pipeline.at(self.shared.now());
+            pipeline.set_held(true);
             let result = event(&mut pipeline, &mut effects);
             let heard = self.shared.numbers.heard().1;
             if let Err(damage) = pipeline.pump(&self.data, heard, &mut effects) {
                 self.poison(&damage.0);
                 self.send_elsewhere(&mut effects);
             }
-            self.propose_all(&mut effects);
+            self.propose_all(&mut effects, round);
             self.count(&pipeline);
             if !pipeline.is_calm() {
                 // Before a number is requested, so that no later round can miss it.
                 self.shared.unrest.stir_locked(|| self.id(), &self.restless);
             }
-            result
+            let held = pipeline.held();
+            (result, self.counted_held.fetch_max(held, Ordering::Relaxed), held)
         };
-        for effect in effects {
-            self.carry_out(effect);
+        effects.into_iter().for_each(carry_out);
+        if held > counted {
+            rounds::join(&self.shared, (counted == 0).then(|| self.weak()), held - counted);
         }
         result
     }

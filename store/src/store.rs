@@ -22,16 +22,16 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
 use crate::compaction::{self, Compaction};
-use crate::engine::{Boundary, EngineOptions, NewestRecords};
+use crate::engine::{self, Boundary, EngineOptions};
 use crate::errands::PerStore;
 use crate::fitness;
 use crate::flow::{self, Flow};
-use crate::heartbeat::{Heartbeat, Times, Unled};
+use crate::heartbeat::{CpuMeter, Heartbeat, Times, Unled};
 use crate::machine::Machine;
 use crate::multi;
 use crate::orders::Orders;
 use crate::reclaim;
-use crate::region::{Busy, Ended, Shared, Unrest, renew};
+use crate::region::{Busy, Ended, Shared, StoreRounds, Unrest, renew};
 use crate::regions::Regions;
 use crate::reports::Reports;
 use crate::service::{LocalRegions, RegionStoreService};
@@ -217,6 +217,7 @@ impl Store {
             beats: 0,
             unled: Unled::default(),
             times: Times::default(),
+            cpu: CpuMeter::default(),
         };
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
         let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
@@ -347,7 +348,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         runtime: Handle::current(),
         space,
         boundary,
-        newest: Arc::new(NewestRecords::new(config.record_cache_bytes)),
+        rounds: StoreRounds::default(),
         cluster: Arc::clone(cluster),
         started: Instant::now(),
         busy: Busy::default(),
@@ -378,6 +379,7 @@ fn host_config(config: &StoreConfig) -> HostConfig {
         workers: config.workers,
         block_cache_bytes: config.block_cache_bytes,
         memtable_bytes: config.memtable_bytes,
+        buffer: engine::buffer(config.memtable_bytes, config.record_cache_bytes),
         more_open_files: config.more_open_files,
         log_purge_bytes: config.log_purge_bytes,
         log_keep_entries: config.log_keep_entries,

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::engine::{Boundary, EngineOptions, NewestRecords};
+use crate::engine::{Boundary, EngineOptions, buffer};
 use crate::errands::PerStore;
 use crate::flow::Flow;
 use crate::machine::Machine;
@@ -84,7 +84,7 @@ impl TestStore {
             runtime: Handle::current(),
             space: Arc::new(Space::new(dir.path().into(), SpaceLimits { quota_bytes: 0, free_bytes_min: 0 })),
             boundary: Arc::new(Boundary::default()),
-            newest: Arc::new(NewestRecords::new(1 << 20)),
+            rounds: Default::default(),
             cluster: RegionClient::connect(ClusterId(80), placement),
             started: Instant::now(),
             busy: Busy::default(),
@@ -106,6 +106,7 @@ impl TestStore {
         let regions = Arc::new(Regions::new(Arc::clone(&shared)));
         let machine = Arc::new(Machine::new(Arc::clone(&regions), engine));
         let config = HostConfig::new(dir.path().join("store"), Domain::Store, ClusterId(80), 1);
+        let config = HostConfig { buffer: buffer(engine.memtable_bytes, 1 << 20), ..config };
         let host = Host::open(config, machine, Arc::new(Alone)).expect("a host");
         host.create_regions(created).expect("created");
         Self { host: Arc::new(host), regions, shared, _dir: dir }

@@ -20,5 +20,5 @@ mod numbers_core;
 pub use client::{CLUSTER_KEY, ClientError, PlacementClient};
 pub use detours::Detours;
 pub use link::Link;
-pub use numbers::{Numbers, NumbersConfig};
+pub use numbers::{Done, Numbers, NumbersConfig};
 pub use numbers_core::{Block, NumberError};

@@ -145,26 +145,35 @@ impl Numbers {
     /// The same, for revisions greater than `above`, which may not have been assigned yet. The revisions that this skips are never used. A
     /// sequencer of an earlier version ignores `above`.
     pub fn request_above(&self, above: i64, count: u32, done: Done) {
+        self.request_each(above, [(count, done)]);
+    }
+
+    /// [`Self::request`] for several callers, which share one request to the sequencer.
+    pub fn request_all(&self, callers: Vec<(u32, Done)>) {
+        self.request_each(0, callers);
+    }
+
+    fn request_each(&self, above: i64, callers: impl IntoIterator<Item = (u32, Done)>) {
         let mut state = self.state.lock();
-        if state.stopped {
-            drop(state);
-            return done(Err(NumberError::Stopped));
+        let (now, mut refused, mut any_waits) = (Instant::now(), Vec::new(), false);
+        for (count, done) in callers {
+            if state.stopped {
+                refused.push((done, NumberError::Stopped));
+            } else if let Err(done) = state.core.request(above, count, done, now) {
+                refused.push((done, NumberError::Overloaded));
+            } else {
+                any_waits = true;
+            }
         }
-        if let Err(done) = state.core.request(above, count, done, Instant::now()) {
-            drop(state);
-            return done(Err(NumberError::Overloaded));
-        }
-        if state.driver != Driver::Nobody {
-            return;
-        }
-        if self.local_leads.load(Ordering::Relaxed) {
-            state.driver = Driver::Caller;
-            drop(state);
-            self.drive_locally();
-        } else {
-            state.driver = Driver::Task;
-            drop(state);
-            self.work.notify_one();
+        let next = if self.local_leads.load(Ordering::Relaxed) { Driver::Caller } else { Driver::Task };
+        let next = (any_waits && state.driver == Driver::Nobody).then_some(next);
+        state.driver = next.unwrap_or(state.driver);
+        drop(state);
+        refused.into_iter().for_each(|(done, why)| tell(done, Err(why)));
+        match next {
+            Some(Driver::Caller) => self.drive_locally(),
+            Some(_) => self.work.notify_one(),
+            None => {}
         }
     }
 

@@ -43,6 +43,8 @@ pub struct Config {
     pub balance_tolerance: f64,
     /// Stores' leaders may differ by this share of the mean before leaders move.
     pub leader_tolerance: f64,
+    /// Operations per second in the cluster from which leaders gather beside the sequencer; 0: never. Below, rounds have few requests anyway.
+    pub gather_ops: u64,
     /// Stores' loads may differ by this share of the mean before hot regions move. Load fluctuates.
     pub hot_tolerance: f64,
     /// Operations per second below which no region is hot.
@@ -92,13 +94,14 @@ impl Default for Config {
             history_max: 256,
             balance_tolerance: 0.05,
             leader_tolerance: 0.05,
+            gather_ops: 1_000,
             hot_tolerance: 0.2,
             hot_ops_min: 200,
             hot_bytes_min: MIB,
             hot_factor: 2.0,
             load_settle_ms: 20_000,
-            split_bytes: 256 * MIB,
-            split_keys: 1_000_000,
+            split_bytes: 512 * MIB,
+            split_keys: 2_000_000,
             split_ops: 60_000,
             merge_bytes: 8 * MIB,
             merge_keys: 80_000,

@@ -2,7 +2,7 @@
 //!
 //! 1. Operations count at the leader. If the hottest and the coolest store differ by more than the tolerance, a hot region on one of the
 //!    hottest stores gets a new leader on the coolest suitable store: one with a replica if possible, otherwise the replica and the leader
-//!    move together. Stores that may not lead, because they are slow or full, are left out.
+//!    move together. Stores that may not lead, because they are slow or full, are left out. One on which leaders `gather` keeps them.
 //! 2. If moving a region does not help, because it has more than half of a store's share of the load, it is split by load. The same happens
 //!    if labels keep it away from all stores that are cool enough for it, and another store could take a half. Its load must be worth two
 //!    regions: at least an eighth of the load at which any region is split.
@@ -123,7 +123,7 @@ fn operations(pass: &Pass) -> Result<Plan, Idle> {
         cooler.is_empty() || (!cooler.iter().any(is_open) && stores.iter().any(takes_half))
     };
     for source in stores.iter().filter(|store| (measure.of)(store) > measure.mean).take(SOURCES_MAX) {
-        for region in hot().filter(|region| region.leader_store() == source.id) {
+        for region in hot().filter(|region| region.leader_store() == source.id && !map.gathering.is_at(source.id)) {
             let ops = region.news.load.ops;
             if !is_above(map, config, ops, config.hot_ops_min, map.index().ops) || !is_movable(pass, region) {
                 continue;

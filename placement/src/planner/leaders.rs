@@ -2,7 +2,7 @@
 //!
 //! As with bytes, a leader is transferred only if afterwards the source still leads at least as many regions as the target, and hot regions
 //! are left to the hot scheduler. Slow and full stores are left out. If there is nothing to balance, `near` chooses between equally
-//! balanced states.
+//! balanced states. A store on which leaders `gather` keeps them.
 
 use std::cmp::Reverse;
 
@@ -10,7 +10,7 @@ use super::map::{RegionView, StoreView, around};
 use super::plan::Plan;
 use super::replicas::differ;
 use super::scheduler::{Findings, Pass, Proposal};
-use super::{choose, hot, near};
+use super::{choose, gather, hot, near};
 
 /// Stores with many leaders tried in one pass.
 const SOURCES_MAX: usize = 16;
@@ -18,8 +18,12 @@ const SOURCES_MAX: usize = 16;
 const LOOKED_AT_MAX: usize = 128;
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
+    let gathered = match gather::propose(pass) {
+        Some(comes) if comes.wants() => return comes,
+        gathered => gathered,
+    };
     let even = balance(pass);
-    if even.wants() { even } else { near::propose(pass).unwrap_or(even) }
+    if even.wants() { even } else { gathered.or_else(|| near::propose(pass)).unwrap_or(even) }
 }
 
 /// Plans transfers of the leaders on `store` to other voters that may lead, busiest regions first. Returns whether that makes `enough`
@@ -36,7 +40,7 @@ pub(super) fn evict(pass: &Pass, store: &StoreView, why: &str, enough: usize, fo
 
 fn balance(pass: &Pass) -> Proposal {
     let map = pass.map;
-    let mut stores: Vec<&StoreView> = map.leading().collect();
+    let mut stores: Vec<&StoreView> = map.leading().filter(|store| !map.gathering.is_at(store.id)).collect();
     stores.sort_by(|a, b| b.led().total_cmp(&a.led()).then(a.id.cmp(&b.id)));
     let ([most, ..], [.., least]) = (&stores[..], &stores[..]) else {
         return Proposal::nothing("no store in service has room and is not slow");

@@ -85,6 +85,8 @@ pub struct RegionMap {
     newest_id: u64,
     /// Regions that an administrator wants scattered.
     pub wishes: super::scatter::Wishes,
+    /// Whether leaders gather beside the sequencer.
+    pub(super) gathering: super::gather::Gathering,
     /// How often a region was looked up. This should grow with the work to do, not with the number of regions.
     #[cfg(test)]
     pub looked_at: std::sync::atomic::AtomicU64,

@@ -189,6 +189,11 @@ pub const TABLE: &[Setting] = &[
         "how long a region is left alone after an operator on it has failed; each further failure doubles it",
         failed_rest_ms as seconds, 0 to TIME_MS_MAX
     ),
+    setting!(
+        "gather-ops",
+        "operations per second in the cluster from which leaders gather beside placement's, while that store has CPU to spare; 0: never",
+        gather_ops as number, 0 to COUNT_MAX
+    ),
     setting!("history-max", "ended operators that are remembered", history_max as number, 0 to HISTORY_MAX),
     setting!("hot-bytes-min", "bytes written per second below which no region is hot", hot_bytes_min as bytes, 0 to BYTES_MAX),
     setting!(

@@ -27,4 +27,5 @@ pub mod overlay;
 pub mod pipeline;
 pub mod placeholder;
 pub mod record;
+pub mod rounds;
 pub mod view;

@@ -123,6 +123,8 @@ struct Lasting<R> {
     entries: Entries<R>,
     /// Whether nobody waits for this response any more.
     is_gone: fn(&R) -> bool,
+    /// Whether evaluated work has to wait for a round.
+    is_held: bool,
 }
 
 impl<R> Lasting<R> {
@@ -154,6 +156,7 @@ impl<R, W> Pipeline<R, W> {
             seq: 0,
             entries: Entries::new(),
             is_gone: |_| false,
+            is_held: false,
         };
         Self { state: State::Following, lasting, newest_term: Term::default(), leader: None }
     }
@@ -182,6 +185,12 @@ impl<R, W> Pipeline<R, W> {
         (waiting, self.lasting.entries.len())
     }
 
+    /// The number of evaluated requests that only wait because they are [held](Self::set_held).
+    pub fn held(&self) -> usize {
+        let unproposed = self.state.reign().map(|reign| &reign.unproposed).filter(|items| !items.is_asking());
+        unproposed.map(|items| items.len()).filter(|items| self.lasting.entries.may_follow(*items)).unwrap_or(0)
+    }
+
     /// Whether it leads and nothing is in flight, locked or stopped. Until that changes, its frontier is whatever this process has heard
     /// of.
     pub fn is_calm(&self) -> bool {
@@ -193,6 +202,11 @@ impl<R, W> Pipeline<R, W> {
     /// Sets the time, in milliseconds of a clock that never goes back. Call this before every event.
     pub fn at(&mut self, now: u64) {
         self.lasting.now = self.lasting.now.max(now);
+    }
+
+    /// Sets whether evaluated work waits, instead of becoming a batch. The shell lets it go on with each [round](crate::rounds).
+    pub fn set_held(&mut self, is_held: bool) {
+        self.lasting.is_held = is_held;
     }
 
     /// Takes work. `span_ok`: everything that it touches lies in the region that `epoch` refers to.
@@ -221,7 +235,9 @@ impl<R, W> Pipeline<R, W> {
     ) -> Result<(), Damaged> {
         let (Some(reign), lasting) = (self.state.reign_mut(), &mut self.lasting) else { return Ok(()) };
         let read = Evaluator { reign, lasting, base, heard, effects }.run();
-        reign.start_batches(heard, lasting, effects);
+        if !lasting.is_held {
+            reign.start_batches(heard, lasting, effects);
+        }
         let is_idle = reign.is_idle(&lasting.entries);
         let drained = reign.barrier.as_mut().and_then(|barrier| barrier.advance(&reign.locks, is_idle));
         effects.extend(drained.map(Effect::Drained));

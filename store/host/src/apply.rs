@@ -5,10 +5,10 @@
 //! 1. Data entries go to the state machine, with a batch that already contains the apply state. Host entries are applied by the host
 //!    itself.
 //! 2. The applied index that readers see is advanced.
-//! 3. The proposers get their results.
+//! 3. The proposers get their results, together with those of the round's other regions (`results`).
 //! 4. The raft worker is told.
 //!
-//! A region's data and its apply state are always in the same RocksDB batch, so after a crash exactly a prefix of the log is applied.
+//! A region's data and its apply state are always in the same batch, so after a crash exactly a prefix of the log is applied.
 //! Entries that nothing waits for are collected and applied together (`later`).
 //!
 //! Splits are synced, because the child's raft group may acknowledge entries at once, and a power failure must not undo the split below
@@ -41,18 +41,21 @@ use crate::meta::{Admin, ApplyState, CF_HOST, Change, Key, RegionState};
 use crate::peer::Committed;
 use crate::split::halves;
 use crate::support::Now;
-use crate::{Done, Entry, Outcome, RegionMachine, meters};
+use crate::{Done, Entry, Outcome, RegionMachine};
 
 mod later;
 mod merges;
+mod results;
 
 use later::Later;
+use results::Results;
 
 /// Work for the apply thread. The queue is unbounded, but workers pass on no more entries while those on their way exceed a limit in bytes.
 pub(crate) enum ApplyTask {
     /// A new peer. It replaces everything known about its region.
     Register(Box<Delegate>),
-    Committed(Committed),
+    /// The entries of one round of a worker.
+    Committed(Vec<Committed>),
     /// A reader waits for entries of this region.
     Wanted(u64),
     /// The worker has given up this peer, and sends no more of its entries.
@@ -87,6 +90,7 @@ struct Host {
     live: HashMap<u64, Delegate>,
     /// Regions whose peer was destroyed and did not come back. Grows only with the number of regions that have left this host.
     buried: HashSet<u64>,
+    results: Results,
 }
 
 /// Applies committed entries, task by task.
@@ -127,23 +131,33 @@ impl Applier {
         self.later.rest(Now::monotonic())
     }
 
-    /// Handles one task, and the entries of one region that have waited long enough.
+    /// Handles one task, and some of the entries that have waited long enough.
     pub fn step(&mut self) -> Did {
+        let did = self.work();
+        self.host.results.report(&self.core);
+        did
+    }
+
+    fn work(&mut self) -> Did {
         let (core, host, later) = (&self.core, &mut self.host, &mut self.later);
-        let now = Now::monotonic();
-        let due = later.take_due(now);
-        let was_due = due.is_some();
-        due.into_iter().for_each(|committed| host.apply(core, committed));
-        let Ok(task) = self.tasks.try_recv() else {
-            return if was_due { Did::Something } else { Did::Nothing };
-        };
+        let (now, mut did) = (Now::monotonic(), Did::Nothing);
+        let mut bytes = 0;
+        while bytes < results::BYTES_MAX
+            && let Some(committed) = later.take_due(now)
+        {
+            (bytes, did) = (bytes + committed.bytes, Did::Something);
+            host.apply(core, committed);
+        }
+        let Ok(task) = self.tasks.try_recv() else { return did };
         match task {
-            ApplyTask::Committed(committed) => {
-                let ready = match committed.can_wait && !host.is_awaited(committed.region) {
-                    true => later.add(committed, now),
-                    false => Some(later.join(committed)),
-                };
-                ready.into_iter().for_each(|committed| host.apply(core, committed));
+            ApplyTask::Committed(round) => {
+                for committed in round {
+                    let ready = match committed.can_wait && !host.is_awaited(committed.region) {
+                        true => later.add(committed, now),
+                        false => Some(later.join(committed)),
+                    };
+                    ready.into_iter().for_each(|committed| host.apply(core, committed));
+                }
                 return Did::Something;
             }
             ApplyTask::Wanted(region) => {
@@ -156,6 +170,7 @@ impl Applier {
         while let Some(committed) = later.take_any() {
             host.apply(core, committed);
         }
+        host.results.report(core);
         match task {
             ApplyTask::Committed(_) | ApplyTask::Wanted(_) => unreachable!("done above"),
             ApplyTask::Stop => return Did::Stopped,
@@ -197,10 +212,22 @@ impl Host {
         self.live.get(&region).is_some_and(|delegate| delegate.handle.0.applied_index.is_awaited())
     }
 
-    fn apply(&mut self, core: &Arc<Core>, committed: Committed) {
+    fn apply(&mut self, core: &Arc<Core>, mut committed: Committed) {
         core.apply_moved.store(true, Ordering::Relaxed);
         let region = committed.region;
         let ended = |delegate: &Delegate| delegate.handle.0.gone.load(Ordering::Acquire);
+        if self.results.bytes + committed.bytes > results::BYTES_MAX {
+            self.results.report(core);
+        }
+        if let Some(delegate) = self.live.get_mut(&region).filter(|it| !ended(it) && it.is_plain(&committed)) {
+            self.results.since.get_or_insert_with(Now::monotonic);
+            self.results.entries += committed.entries.len() as u64;
+            delegate.apply_run(core, &mut committed.entries, &mut Vec::new());
+            self.results.proposers.extend(committed.done.into_iter().map(|(_, done)| done));
+            return delegate.note_applied(core, committed.bytes, Applied::default(), &mut self.results);
+        }
+        // Anything else has effects that must not overtake earlier results, or be overtaken.
+        self.results.report(core);
         if self.buried.contains(&region) || self.live.get(&region).is_some_and(ended) {
             // The worker passed these entries on before it knew that the peer has ended.
             core.apply_bytes.fetch_sub(committed.bytes, Ordering::AcqRel);
@@ -209,11 +236,13 @@ impl Host {
         let Some(mut delegate) = self.live.remove(&region) else {
             fatal(format_args!("there are entries to apply to r{region}, which is not open"));
         };
+        self.results.since = Some(Now::monotonic());
         if delegate.apply(core, committed, self) && delegate.bury(core) {
             self.buried.insert(region);
         } else {
             self.live.insert(region, delegate);
         }
+        self.results.report(core);
     }
 }
 
@@ -256,15 +285,30 @@ impl Delegate {
             }
         }
         self.apply_run(core, &mut run, &mut done);
-        metrics::counter!("braid_raft_applied_entries_total").increment(count);
-        meters::applied(count);
+        host.results.entries += count;
         if let Some(term) = lead.filter(|term| self.handle.is_leader(Term(*term))) {
             self.machine.on_leader(Term(term));
         }
-        core.apply_bytes.fetch_sub(bytes, Ordering::AcqRel);
-        let (index, effect) = (self.state.applied_index, changed.effect);
-        core.note(region, Note::Applied { region, peer, index, bytes, effect });
+        self.note_applied(core, bytes, changed.effect, &mut host.results);
         false
+    }
+
+    /// Whether these are the peer's next entries, and all of them only change data in one batch.
+    fn is_plain(&self, committed: &Committed) -> bool {
+        let is_data = |(entry, index): (&RaftEntry, u64)| {
+            entry.index == index && self.kind(entry).is_none() && !self.machine.stands_alone(&entry.data)
+        };
+        committed.peer == self.handle.peer().id
+            && committed.lead.is_none()
+            && self.handle.frozen().is_none()
+            && committed.entries.iter().zip(self.state.applied_index + 1..).all(is_data)
+    }
+
+    fn note_applied(&self, core: &Core, bytes: usize, effect: Applied, results: &mut Results) {
+        core.apply_bytes.fetch_sub(bytes, Ordering::AcqRel);
+        let (region, peer, index) = (self.handle.id(), self.handle.peer().id, self.state.applied_index);
+        results.bytes += bytes;
+        results.notes.push((region, Note::Applied { region, peer, index, bytes, effect }));
     }
 
     fn kind(&self, entry: &RaftEntry) -> Option<Admin> {

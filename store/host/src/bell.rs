@@ -97,7 +97,12 @@ pub(crate) struct Ringing<T> {
 impl<T> Ringing<T> {
     /// Sends an item, which is lost if the thread has ended.
     pub fn send(&self, item: T) {
-        if self.sender.send(item).is_ok() {
+        self.send_all(std::iter::once(item));
+    }
+
+    /// Like [`Self::send`], with one ring for all items.
+    pub fn send_all(&self, items: impl Iterator<Item = T>) {
+        if items.filter_map(|item| self.sender.send(item).ok()).count() > 0 {
             self.bell.ring();
         }
     }

@@ -7,6 +7,7 @@ use braid_proto::elections::{self, Elections};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
 use braid_proto::world;
+use braid_rows::BufferOptions;
 
 use crate::support::SupportConfig;
 
@@ -48,6 +49,8 @@ pub struct HostConfig {
     pub block_cache_bytes: usize,
     /// Bytes of a RocksDB memtable, likewise. The write-ahead log is limited to twice as much.
     pub memtable_bytes: usize,
+    /// The database's write buffer.
+    pub buffer: BufferOptions,
     /// Files that the database may keep open beyond its usual share of the process's limit. The caller has reserved them.
     pub more_open_files: u64,
     /// Bytes of raft log after which old files are purged (raft-engine `purge_threshold`).
@@ -73,6 +76,7 @@ impl HostConfig {
             workers: 1,
             block_cache_bytes: 64 << 20,
             memtable_bytes: 32 << 20,
+            buffer: BufferOptions::default(),
             more_open_files: 0,
             log_purge_bytes: 1 << 30,
             log_keep_entries: 20_000,

@@ -52,6 +52,27 @@ pub(crate) struct Post {
     pub posted_bytes: Arc<AtomicUsize>,
 }
 
+/// Proposals of several regions that should share one write of the log. Their workers begin when this is dropped.
+#[derive(Default)]
+pub struct Burst(Vec<Arc<MailBox>>);
+
+impl Burst {
+    /// Includes what `peer` is about to propose.
+    pub fn include(&mut self, peer: &PeerHandle) {
+        let mail = &peer.0.post.mail;
+        if !self.0.iter().any(|known| Arc::ptr_eq(known, mail)) {
+            mail.begin_burst();
+            self.0.push(Arc::clone(mail));
+        }
+    }
+}
+
+impl Drop for Burst {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|mail| mail.end_burst());
+    }
+}
+
 /// Handle of one peer of this host.
 #[derive(Clone)]
 pub struct PeerHandle(pub(crate) Arc<PeerShared>);

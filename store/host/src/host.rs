@@ -4,6 +4,7 @@
 //! |-----------------|---------------------------------------------------------------------------------|
 //! | `raft-N`        | raft groups of the regions with id % workers = N, log writes                    |
 //! | `apply`         | committed entries of all regions                                                |
+//! | `spill`         | writes the database's buffer to RocksDB                                         |
 //! | `raft-helper-N` | installs raft snapshots, deletes the data of destroyed peers                    |
 //! | `raft-snapshot` | creates one raft snapshot, with low priority                                    |
 //! | `log-gc`        | syncs RocksDB's WAL, truncates the log and purges its files, persists its marks |
@@ -43,6 +44,7 @@ use crate::peer::{Env, raft_logger};
 use crate::recover::{self, Found, Opened};
 use crate::room::Room;
 use crate::snapshot::{self, HelperTask};
+use crate::spill::Spiller;
 use crate::steps::{self, Steps};
 use crate::support::{Now, SupportTable};
 use crate::table::RegionTable;
@@ -115,7 +117,9 @@ impl Core {
 
     pub fn apply_later(&self, task: ApplyTask) {
         match &task {
-            ApplyTask::Committed(committed) if committed.can_wait => self.apply.leave(task),
+            ApplyTask::Committed(committed) if committed.iter().all(|committed| committed.can_wait) => {
+                self.apply.leave(task)
+            }
             _ => self.apply.send(task),
         }
     }
@@ -173,7 +177,7 @@ pub struct Host {
     core: Arc<Core>,
     inbound: Arc<Door>,
     hands: Mutex<Option<Hands>>,
-    stopped: AtomicBool,
+    stopped: Arc<AtomicBool>,
 }
 
 /// What does the work of a host.
@@ -183,6 +187,7 @@ enum Hands {
         apply: JoinHandle<()>,
         helpers: Vec<JoinHandle<()>>,
         gc: JoinHandle<()>,
+        spill: (JoinHandle<()>, Arc<Bell>),
     },
     /// One task, in a simulation.
     Task(Arc<Mutex<Steps>>, tokio::task::JoinHandle<()>),
@@ -264,14 +269,17 @@ impl Host {
             core.start(found)?;
         }
         core.refresh_neighbours();
+        let stopped = Arc::default();
         let hands = match one {
             Some(bell) => start_task(&core, queues, bell),
-            None => start_threads(&core, queues).map_err(|error| OpenError::io(&config.dir, error))?,
+            None => {
+                start_threads(&core, queues, Arc::clone(&stopped)).map_err(|error| OpenError::io(&config.dir, error))?
+            }
         };
         let inbound = Arc::new(Door { core: Arc::downgrade(&core), snap_dir, snapshot_pace });
         let host = crate::transport::name(config.domain, config.host_id);
         tracing::info!(host, incarnation, dir = %config.dir.display(), "raft host open");
-        Ok(Host { core, inbound, hands: Mutex::new(Some(hands)), stopped: AtomicBool::new(false) })
+        Ok(Host { core, inbound, hands: Mutex::new(Some(hands)), stopped })
     }
 
     /// The current periods of support from every host that shares a region with this one. `None` if at least one of them does not support
@@ -479,7 +487,7 @@ impl Host {
             post.notes.send(Note::Stop);
         }
         match hands {
-            Hands::Threads { workers, apply, helpers, gc } => {
+            Hands::Threads { workers, apply, helpers, gc, spill: (spill, spill_bell) } => {
                 workers.into_iter().for_each(join);
                 for _ in 0..HELPERS {
                     self.core.help(HelperTask::Stop);
@@ -489,6 +497,8 @@ impl Host {
                 join(apply);
                 self.core.gc.send(Truncated::Stop);
                 join(gc);
+                spill_bell.ring();
+                join(spill);
             }
             Hands::Task(steps, task) => {
                 task.abort();
@@ -636,12 +646,13 @@ fn start_task(core: &Arc<Core>, queues: Queues, bell: Arc<Bell>) -> Hands {
         applier: Applier::new(Arc::clone(core), queues.apply.0),
         helpers: queues.helpers,
         garbage: Garbage::new(Arc::clone(core), queues.gc),
+        spiller: Spiller::new(&core.db, &bell),
         applies_until: Now::default(),
     }));
     Hands::Task(Arc::clone(&steps), tokio::spawn(steps::run(steps, bell)))
 }
 
-fn start_threads(core: &Arc<Core>, queues: Queues) -> std::io::Result<Hands> {
+fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> std::io::Result<Hands> {
     let mut workers = Vec::new();
     for (index, worker) in workers_of(core, queues.notes).enumerate() {
         workers.push(spawn(format!("raft-{index}"), "raft worker", move || worker.run())?);
@@ -656,7 +667,10 @@ fn start_threads(core: &Arc<Core>, queues: Queues) -> std::io::Result<Hands> {
     }
     let garbage = Garbage::new(Arc::clone(core), queues.gc);
     let gc = spawn("log-gc".to_owned(), "log gc", move || garbage.run())?;
-    Ok(Hands::Threads { workers, apply, helpers, gc })
+    let bell = Arc::default();
+    let (spiller, heard) = (Spiller::new(&core.db, &bell), Arc::clone(&bell));
+    let spill = spawn("spill".to_owned(), "spill", move || spiller.run(&heard, &stopped))?;
+    Ok(Hands::Threads { workers, apply, helpers, gc, spill: (spill, bell) })
 }
 
 #[allow(clippy::disallowed_methods, reason = "a simulation has `start_task`")]

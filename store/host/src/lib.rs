@@ -62,6 +62,7 @@ mod recover;
 mod room;
 mod seqlock;
 mod snapshot;
+mod spill;
 mod split;
 mod steps;
 mod storage;
@@ -79,7 +80,7 @@ pub use data_loss::{
 };
 pub use error::OpenError;
 pub use force::LEAP;
-pub use handle::{PROPOSAL_BYTES_MAX, PeerHandle, Transferred};
+pub use handle::{Burst, PROPOSAL_BYTES_MAX, PeerHandle, Transferred};
 pub use host::{Host, SupportHeld};
 pub use low_priority::{at_low_priority, lower_priority};
 pub use merge::Frozen;

@@ -3,9 +3,11 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use braid_proto::pb::{Peer, Region, RegionEpoch, SnapshotManifest};
+use braid_proto::world;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use raft::eraftpb::{Message, Snapshot};
@@ -17,7 +19,11 @@ use crate::meta::{ApplyState, Change, Force};
 use crate::reads::Confirmed;
 use crate::split::SplitSpec;
 use crate::storage::SnapshotFiles;
+use crate::support::Now;
 use crate::{Done, Outcome, RegionMachine};
+
+/// How long a worker waits for the end of a burst of proposals.
+const BURST_PATIENCE: Duration = Duration::from_millis(2);
 
 /// The bounded mailbox of one worker.
 ///
@@ -28,6 +34,8 @@ pub(crate) struct MailBox {
     sender: Sender<Envelope>,
     receiver: Receiver<Envelope>,
     closed: AtomicBool,
+    /// Bursts of proposals in progress, see [`crate::Burst`].
+    bursts: AtomicUsize,
     /// Wakes the worker.
     bell: Arc<Bell>,
 }
@@ -36,7 +44,7 @@ impl MailBox {
     /// A mailbox for `capacity` pieces of mail, whose reader has this bell.
     pub fn new(capacity: usize, bell: Arc<Bell>) -> Self {
         let (sender, receiver) = bounded(capacity);
-        Self { sender, receiver, closed: AtomicBool::new(false), bell }
+        Self { sender, receiver, closed: AtomicBool::new(false), bursts: AtomicUsize::new(0), bell }
     }
 
     /// Posts mail, or returns it because the mailbox is full or closed.
@@ -44,17 +52,45 @@ impl MailBox {
         if self.closed.load(Ordering::SeqCst) {
             return Err(mail);
         }
+        let is_proposal = matches!(mail, Mail::Propose { .. });
         match self.sender.try_send(Envelope(Some(mail))) {
             Ok(()) => {
                 if self.closed.load(Ordering::SeqCst) {
                     self.receiver.try_iter().for_each(drop);
                 }
-                self.bell.ring();
+                if !is_proposal || self.bursts.load(Ordering::SeqCst) == 0 {
+                    self.bell.ring();
+                }
                 Ok(())
             }
             Err(TrySendError::Full(mail) | TrySendError::Disconnected(mail)) => {
                 metrics::counter!("braid_raft_mailbox_full_total").increment(1);
                 Err(mail.open())
+            }
+        }
+    }
+
+    /// Proposals do not wake the worker until [`Self::end_burst`].
+    pub fn begin_burst(&self) {
+        self.bursts.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Rings even if another burst continues, because bursts may overlap for ever.
+    pub fn end_burst(&self) {
+        self.bursts.fetch_sub(1, Ordering::SeqCst);
+        if !self.sender.is_empty() {
+            self.bell.ring();
+        }
+    }
+
+    /// Lets the worker wait a moment for the rest of a burst. It has to look at all of its queues afterwards.
+    pub fn await_burst(&self) {
+        let mut until = None;
+        while self.bursts.load(Ordering::SeqCst) > 0 && !self.sender.is_empty() && !world::is_simulated() {
+            let now = Now::monotonic();
+            match until.get_or_insert(now.plus(BURST_PATIENCE)).since(now) {
+                Duration::ZERO => return,
+                left => self.bell.wait(Some(left)),
             }
         }
     }

@@ -2,10 +2,11 @@
 //!
 //! A rate does not show the first step of a metric that appears with it. So all of them exist from the start, with the value 0.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use braid_proto::pb::Domain;
-use metrics::{Counter, counter, gauge, histogram};
+use metrics::{Counter, Gauge, counter, gauge, histogram};
 
 use crate::{Done, Outcome};
 
@@ -22,9 +23,14 @@ pub fn begin() {
 
 /// Called for each proposal. It counts as pending until the returned callback is called.
 pub fn proposed(done: Done) -> Done {
-    gauge!(PENDING).increment(1.0);
+    // To look a metric up costs a good part of what raft does with an entry.
+    static METERS: LazyLock<(Counter, Gauge)> =
+        LazyLock::new(|| (counter!("braid_raft_proposals_total"), gauge!(PENDING)));
+    let (proposals, pending) = &*METERS;
+    proposals.increment(1);
+    pending.increment(1.0);
     Box::new(move |outcome| {
-        gauge!(PENDING).decrement(1.0);
+        pending.decrement(1.0);
         if outcome != Outcome::Applied {
             counter!(FAILED).increment(1);
         }
@@ -38,8 +44,15 @@ pub fn committed(entries: usize) {
 }
 
 /// Called when `entries` more entries have been applied.
-pub fn applied(entries: u64) {
+pub fn applied(entries: u64, took: Duration) {
     counter!(APPLIED).increment(entries);
+    counter!("braid_raft_applied_entries_total").increment(entries);
+    histogram!("etcd_disk_backend_commit_duration_seconds").record(took.as_secs_f64());
+}
+
+/// Called when the write buffer has been spilled.
+pub fn spilled(took: Duration) {
+    histogram!("braid_store_spill_seconds").record(took.as_secs_f64());
 }
 
 /// Called when a write of the raft log has been synced.

@@ -16,7 +16,7 @@ use braid_proto::durable;
 use braid_proto::id::StoreId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Domain, Peer, Region};
-use braid_rows::{ColumnFamilyDescriptor, DB, Direction, IteratorMode, Options, WriteBatch, WriteOptions};
+use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch, WriteOptions};
 use prost::Message as _;
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode};
 
@@ -362,7 +362,7 @@ fn write_ident(config: &HostConfig) -> Result<(), OpenError> {
 /// Opens or creates the database in `dir`.
 pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> Result<DB, OpenError> {
     if let Some(disk) = MemoryDisk::at(&config.dir) {
-        return Ok(DB::open_memory(&disk.rows, dir));
+        return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer));
     }
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -392,7 +392,8 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     // The size of the largest memtable decides how much is preallocated for the first write-ahead log.
     unused.set_write_buffer_size(64 << 10);
     families.push(ColumnFamilyDescriptor::new("default", unused));
-    DB::open_cf_descriptors(&options, dir, families).map_err(|error| OpenError::engine(dir, error))
+    let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| OpenError::engine(dir, error))?;
+    Ok(db.with_buffer(config.buffer))
 }
 
 /// How many files a database keeps open: an eighth of the process's limit. So two databases leave enough for logs, snapshots and
@@ -434,7 +435,7 @@ fn states(dir: &Path, db: &DB) -> Result<Vec<(u64, RegionState)>, OpenError> {
     let cf = db.cf_handle(CF_HOST).expect("opened with the database");
     let (start, end) = Key::regions();
     let mut states = Vec::new();
-    for row in db.iterator_cf(cf, IteratorMode::From(&start, Direction::Forward)) {
+    for row in db.iterator_cf(cf, IteratorMode::From(&start)) {
         let (key, value) = row.map_err(|error| OpenError::engine(dir, error))?;
         if *key >= *end {
             break;

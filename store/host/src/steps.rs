@@ -13,6 +13,7 @@ use crate::bell::Bell;
 use crate::garbage::Garbage;
 use crate::host::Core;
 use crate::snapshot::{self, HelperTask};
+use crate::spill::Spiller;
 use crate::support::Now;
 use crate::worker::Worker;
 
@@ -28,6 +29,7 @@ pub(crate) struct Steps {
     pub applier: Applier,
     pub helpers: Receiver<HelperTask>,
     pub garbage: Garbage,
+    pub spiller: Spiller,
     /// Until then the applier is busy with what it took last.
     pub applies_until: Now,
 }
@@ -43,7 +45,7 @@ impl Steps {
                 0 => self.work(),
                 1 => self.apply(1 + world::draw() % APPLIED_MAX),
                 2 => self.help(),
-                _ => self.garbage.turn(None).unwrap_or(Duration::MAX),
+                _ => self.garbage.turn(None).unwrap_or(Duration::MAX).min(self.spiller.turn(Now::monotonic())),
             });
         }
         rest

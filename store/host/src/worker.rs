@@ -41,10 +41,12 @@ mod outbox;
 mod patience;
 mod rounds;
 mod unfit;
+mod untold;
 
 use births::EarlyVotes;
 use patience::Patience;
 pub(crate) use rounds::PATROL_TICKS;
+use untold::Untold;
 
 /// How many notes, and how many pieces of mail, are taken before raft processes them.
 const DRAIN_MAX: usize = 1024;
@@ -79,8 +81,7 @@ pub(crate) struct Worker {
     early_votes: EarlyVotes,
     /// Regions whose peer here is destroyed, but whose data is not deleted yet.
     dying: BTreeSet<u64>,
-    /// Regions led here whose followers do not know yet of everything committed, and when to tell them.
-    untold: BTreeMap<u64, Now>,
+    untold: Untold,
     /// Truncations to include in the next log write.
     compactions: Vec<(u64, u64)>,
     next_gc: Now,
@@ -110,7 +111,7 @@ impl Worker {
             next_tick: now,
             early_votes: EarlyVotes::default(),
             dying: BTreeSet::new(),
-            untold: BTreeMap::new(),
+            untold: Untold::default(),
             compactions: Vec::new(),
             next_gc,
             stopping: false,
@@ -149,31 +150,22 @@ impl Worker {
 
     /// The next time at which there is something to do even if nothing arrives.
     fn next_call(&self) -> Now {
-        self.untold.values().min().map_or(self.next_tick, |tell| self.next_tick.min(*tell))
+        self.untold.due().map_or(self.next_tick, |tell| self.next_tick.min(tell))
     }
 
-    /// Has leaders tell their followers what is committed, where the followers have waited long enough.
-    fn tell(&mut self) {
-        if self.untold.is_empty() {
-            return;
+    /// Has leaders tell their followers what is committed, if commits have paused.
+    fn tell(&mut self, now: Now) {
+        for region in self.untold.take_due(now) {
+            if let Some(peer) = self.peers.get_mut(&region) {
+                peer.tell();
+                self.dirty.insert(region);
+            }
         }
-        let now = Now::monotonic();
-        let Self { untold, peers, dirty, .. } = self;
-        untold.retain(|region, at| {
-            if *at > now {
-                return true;
-            }
-            let again = peers.get_mut(region).and_then(|peer| peer.tell(now));
-            match again {
-                Some(later) => *at = later,
-                None => _ = dirty.insert(*region),
-            }
-            again.is_some()
-        });
     }
 
     /// Takes waiting notes and mail. Returns false if there were none.
     fn drain(&mut self) -> bool {
+        self.mail.await_burst();
         let mut any = false;
         for _ in 0..DRAIN_MAX {
             let Ok(note) = self.notes.try_recv() else { break };
@@ -365,15 +357,15 @@ impl Worker {
     /// requested nevertheless.
     fn work(&mut self) {
         loop {
-            self.tell();
+            let now = Now::monotonic();
+            self.tell(now);
             if self.dirty.is_empty() && self.compactions.is_empty() {
                 return;
             }
             let dirty = std::mem::take(&mut self.dirty);
-            let now = Now::monotonic();
             let mut effects = Effects::default();
             let room = self.core.apply_bytes.load(Ordering::Acquire) < APPLY_BYTES_MAX;
-            let mut taken: Vec<(u64, Ready)> = Vec::new();
+            let mut taken: Vec<(u64, Ready)> = Vec::with_capacity(dirty.len());
             for region in dirty {
                 let Some(peer) = self.peers.get_mut(&region) else { continue };
                 if let Some(ready) = peer.collect(now, &self.core.env, room, &mut effects) {
@@ -387,9 +379,6 @@ impl Worker {
                 peer.finish(ready, now, &self.core.env, &mut effects);
                 if peer.is_busy() {
                     self.dirty.insert(region);
-                }
-                if let Some(at) = peer.tells_at(now) {
-                    self.untold.entry(region).and_modify(|due| *due = at.min(*due)).or_insert(at);
                 }
             }
             self.send(&mut effects);
@@ -442,9 +431,12 @@ impl Worker {
 
     /// Passes on everything that other threads do.
     fn hand_over(&mut self, effects: Effects) {
-        for committed in effects.committed {
-            self.core.apply_bytes.fetch_add(committed.bytes, Ordering::AcqRel);
-            self.core.apply_later(ApplyTask::Committed(committed));
+        if !effects.committed.is_empty() {
+            let (now, all) = (Now::monotonic(), || effects.committed.iter());
+            all().filter(|committed| committed.is_untold).for_each(|committed| self.untold.add(committed.region, now));
+            meters::committed(all().map(|committed| committed.entries.len()).sum());
+            self.core.apply_bytes.fetch_add(all().map(|committed| committed.bytes).sum(), Ordering::AcqRel);
+            self.core.apply_later(ApplyTask::Committed(effects.committed));
         }
         for install in effects.installs {
             self.core.help(HelperTask::Install(Box::new(install)));

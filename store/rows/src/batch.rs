@@ -1,7 +1,14 @@
 //! Changes that are written together.
 
-use super::{Family, FamilyKind};
-use crate::memory::Change;
+use crate::Family;
+
+/// Room for the rows of one put of a usual size.
+const USUAL_BYTES: usize = 1 << 10;
+/// Bytes before each change: its kind, its column family, and two lengths.
+const HEAD_BYTES: usize = 10;
+const PUT: u8 = 0;
+const DELETE: u8 = 1;
+const DELETE_RANGE: u8 = 2;
 
 /// Options for a write.
 #[derive(Clone, Copy, Debug, Default)]
@@ -14,68 +21,90 @@ impl WriteOptions {
     pub fn set_sync(&mut self, sync: bool) {
         self.sync = sync;
     }
+}
 
-    pub(crate) fn to_disk(self) -> rocksdb::WriteOptions {
-        let mut options = rocksdb::WriteOptions::default();
-        options.set_sync(self.sync);
-        options
+/// One change of the column family with the number `family`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Change<'a> {
+    /// Without a value, it is a delete.
+    Row {
+        family: usize,
+        key: &'a [u8],
+        value: Option<&'a [u8]>,
+    },
+    DeleteRange {
+        family: usize,
+        start: &'a [u8],
+        end: &'a [u8],
+    },
+}
+
+impl Change<'_> {
+    pub fn family(self) -> usize {
+        let (Self::Row { family, .. } | Self::DeleteRange { family, .. }) = self;
+        family
     }
 }
 
-/// Changes of rows that are written together, in order. All of them must be for databases of the same kind: RocksDB, or in memory.
+/// Changes of one database's rows that are written together, in order.
 #[derive(Default)]
 pub struct WriteBatch {
-    disk: rocksdb::WriteBatch,
-    memory: Vec<Change>,
+    bytes: Vec<u8>,
+    pub(crate) deletes_ranges: bool,
 }
 
 impl WriteBatch {
     /// Starts without changes.
     pub fn new() -> Self {
-        Self::default()
+        Self { bytes: Vec::with_capacity(USUAL_BYTES), deletes_ranges: false }
     }
 
     /// Puts a row.
     pub fn put_cf(&mut self, family: Family<'_>, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        match family.0 {
-            FamilyKind::Disk(family) => self.disk.put_cf(family, key, value),
-            FamilyKind::Memory(family) => {
-                self.memory.push(Change::Put { family, key: key.as_ref().into(), value: value.as_ref().into() });
-            }
-        }
+        self.push(PUT, family, key.as_ref(), value.as_ref());
     }
 
     /// Deletes a row.
     pub fn delete_cf(&mut self, family: Family<'_>, key: impl AsRef<[u8]>) {
-        match family.0 {
-            FamilyKind::Disk(family) => self.disk.delete_cf(family, key),
-            FamilyKind::Memory(family) => self.memory.push(Change::Delete { family, key: key.as_ref().into() }),
-        }
+        self.push(DELETE, family, key.as_ref(), &[]);
     }
 
     /// Deletes `[start, end)`.
     pub fn delete_range_cf(&mut self, family: Family<'_>, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) {
-        match family.0 {
-            FamilyKind::Disk(family) => self.disk.delete_range_cf(family, start.as_ref(), end.as_ref()),
-            FamilyKind::Memory(family) => {
-                let (start, end) = (start.as_ref().into(), end.as_ref().into());
-                self.memory.push(Change::DeleteRange { family, start, end });
-            }
-        }
+        self.deletes_ranges = true;
+        self.push(DELETE_RANGE, family, start.as_ref(), end.as_ref());
     }
 
     /// Its size in bytes.
     pub fn size_in_bytes(&self) -> usize {
-        self.disk.size_in_bytes() + self.memory.iter().map(Change::bytes).sum::<usize>()
+        self.bytes.len()
     }
 
-    pub(crate) fn into_disk(self) -> rocksdb::WriteBatch {
-        assert!(self.memory.is_empty(), "rows of a database in memory were given to RocksDB");
-        self.disk
+    fn push(&mut self, kind: u8, family: Family<'_>, first: &[u8], second: &[u8]) {
+        self.bytes.reserve(HEAD_BYTES + first.len() + second.len());
+        self.bytes.extend_from_slice(&[kind, family.number]);
+        for part in [first, second] {
+            let length = u32::try_from(part.len()).expect("a row is smaller than a request");
+            self.bytes.extend_from_slice(&length.to_ne_bytes());
+            self.bytes.extend_from_slice(part);
+        }
     }
 
-    pub(crate) fn into_memory(self) -> Vec<Change> {
-        assert!(self.disk.is_empty(), "rows of RocksDB were given to a database in memory");
-        self.memory
+    pub(crate) fn changes(&self) -> impl Iterator<Item = Change<'_>> {
+        fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+            let (length, rest) = bytes.split_first_chunk()?;
+            Some(rest.split_at(u32::from_ne_bytes(*length) as usize))
+        }
+        let mut left = &self.bytes[..];
+        std::iter::from_fn(move || {
+            let (&[kind, family], rest) = left.split_first_chunk()?;
+            let (first, rest) = part(rest)?;
+            let (second, rest) = part(rest)?;
+            left = rest;
+            Some(match (kind, usize::from(family)) {
+                (DELETE_RANGE, family) => Change::DeleteRange { family, start: first, end: second },
+                (kind, family) => Change::Row { family, key: first, value: (kind == PUT).then_some(second) },
+            })
+        })
     }
 }

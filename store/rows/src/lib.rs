@@ -2,15 +2,19 @@
 //! thread.
 //!
 //! ```text
-//!   engine, raft host ──► [`DB`] ──┬─► RocksDB            files, caches, compactions: reached through [`DB::disk`]
-//!                                  └─► [`memory::Disk`]   loses what was not synced, when it is told to
+//!   engine, raft host ──► [`DB`] ──► write buffer ──┬─► RocksDB            files, caches, compactions: reached through [`DB::disk`]
+//!                                                   └─► [`memory::Disk`]   loses what was not synced, when it is told to
 //! ```
 //!
 //! Names and meanings are those of RocksDB, as far as braid uses it. Sizes of levels, caches and compactions exist only for files. The few
 //! callers that need them use RocksDB itself.
 
+mod base;
 mod batch;
+mod buffer;
+mod files;
 pub mod memory;
+mod merged;
 #[cfg(target_os = "linux")]
 mod pages;
 mod read;
@@ -18,58 +22,46 @@ mod read;
 mod tests;
 mod waits;
 
+use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use base::{Base, Files};
 pub use batch::{WriteBatch, WriteOptions};
-pub use read::{Pinned, RawRows, ReadOptions, Snapshot};
-pub use rocksdb::{ColumnFamilyDescriptor, Direction, Error, IteratorMode, LiveFile, Options};
+use buffer::{Buffer, LayerView};
+pub use buffer::{BufferOptions, Buffered};
+use files::PASSING;
+pub use files::TableWriter;
+pub use merged::{IteratorMode, RawRows};
+use read::PinnedKind;
+pub use read::{OwnedSnapshot, Pinned, ReadOptions, Snapshot};
+pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
 pub use waits::{DiskWaits, from_caches};
 
 /// With blocks of this size, memtables are in huge pages, if the kernel has them.
 pub const MEMTABLE_BLOCK_BYTES: usize = 2 << 20;
-
-/// Folder in the database's own, for files that are being added to it or made from it.
-const PASSING: &str = "passing";
 
 /// A key and its value.
 pub type Row = (Box<[u8]>, Box<[u8]>);
 
 /// An open database.
 pub struct DB {
-    kind: Kind,
+    base: Base,
+    buffer: Buffer,
     waits: DiskWaits,
-}
-
-enum Kind {
-    Disk(rocksdb::DB),
-    Memory { path: PathBuf, rows: memory::Opened },
+    writes: AtomicU64,
 }
 
 /// A column family of an open database.
 #[derive(Clone, Copy)]
-pub struct Family<'a>(FamilyKind<'a>);
-
-#[derive(Clone, Copy)]
-enum FamilyKind<'a> {
-    Disk(&'a rocksdb::ColumnFamily),
-    Memory(usize),
+pub struct Family<'a> {
+    number: u8,
+    db: PhantomData<&'a DB>,
 }
 
-impl<'a> Family<'a> {
-    fn disk(self) -> &'a rocksdb::ColumnFamily {
-        match self.0 {
-            FamilyKind::Disk(family) => family,
-            FamilyKind::Memory(_) => panic!("a column family in memory was given to RocksDB"),
-        }
-    }
-
-    fn memory(self) -> usize {
-        match self.0 {
-            FamilyKind::Memory(family) => family,
-            FamilyKind::Disk(_) => panic!("a column family of RocksDB was given to a database in memory"),
-        }
+impl Family<'_> {
+    fn index(self) -> usize {
+        self.number.into()
     }
 }
 
@@ -83,10 +75,17 @@ impl DB {
         path: impl AsRef<Path>,
         families: impl IntoIterator<Item = ColumnFamilyDescriptor>,
     ) -> Result<Self, Error> {
+        let families: Vec<_> = families.into_iter().collect();
+        let names = families.iter().map(|family| family.name().to_owned()).collect();
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
         _ = std::fs::remove_dir_all(path.as_ref().join(PASSING));
-        Ok(Self { kind: Kind::Disk(db), waits: DiskWaits::new(true) })
+        Ok(Self::over(Base::Disk(Files { db, names })))
+    }
+
+    fn over(base: Base) -> Self {
+        let waits = DiskWaits::new(matches!(base, Base::Disk(_)));
+        Self { base, buffer: Buffer::default(), waits, writes: AtomicU64::new(1) }
     }
 
     /// Repairs the RocksDB in `path` from those of its files that can be read. The data in the others is lost, and older data that it had
@@ -101,15 +100,24 @@ impl DB {
     /// Opens the database on `disk`, like a process that starts: those that had it open before can no longer write. `path` is only its
     /// name.
     pub fn open_memory(disk: &memory::Disk, path: impl Into<PathBuf>) -> Self {
-        Self { kind: Kind::Memory { path: path.into(), rows: disk.open() }, waits: DiskWaits::new(false) }
+        Self::over(Base::Memory { path: path.into(), rows: disk.open() })
     }
 
-    /// RocksDB itself, for everything that exists only for files; `None`: the database is in memory.
+    /// RocksDB itself, for everything that exists only for files. It lacks what is not [spilled](Self::spill). `None`: the database is in memory.
     pub fn disk(&self) -> Option<&rocksdb::DB> {
-        match &self.kind {
-            Kind::Disk(db) => Some(db),
-            Kind::Memory { .. } => None,
+        self.files().map(|files| &files.db)
+    }
+
+    fn files(&self) -> Option<&Files> {
+        match &self.base {
+            Base::Disk(files) => Some(files),
+            Base::Memory { .. } => None,
         }
+    }
+
+    /// RocksDB, and a column family in it.
+    fn on_disk(&self, family: Family<'_>) -> Option<(&rocksdb::DB, &rocksdb::ColumnFamily)> {
+        self.files().map(|files| (&files.db, files.family(family.index())))
     }
 
     /// Whether its reads wait for the disk.
@@ -119,18 +127,19 @@ impl DB {
 
     /// The database's folder.
     pub fn path(&self) -> &Path {
-        match &self.kind {
-            Kind::Disk(db) => db.path(),
-            Kind::Memory { path, .. } => path,
+        match &self.base {
+            Base::Disk(files) => files.db.path(),
+            Base::Memory { path, .. } => path,
         }
     }
 
     /// The column family with this name. In memory, it is created if it does not exist.
     pub fn cf_handle(&self, name: &str) -> Option<Family<'_>> {
-        match &self.kind {
-            Kind::Disk(db) => db.cf_handle(name).map(|family| Family(FamilyKind::Disk(family))),
-            Kind::Memory { rows, .. } => Some(Family(FamilyKind::Memory(rows.family(name)))),
-        }
+        let number = match &self.base {
+            Base::Disk(files) => files.names.iter().position(|known| known == name)?,
+            Base::Memory { rows, .. } => rows.family(name),
+        };
+        Some(Family { number: number.try_into().ok()?, db: PhantomData })
     }
 
     /// The value of `key`.
@@ -138,13 +147,10 @@ impl DB {
     /// # Errors
     /// If it cannot be read.
     pub fn get_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        match &self.kind {
-            Kind::Disk(db) => db.get_cf(family.disk(), key),
-            Kind::Memory { rows, .. } => Ok(rows.now().get(family.memory(), key.as_ref()).map(|value| value.to_vec())),
-        }
+        Ok(self.get_pinned_cf(family, key)?.map(|value| value.to_vec()))
     }
 
-    /// The value of `key`, without a copy.
+    /// The value of `key`. One in RocksDB is not copied.
     ///
     /// # Errors
     /// If it cannot be read.
@@ -152,7 +158,7 @@ impl DB {
         self.get_pinned_cf_opt(family, key, &ReadOptions::default())
     }
 
-    /// The value of `key` as `options` show it, without a copy.
+    /// The value of `key` as `options` show it. One in RocksDB is not copied.
     ///
     /// # Errors
     /// If it cannot be read.
@@ -162,15 +168,14 @@ impl DB {
         key: impl AsRef<[u8]>,
         options: &ReadOptions<'_>,
     ) -> Result<Option<Pinned<'_>>, Error> {
-        match &self.kind {
-            Kind::Disk(db) => {
-                let found = self.waits.observe(|| db.get_pinned_cf_opt(family.disk(), key, &options.for_one()));
-                Ok(found.inspect_err(waits::note_miss)?.map(|value| Pinned(value.into())))
-            }
-            Kind::Memory { rows, .. } => {
-                let found = options.moment(rows).get(family.memory(), key.as_ref());
-                Ok(found.map(|value| Pinned(value.into())))
-            }
+        let (family, key) = (family.index(), key.as_ref());
+        let buffered = match options.snapshot {
+            Some(snapshot) => snapshot.layers.iter().find_map(|layer| layer.get(family, key)),
+            None => self.buffer.get(family, key),
+        };
+        match buffered {
+            Some(value) => Ok(value.map(|value| Pinned(PinnedKind::Buffer(value)))),
+            None => self.base.get(family, key, options, &self.waits),
         }
     }
 
@@ -208,7 +213,7 @@ impl DB {
         self.write(batch)
     }
 
-    /// Writes all of `batch` or nothing. It survives the end of the process.
+    /// Writes all of `batch` or nothing. It survives the end of the process once it is [spilled](Self::spill), or if there is no buffer.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -221,38 +226,30 @@ impl DB {
     /// # Errors
     /// If it cannot be written.
     pub fn write_opt(&self, batch: WriteBatch, options: &WriteOptions) -> Result<(), Error> {
-        match &self.kind {
-            Kind::Disk(db) => db.write_opt(batch.into_disk(), &options.to_disk()),
-            Kind::Memory { rows, .. } => {
-                rows.write(batch.into_memory(), options.sync);
-                Ok(())
-            }
-        }
+        self.buffer.write(&self.base, &batch, options.sync)?;
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 
-    /// Flushes the log. If `sync` is set, everything that was written survives a power failure.
+    /// Spills the buffer and flushes the log. If `sync` is set, everything that was written survives a power failure.
     ///
     /// # Errors
     /// If it cannot be synced.
     pub fn flush_wal(&self, sync: bool) -> Result<(), Error> {
-        match &self.kind {
-            Kind::Disk(db) => db.flush_wal(sync),
-            Kind::Memory { rows, .. } => {
-                rows.write(Vec::new(), sync);
-                Ok(())
-            }
-        }
+        self.spill()?;
+        self.disk().map_or_else(|| self.base.write(std::iter::empty(), 0, sync), |db| db.flush_wal(sync))
     }
 
     /// Iterates over rows in order, from where the caller seeks to.
     pub fn raw_iterator_cf_opt<'a>(&'a self, family: Family<'_>, options: ReadOptions<'_>) -> RawRows<'a> {
-        match &self.kind {
-            Kind::Disk(db) => RawRows::disk(db.raw_iterator_cf_opt(family.disk(), options.into_disk())),
-            Kind::Memory { rows, .. } => {
-                let moment = options.moment(rows);
-                RawRows::memory(moment.walk(family.memory(), options))
-            }
-        }
+        let below = || self.base.rows(family.index(), &options);
+        let (layers, below) = match options.snapshot {
+            Some(snapshot) => (snapshot.layers.clone(), below()),
+            None => self.buffer.moment(below),
+        };
+        let cursor =
+            |layer: &LayerView| layer.cursor(family.index(), options.lower.as_deref(), options.upper.as_deref());
+        RawRows::new(below, layers.iter().filter_map(cursor).collect())
     }
 
     /// Iterates over rows in order.
@@ -261,36 +258,28 @@ impl DB {
         family: Family<'_>,
         mode: IteratorMode<'_>,
     ) -> Box<dyn Iterator<Item = Result<Row, Error>> + '_> {
-        match &self.kind {
-            Kind::Disk(db) => Box::new(db.iterator_cf(family.disk(), mode)),
-            Kind::Memory { rows, .. } => Box::new(rows.now().rows(family.memory(), mode).into_iter().map(Ok)),
-        }
+        Box::new(self.raw_iterator_cf_opt(family, ReadOptions::default()).copied(mode))
     }
 
     /// A snapshot of the current state.
     pub fn snapshot(&self) -> Snapshot<'_> {
-        match &self.kind {
-            Kind::Disk(db) => Snapshot::disk(db.snapshot()),
-            Kind::Memory { rows, .. } => Snapshot::memory(rows.now()),
-        }
+        let (layers, base) = self.buffer.moment(|| self.base.snapshot());
+        Snapshot { db: self, layers, base }
     }
 
     /// A number that grows with everything that is written.
     pub fn latest_sequence_number(&self) -> u64 {
-        match &self.kind {
-            Kind::Disk(db) => db.latest_sequence_number(),
-            Kind::Memory { rows, .. } => rows.written(),
-        }
+        self.writes.load(Ordering::Relaxed)
     }
 
-    /// Size of `[start, end)` in bytes. RocksDB counts only what is in files.
+    /// Size of `[start, end)` in bytes. The buffer does not count, and in RocksDB only files do.
     pub fn approximate_size_cf(&self, family: Family<'_>, start: &[u8], end: &[u8]) -> u64 {
-        match &self.kind {
-            Kind::Disk(db) => {
+        match &self.base {
+            Base::Disk(files) => {
                 let range = rocksdb::Range::new(start, end);
-                db.get_approximate_sizes_cf(family.disk(), &[range]).into_iter().sum()
+                files.db.get_approximate_sizes_cf(files.family(family.index()), &[range]).into_iter().sum()
             }
-            Kind::Memory { rows, .. } => rows.now().bytes(family.memory(), start, end),
+            Base::Memory { rows, .. } => rows.now().bytes(family.index(), start, end),
         }
     }
 
@@ -299,7 +288,7 @@ impl DB {
     /// # Errors
     /// If RocksDB returns one.
     pub fn property_int_value_cf(&self, family: Family<'_>, name: &str) -> Result<Option<u64>, Error> {
-        self.disk().map_or(Ok(None), |db| db.property_int_value_cf(family.disk(), name))
+        self.on_disk(family).map_or(Ok(None), |(db, family)| db.property_int_value_cf(family, name))
     }
 
     /// A property of the whole RocksDB, as a number; `None` in memory.
@@ -315,13 +304,14 @@ impl DB {
     /// # Errors
     /// If they cannot be written.
     pub fn flush_cf(&self, family: Family<'_>) -> Result<(), Error> {
-        self.disk().map_or(Ok(()), |db| db.flush_cf(family.disk()))
+        self.spill()?;
+        self.on_disk(family).map_or(Ok(()), |(db, family)| db.flush_cf(family))
     }
 
     /// Compacts the files that hold `[start, end)`.
     pub fn compact_range_cf(&self, family: Family<'_>, start: Option<impl AsRef<[u8]>>, end: Option<impl AsRef<[u8]>>) {
-        if let Some(db) = self.disk() {
-            db.compact_range_cf(family.disk(), start, end);
+        if let Some((db, family)) = self.on_disk(family) {
+            db.compact_range_cf(family, start, end);
         }
     }
 
@@ -330,7 +320,7 @@ impl DB {
     /// # Errors
     /// If RocksDB does not accept them.
     pub fn set_options_cf(&self, family: Family<'_>, settings: &[(&str, &str)]) -> Result<(), Error> {
-        self.disk().map_or(Ok(()), |db| db.set_options_cf(family.disk(), settings))
+        self.on_disk(family).map_or(Ok(()), |(db, family)| db.set_options_cf(family, settings))
     }
 
     /// The files that hold the data.
@@ -340,197 +330,13 @@ impl DB {
     pub fn live_files(&self) -> Result<Vec<LiveFile>, Error> {
         self.disk().map_or(Ok(Vec::new()), rocksdb::DB::live_files)
     }
-
-    /// Adds the rows in files that [`TableWriter`] has written, and removes the files. The rows then survive a power failure.
-    ///
-    /// # Errors
-    /// If one of them cannot be read or added.
-    pub fn ingest_cf(&self, family: Family<'_>, files: Vec<PathBuf>) -> Result<(), String> {
-        match &self.kind {
-            Kind::Disk(db) => {
-                let moves = files.first().is_none_or(|file| can_link(file));
-                ingest(db, family, files, moves)
-            }
-            Kind::Memory { rows, .. } => {
-                let named = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
-                for path in files {
-                    let bytes = std::fs::read(&path).map_err(|error| named(&path, error))?;
-                    let table = memory::decode(&bytes).ok_or_else(|| format!("{} is truncated", path.display()))?;
-                    rows.ingest(family.memory(), table);
-                    std::fs::remove_file(&path).map_err(|error| named(&path, error))?;
-                }
-                Ok(())
-            }
-        }
-    }
-
-    /// Makes a file of rows for [`Self::take_in`], of this or another database of the same kind. `write` adds the rows, in order.
-    ///
-    /// # Errors
-    /// If it cannot be written.
-    pub fn file_of(
-        &self,
-        options: &Options,
-        write: impl FnOnce(&mut TableWriter<'_>) -> Result<(), String>,
-    ) -> Result<Vec<u8>, String> {
-        let path = self.passing_file()?;
-        let made = || {
-            let mut table = self.table_writer(&path.0, options)?;
-            write(&mut table)?;
-            table.finish()?;
-            std::fs::read(&path.0).map_err(|error| path.wrong(&error))
-        };
-        made()
-    }
-
-    /// Adds the rows in a file that [`Self::file_of`] has made. They then survive a power failure, even if rows that were written before do
-    /// not.
-    ///
-    /// # Errors
-    /// If it cannot be written, or is not such a file.
-    pub fn take_in(&self, family: Family<'_>, file: &[u8]) -> Result<(), String> {
-        let path = self.passing_file()?;
-        std::fs::write(&path.0, file).map_err(|error| path.wrong(&error))?;
-        self.ingest_cf(family, vec![path.0.clone()])
-    }
-
-    fn passing_file(&self) -> Result<PassingFile, String> {
-        /// Distinguishes the files of one process.
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let folder = self.path().join(PASSING);
-        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        Ok(PassingFile(folder.join(format!("{number}.sst"))))
-    }
-
-    /// Starts a file of rows at `path`, for this or another database of the same kind.
-    ///
-    /// # Errors
-    /// If it cannot be created.
-    pub fn table_writer<'a>(&self, path: &Path, options: &'a Options) -> Result<TableWriter<'a>, String> {
-        match &self.kind {
-            Kind::Disk(_) => {
-                let file = rocksdb::SstFileWriter::create(options);
-                file.open(path).map_err(|error| format!("{}: {error}", path.display()))?;
-                Ok(TableWriter::Disk(file))
-            }
-            Kind::Memory { .. } => Ok(TableWriter::Memory { path: path.to_owned(), bytes: Vec::new() }),
-        }
-    }
 }
 
-/// Whether a file can have a second name in its folder. Some file systems have no hard links.
-fn can_link(file: &Path) -> bool {
-    let other = file.with_extension("link");
-    let linked = std::fs::hard_link(file, &other).is_ok();
-    if linked {
-        _ = std::fs::remove_file(other);
-    }
-    linked
-}
-
-/// Adds files by linking them. If that is not possible, it copies them; RocksDB does so by itself only if they are on another disk.
-fn ingest(db: &rocksdb::DB, family: Family<'_>, files: Vec<PathBuf>, moves: bool) -> Result<(), String> {
-    let mut options = rocksdb::IngestExternalFileOptions::default();
-    options.set_move_files(moves);
-    let taken = db.ingest_external_file_cf_opts(family.disk(), &options, files.clone());
-    taken.map_err(|error| error.to_string())?;
-    if !moves {
-        files.iter().for_each(|file| _ = std::fs::remove_file(file));
-    }
-    Ok(())
-}
-
-/// A file that is being added to a database or made from it. It is removed when this is dropped.
-struct PassingFile(PathBuf);
-
-impl PassingFile {
-    fn wrong(&self, error: &std::io::Error) -> String {
-        format!("{}: {error}", self.0.display())
-    }
-}
-
-impl Drop for PassingFile {
+impl Drop for DB {
     fn drop(&mut self) {
-        // The database may have moved it.
-        _ = std::fs::remove_file(&self.0);
-    }
-}
-
-/// Writes rows to a file, in order.
-pub enum TableWriter<'a> {
-    /// In RocksDB's format.
-    Disk(rocksdb::SstFileWriter<'a>),
-    /// For a database in memory.
-    Memory {
-        /// The file's path.
-        path: PathBuf,
-        /// Its contents so far.
-        bytes: Vec<u8>,
-    },
-}
-
-impl TableWriter<'_> {
-    /// Adds a row, which must come after all others.
-    ///
-    /// # Errors
-    /// If it cannot be written, or is out of order.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
-        match self {
-            Self::Disk(file) => file.put(key, value).map_err(|error| error.to_string()),
-            Self::Memory { bytes, .. } => {
-                memory::encode(bytes, key, value);
-                Ok(())
-            }
+        // To drop a database in memory means that its process was killed. After an error, it is the same for files.
+        if self.disk().is_some() {
+            _ = self.spill();
         }
-    }
-
-    /// Size so far, in bytes.
-    pub fn file_size(&self) -> u64 {
-        match self {
-            Self::Disk(file) => file.file_size(),
-            Self::Memory { bytes, .. } => bytes.len() as u64,
-        }
-    }
-
-    /// Finishes the file, and syncs it if it is RocksDB's.
-    ///
-    /// # Errors
-    /// If it cannot be written.
-    pub fn finish(self) -> Result<(), String> {
-        match self {
-            Self::Disk(mut file) => file.finish().map_err(|error| error.to_string()),
-            Self::Memory { path, bytes } => std::fs::write(path, bytes).map_err(|error| error.to_string()),
-        }
-    }
-}
-
-/// A snapshot that shares the ownership of its database.
-pub struct OwnedSnapshot {
-    /// Declared before `db`: fields are dropped in order, so the snapshot goes first.
-    snapshot: Snapshot<'static>,
-    db: Arc<DB>,
-}
-
-impl OwnedSnapshot {
-    /// Takes a snapshot of `db`.
-    #[allow(unsafe_code, reason = "rocksdb's snapshot borrows the database; here it owns a share of it")]
-    pub fn new(db: &Arc<DB>) -> Self {
-        let db = Arc::clone(db);
-        // SAFETY: the database is on the heap behind `db`, and moves as little as the Arc's allocation. It is only borrowed shared. It
-        // lives until the last Arc is dropped, and this one is dropped after the snapshot (see the field), which is the only place where
-        // this reference is kept. The long lifetime does not escape: `snapshot()` shortens it to that of `self`.
-        let borrowed: &'static DB = unsafe { &*Arc::as_ptr(&db) };
-        Self { snapshot: borrowed.snapshot(), db }
-    }
-
-    /// The database.
-    pub fn db(&self) -> &DB {
-        &self.db
-    }
-
-    /// The snapshot.
-    pub fn snapshot<'a>(&'a self) -> &'a Snapshot<'a> {
-        &self.snapshot
     }
 }

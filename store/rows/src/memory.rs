@@ -8,8 +8,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use rocksdb::{Direction, IteratorMode};
 
+use crate::batch::Change;
 use crate::{ReadOptions, Row};
 
 type Bytes = Arc<[u8]>;
@@ -45,7 +45,6 @@ struct Content {
     unsynced: Vec<Step>,
     /// Grows each time that the disk is opened or its power fails. Only the latest process to open it can write.
     openings: u64,
-    written: u64,
 }
 
 /// How to undo one batch.
@@ -55,24 +54,6 @@ struct Step {
     before: Vec<(usize, Bytes, Option<Bytes>)>,
     /// Rows that were added as a file. A power failure does not remove them.
     ingested: Vec<(usize, Bytes, Bytes)>,
-}
-
-/// One change of a batch.
-#[derive(Clone, Debug)]
-pub(crate) enum Change {
-    Put { family: usize, key: Bytes, value: Bytes },
-    Delete { family: usize, key: Bytes },
-    DeleteRange { family: usize, start: Bytes, end: Bytes },
-}
-
-impl Change {
-    pub fn bytes(&self) -> usize {
-        match self {
-            Self::Put { key, value, .. } => key.len() + value.len(),
-            Self::Delete { key, .. } => key.len(),
-            Self::DeleteRange { start, end, .. } => start.len() + end.len(),
-        }
-    }
 }
 
 impl Disk {
@@ -85,7 +66,7 @@ impl Disk {
     pub fn rows(&self, family: &str) -> Vec<Row> {
         let content = self.0.lock();
         let found = content.families.iter().position(|known| known == family);
-        found.map_or_else(Vec::new, |family| content.tables.rows(family, IteratorMode::Start))
+        found.map_or_else(Vec::new, |family| content.tables.rows(family))
     }
 
     /// From now on, calls `witness` after every write. At that moment the write is done, but its caller does not know that yet.
@@ -143,19 +124,14 @@ impl Opened {
         self.disk.0.lock().tables.clone()
     }
 
-    pub fn written(&self) -> u64 {
-        self.disk.0.lock().written
-    }
-
     /// Writes all changes. If `sync` is set, they survive a power failure, together with everything that was written before.
-    pub fn write(&self, changes: Vec<Change>, sync: bool) {
+    pub fn write<'a>(&self, changes: impl IntoIterator<Item = Change<'a>>, sync: bool) {
         let mut content = self.disk.0.lock();
         if content.openings != self.opening {
             return;
         }
         let mut step = Step::default();
         for change in changes {
-            content.written += 1;
             content.tables.change(change, &mut step.before);
         }
         content.unsynced.push(step);
@@ -170,7 +146,6 @@ impl Opened {
         if content.openings != self.opening {
             return;
         }
-        content.written += rows.len() as u64;
         let table = content.tables.table_mut(family);
         table.extend(rows.iter().cloned());
         let ingested = rows.into_iter().map(|(key, value)| (family, key, value)).collect();
@@ -197,21 +172,26 @@ impl Moment {
         Arc::make_mut(&mut self.0[family])
     }
 
-    fn change(&mut self, change: Change, before: &mut Vec<(usize, Bytes, Option<Bytes>)>) {
+    fn change(&mut self, change: Change<'_>, before: &mut Vec<(usize, Bytes, Option<Bytes>)>) {
         match change {
-            Change::Put { family, key, value } => {
+            Change::Row { family, key, value: Some(value) } => {
+                let (key, value) = (Bytes::from(key), Bytes::from(value));
                 let old = self.table_mut(family).insert(Arc::clone(&key), value);
                 before.push((family, key, old));
             }
-            Change::Delete { family, key } => {
-                if let Some(old) = self.table_mut(family).remove(&key) {
+            Change::Row { family, key, value: None } => {
+                if let Some((key, old)) = self.table_mut(family).remove_entry(key) {
                     before.push((family, key, Some(old)));
                 }
             }
             Change::DeleteRange { family, start, end } => {
                 let table = self.table_mut(family);
-                let keys: Vec<Bytes> =
-                    table.range(start..).map(|(key, _)| key).take_while(|key| **key < end).cloned().collect();
+                let keys: Vec<Bytes> = table
+                    .range(Bytes::from(start)..)
+                    .map(|(key, _)| key)
+                    .take_while(|key| key[..] < *end)
+                    .cloned()
+                    .collect();
                 for key in keys {
                     let old = table.remove(&key);
                     before.push((family, key, old));
@@ -236,26 +216,12 @@ impl Moment {
         behind.take_while(|(key, _)| key[..] < *end).map(|(key, value)| (key.len() + value.len()) as u64).sum()
     }
 
-    pub fn rows(&self, family: usize, mode: IteratorMode<'_>) -> Vec<Row> {
-        let table = self.table(family);
-        let row = |(key, value): (&Bytes, &Bytes)| {
-            looked(1);
-            (key[..].into(), value[..].into())
-        };
-        match mode {
-            IteratorMode::Start => table.iter().map(row).collect(),
-            IteratorMode::End => table.iter().rev().map(row).collect(),
-            IteratorMode::From(key, Direction::Forward) => {
-                table.range::<[u8], _>((Bound::Included(key), Bound::Unbounded)).map(row).collect()
-            }
-            IteratorMode::From(key, Direction::Reverse) => {
-                table.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).rev().map(row).collect()
-            }
-        }
+    fn rows(&self, family: usize) -> Vec<Row> {
+        self.table(family).iter().map(|(key, value)| (key[..].into(), value[..].into())).collect()
     }
 
-    pub fn walk(self, family: usize, options: ReadOptions<'_>) -> Walk {
-        Walk { table: self.table(family), lower: options.lower, upper: options.upper, at: None }
+    pub fn walk(self, family: usize, options: &ReadOptions<'_>) -> Walk {
+        Walk { table: self.table(family), lower: options.lower.clone(), upper: options.upper.clone(), at: None }
     }
 }
 
@@ -268,8 +234,12 @@ pub(crate) struct Walk {
 }
 
 impl Walk {
-    pub fn item(&self) -> Option<(&[u8], &[u8])> {
-        self.at.as_ref().map(|(key, value)| (&key[..], &value[..]))
+    pub fn key(&self) -> Option<&[u8]> {
+        self.at.as_ref().map(|(key, _)| &key[..])
+    }
+
+    pub fn value(&self) -> Option<&[u8]> {
+        self.at.as_ref().map(|(_, value)| &value[..])
     }
 
     pub fn seek(&mut self, key: &[u8]) {

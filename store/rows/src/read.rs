@@ -1,16 +1,17 @@
-//! Reads rows: options, snapshots, values and iterators.
+//! Reads rows: options, snapshots, and values.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::{Error, Family, IteratorMode, Row};
-use crate::memory::{Moment, Opened, Walk};
-use crate::waits;
+use crate::base::BaseSnapshot;
+use crate::buffer::LayerView;
+use crate::memory::{Moment, Opened};
+use crate::{DB, Error, Family, IteratorMode, RawRows, Row, waits};
 
 /// Options for a read.
 #[derive(Default)]
 pub struct ReadOptions<'a> {
-    snapshot: Option<&'a Snapshot<'a>>,
+    pub(crate) snapshot: Option<&'a Snapshot<'a>>,
     pub(crate) lower: Option<Vec<u8>>,
     pub(crate) upper: Option<Vec<u8>>,
     keeps_cache: bool,
@@ -51,19 +52,19 @@ impl<'a> ReadOptions<'a> {
     }
 
     pub(crate) fn moment(&self, rows: &Opened) -> Moment {
-        match self.snapshot.map(|snapshot| &snapshot.0) {
-            Some(SnapshotKind::Memory(moment)) => moment.clone(),
-            Some(SnapshotKind::Disk(_)) => panic!("a snapshot of RocksDB was given to a database in memory"),
+        match self.snapshot.map(|snapshot| &snapshot.base) {
+            Some(BaseSnapshot::Memory(moment)) => moment.clone(),
+            Some(BaseSnapshot::Disk(_)) => panic!("a snapshot of RocksDB was given to a database in memory"),
             None => rows.now(),
         }
     }
 
-    pub(crate) fn into_disk(mut self) -> rocksdb::ReadOptions {
+    pub(crate) fn for_many(&self) -> rocksdb::ReadOptions {
         let mut options = self.for_one();
-        if let Some(lower) = self.lower.take() {
+        if let Some(lower) = self.lower.as_deref() {
             options.set_iterate_lower_bound(lower);
         }
-        if let Some(upper) = self.upper.take() {
+        if let Some(upper) = self.upper.as_deref() {
             options.set_iterate_upper_bound(upper);
         }
         options.fill_cache(!self.keeps_cache);
@@ -78,9 +79,9 @@ impl<'a> ReadOptions<'a> {
         if waits::is_kept_to_caches() {
             options.set_read_tier(rocksdb::ReadTier::BlockCache);
         }
-        match self.snapshot.map(|snapshot| &snapshot.0) {
-            Some(SnapshotKind::Disk(snapshot)) => options.set_snapshot(snapshot),
-            Some(SnapshotKind::Memory(_)) => panic!("a snapshot in memory was given to RocksDB"),
+        match self.snapshot.map(|snapshot| &snapshot.base) {
+            Some(BaseSnapshot::Disk(snapshot)) => options.set_snapshot(snapshot),
+            Some(BaseSnapshot::Memory(_)) => panic!("a snapshot in memory was given to RocksDB"),
             None => {}
         }
         options
@@ -88,41 +89,25 @@ impl<'a> ReadOptions<'a> {
 }
 
 /// The state of a database at one moment.
-pub struct Snapshot<'a>(SnapshotKind<'a>);
-
-enum SnapshotKind<'a> {
-    Disk(rocksdb::Snapshot<'a>),
-    Memory(Moment),
+pub struct Snapshot<'a> {
+    pub(crate) db: &'a DB,
+    pub(crate) layers: Vec<LayerView>,
+    pub(crate) base: BaseSnapshot<'a>,
 }
 
-impl<'a> Snapshot<'a> {
-    pub(crate) fn disk(snapshot: rocksdb::Snapshot<'a>) -> Self {
-        Self(SnapshotKind::Disk(snapshot))
-    }
-
-    pub(crate) fn memory(moment: Moment) -> Self {
-        Self(SnapshotKind::Memory(moment))
-    }
-
+impl Snapshot<'_> {
     /// The value of `key`.
     ///
     /// # Errors
     /// If it cannot be read.
     pub fn get_cf(&self, family: Family<'_>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        match &self.0 {
-            SnapshotKind::Disk(snapshot) => snapshot.get_cf(family.disk(), key),
-            SnapshotKind::Memory(moment) => Ok(moment.get(family.memory(), key.as_ref()).map(|value| value.to_vec())),
-        }
+        let options = ReadOptions { snapshot: Some(self), ..ReadOptions::default() };
+        Ok(self.db.get_pinned_cf_opt(family, key, &options)?.map(|value| value.to_vec()))
     }
 
     /// Iterates over rows in order, from where the caller seeks to.
     pub fn raw_iterator_cf_opt(&self, family: Family<'_>, options: ReadOptions<'_>) -> RawRows<'_> {
-        match &self.0 {
-            SnapshotKind::Disk(snapshot) => {
-                RawRows::disk(snapshot.raw_iterator_cf_opt(family.disk(), options.into_disk()))
-            }
-            SnapshotKind::Memory(moment) => RawRows::memory(moment.clone().walk(family.memory(), options)),
-        }
+        self.db.raw_iterator_cf_opt(family, ReadOptions { snapshot: Some(self), ..options })
     }
 
     /// Iterates over rows in order.
@@ -131,30 +116,23 @@ impl<'a> Snapshot<'a> {
         family: Family<'_>,
         mode: IteratorMode<'_>,
     ) -> Box<dyn Iterator<Item = Result<Row, Error>> + '_> {
-        match &self.0 {
-            SnapshotKind::Disk(snapshot) => Box::new(snapshot.iterator_cf(family.disk(), mode)),
-            SnapshotKind::Memory(moment) => Box::new(moment.rows(family.memory(), mode).into_iter().map(Ok)),
-        }
+        Box::new(self.raw_iterator_cf_opt(family, ReadOptions::default()).copied(mode))
     }
 }
 
-/// A value that was not copied.
+/// A value that was found.
 pub struct Pinned<'a>(pub(crate) PinnedKind<'a>);
 
 pub(crate) enum PinnedKind<'a> {
+    Buffer(Vec<u8>),
     Disk(rocksdb::DBPinnableSlice<'a>),
     Memory(Arc<[u8]>),
 }
 
-impl<'a> From<rocksdb::DBPinnableSlice<'a>> for PinnedKind<'a> {
-    fn from(value: rocksdb::DBPinnableSlice<'a>) -> Self {
-        Self::Disk(value)
-    }
-}
-
-impl From<Arc<[u8]>> for PinnedKind<'_> {
-    fn from(value: Arc<[u8]>) -> Self {
-        Self::Memory(value)
+impl Pinned<'_> {
+    /// Whether it comes from the write buffer or the rows that it keeps, which is far cheaper than from below.
+    pub fn is_from_buffer(&self) -> bool {
+        matches!(self.0, PinnedKind::Buffer(_))
     }
 }
 
@@ -163,93 +141,39 @@ impl Deref for Pinned<'_> {
 
     fn deref(&self) -> &[u8] {
         match &self.0 {
+            PinnedKind::Buffer(value) => value,
             PinnedKind::Disk(value) => value,
             PinnedKind::Memory(value) => value,
         }
     }
 }
 
-/// Iterates over rows in order. Before the first seek, it is at no row.
-pub struct RawRows<'a>(RowsKind<'a>);
-
-enum RowsKind<'a> {
-    Disk(rocksdb::DBRawIterator<'a>),
-    Memory(Walk),
+/// A snapshot that shares the ownership of its database.
+pub struct OwnedSnapshot {
+    /// Declared before `db`: fields are dropped in order, so the snapshot goes first.
+    snapshot: Snapshot<'static>,
+    db: Arc<DB>,
 }
 
-macro_rules! on_both {
-    ($($(#[$doc:meta])* $name:ident(&mut self $(, $argument:ident: $type:ty)?);)*) => {
-        $($(#[$doc])* pub fn $name(&mut self $(, $argument: $type)?) {
-            match &mut self.0 {
-                RowsKind::Disk(rows) => rows.$name($($argument)?),
-                RowsKind::Memory(rows) => rows.$name($($argument.as_ref())?),
-            }
-        })*
-    };
-}
-
-impl<'a> RawRows<'a> {
-    pub(crate) fn disk(rows: rocksdb::DBRawIterator<'a>) -> Self {
-        Self(RowsKind::Disk(rows))
+impl OwnedSnapshot {
+    /// Takes a snapshot of `db`.
+    #[allow(unsafe_code, reason = "rocksdb's snapshot borrows the database; here it owns a share of it")]
+    pub fn new(db: &Arc<DB>) -> Self {
+        let db = Arc::clone(db);
+        // SAFETY: the database is on the heap behind `db`, and moves as little as the Arc's allocation. It is only borrowed shared. It
+        // lives until the last Arc is dropped, and this one is dropped after the snapshot (see the field), which is the only place where
+        // this reference is kept. The long lifetime does not escape: `snapshot()` shortens it to that of `self`.
+        let borrowed: &'static DB = unsafe { &*Arc::as_ptr(&db) };
+        Self { snapshot: borrowed.snapshot(), db }
     }
 
-    pub(crate) fn memory(rows: Walk) -> Self {
-        Self(RowsKind::Memory(rows))
+    /// The database.
+    pub fn db(&self) -> &DB {
+        &self.db
     }
 
-    on_both! {
-        /// Moves to the first row at or after `key`.
-        seek(&mut self, key: impl AsRef<[u8]>);
-        /// Moves to the first row.
-        seek_to_first(&mut self);
-        /// Moves to the last row.
-        seek_to_last(&mut self);
-        /// Moves to the next row.
-        next(&mut self);
-        /// Moves to the previous row.
-        prev(&mut self);
-    }
-
-    /// Whether it is at a row.
-    pub fn valid(&self) -> bool {
-        match &self.0 {
-            RowsKind::Disk(rows) => rows.valid(),
-            RowsKind::Memory(rows) => rows.item().is_some(),
-        }
-    }
-
-    /// The current row.
-    pub fn item(&self) -> Option<(&[u8], &[u8])> {
-        match &self.0 {
-            RowsKind::Disk(rows) => rows.item(),
-            RowsKind::Memory(rows) => rows.item(),
-        }
-    }
-
-    /// The current row's key.
-    pub fn key(&self) -> Option<&[u8]> {
-        match &self.0 {
-            RowsKind::Disk(rows) => rows.key(),
-            RowsKind::Memory(rows) => rows.item().map(|(key, _)| key),
-        }
-    }
-
-    /// The current row's value.
-    pub fn value(&self) -> Option<&[u8]> {
-        match &self.0 {
-            RowsKind::Disk(rows) => rows.value(),
-            RowsKind::Memory(rows) => rows.item().map(|(_, value)| value),
-        }
-    }
-
-    /// Whether the iteration has ended at the last row, and not because of an error.
-    ///
-    /// # Errors
-    /// If a row could not be read.
-    pub fn status(&self) -> Result<(), Error> {
-        match &self.0 {
-            RowsKind::Disk(rows) => rows.status().inspect_err(waits::note_miss),
-            RowsKind::Memory(_) => Ok(()),
-        }
+    /// The snapshot.
+    pub fn snapshot<'a>(&'a self) -> &'a Snapshot<'a> {
+        &self.snapshot
     }
 }

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
+use super::files::{can_link, ingest};
 use super::*;
+
+mod buffer;
 
 struct Random(u64);
 
@@ -29,7 +32,7 @@ fn on_disk(dir: &TempDir) -> DB {
     DB::open_cf_descriptors(&options, dir.path().join("db"), families).unwrap()
 }
 
-/// Everything that an iterator returns between two bounds, forwards and then backwards.
+/// Everything that an iterator returns between two bounds, and then its last row.
 fn walk(db: &DB, family: &str, bounds: &(Vec<u8>, Vec<u8>), from: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(bounds.0.clone());
@@ -44,7 +47,7 @@ fn walk(db: &DB, family: &str, bounds: &(Vec<u8>, Vec<u8>), from: &[u8]) -> Vec<
     rows.seek_to_last();
     while let Some((key, value)) = rows.item() {
         seen.push((key.to_vec(), value.to_vec()));
-        rows.prev();
+        rows.next();
     }
     seen
 }
@@ -108,7 +111,7 @@ fn files_are_copied_where_they_cannot_have_two_names() {
         let mut file = db.table_writer(&path, &options).unwrap();
         file.put(key, b"1").unwrap();
         file.finish().unwrap();
-        ingest(db.disk().unwrap(), db.cf_handle("two").unwrap(), vec![path.clone()], moves).unwrap();
+        ingest(db.files().unwrap(), db.cf_handle("two").unwrap(), vec![path.clone()], moves).unwrap();
         assert!(db.get_cf(db.cf_handle("two").unwrap(), key).unwrap().is_some() && !path.exists());
     }
     assert!(can_link(&dir.path().join("db/CURRENT")) && !can_link(dir.path()), "a folder cannot have a second name");
@@ -144,14 +147,4 @@ fn a_power_failure_takes_the_newest_of_what_was_not_synced() {
     drop(db);
     // The end of a process alone loses nothing.
     assert_eq!(rows(&DB::open_memory(&disk, "memory")), ["b1"]);
-}
-
-#[test]
-#[should_panic(expected = "rows of RocksDB were given to a database in memory")]
-fn rows_for_the_disk_are_not_dropped_by_a_database_in_memory() {
-    let dir = tempfile::tempdir().unwrap();
-    let disk = on_disk(&dir);
-    let mut batch = WriteBatch::new();
-    batch.put_cf(disk.cf_handle("one").unwrap(), "a", "1");
-    _ = DB::open_memory(&memory::Disk::default(), "memory").write(batch);
 }

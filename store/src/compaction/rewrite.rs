@@ -46,6 +46,7 @@ pub fn rewrite(
     floor: i64,
     go_on: &mut dyn FnMut(Duration) -> bool,
 ) -> Result<End, rocksdb::Error> {
+    db.spill()?;
     let Some(db) = db.disk() else { return in_memory(db, family, floor).map(|()| End::Through) };
     let mut options = CompactOptions::default();
     // Beside the engine's own compactions, not instead of them.

@@ -1,28 +1,29 @@
 //! Applies decided transactions. Except for files of restored rows (`loaded`), nothing else writes a region's records.
 //!
 //! A created key is written without reading. A change that supersedes a record moves that record to history. The record comes from this
-//! batch, from memory, from the change itself if the leader sent the row with it, or else from `latest`. It must be the one that the
+//! batch, from the change itself if the leader sent the row with it, or else from `latest`. It must be the one that the
 //! evaluation saw: the change names the revision that it supersedes. So a replica whose own row differs is noticed here. If the leader sent
 //! the row, only a check of the replicas finds the difference (`braid admin region check`).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use braid_host::support::Now;
 use braid_proto::id::RegionId;
 use braid_proto::pb::{self, LeaseRow, LockRow, TxnEffect};
 use braid_rows::{Family, WriteBatch};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
+use foldhash::{HashMap, HashMapExt as _};
 
 use super::changes::{Change, ChangeKind};
 use super::key::{self, ATTACHED, EVENTS, HISTORY, LATEST};
-use super::newest::OwnNewest;
 use super::region::{Inner, RegionData};
 use super::rows::StoredRows;
 use super::scan::{Reader, decode_live, decode_record};
 use super::{lease_records, locks};
+
+/// Room for most keys and values.
+const USUAL_ROW_BYTES: usize = 512;
 
 /// Records that a batch has superseded, by the position of the change that did, for watches that show previous values.
 #[derive(Debug, Default)]
@@ -68,6 +69,7 @@ impl RegionData {
     ) -> Result<Superseded, Damaged> {
         self.sound()?;
         let reader = Reader::now(&self.db);
+        let count = txns.iter().map(|txn| txn.changes.len()).sum();
         let mut rows = Rows {
             reader,
             latest: reader.family(LATEST),
@@ -76,22 +78,16 @@ impl RegionData {
             attached: reader.family(ATTACHED),
             region: self.region,
             batch,
-            row: Vec::new(),
-            value: Vec::new(),
-            newest: Vec::new(),
-            written: (changes_of(txns).take(2).count() > 1).then(HashMap::new),
+            row: Vec::with_capacity(USUAL_ROW_BYTES),
+            value: Vec::with_capacity(USUAL_ROW_BYTES),
+            written: (count > 1).then(|| HashMap::with_capacity(count)),
             run: None,
             wanted,
             superseded: Superseded::default(),
             deleted: 0,
         };
         txns.iter().try_for_each(check_subs)?;
-        let kinds = rows.write_all(&self.newest, txns)?;
-        let changes: Vec<Change<'_>> = changes_of(txns)
-            .zip(kinds)
-            .map(|((revision, sub, change), kind)| Change { revision, sub, kind, key: &change.key })
-            .collect();
-        changes.iter().for_each(|change| rows.note(*change));
+        let changes = rows.write_all(txns, count)?;
         let newest = txns.iter().map(|txn| txn.revision).max().unwrap_or(0);
         let raises = self.ceiling.fetch_max(newest, Ordering::SeqCst) < newest;
         // The first change may be older than what the region claimed to have while it was empty. It needs a mark all the same: data without
@@ -100,22 +96,18 @@ impl RegionData {
             rows.mark_applied(self.ceiling());
             self.marked.store(true, Ordering::Relaxed);
         }
-        let Rows { mut batch, superseded, newest: records, deleted, .. } = rows;
+        let Rows { mut batch, superseded, deleted, .. } = rows;
         locks::write(&self.db, locks, &mut batch);
         lease_records::write(&self.db, leases, &mut batch);
         let bytes = batch.size_in_bytes() as u64;
         let rows = changes.len() as u64;
         self.written.lock().add(bytes, rows, self.boundary.wrote(rows));
-        let (grown, took) = {
+        let grown = {
             let mut inner = self.inner.write();
-            let begun = Now::monotonic();
             self.db.write(batch).map_err(|error| Damaged(format!("a batch cannot be written: {error}")))?;
-            let took = Now::monotonic().since(begun);
-            records.into_iter().for_each(|(key, value)| self.newest.set(key, value));
             inner.publish_locks(locks);
-            (inner.publish(newest, &changes), took)
+            inner.publish(newest, &changes)
         };
-        metrics::histogram!("etcd_disk_backend_commit_duration_seconds").record(took.as_secs_f64());
         self.boundary.deleted(deleted);
         self.split_buckets(&grown)?;
         Ok(superseded)
@@ -164,9 +156,6 @@ fn check_subs(txn: &TxnEffect) -> Result<(), Damaged> {
 /// What this batch has done to a key: the put, or `None` for a delete.
 type Written<'t> = Option<(i64, u32, &'t pb::Change)>;
 
-/// A key's value in `latest`; `None` if it has none, or one that is too large to keep in memory.
-type Newest = Option<Arc<[u8]>>;
-
 /// A batch that is being built.
 struct Rows<'a, 't> {
     reader: Reader<'a>,
@@ -182,8 +171,6 @@ struct Rows<'a, 't> {
     /// Buffers, reused for every row.
     row: Vec<u8>,
     value: Vec<u8>,
-    /// The new values in `latest` of the batch's keys, in order.
-    newest: Vec<(&'t [u8], Newest)>,
     /// Keys that this batch has already changed; `None` if it makes only one change.
     written: Option<HashMap<&'t [u8], Written<'t>>>,
     /// Reads the records that a large delete supersedes.
@@ -193,26 +180,18 @@ struct Rows<'a, 't> {
 }
 
 impl<'t> Rows<'_, 't> {
-    /// Writes the records of all changes. Returns the kind of each, in the order of `txns`.
-    fn write_all(&mut self, newest: &OwnNewest, txns: &'t [TxnEffect]) -> Result<Vec<ChangeKind>, Damaged> {
-        let mut kinds = Vec::new();
-        if txns.iter().any(deletes_a_run) {
-            for txn in txns {
-                self.run = deletes_a_run(txn).then(|| Run::new(self.reader, txn));
-                for (revision, sub, change) in changes_of(std::slice::from_ref(txn)) {
-                    kinds.push(self.write(newest, revision, sub, change)?);
-                }
+    /// Writes the records and events of all `count` changes, and returns the events.
+    fn write_all(&mut self, txns: &'t [TxnEffect], count: usize) -> Result<Vec<Change<'t>>, Damaged> {
+        let mut events = Vec::with_capacity(count);
+        for txn in txns {
+            self.run = deletes_a_run(txn).then(|| Run::new(self.reader, txn));
+            for (revision, sub, change) in changes_of(std::slice::from_ref(txn)) {
+                let event = Change { revision, sub, kind: self.write(revision, sub, change)?, key: &change.key };
+                self.note(event);
+                events.push(event);
             }
-            return Ok(kinds);
         }
-        // Sorted by key, because a memtable finds a row's place faster next to the previous row. Changes of one key stay in order.
-        let mut changes: Vec<_> = changes_of(txns).enumerate().collect();
-        changes.sort_by_key(|(_, (.., change))| &change.key[..]);
-        kinds.resize(changes.len(), ChangeKind::Created);
-        for (at, (revision, sub, change)) in changes {
-            kinds[at] = self.write(newest, revision, sub, change)?;
-        }
-        Ok(kinds)
+        Ok(events)
     }
 
     /// Writes the event of a change.
@@ -223,16 +202,10 @@ impl<'t> Rows<'_, 't> {
         self.batch.put_cf(self.events, &self.row, &self.value);
     }
 
-    fn write(
-        &mut self,
-        newest: &OwnNewest,
-        revision: i64,
-        sub: u32,
-        change: &'t pb::Change,
-    ) -> Result<ChangeKind, Damaged> {
+    fn write(&mut self, revision: i64, sub: u32, change: &'t pb::Change) -> Result<ChangeKind, Damaged> {
         let lease = match change.supersedes {
             0 => 0,
-            _ => self.keep_superseded(newest, change, revision, sub)?,
+            _ => self.keep_superseded(change, revision, sub)?,
         };
         let kind = match (change.delete, change.supersedes) {
             (true, 0) => return Err(contradicts(change, "it deletes a key that is absent")),
@@ -242,14 +215,12 @@ impl<'t> Rows<'_, 't> {
         };
         if change.delete {
             self.batch.delete_cf(self.latest, &change.key);
-            self.newest.push((&change.key, None));
         } else {
             debug_assert!(kind != ChangeKind::Created || !self.is_live(change)?, "{:?} is created twice", change.key);
             self.value.clear();
             put_varint(&mut self.value, u64::from(sub));
             record_of(change, revision).encode(&mut self.value);
             self.batch.put_cf(self.latest, &change.key, &self.value);
-            self.newest.push((&change.key, OwnNewest::kept(&self.value)));
         }
         self.attach(&change.key, lease, if change.delete { 0 } else { change.lease });
         if let Some(written) = &mut self.written {
@@ -283,13 +254,7 @@ impl<'t> Rows<'_, 't> {
     }
 
     /// Moves the record that `change` supersedes at (`revision`, `sub`) to history. Returns its lease.
-    fn keep_superseded(
-        &mut self,
-        newest: &OwnNewest,
-        change: &pb::Change,
-        revision: i64,
-        sub: u32,
-    ) -> Result<i64, Damaged> {
+    fn keep_superseded(&mut self, change: &pb::Change, revision: i64, sub: u32) -> Result<i64, Damaged> {
         self.row.clear();
         self.value.clear();
         put_varint(&mut self.value, revision as u64);
@@ -306,7 +271,7 @@ impl<'t> Rows<'_, 't> {
             }
             Some(None) => return Err(contradicts(change, "the key was deleted just before")),
             None => {
-                let (cached, single);
+                let single;
                 let value = if !change.superseded.is_empty() {
                     // The walk steps from one key to the next, and has now missed one.
                     self.run = None;
@@ -320,14 +285,8 @@ impl<'t> Rows<'_, 't> {
                 } else if let Some(value) = self.run.as_mut().and_then(|run| run.value(&change.key)) {
                     value
                 } else {
-                    cached = newest.get(&change.key);
-                    match &cached {
-                        Some(value) => &value[..],
-                        None => {
-                            single = self.reader.live(&change.key)?;
-                            single.as_deref().ok_or_else(|| contradicts(change, "the key is absent"))?
-                        }
-                    }
+                    single = self.reader.live(&change.key)?;
+                    single.as_deref().ok_or_else(|| contradicts(change, "the key is absent"))?
                 };
                 let live = decode_live(&change.key, value)?;
                 key::history_key(&mut self.row, &change.key, live.head.mod_revision, live.sub);

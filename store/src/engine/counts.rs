@@ -106,9 +106,6 @@ impl RegionData {
         let (counts, behind) = counts.unzip();
         if before.range.contains_range(&range) {
             self.written.lock().halve();
-        } else {
-            // Keys came with the range. They may have been here before, and have changed elsewhere since.
-            self.newest.forget();
         }
         let mut inner = self.inner.write();
         inner.given_up =

@@ -74,8 +74,6 @@ impl RegionData {
         self.sound()?;
         let events = events_of(&self.db, merged, &self.boundary, &mut || None)?;
         let newest = events.newest.max(events.mark);
-        // Cached records may be outdated: their keys may have been here before a split, and have changed elsewhere since.
-        self.newest.forget();
         // Readers check this after reading, so it has to rise before they can find the source's records in this region.
         self.ceiling.fetch_max(newest, Ordering::SeqCst);
         if let Some(source) = source {

@@ -2,7 +2,7 @@
 
 use braid_host::DataRange;
 use braid_proto::pb::Region;
-use braid_rows::MEMTABLE_BLOCK_BYTES;
+use braid_rows::{BufferOptions, MEMTABLE_BLOCK_BYTES};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DataBlockIndexType,
     Options, SliceTransform,
@@ -45,6 +45,12 @@ pub struct EngineOptions {
     pub memtable_bytes: usize,
 }
 
+/// The write buffer in front of memtables of this size. It keeps `record_bytes` of live records after their spill.
+pub fn buffer(memtable_bytes: usize, record_bytes: usize) -> BufferOptions {
+    // A write-ahead log has room for several spills.
+    BufferOptions { bytes: braid_proto::world::limit(memtable_bytes / 2), kept: Some((LATEST, record_bytes)) }
+}
+
 /// The column families of region data. Compaction drops history below `boundary`.
 pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<ColumnFamilyDescriptor> {
     // A cache without locks, because every point read uses it several times. It estimates the size of an entry by itself (0).
@@ -64,7 +70,9 @@ pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<Colu
 
 /// The options of a column family that do not depend on the compaction boundary.
 fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
-    let mut family = Options::default();
+    // A spill is sorted, so the search for a row's place begins at the previous one.
+    let hinted = Options::default().get_options_from_string("memtable_insert_with_hint_prefix_extractor=capped:1");
+    let mut family = hinted.expect("RocksDB has this option");
     family.set_compression_type(DBCompressionType::Lz4);
     family.set_max_write_buffer_number(MEMTABLES_MAX);
     family.set_level_compaction_dynamic_level_bytes(true);

@@ -39,10 +39,7 @@ impl RegionData {
     /// It cannot be read.
     pub fn get_latest(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         self.sound()?;
-        match self.newest.get(key) {
-            Some(value) => decode_record(key, decode_live(key, &value)?.record).map(Some),
-            None => Reader::now(&self.db).latest(key),
-        }
+        Reader::now(&self.db).latest(key)
     }
 
     /// Reads the first live rows of `spans`, so that the block cache has them. Returns nothing of them, because they may change at once.
@@ -53,9 +50,7 @@ impl RegionData {
         let (reader, looks) = (Reader::now(&self.db), Looks::new(super::quick_looks()));
         for span in spans.iter().filter(|span| !span.is_empty()) {
             if span.is_single() {
-                if self.newest.get(&span.start).is_none() {
-                    reader.live(&span.start)?;
-                }
+                reader.live(&span.start)?;
             } else if looks.at(0) {
                 let mut rows = reader.rows_of_latest(span, true);
                 while rows.value()?.is_some_and(|value| looks.at(value.len())) {
@@ -102,12 +97,10 @@ impl BaseView for RegionData {
 
     fn find(&self, key: &[u8]) -> Result<Option<Found>, Damaged> {
         self.sound()?;
-        if let Some(value) = self.newest.get(key) {
-            return decode_record(key, decode_live(key, &value)?.record).map(|record| Some(record.into()));
-        }
         let Some(value) = Reader::now(&self.db).live(key)? else { return Ok(None) };
-        let row = Bytes::copy_from_slice(&value);
-        Ok(Some(Found { record: decode_record(key, decode_live(key, &row)?.record)?, row }))
+        // What is in memory here is most likely in memory at the other replicas, too.
+        let row = if value.is_from_buffer() { Bytes::new() } else { Bytes::copy_from_slice(&value) };
+        Ok(Some(Found { record: decode_record(key, decode_live(key, &value)?.record)?, row }))
     }
 
     fn sub_of(&self, key: &[u8]) -> Result<u32, Damaged> {

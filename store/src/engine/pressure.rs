@@ -23,13 +23,17 @@ pub struct Debt {
     pub level0_files: u64,
     /// Bytes that wait for compaction in all column families, by RocksDB's estimate.
     pub pending_bytes: u64,
+    /// How full the write buffer is. Above 100, its last spill has not ended in time. At 200, apply waits for it.
+    pub buffer_percent: u64,
 }
 
 impl Debt {
     /// How close this is to the limits: 0 where puts begin to be slowed down, 1 and more where almost none are let through.
     pub fn share(&self) -> f64 {
         let share = |now: u64, slow: u64, full: u64| now.saturating_sub(slow) as f64 / (full - slow) as f64;
-        share(self.level0_files, LEVEL0_SLOW, LEVEL0_FULL).max(share(self.pending_bytes, PENDING_SLOW, PENDING_FULL))
+        share(self.level0_files, LEVEL0_SLOW, LEVEL0_FULL)
+            .max(share(self.pending_bytes, PENDING_SLOW, PENDING_FULL))
+            .max(share(self.buffer_percent, 100, 200))
     }
 }
 
@@ -54,11 +58,12 @@ pub struct Pressure {
 impl Pressure {
     /// Looks again, about once a second. Sets the gauges, and logs when RocksDB begins and stops holding up writes.
     pub fn look(&mut self, db: &braid_rows::DB) -> Debt {
+        let buffer_percent = (db.buffer_fill() * 100.0) as u64;
         let Some(db) = db.disk() else { return Debt::default() };
         let number = |name| db.property_int_value(name).ok().flatten().unwrap_or(0);
         let (rate, stopped) = (number(ACTUAL_DELAYED_WRITE_RATE), number(IS_WRITE_STOPPED) > 0);
-        let debt = compaction_debt(db);
-        let Debt { level0_files, pending_bytes } = debt;
+        let debt = Debt { buffer_percent, ..compaction_debt(db) };
+        let Debt { level0_files, pending_bytes, .. } = debt;
         metrics::gauge!("braid_store_level0_files").set(level0_files as f64);
         metrics::gauge!("braid_store_pending_compaction_bytes").set(pending_bytes as f64);
         metrics::gauge!("braid_store_delayed_write_bytes_per_second").set(rate as f64);
@@ -90,7 +95,11 @@ fn compaction_debt(db: &DB) -> Debt {
         let files = db.property_value_cf(family, num_files_at_level(0)).ok().flatten();
         let files = files.and_then(|text| text.parse().ok()).unwrap_or(0);
         let pending = db.property_int_value_cf(family, ESTIMATE_PENDING_COMPACTION_BYTES).ok().flatten();
-        Debt { level0_files: debt.level0_files.max(files), pending_bytes: debt.pending_bytes + pending.unwrap_or(0) }
+        Debt {
+            level0_files: debt.level0_files.max(files),
+            pending_bytes: debt.pending_bytes + pending.unwrap_or(0),
+            ..debt
+        }
     })
 }
 

@@ -23,15 +23,11 @@ use super::boundary::Boundary;
 use super::changes::ChangeKind;
 use super::key::{self, EVENTS, HISTORY, LATEST, StoredKey};
 use super::locks::Locks;
-use super::newest::{NewestRecords, OwnNewest};
 use super::recent::Recent;
 use super::scan::Reader;
 use super::size::Written;
 use super::snapshot::Snapshot;
 use super::unreadable;
-
-/// Memory for the newest records of a region that does not share it with others.
-const OWN_NEWEST_BYTES: usize = 1 << 20;
 
 /// What is true of the data at one moment, besides the data itself. Snapshots share it, so a change copies it if a snapshot still holds it.
 /// Its large parts are shared in turn.
@@ -77,8 +73,6 @@ pub struct RegionData {
     pub(super) ceiling: AtomicI64,
     /// Whether the region has a mark on disk. Until then, it has no data either.
     pub(super) marked: AtomicBool,
-    /// The newest records that are in memory.
-    pub(super) newest: OwnNewest,
     /// Held while the counts are built.
     pub(super) counting: Mutex<()>,
     /// What was written here; some of it may still be in memtables.
@@ -93,16 +87,15 @@ impl RegionData {
     /// Opens the data of `region` in `db`, whose compaction boundary is `boundary`. Cheap: it does not walk the data. If something that it
     /// needs cannot be read, every later use fails with the reason.
     pub fn open(db: Arc<DB>, region: &Region, boundary: Arc<Boundary>) -> Self {
-        Self::open_child(db, region, boundary, &Arc::new(NewestRecords::new(OWN_NEWEST_BYTES)), &mut || None)
+        Self::open_child(db, region, boundary, &mut || None)
     }
 
-    /// The same for one of several regions that share `newest`. The region may be the child of a split that has just happened: then, and
-    /// only then, `parent` is asked for the newest revision that the parent has applied.
+    /// The same for a region that may be the child of a split that has just happened. Then, and only then, `parent` is asked for
+    /// the newest revision that the parent has applied.
     pub fn open_child(
         db: Arc<DB>,
         region: &Region,
         boundary: Arc<Boundary>,
-        newest: &Arc<NewestRecords>,
         parent: &mut dyn FnMut() -> Option<i64>,
     ) -> Self {
         let found =
@@ -129,7 +122,6 @@ impl RegionData {
             inner: RwLock::new(Inner { published: Arc::new(published), deltas: None, given_up: None, locks }),
             ceiling: AtomicI64::new(applied.max(events.mark)),
             marked: AtomicBool::new(events.marked),
-            newest: newest.open(),
             counting: Mutex::new(()),
             written: Mutex::default(),
             newborn: events.newborn,

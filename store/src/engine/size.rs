@@ -122,7 +122,8 @@ impl Memtables {
             // Memory is allocated in large pieces, so the first rows seem to need none.
             Some(taken.saturating_sub(tables * empty.load(Ordering::Relaxed)).max(rows))
         };
-        FAMILIES.into_iter().zip(&self.empty).filter_map(bytes).sum()
+        let buffered: u64 = FAMILIES.iter().filter_map(|name| Some(db.buffered(db.cf_handle(name)?).bytes)).sum();
+        FAMILIES.into_iter().zip(&self.empty).filter_map(bytes).sum::<u64>() + buffered
     }
 }
 
@@ -184,15 +185,22 @@ impl RegionData {
 
     /// The store's estimate of live keys, multiplied by this region's part of the data.
     fn estimated_keys(&self, latest_bytes: u64) -> u64 {
-        let (keys, files) = (self.number_of(LATEST, KEYS), self.number_of(LATEST, FILES));
+        let buffered = self.buffered();
+        let (keys, files) = (self.number_of(LATEST, KEYS) + buffered.keys, self.number_of(LATEST, FILES));
         let memory = if self.rows_in_memory() == 0 { 0 } else { self.number_of(LATEST, MEMTABLES) };
-        let all = u128::from(files + memory).max(1);
+        let all = u128::from(files + memory + buffered.bytes).max(1);
         (u128::from(keys) * u128::from(latest_bytes + self.bytes_in_memory()) / all).min(u128::from(keys)) as u64
     }
 
-    /// The region's bytes in memtables.
+    /// The region's bytes in the write buffer and in memtables.
     fn bytes_in_memory(&self) -> u64 {
-        self.written.lock().since(self.boundary.written().saturating_sub(self.rows_in_memory()))
+        let changes = self.buffered().changes + self.db.changes_behind(self.rows_in_memory());
+        self.written.lock().since(self.boundary.written().saturating_sub(changes))
+    }
+
+    /// Live records in the write buffer, of all regions.
+    fn buffered(&self) -> braid_rows::Buffered {
+        self.db.buffered(Reader::now(&self.db).family(LATEST))
     }
 
     /// Rows of live records in memtables, of all regions.

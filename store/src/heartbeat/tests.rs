@@ -73,6 +73,7 @@ async fn heartbeat(test_store: &TestStore) -> Heartbeat {
     let boundary = Arc::clone(&test_store.shared.boundary);
     let compaction = Compaction::start(test_store.host.db(), boundary, Duration::ZERO, Duration::ZERO, || {});
     Heartbeat {
+        cpu: CpuMeter::default(),
         cluster_id: ClusterId(80),
         store_id: StoreId(1),
         host: Arc::clone(&test_store.host),

@@ -25,6 +25,10 @@ use braid_proto::world;
 /// Time between two checks of the disk.
 const LOOK: Duration = Duration::from_secs(1);
 
+/// The write buffer takes at most one part in so many of the free space, which does not show what a spill will write.
+const BUFFER_SHARE: u64 = 64;
+const BUFFER_BYTES_MIN: usize = 64 << 10;
+
 /// Checks the disk until `stop` is set.
 pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
     let reclaimer = Arc::new(Reclaimer::default());
@@ -47,6 +51,9 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
         let admission = space.admission();
         shared.flow.hold(admission.replicated == 0);
         host.set_room(admission.replicated, admission.kept_log);
+        host.db().limit_buffer(
+            usize::try_from(admission.replicated / BUFFER_SHARE).unwrap_or(usize::MAX).max(BUFFER_BYTES_MIN),
+        );
         let may = admission.compactions;
         if compacts != Some(may) {
             let db = host.db();

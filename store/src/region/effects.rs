@@ -11,18 +11,20 @@
 //! | `Register`, `Revoke` | the same | `registered`, `lease_keys_gone`, `lease_keys_stay` |
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use braid_host::{Outcome, PROPOSAL_BYTES_MAX};
-use braid_placement_client::{NumberError, holes};
+use braid_host::{Burst, Outcome, PROPOSAL_BYTES_MAX};
+use braid_placement_client::{Done, NumberError, holes};
 use braid_proto::id::Term;
 use braid_proto::invariant::{Invariant, broken};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LeaseRange, LockToken, Share, TxnId};
 use braid_store_core::eval::{EFFECT_BYTES_MAX, ROWS_BYTES_MAX};
-use braid_store_core::pipeline::{BATCH_BYTES_MAX, BatchId, Block, Effect, EntryEnd, EntryId};
+use braid_store_core::pipeline::{BATCH_BYTES_MAX, BatchId, Block, Effect, EntryEnd, EntryId, Pipeline};
 use bytes::Bytes;
+use parking_lot::Mutex;
 
-use super::{Effects, RegionPeer, Reply, Waker};
+use super::{Effects, RegionPeer, Reply, Round, Waker};
 
 // An entry can hold one batch, or one request of the largest size that may be evaluated, including the overhead of encoding.
 const _: () = assert!(EFFECT_BYTES_MAX + ROWS_BYTES_MAX + BATCH_BYTES_MAX < PROPOSAL_BYTES_MAX);
@@ -52,19 +54,35 @@ pub trait Errands {
 }
 
 impl RegionPeer {
+    /// Makes a batch of the requests that have waited for `round`, and adds what it needs from the sequencer to `requests`. Its entry will be
+    /// part of `burst`.
+    pub(super) fn begin_batch(&self, round: &Arc<Round>, burst: &Arc<Mutex<Burst>>, requests: &mut Vec<(u32, Done)>) {
+        let begin = |pipeline: &mut Pipeline<Reply, Waker>, _: &mut Effects| {
+            self.counted_held.store(0, Ordering::Relaxed);
+            pipeline.set_held(false);
+        };
+        self.with_round(Some(round), begin, |effect| match effect {
+            Effect::Number { batch, count } if self.may_number(count) => {
+                requests.push((count, self.when_numbered(batch, Some((Arc::clone(round), Arc::clone(burst))))));
+            }
+            effect => self.carry_out(effect),
+        });
+    }
+
     /// Hands entries to raft. Called under the pipeline's lock, so that they come in the order in which they were numbered.
-    pub(super) fn propose_all(&self, effects: &mut Effects) {
+    pub(super) fn propose_all(&self, effects: &mut Effects, round: Option<&Arc<Round>>) {
         for effect in effects {
             if let Effect::Propose { entry, term, data, numbers } = effect {
                 self.shared.flow.proposed(data.len());
-                self.propose(*entry, *term, std::mem::take(data), *numbers);
+                self.propose(*entry, *term, std::mem::take(data), *numbers, round.cloned());
             }
         }
     }
 
-    fn propose(&self, entry: EntryId, term: Term, data: Bytes, numbers: u64) {
+    fn propose(&self, entry: EntryId, term: Term, data: Bytes, numbers: u64, round: Option<Arc<Round>>) {
         let me = self.weak();
         let done = Box::new(move |outcome: Outcome| {
+            round.inspect(|round| round.end());
             match outcome {
                 Outcome::Applied => {}
                 Outcome::Dropped => count_holes(numbers),
@@ -128,8 +146,12 @@ impl RegionPeer {
     /// Only a restore puts keys at revisions that the sequencer has not reached. While there are such keys, no write may get a number,
     /// because it would be lower. But keys can also be newer than what was heard here because another leader wrote them. A bound tells
     /// which it is.
+    fn may_number(&self, count: u32) -> bool {
+        count == 0 || self.data.ceiling() <= self.shared.numbers.heard().1
+    }
+
     fn ask_numbers(&self, batch: BatchId, count: u32) {
-        if count == 0 || self.data.ceiling() <= self.shared.numbers.heard().1 {
+        if self.may_number(count) {
             return self.take_numbers(batch, count);
         }
         let me = self.weak();
@@ -146,12 +168,20 @@ impl RegionPeer {
     }
 
     fn take_numbers(&self, batch: BatchId, count: u32) {
+        self.shared.numbers.request(count, self.when_numbered(batch, None));
+    }
+
+    fn when_numbered(&self, batch: BatchId, with: Option<(Arc<Round>, Arc<Mutex<Burst>>)>) -> Done {
         let me = self.weak();
-        let done = Box::new(move |answer: Result<braid_placement_client::Block, NumberError>| {
+        Box::new(move |answer: Result<braid_placement_client::Block, NumberError>| {
             let Some(region) = me.upgrade() else {
                 return count_holes(answer.map_or(0, |block| u64::from(block.count)));
             };
-            region.with(|pipeline, effects| match answer {
+            let round = with.as_ref().map(|(round, burst)| {
+                burst.lock().include(region.handle());
+                round
+            });
+            let event = |pipeline: &mut Pipeline<Reply, Waker>, effects: &mut Effects| match answer {
                 Ok(block) => {
                     let given = Block { base: block.base, compacted: block.compacted };
                     if !pipeline.numbered(batch, given, effects) {
@@ -159,9 +189,9 @@ impl RegionPeer {
                     }
                 }
                 Err(error) => pipeline.not_numbered(batch, &error.to_string(), effects),
-            });
-        });
-        self.shared.numbers.request(count, done);
+            };
+            region.with_round(round, event, |effect| region.carry_out(effect));
+        })
     }
 }
 

@@ -12,8 +12,8 @@ use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{Ended, Errands, RegionPeer, Unrest};
-use crate::engine::{Boundary, NewestRecords};
+use super::{Ended, Errands, RegionPeer, StoreRounds, Unrest};
+use crate::engine::Boundary;
 use crate::flow::Flow;
 use crate::space::Space;
 
@@ -27,8 +27,8 @@ pub struct Shared {
     pub space: Arc<Space>,
     /// The compaction boundary.
     pub boundary: Arc<Boundary>,
-    /// The newest records of its regions.
-    pub newest: Arc<NewestRecords>,
+    /// When its regions begin their entries.
+    pub rounds: StoreRounds,
     /// This process's client for the regions of the cluster.
     pub cluster: Arc<RegionClient>,
     /// When the process was started. The time of leases is counted from there.

@@ -1,6 +1,7 @@
-//! The store next to placement's leader leads busy regions, as far as balance allows.
+//! The store next to placement's leader leads busy regions, as far as balance allows, and under load as far as its CPU does.
 
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::StorePace;
 
 use super::sim::{Sim, config};
 use crate::planner::{Load, Plan};
@@ -68,4 +69,29 @@ fn schedule_comes_to_rest_as_even_as_before_wherever_placement_is_led() {
         }
         assert!(sim.counts.transfers <= 3 * ops.len(), "seed {seed}, {ops:?}: {:?}", sim.counts);
     }
+}
+
+/// The leaders of each store, after the first has used so much of its CPU for a while.
+fn led_at(sim: &mut Sim, busy_percent: u32) -> [usize; 3] {
+    sim.planner.map_mut().set_pace(StoreId(1), StorePace { busy_percent, ..StorePace::default() });
+    beside(sim, 1);
+    led(sim)
+}
+
+#[test]
+fn leaders_gather_while_there_is_cpu_to_spare_and_do_not_return_at_once_after_a_strain() {
+    let mut sim = cluster(1, &[200; 12]);
+    let (even, gathered) = ([4, 4, 4], [12, 0, 0]);
+    assert_eq!(
+        [0, 80, 40, 80, 95, 40].map(|busy| led_at(&mut sim, busy)),
+        [even, even, gathered, gathered, even, even]
+    );
+    assert_eq!(sim.counts.transfers, 16);
+}
+
+#[test]
+fn hot_leaders_gather_too_but_not_idle_ones_or_those_of_a_cluster_with_little_load() {
+    let mut sim = cluster(1, &[5_000, 5_000, 300, 0, 0, 0]);
+    assert_eq!((led_at(&mut sim, 40), sim.counts.transfers), ([4, 1, 1], 2));
+    assert_eq!(led_at(&mut cluster(1, &[50; 12]), 10), [4, 4, 4]);
 }

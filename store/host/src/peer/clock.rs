@@ -19,6 +19,9 @@ const QUIET_TICKS: u64 = 10;
 /// so it gets elected and hands over.
 const DEFERRED_ELECTIONS: usize = 3;
 
+/// Ticks after its last entry for which a leader expects the next one to do the work of a heartbeat.
+const FLOWING_TICKS: u64 = 5;
+
 /// How long a peer has been awake, and quiet.
 #[derive(Default)]
 pub(super) struct Clock {
@@ -28,6 +31,8 @@ pub(super) struct Clock {
     stirred: u64,
     /// Ticks in a row for which it has let others campaign first.
     deferred: usize,
+    /// The last index of the log at the previous tick as leader, and the tick at which it was new.
+    logged: (u64, u64),
 }
 
 impl Clock {
@@ -101,7 +106,8 @@ impl Peer {
         }
         self.leave_joint(env);
         self.reign_anew(now, env);
-        let ticks = match self.pace(now, env) {
+        let pace = if self.flows(now, env) { Pace::Rests } else { self.pace(now, env) };
+        let ticks = match pace {
             Pace::Busy => 1,
             Pace::Waiting => WAITING_TICKS,
             Pace::Rests => RESTING_TICKS,
@@ -121,6 +127,23 @@ impl Peer {
         if greets {
             self.raw.ping();
         }
+    }
+
+    /// Whether entries are written and arrive, and nothing else needs a heartbeat. Called once for each tick.
+    fn flows(&mut self, now: Now, env: &Env) -> bool {
+        let (raft, (before, _)) = (&self.raw.raft, self.clock.logged);
+        if before != raft.raft_log.last_index() {
+            self.clock.logged = (raft.raft_log.last_index(), self.clock.ticks);
+        }
+        let Some(reign) = self.reign().filter(|_| self.clock.ticks < self.clock.logged.1 + FLOWING_TICKS) else {
+            return false;
+        };
+        let asks = !reign.reads.is_empty() || self.is_engaged() || self.transfer.is_some();
+        !asks
+            && raft.raft_log.committed >= before
+            && reign.lease.until() > now
+            && reign.lease.all_seen(now)
+            && raft.prs().iter().all(|(id, pr)| pr.matched >= before || self.is_silent(*id, now, env))
     }
 
     pub(super) fn pace(&self, now: Now, env: &Env) -> Pace {

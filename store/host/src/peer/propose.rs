@@ -27,7 +27,6 @@ impl Peer {
             done(Outcome::Dropped);
             return self.give_up(term);
         }
-        metrics::counter!("braid_raft_proposals_total").increment(1);
         let done = meters::proposed(done);
         let is_next = self.reign().is_none_or(|reign| reign.waiting.is_empty() || world::breaks("O3"));
         if is_next && self.append_data(&data) {

@@ -7,12 +7,12 @@ use raft::eraftpb::Entry;
 
 use super::snapshot::{Arrival, Install};
 use super::{Env, Peer};
+use crate::Done;
 use crate::data_loss::notes;
 use crate::log::{LogOp, LogWrite};
 use crate::meta::RaftState;
 use crate::storage::{SnapshotFiles, entry_bytes};
 use crate::support::Now;
-use crate::{Done, meters};
 
 /// Everything that the peers of a worker want done in one round.
 #[derive(Default)]
@@ -43,6 +43,8 @@ pub(crate) struct Committed {
     pub bytes: usize,
     /// Nothing is known to wait for these entries: the region is led elsewhere, and they only change its data.
     pub can_wait: bool,
+    /// This peer leads, and its followers do not know yet that the entries are committed.
+    pub is_untold: bool,
 }
 
 impl Committed {
@@ -146,6 +148,7 @@ impl Peer {
             Some(Arrival::Installing(withheld)) => *withheld = committed,
             _ => self.hand(committed, effects),
         }
+        self.tell_if_urgent();
         self.report_failed_snapshot();
         if !world::breaks("O3") {
             self.retry();
@@ -196,10 +199,13 @@ impl Peer {
         let done = self.proposals.committed(&entries);
         let lead = self.reign.as_mut().and_then(|reign| reign.announce(&entries));
         let bytes = entries.iter().map(entry_bytes).sum();
-        meters::committed(entries.len());
         self.apply_bytes += bytes;
         let (region, peer) = (self.region_id(), self.peer_id());
-        let can_wait = !self.is_leader() && done.is_empty() && entries.iter().all(|entry| entry.context.is_empty());
-        effects.committed.push(Committed { region, peer, entries, done, lead, bytes, can_wait });
+        let is_data = entries.iter().all(|entry| entry.context.is_empty());
+        if let Some(reign) = &mut self.reign {
+            reign.told.is_urgent |= !is_data || lead.is_some();
+        }
+        let (can_wait, is_untold) = (!self.is_leader() && done.is_empty() && is_data, self.has_untold());
+        effects.committed.push(Committed { region, peer, entries, done, lead, bytes, can_wait, is_untold });
     }
 }

@@ -140,6 +140,7 @@ impl Cluster {
 
     pub fn config(&self, host: u64) -> HostConfig {
         HostConfig {
+            buffer: braid_rows::BufferOptions { bytes: 16 << 10, kept: None },
             log_purge_bytes: 8 << 20,
             log_keep_entries: self.keep_entries,
             snapshot_bytes_per_second: self.snapshot_pace,

@@ -14,12 +14,15 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 impl Worker {
     /// Sends what the round has collected so far.
     pub(super) fn send(&mut self, effects: &mut Effects) {
+        if !effects.messages.is_empty() {
+            metrics::counter!("braid_raft_messages_sent_total").increment(effects.messages.len() as u64);
+        }
         let mut frames: BTreeMap<u64, Vec<RaftMessage>> = BTreeMap::new();
         for (host, message) in effects.messages.drain(..) {
             frames.entry(host).or_default().push(message);
         }
         for (host, messages) in frames {
-            let mut part = Vec::new();
+            let mut part = Vec::with_capacity(messages.len());
             let mut bytes = 0;
             for message in messages {
                 let size = message.message.len() + message.start.len() + message.end.len() + 64;
@@ -38,7 +41,7 @@ impl Worker {
     }
 
     fn send_frame(&self, host: u64, messages: Vec<RaftMessage>) {
-        let mut lost: Vec<(u64, u64, u64)> = Vec::new();
+        let mut lost: Vec<(u64, u64, u64)> = Vec::with_capacity(messages.len());
         for message in &messages {
             let (Some(from), Some(to)) = (message.from, message.to) else { continue };
             lost.push((message.region_id, from.id, to.id));

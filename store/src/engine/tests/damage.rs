@@ -37,8 +37,6 @@ fn a_damaged_live_record_fails_every_read_of_it() {
     let (_dir, db, data) = scene();
     for damaged in [&b""[..], b"\0", b"\0\xf0garbage", b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"] {
         overwrite(&db, &StoredKey::Latest { key: user_key(b"k") }, damaged);
-        // The previous record is still in memory, undamaged.
-        data.newest.forget();
         assert!(data.get_latest(&user_key(b"k")).is_err(), "{damaged:?}");
         assert!(data.get_at(&user_key(b"k"), 9).is_err());
         assert!(scan(&data, 9).is_err());

@@ -38,7 +38,9 @@ fn open_large(dir: &TempDir, boundary: &Boundary) -> Arc<DB> {
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     let families = column_families(&EngineOptions { block_cache_bytes: 4 << 20, memtable_bytes: 64 << 20 }, boundary);
-    Arc::new(DB::open_cf_descriptors(&options, dir.path(), families).expect("a database"))
+    Arc::new(
+        DB::open_cf_descriptors(&options, dir.path(), families).expect("a database").with_buffer(buffer(2 << 20, 0)),
+    )
 }
 
 fn named(id: u64, start: &[u8], end: &[u8]) -> Region {
@@ -67,13 +69,7 @@ fn sizes_are_right_in_memory_in_files_after_a_split_and_a_restart() {
     near(a.approximate_size().0, 8 * MB, "in files and in memory");
     let (left, right) = (named(8, b"b", b"b0128"), named(9, b"b0128", b"c"));
     b.on_region(&left);
-    let child = RegionData::open_child(
-        Arc::clone(&db),
-        &right,
-        Arc::clone(&boundary),
-        &Arc::new(NewestRecords::new(1 << 20)),
-        &mut || Some(b.max_applied()),
-    );
+    let child = RegionData::open_child(Arc::clone(&db), &right, Arc::clone(&boundary), &mut || Some(b.max_applied()));
     child.inherit(&b);
     assert_eq!(child.max_applied(), b.max_applied());
     near(b.approximate_size().0, 8 * MB, "the left half");

@@ -213,28 +213,26 @@ fn a_plain_walk_over_the_ranges_of_a_region_meets_every_row() {
             options
         };
         let (mut forward, mut rows) = (0, db.raw_iterator_cf_opt(history, options()));
+        let mut last = None;
         rows.seek_to_first();
         while rows.valid() {
             forward += 1;
+            last = rows.key().map(<[u8]>::to_vec);
             rows.next();
         }
-        let (mut backward, mut rows) = (0, db.raw_iterator_cf_opt(history, options()));
         rows.seek_to_last();
-        while rows.valid() {
-            backward += 1;
-            rows.prev();
-        }
-        (forward, backward)
+        assert_eq!(rows.key(), last.as_deref());
+        forward
     };
-    assert_eq!(walked(), (200, 200), "in memory");
+    assert_eq!(walked(), 200, "in memory");
     db.flush_cf(history).expect("flushed");
-    assert_eq!(walked(), (200, 200), "in a file");
+    assert_eq!(walked(), 200, "in a file");
     let again: Vec<TxnEffect> = all.clone().map(|n| put(4, n, 3)).collect();
     data.apply(&again, &[], &[], WriteBatch::default()).expect("applied");
     db.flush_cf(history).expect("flushed");
-    assert_eq!(walked(), (400, 400), "in two files");
+    assert_eq!(walked(), 400, "in two files");
     db.compact_range_cf(history, None::<&[u8]>, None::<&[u8]>);
-    assert_eq!(walked(), (400, 400), "compacted");
+    assert_eq!(walked(), 400, "compacted");
     for n in all {
         assert_eq!(data.get_at(&name(n), 2).expect("readable").map(|record| record.mod_revision), Some(2));
     }

@@ -1,0 +1,81 @@
+//! Under load, the leaders of busy regions gather on the store beside the sequencer, as long as it has CPU to spare.
+//!
+//! Each store that leads has rounds of its own, and each round costs every replica a sync. On one store the same writes take a fraction
+//! of the rounds, and their numbers need no network. The price is that a failure of this store interrupts all these regions.
+//!
+//! | That store's CPU | Its leaders |
+//! |---|---|
+//! | below [`SPARE_PERCENT`] | more come |
+//! | between the two | stay |
+//! | from [`STRAINED_PERCENT`] on | are balanced like any others, and no more come for [`MEMORY_MS`] |
+
+use braid_proto::id::StoreId;
+
+use super::Config;
+use super::map::{RegionMap, RegionView, StoreView, around};
+use super::plan::Plan;
+use super::scheduler::{Pass, Proposal};
+
+const SPARE_PERCENT: u32 = 70;
+const STRAINED_PERCENT: u32 = 90;
+/// How long load and strain are remembered, so that bursts do not move leaders back and forth.
+const MEMORY_MS: u64 = 10 * 60_000;
+/// Leaders of a store checked in one pass.
+const LOOKED_AT_MAX: usize = 128;
+
+/// Whether leaders gather, and where.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Gathering {
+    loaded_until_ms: u64,
+    strained_until_ms: u64,
+    at: Option<StoreId>,
+}
+
+impl Gathering {
+    /// The state after another look at the cluster.
+    pub(super) fn next(mut self, map: &RegionMap, config: &Config, now_ms: u64) -> Self {
+        if map.index().ops >= config.gather_ops {
+            self.loaded_until_ms = now_ms + MEMORY_MS;
+        }
+        // In a larger cluster, most regions would gain nothing, and all would depend on a busier sequencer.
+        let suits = |store: &&StoreView| store.may_lead() && 2 * store.replicas.len() > map.regions().len();
+        let is_wanted = config.gather_ops > 0 && now_ms < self.loaded_until_ms;
+        self.at = map.beside_leader().filter(suits).filter(|_| is_wanted).and_then(|store| {
+            if store.pace.busy_percent >= STRAINED_PERCENT {
+                self.strained_until_ms = now_ms + MEMORY_MS;
+            }
+            (1..STRAINED_PERCENT).contains(&store.pace.busy_percent).then_some(store.id)
+        });
+        self
+    }
+
+    /// Whether no balance may take leaders away from this store.
+    pub(super) fn is_at(&self, store: StoreId) -> bool {
+        self.at == Some(store)
+    }
+}
+
+/// Proposes one transfer, or says why there is none. `None` if leaders do not gather.
+pub(super) fn propose(pass: &Pass) -> Option<Proposal> {
+    let (map, gathering) = (pass.map, pass.map.gathering);
+    let near = map.store(gathering.at?)?;
+    let busy = near.pace.busy_percent;
+    let why = format!(
+        "leaders of busy regions gather on {}, beside placement's leader, which uses {busy} % of its CPU (setting gather-ops)",
+        near.id
+    );
+    let takes_more = near.is_fresh() && busy < SPARE_PERCENT && pass.now_ms >= gathering.strained_until_ms;
+    let comes = |region: &&RegionView| {
+        let load = region.news.load;
+        (load.ops > 0 || load.written > 0)
+            && region.chosen_leader != Some(region.leader_store())
+            && pass.is_free(region)
+            && region.is_calm()
+            && region.can_lead(map, near.id)
+    };
+    let others = map.leading().filter(|store| takes_more && store.id != near.id);
+    let led = others.flat_map(|store| around(&store.leaders, pass.seed()).take(LOOKED_AT_MAX));
+    let busiest = led.filter_map(|id| map.region(id)).filter(comes).max_by_key(|region| region.news.load.ops);
+    let plan = busiest.and_then(|region| pass.ready(Plan::transfer(region, near.id), why.clone()).ok());
+    Some(plan.map_or_else(|| Proposal::nothing(why), Proposal::one))
+}

@@ -1,0 +1,49 @@
+//! How much memory and CPU this process may use: what the machine has, or less by the limits of its control groups.
+
+use std::path::{Path, PathBuf};
+
+/// Bytes of memory, by the files below `root`.
+pub fn memory(root: &Path) -> Option<u64> {
+    let kib = |line: &str| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok();
+    let machine = read(root, "proc/meminfo").lines().find_map(kib).map(|kib| kib << 10);
+    let limits = |group: PathBuf| {
+        ["memory.max", "memory.high", "memory.limit_in_bytes"].map(|file| read(&group, file).trim().parse().ok())
+    };
+    groups(root, "memory").into_iter().flat_map(limits).flatten().chain(machine).min()
+}
+
+/// Cores. Unlike the standard library, this does not round a quota.
+pub fn cores() -> f64 {
+    let whole = std::thread::available_parallelism().map_or(1, usize::from) as f64;
+    cpu_quota(Path::new("/")).filter(|quota| *quota < whole + 1.0).unwrap_or(whole)
+}
+
+fn cpu_quota(root: &Path) -> Option<f64> {
+    let quota = |group: PathBuf| {
+        let text = ["cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"].map(|file| read(&group, file)).join(" ");
+        let mut numbers = text.split_whitespace().map(|word| word.parse::<u32>().ok().map(f64::from));
+        Some(numbers.next()?? / numbers.next()??)
+    };
+    groups(root, "cpu").into_iter().filter_map(quota).reduce(f64::min)
+}
+
+/// The folders of the process's control group for `controller`, and of those above it.
+fn groups(root: &Path, controller: &str) -> Vec<PathBuf> {
+    let mut folders = Vec::new();
+    for line in read(root, "proc/self/cgroup").lines() {
+        let mount = root.join("sys/fs/cgroup");
+        let (mount, group) = match line.split_once(':').and_then(|(_, rest)| rest.split_once(":/")) {
+            Some(("", group)) => (mount, group),
+            Some((names, group)) if names.split(',').any(|name| name == controller) => (mount.join(controller), group),
+            _ => continue,
+        };
+        // A container may see its own group at the top, whatever its name is.
+        folders.extend(Path::new(group).ancestors().map(|group| mount.join(group)));
+    }
+    folders
+}
+
+/// Empty if there is no such file.
+fn read(folder: &Path, file: &str) -> String {
+    std::fs::read_to_string(folder.join(file)).unwrap_or_default()
+}

@@ -1,0 +1,112 @@
+//! When the regions of a store begin their next entries. They do so together, in rounds.
+//!
+//! A round takes one request to the sequencer, one sync on each store, and one frame each way between two stores, however many regions
+//! and requests it has. So while a round is under way, the next one waits until it has as many requests. Then rounds grow with the load,
+//! and a lone request waits for nothing.
+//!
+//! This decides only about time. Each region numbers, proposes and commits its entries by itself.
+
+use std::collections::VecDeque;
+
+/// Rounds that may be under way at once.
+const UNDER_WAY_MAX: usize = 2;
+/// How many milliseconds a round keeps others waiting at most. Its regions may be far away, or have lost their quorum.
+pub const PATIENCE_MS: u64 = 20;
+
+/// Identifies a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RoundId(u64);
+
+struct UnderWay {
+    id: RoundId,
+    requests: usize,
+    until_ms: u64,
+}
+
+/// The rounds of one store, whose regions are of type `R`. Times are milliseconds of the shell's clock.
+pub struct Rounds<R> {
+    waiting: Vec<R>,
+    requests: usize,
+    /// Oldest first.
+    under_way: VecDeque<UnderWay>,
+    begun: u64,
+    last_requests: usize,
+}
+
+impl<R> Default for Rounds<R> {
+    fn default() -> Self {
+        Self { waiting: Vec::new(), requests: 0, under_way: VecDeque::new(), begun: 0, last_requests: 0 }
+    }
+}
+
+impl<R> Rounds<R> {
+    /// Adds requests to the next round, and their region unless it waits already.
+    pub fn join(&mut self, region: Option<R>, requests: usize) {
+        self.waiting.extend(region);
+        self.requests += requests;
+    }
+
+    /// Whether requests come one by one, so that it is useless to look for company.
+    pub fn is_quiet(&self) -> bool {
+        self.under_way.is_empty() && self.last_requests <= 1
+    }
+
+    /// From when on the next round may begin; `None` if nobody waits.
+    pub fn due(&self) -> Option<u64> {
+        let larger = self.under_way.back().filter(|last| last.requests > self.requests);
+        let in_the_way = larger.or_else(|| self.under_way.iter().nth_back(UNDER_WAY_MAX - 1));
+        (!self.waiting.is_empty()).then(|| in_the_way.map_or(0, |round| round.until_ms))
+    }
+
+    /// Begins the next round, if it is due.
+    pub fn begin(&mut self, now_ms: u64) -> Option<(RoundId, Vec<R>)> {
+        self.due().filter(|due| *due <= now_ms)?;
+        self.under_way.retain(|round| round.until_ms > now_ms);
+        self.begun += 1;
+        self.last_requests = std::mem::take(&mut self.requests);
+        let id = RoundId(self.begun);
+        self.under_way.push_back(UnderWay { id, requests: self.last_requests, until_ms: now_ms + PATIENCE_MS });
+        Some((id, std::mem::take(&mut self.waiting)))
+    }
+
+    /// A round keeps nobody waiting any more.
+    pub fn end(&mut self, id: RoundId) {
+        self.under_way.retain(|round| round.id != id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_round_needs_as_many_requests_and_a_third_waits_for_the_first() {
+        let mut rounds = Rounds::default();
+        assert!(rounds.is_quiet() && rounds.begin(0).is_none());
+        rounds.join(Some('a'), 3);
+        let (first, _) = rounds.begin(0).unwrap();
+        rounds.join(Some('b'), 1);
+        rounds.join(Some('c'), 1);
+        assert!(rounds.begin(1).is_none());
+        rounds.join(None, 1);
+        assert_eq!(rounds.begin(1).unwrap().1, ['b', 'c']);
+        rounds.join(Some('d'), 100);
+        assert_eq!(rounds.due(), Some(PATIENCE_MS));
+        rounds.end(first);
+        assert_eq!(rounds.begin(2).unwrap().1, ['d']);
+    }
+
+    #[test]
+    fn rounds_that_never_end_delay_others_once_and_are_forgotten() {
+        let mut rounds = Rounds::default();
+        for lost in ['a', 'b'] {
+            rounds.join(Some(lost), 50);
+            rounds.begin(5).unwrap();
+        }
+        rounds.join(Some('c'), 1);
+        assert!(rounds.begin(4 + PATIENCE_MS).is_none());
+        let (round, _) = rounds.begin(5 + PATIENCE_MS).unwrap();
+        rounds.end(round);
+        assert!(rounds.is_quiet());
+    }
+}

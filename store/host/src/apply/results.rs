@@ -1,0 +1,36 @@
+//! Results of applied entries that are not reported yet. They are reported for all regions of a round at once, so that the threads that
+//! get them wake once, and their answers share frames.
+
+use crate::host::Core;
+use crate::mail::Note;
+use crate::support::Now;
+use crate::{Done, Outcome, meters};
+
+/// When so many bytes have been applied, their results are reported before more is.
+pub(super) const BYTES_MAX: usize = 256 << 10;
+
+#[derive(Default)]
+pub(super) struct Results {
+    /// Proposers whose entries were applied, in order.
+    pub proposers: Vec<Done>,
+    /// For the workers of these regions.
+    pub notes: Vec<(u64, Note)>,
+    pub entries: u64,
+    pub bytes: usize,
+    /// When the first of them was taken up.
+    pub since: Option<Now>,
+}
+
+impl Results {
+    /// Tells the proposers, and then the workers.
+    pub fn report(&mut self, core: &Core) {
+        let Some(since) = self.since.take() else { return };
+        meters::applied(self.entries, Now::monotonic().since(since));
+        (self.entries, self.bytes) = (0, 0);
+        self.proposers.drain(..).for_each(|done| done(Outcome::Applied));
+        for (worker, post) in core.posts.iter().enumerate() {
+            let notes = self.notes.extract_if(.., |(region, _)| core.worker_of(*region) == worker);
+            post.notes.send_all(notes.map(|(_, note)| note));
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! When the database's write buffer is spilled: once it is full, when writes pause, and after some seconds in any case. What a killed
+//! process had in its buffer is applied again from the raft log.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use braid_rows::DB;
+
+use crate::bell::Bell;
+use crate::data_loss::fatal_for_data;
+use crate::meters;
+use crate::support::Now;
+
+/// Time between two looks at a buffer that is not full.
+const LOOK: Duration = Duration::from_millis(500);
+/// After so many looks, it is spilled although writes continue.
+const LOOKS_MAX: u32 = 10;
+
+pub(crate) struct Spiller {
+    db: Arc<DB>,
+    next_look: Now,
+    /// Looks since the last spill.
+    looks: u32,
+    /// The database's count of writes at the last look.
+    writes: u64,
+}
+
+impl Spiller {
+    /// `bell` is rung when the buffer is full.
+    pub fn new(db: &Arc<DB>, bell: &Arc<Bell>) -> Self {
+        let bell = Arc::clone(bell);
+        db.when_buffer_fills(move || bell.ring());
+        Self { db: Arc::clone(db), next_look: Now::default(), looks: 0, writes: 0 }
+    }
+
+    /// The thread's body.
+    pub fn run(mut self, bell: &Bell, stopped: &AtomicBool) {
+        while !stopped.load(Ordering::Acquire) {
+            bell.wait(Some(self.turn(Now::monotonic())));
+        }
+    }
+
+    /// Spills if that is due. Returns how long there is nothing to do unless the bell rings.
+    pub fn turn(&mut self, now: Now) -> Duration {
+        let fill = self.db.buffer_fill();
+        let mut is_due = fill >= 1.0;
+        if now >= self.next_look {
+            let writes = self.db.latest_sequence_number();
+            self.looks += u32::from(fill > 0.0);
+            is_due |= fill > 0.0 && (writes == self.writes || self.looks >= LOOKS_MAX);
+            (self.next_look, self.writes) = (now.plus(LOOK), writes);
+        }
+        if is_due {
+            self.looks = 0;
+            if let Err(error) = self.db.spill() {
+                let kv = self.db.path();
+                fatal_for_data(kv, format_args!("{} cannot be written", kv.display()), error.as_ref());
+            }
+            meters::spilled(Now::monotonic().since(now));
+        }
+        self.next_look.since(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_rows::{BufferOptions, memory};
+
+    use super::*;
+
+    #[test]
+    fn a_buffer_is_spilled_when_it_is_old_quiet_or_full() {
+        let disk = memory::Disk::default();
+        let db = Arc::new(DB::open_memory(&disk, "rows").with_buffer(BufferOptions { bytes: 1_000, kept: None }));
+        let put = |bytes| db.put_cf(db.cf_handle("one").unwrap(), "key", vec![0; bytes]).unwrap();
+        let mut spiller = Spiller::new(&db, &Arc::default());
+        let mut spills_at = |look| {
+            spiller.turn(Now(0).plus(LOOK * look));
+            disk.unsynced()
+        };
+        for look in 1..=LOOKS_MAX + 1 {
+            put(1);
+            assert_eq!(spills_at(look), usize::from(look >= LOOKS_MAX));
+        }
+        assert_eq!([spills_at(20), spills_at(21)], [2, 2]);
+        put(1_000);
+        assert_eq!(spills_at(21), 3);
+    }
+}

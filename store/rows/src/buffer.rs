@@ -1,0 +1,237 @@
+//! The write buffer. RocksDB searches for the place of each row that it is given; in one large, sorted batch that costs far less.
+//!
+//! ```text
+//!   write ──► open layer ── spill: seal ──► sealed layer ── one sorted batch ──► base
+//!   get:         1.                             2.      └─► 3. kept rows          4.
+//! ```
+//!
+//! The base always has a prefix of the writes. The end of the process loses the others, as a power failure loses unsynced ones. Whatever
+//! changes the base directly spills first, and keeps other spills out meanwhile.
+
+mod kept;
+mod layer;
+mod table;
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::{Mutex, RwLock};
+
+use crate::base::Base;
+use crate::batch::{Change, WriteBatch};
+use crate::{DB, Error, Family};
+use kept::Kept;
+use layer::Layer;
+pub(crate) use layer::{Cursor, LayerView};
+
+/// The most that a buffer is allowed to hold. A synced write waits for a spill, which must stay short.
+const BYTES_MAX: usize = 32 << 20;
+/// How many spills are remembered one by one.
+const SPILLS_MAX: usize = 256;
+
+/// The sizes of a write buffer. The default is to have none.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BufferOptions {
+    /// From this size on it should be spilled. At twice as much, a writer does that itself.
+    pub bytes: usize,
+    /// A column family whose newest rows stay in memory after a spill, and how many bytes of them.
+    pub kept: Option<(&'static str, usize)>,
+}
+
+/// What the buffer holds of one column family.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Buffered {
+    /// Different keys.
+    pub keys: u64,
+    /// Puts and deletes.
+    pub changes: u64,
+    /// Memory.
+    pub bytes: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Buffer {
+    /// The configured size; 0: nothing is buffered.
+    bytes: usize,
+    /// The size in force, which may be less.
+    limit: AtomicUsize,
+    layers: RwLock<Layers>,
+    /// Held while the base is changed.
+    spilling: Mutex<()>,
+    kept_family: Option<usize>,
+    kept: Kept,
+    /// For each spill of that family, newest first: its rows, and the changes that led to them.
+    spills: Mutex<VecDeque<(u64, u64)>>,
+    on_full: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+#[derive(Default)]
+struct Layers {
+    open: Arc<RwLock<Layer>>,
+    /// It is being spilled, or that has failed.
+    sealed: Option<Arc<RwLock<Layer>>>,
+}
+
+impl Layers {
+    fn newest_first(&self) -> impl Iterator<Item = &Arc<RwLock<Layer>>> {
+        std::iter::once(&self.open).chain(&self.sealed)
+    }
+}
+
+impl Buffer {
+    pub fn write(&self, base: &Base, batch: &WriteBatch, sync: bool) -> Result<(), Error> {
+        if self.bytes == 0 || sync || batch.deletes_ranges {
+            let families = batch.changes().map(Change::family);
+            return self.bypass(base, families, || base.write(batch.changes(), batch.size_in_bytes(), sync))?;
+        }
+        let limit = self.limit.load(Relaxed);
+        loop {
+            let layers = self.layers.read();
+            let mut open = layers.open.write();
+            let before = open.bytes();
+            if before < 2 * limit {
+                open.write(batch);
+                let is_filled = before < limit && open.bytes() >= limit;
+                drop(open);
+                if let Some(on_full) = self.on_full.get().filter(|_| is_filled) {
+                    on_full();
+                }
+                return Ok(());
+            }
+            drop(open);
+            drop(layers);
+            self.bypass(base, [], || ())?;
+        }
+    }
+
+    /// Spills all earlier writes, and then runs `change`, which changes these column families in the base.
+    pub fn bypass<T>(
+        &self,
+        base: &Base,
+        families: impl IntoIterator<Item = usize>,
+        change: impl FnOnce() -> T,
+    ) -> Result<T, Error> {
+        if self.bytes == 0 {
+            return Ok(change());
+        }
+        let _spilling = self.spilling.lock();
+        self.spill_sealed(base)?;
+        let mut layers = self.layers.write();
+        if layers.open.read().writes > 0 {
+            layers.sealed = Some(std::mem::take(&mut layers.open));
+        }
+        drop(layers);
+        self.spill_sealed(base)?;
+        if families.into_iter().any(|family| Some(family) == self.kept_family) {
+            self.kept.clear();
+        }
+        Ok(change())
+    }
+
+    fn spill_sealed(&self, base: &Base) -> Result<(), Error> {
+        let Some(sealed) = self.layers.read().sealed.clone() else { return Ok(()) };
+        let layer = sealed.read();
+        let changes = layer.tables.iter().enumerate().flat_map(|(family, table)| {
+            let sorted = table.sorted();
+            let rows = (0..sorted.len()).map(move |at| table.newest(sorted[at]));
+            rows.map(move |(key, value)| Change::Row { family, key, value })
+        });
+        base.write(changes, layer.bytes(), false)?;
+        if let Some(table) = self.kept_family.and_then(|family| layer.tables.get(family)) {
+            self.kept.add(table);
+            self.note_spill(table.keys(), table.versions());
+        }
+        self.layers.write().sealed = None;
+        Ok(())
+    }
+
+    fn note_spill(&self, rows: u64, changes: u64) {
+        let mut spills = self.spills.lock();
+        spills.push_front((rows, changes));
+        if let Some((rows, changes)) = spills.remove(SPILLS_MAX) {
+            let oldest = &mut spills[SPILLS_MAX - 1];
+            *oldest = (oldest.0 + rows, oldest.1 + changes);
+        }
+    }
+
+    /// The present value of a key. `None`: only the base knows it.
+    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Vec<u8>>> {
+        let layers = self.layers.read();
+        let buffered = layers.newest_first().find_map(|layer| layer.read().get(family, key, u32::MAX));
+        buffered.or_else(|| (Some(family) == self.kept_family).then(|| self.kept.get(key))?.map(Some))
+    }
+
+    /// The layers at this moment, newest first, and what `of_base` takes from the base at the same moment. The base may have the sealed
+    /// layer already, but nothing of the open one.
+    pub fn moment<T>(&self, of_base: impl FnOnce() -> T) -> (Vec<LayerView>, T) {
+        let layers = self.layers.read();
+        // The layers first: a write past the buffer that has ended before one of theirs is then in the base, too.
+        (layers.newest_first().filter_map(LayerView::of).collect(), of_base())
+    }
+}
+
+impl DB {
+    /// Adds a write buffer to a database that was just opened. Its owner should call [`Self::spill`] from time to time.
+    ///
+    /// # Panics
+    /// If there is no such column family as the options name.
+    #[must_use]
+    pub fn with_buffer(mut self, options: BufferOptions) -> Self {
+        let bytes = options.bytes.min(BYTES_MAX);
+        self.buffer = Buffer {
+            bytes,
+            limit: bytes.into(),
+            kept_family: options.kept.map(|(name, _)| self.cf_handle(name).expect("a column family").index()),
+            kept: Kept::new(options.kept.map_or(0, |(_, bytes)| bytes)),
+            ..Buffer::default()
+        };
+        self
+    }
+
+    /// Has `wake` called by the write that fills the buffer. It must not use the database. Only the first call counts.
+    pub fn when_buffer_fills(&self, wake: impl Fn() + Send + Sync + 'static) {
+        _ = self.buffer.on_full.set(Box::new(wake));
+    }
+
+    /// From now on, the buffer counts as full with `bytes`, if that is less than its size.
+    pub fn limit_buffer(&self, bytes: usize) {
+        self.buffer.limit.store(bytes.min(self.buffer.bytes).max(1), Relaxed);
+    }
+
+    /// How much waits for the next spill: 1 if the buffer is full. At 2, writers have to wait.
+    pub fn buffer_fill(&self) -> f64 {
+        self.buffer.layers.read().open.read().bytes() as f64 / self.buffer.limit.load(Relaxed).max(1) as f64
+    }
+
+    /// Writes the buffer to the base. Everything that was written before then survives the end of the process.
+    ///
+    /// # Errors
+    /// If it cannot be written. Its rows can still be read, and the next spill tries again.
+    pub fn spill(&self) -> Result<(), Error> {
+        self.buffer.bypass(&self.base, [], || ())
+    }
+
+    /// What is not spilled yet of a column family.
+    pub fn buffered(&self, family: Family<'_>) -> Buffered {
+        let mut sum = Buffered::default();
+        for layer in self.buffer.layers.read().newest_first() {
+            if let Some(table) = layer.read().tables.get(family.index()) {
+                sum.keys += table.keys();
+                sum.changes += table.versions();
+                sum.bytes += table.bytes() as u64;
+            }
+        }
+        sum
+    }
+
+    /// How many changes have led to the last `rows` that the base got of the kept column family. A spill has one row for each key.
+    pub fn changes_behind(&self, mut rows: u64) -> u64 {
+        let mut changes = 0;
+        for (spilled, written) in self.buffer.spills.lock().iter() {
+            let Some(left) = rows.checked_sub(*spilled) else { break };
+            (rows, changes) = (left, changes + written);
+        }
+        changes + rows
+    }
+}

@@ -1,0 +1,206 @@
+//! The buffered rows of one column family. A write appends bytes, and finds its key by a hash. Keys are sorted only when somebody asks.
+//!
+//! ```text
+//!   index ──► keys:   [newest, length, key] ...          each key once
+//!                        │
+//!             values:    └─► [older, write, length, value] ──► [older, write, length, value]
+//! ```
+
+use std::hash::BuildHasher as _;
+use std::sync::Arc;
+
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
+use parking_lot::Mutex;
+
+/// Values lie in chunks, so that a table grows without moving them. A position is a chunk's number, followed by so many bits of offset.
+const CHUNK_BITS: u32 = 18;
+const CHUNK_BYTES: usize = 1 << CHUNK_BITS;
+const KEY_HEAD: usize = 8;
+const VALUE_HEAD: usize = 12;
+/// As a position: there is no older version. As a length: the version has no value.
+const NONE: u32 = u32::MAX;
+/// Each sorted run is at least this many times as long as the next one. So there are few, and a key is merged only a few times.
+const RUN_GROWTH: usize = 4;
+
+/// Where a key is in its table.
+pub type KeyId = u32;
+/// Keys in order.
+pub type Run = Arc<[KeyId]>;
+
+/// See the module's documentation.
+#[derive(Default)]
+pub struct Table {
+    hasher: RandomState,
+    /// With each key's hash, so that it grows without looking at keys.
+    index: HashTable<(u32, KeyId)>,
+    keys: Vec<u8>,
+    values: Vec<Vec<u8>>,
+    bytes: usize,
+    versions: u64,
+    order: Mutex<Order>,
+}
+
+/// The keys before `sorted`, each in one run.
+#[derive(Default)]
+struct Order {
+    runs: Vec<Run>,
+    sorted: usize,
+}
+
+impl Table {
+    /// The memory in use.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The number of keys.
+    pub fn keys(&self) -> u64 {
+        self.index.len() as u64
+    }
+
+    /// The number of versions of all keys.
+    pub fn versions(&self) -> u64 {
+        self.versions
+    }
+
+    /// Adds a version of `key`, made by the write with this number.
+    pub fn add(&mut self, key: &[u8], value: Option<&[u8]>, write: u32) {
+        let id = self.find(key).unwrap_or_else(|| self.add_key(key));
+        self.add_version(id, value, write);
+    }
+
+    /// Replaces the value of `key`, in its place if it fits. For tables whose older versions nobody reads.
+    pub fn replace(&mut self, key: &[u8], value: Option<&[u8]>) {
+        let Some(id) = self.find(key) else {
+            let id = self.add_key(key);
+            return self.add_version(id, value, 0);
+        };
+        let (chunk, at) = place(word(&self.keys, id as usize));
+        let old = &mut self.values[chunk][at..];
+        match (value, word(old, 8)) {
+            (Some(value), room) if room != NONE && value.len() <= room as usize => {
+                set_word(old, 8, value.len() as u32);
+                old[VALUE_HEAD..][..value.len()].copy_from_slice(value);
+            }
+            _ => self.add_version(id, value, 0),
+        }
+    }
+
+    pub fn find(&self, key: &[u8]) -> Option<KeyId> {
+        let hash = self.hasher.hash_one(key) as u32;
+        self.index.find(widened(hash), |(other, id)| *other == hash && self.key(*id) == key).map(|(_, id)| *id)
+    }
+
+    pub fn key(&self, id: KeyId) -> &[u8] {
+        let key = &self.keys[id as usize..];
+        &key[KEY_HEAD..][..word(key, 4) as usize]
+    }
+
+    /// A key's version after the write with this number. `None`: it had none yet. `Some(None)`: it has no value.
+    pub fn version(&self, id: KeyId, write: u32) -> Option<Option<&[u8]>> {
+        let mut position = word(&self.keys, id as usize);
+        while position != NONE {
+            let (chunk, at) = place(position);
+            let version = &self.values[chunk][at..];
+            if word(version, 4) <= write {
+                let length = word(version, 8);
+                return Some((length != NONE).then(|| &version[VALUE_HEAD..][..length as usize]));
+            }
+            position = word(version, 0);
+        }
+        None
+    }
+
+    /// A key with its newest value.
+    pub fn newest(&self, id: KeyId) -> (&[u8], Option<&[u8]>) {
+        (self.key(id), self.version(id, u32::MAX).flatten())
+    }
+
+    /// The keys in the order in which they came, from the one at `from` on.
+    pub fn ids(&self, from: usize) -> impl Iterator<Item = KeyId> {
+        let mut next = from;
+        std::iter::from_fn(move || {
+            let id = (next < self.keys.len()).then_some(next as KeyId)?;
+            next += KEY_HEAD + self.key(id).len();
+            Some(id)
+        })
+    }
+
+    /// All keys, in a few sorted runs. Sorts those that have come since the last call.
+    pub fn runs(&self) -> Vec<Run> {
+        let order = &mut *self.order.lock();
+        if order.sorted < self.keys.len() {
+            let mut run: Vec<KeyId> = self.ids(order.sorted).collect();
+            while let Some(older) = order.runs.pop_if(|older| older.len() < RUN_GROWTH * run.len()) {
+                run.extend_from_slice(&older);
+            }
+            order.runs.push(self.sort(run).into());
+            order.sorted = self.keys.len();
+        }
+        order.runs.clone()
+    }
+
+    /// All keys in order.
+    pub fn sorted(&self) -> Run {
+        match &self.runs()[..] {
+            [only] => Arc::clone(only),
+            runs => self.sort(runs.concat()).into(),
+        }
+    }
+
+    fn sort(&self, mut ids: Vec<KeyId>) -> Vec<KeyId> {
+        // The stable sort only merges parts that are in order already.
+        ids.sort_by_key(|id| self.key(*id));
+        ids
+    }
+
+    fn add_key(&mut self, key: &[u8]) -> KeyId {
+        let id = KeyId::try_from(self.keys.len()).expect("a table is far smaller than 4 GiB");
+        self.keys.extend_from_slice([NONE, key.len() as u32].map(u32::to_ne_bytes).as_flattened());
+        self.keys.extend_from_slice(key);
+        let hash = self.hasher.hash_one(key) as u32;
+        self.index.insert_unique(widened(hash), (hash, id), |(hash, _)| widened(*hash));
+        self.bytes += KEY_HEAD + key.len() + 2 * size_of::<(u32, KeyId)>();
+        id
+    }
+
+    fn add_version(&mut self, id: KeyId, value: Option<&[u8]>, write: u32) {
+        let bytes = VALUE_HEAD + value.map_or(0, <[u8]>::len);
+        match self.values.last() {
+            // The first chunk grows by itself, because many tables stay small.
+            None => self.values.push(Vec::new()),
+            Some(last) if last.len() + bytes > CHUNK_BYTES => {
+                self.values.push(Vec::with_capacity(bytes.max(CHUNK_BYTES)));
+            }
+            Some(_) => {}
+        }
+        let number = self.values.len() - 1;
+        let chunk = &mut self.values[number];
+        let position = u32::try_from(number << CHUNK_BITS | chunk.len()).expect("a table is far smaller than 2 GiB");
+        let head = [word(&self.keys, id as usize), write, value.map_or(NONE, |value| value.len() as u32)];
+        chunk.extend_from_slice(head.map(u32::to_ne_bytes).as_flattened());
+        chunk.extend_from_slice(value.unwrap_or_default());
+        set_word(&mut self.keys, id as usize, position);
+        self.bytes += bytes;
+        self.versions += 1;
+    }
+}
+
+/// The index uses both the lowest and the highest bits of a hash.
+fn widened(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
+}
+
+/// The chunk of a position, and the offset in it.
+fn place(position: u32) -> (usize, usize) {
+    ((position >> CHUNK_BITS) as usize, position as usize % CHUNK_BYTES)
+}
+
+fn word(bytes: &[u8], at: usize) -> u32 {
+    u32::from_ne_bytes(*bytes[at..].first_chunk().expect("a head is whole"))
+}
+
+fn set_word(bytes: &mut [u8], at: usize, word: u32) {
+    bytes[at..at + 4].copy_from_slice(&word.to_ne_bytes());
+}

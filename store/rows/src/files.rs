@@ -1,0 +1,181 @@
+//! Files of rows, which a database takes in as they are.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::base::{Base, Files};
+use crate::{DB, Family, Options, memory};
+
+/// Folder in the database's own, for files that are being added to it or made from it.
+pub(crate) const PASSING: &str = "passing";
+
+impl DB {
+    /// Adds the rows in files that [`TableWriter`] has written, and removes the files. The rows then survive a power failure.
+    ///
+    /// # Errors
+    /// If one of them cannot be read or added.
+    pub fn ingest_cf(&self, family: Family<'_>, files: Vec<PathBuf>) -> Result<(), String> {
+        let added = self.buffer.bypass(&self.base, [family.index()], || self.ingest_below(family, files));
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        added.map_err(|error| error.to_string())?
+    }
+
+    fn ingest_below(&self, family: Family<'_>, files: Vec<PathBuf>) -> Result<(), String> {
+        match &self.base {
+            Base::Disk(db) => {
+                let moves = files.first().is_none_or(|file| can_link(file));
+                ingest(db, family, files, moves)
+            }
+            Base::Memory { rows, .. } => {
+                let named = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
+                for path in files {
+                    let bytes = std::fs::read(&path).map_err(|error| named(&path, error))?;
+                    let table = memory::decode(&bytes).ok_or_else(|| format!("{} is truncated", path.display()))?;
+                    rows.ingest(family.index(), table);
+                    std::fs::remove_file(&path).map_err(|error| named(&path, error))?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Makes a file of rows for [`Self::take_in`], of this or another database of the same kind. `write` adds the rows, in order.
+    ///
+    /// # Errors
+    /// If it cannot be written.
+    pub fn file_of(
+        &self,
+        options: &Options,
+        write: impl FnOnce(&mut TableWriter<'_>) -> Result<(), String>,
+    ) -> Result<Vec<u8>, String> {
+        let path = self.passing_file()?;
+        let made = || {
+            let mut table = self.table_writer(&path.0, options)?;
+            write(&mut table)?;
+            table.finish()?;
+            std::fs::read(&path.0).map_err(|error| path.wrong(&error))
+        };
+        made()
+    }
+
+    /// Adds the rows in a file that [`Self::file_of`] has made. They then survive a power failure, even if rows that were written before do
+    /// not.
+    ///
+    /// # Errors
+    /// If it cannot be written, or is not such a file.
+    pub fn take_in(&self, family: Family<'_>, file: &[u8]) -> Result<(), String> {
+        let path = self.passing_file()?;
+        std::fs::write(&path.0, file).map_err(|error| path.wrong(&error))?;
+        self.ingest_cf(family, vec![path.0.clone()])
+    }
+
+    fn passing_file(&self) -> Result<PassingFile, String> {
+        /// Distinguishes the files of one process.
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let folder = self.path().join(PASSING);
+        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        Ok(PassingFile(folder.join(format!("{number}.sst"))))
+    }
+
+    /// Starts a file of rows at `path`, for this or another database of the same kind.
+    ///
+    /// # Errors
+    /// If it cannot be created.
+    pub fn table_writer<'a>(&self, path: &Path, options: &'a Options) -> Result<TableWriter<'a>, String> {
+        match &self.base {
+            Base::Disk(_) => {
+                let file = rocksdb::SstFileWriter::create(options);
+                file.open(path).map_err(|error| format!("{}: {error}", path.display()))?;
+                Ok(TableWriter::Disk(file))
+            }
+            Base::Memory { .. } => Ok(TableWriter::Memory { path: path.to_owned(), bytes: Vec::new() }),
+        }
+    }
+}
+
+/// Whether a file can have a second name in its folder. Some file systems have no hard links.
+pub(crate) fn can_link(file: &Path) -> bool {
+    let other = file.with_extension("link");
+    let linked = std::fs::hard_link(file, &other).is_ok();
+    if linked {
+        _ = std::fs::remove_file(other);
+    }
+    linked
+}
+
+/// Adds files by linking them. If that is not possible, it copies them; RocksDB does so by itself only if they are on another disk.
+pub(crate) fn ingest(into: &Files, family: Family<'_>, files: Vec<PathBuf>, moves: bool) -> Result<(), String> {
+    let mut options = rocksdb::IngestExternalFileOptions::default();
+    options.set_move_files(moves);
+    let taken = into.db.ingest_external_file_cf_opts(into.family(family.index()), &options, files.clone());
+    taken.map_err(|error| error.to_string())?;
+    if !moves {
+        files.iter().for_each(|file| _ = std::fs::remove_file(file));
+    }
+    Ok(())
+}
+
+/// A file that is being added to a database or made from it. It is removed when this is dropped.
+struct PassingFile(PathBuf);
+
+impl PassingFile {
+    fn wrong(&self, error: &std::io::Error) -> String {
+        format!("{}: {error}", self.0.display())
+    }
+}
+
+impl Drop for PassingFile {
+    fn drop(&mut self) {
+        // The database may have moved it.
+        _ = std::fs::remove_file(&self.0);
+    }
+}
+
+/// Writes rows to a file, in order.
+pub enum TableWriter<'a> {
+    /// In RocksDB's format.
+    Disk(rocksdb::SstFileWriter<'a>),
+    /// For a database in memory.
+    Memory {
+        /// The file's path.
+        path: PathBuf,
+        /// Its contents so far.
+        bytes: Vec<u8>,
+    },
+}
+
+impl TableWriter<'_> {
+    /// Adds a row, which must come after all others.
+    ///
+    /// # Errors
+    /// If it cannot be written, or is out of order.
+    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+        match self {
+            Self::Disk(file) => file.put(key, value).map_err(|error| error.to_string()),
+            Self::Memory { bytes, .. } => {
+                memory::encode(bytes, key, value);
+                Ok(())
+            }
+        }
+    }
+
+    /// Size so far, in bytes.
+    pub fn file_size(&self) -> u64 {
+        match self {
+            Self::Disk(file) => file.file_size(),
+            Self::Memory { bytes, .. } => bytes.len() as u64,
+        }
+    }
+
+    /// Finishes the file, and syncs it if it is RocksDB's.
+    ///
+    /// # Errors
+    /// If it cannot be written.
+    pub fn finish(self) -> Result<(), String> {
+        match self {
+            Self::Disk(mut file) => file.finish().map_err(|error| error.to_string()),
+            Self::Memory { path, bytes } => std::fs::write(path, bytes).map_err(|error| error.to_string()),
+        }
+    }
+}

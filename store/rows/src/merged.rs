@@ -1,0 +1,162 @@
+//! Iterates over the rows of the write buffer and of the base together.
+
+use crate::base::BaseRows;
+use crate::buffer::Cursor;
+use crate::{Error, Row};
+
+/// Where an iteration begins.
+#[derive(Clone, Copy, Debug)]
+pub enum IteratorMode<'a> {
+    /// At the first row.
+    Start,
+    /// At the first row at or after this key.
+    From(&'a [u8]),
+}
+
+/// Iterates over rows in order. Before the first seek, it is at no row.
+pub struct RawRows<'a> {
+    base: BaseRows<'a>,
+    /// Newest first. No two of them and the base are at the current key.
+    layers: Vec<Cursor>,
+    at: At,
+}
+
+/// Who has the current row.
+#[derive(Clone, Copy)]
+enum At {
+    Nobody,
+    Base,
+    Layer(usize),
+}
+
+impl<'a> RawRows<'a> {
+    pub(crate) fn new(base: BaseRows<'a>, layers: Vec<Cursor>) -> Self {
+        Self { base, layers, at: At::Nobody }
+    }
+
+    /// Moves to the first row at or after `key`.
+    pub fn seek(&mut self, key: impl AsRef<[u8]>) {
+        self.base.seek(key.as_ref());
+        self.seek_layers(key.as_ref());
+    }
+
+    /// Moves to the first row.
+    pub fn seek_to_first(&mut self) {
+        self.base.seek_to_first();
+        self.seek_layers(&[]);
+    }
+
+    /// Moves to the last row.
+    pub fn seek_to_last(&mut self) {
+        self.base.seek_to_last();
+        self.at = At::Nobody;
+        let mut deleted: Option<Vec<u8>> = None;
+        while self.base.status().is_ok() {
+            // Of equal keys this takes the last one, which is that of the newest layer.
+            let lasts = self.layers.iter().rev().filter_map(|layer| layer.last_before(deleted.as_deref()));
+            match lasts.max_by(|a, b| a.0.cmp(&b.0)).filter(|(key, _)| Some(&key[..]) >= self.base.key()) {
+                Some((key, true)) => return self.seek(key),
+                Some((key, false)) => {
+                    if self.base.key() == Some(&key) {
+                        self.base.prev();
+                    }
+                    deleted = Some(key);
+                }
+                None => {
+                    if let Some(key) = self.base.key().map(<[u8]>::to_vec) {
+                        self.seek_layers(&key);
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Moves to the next row.
+    pub fn next(&mut self) {
+        match self.at {
+            At::Nobody => return,
+            At::Base => self.base.next(),
+            At::Layer(layer) => self.layers[layer].next(),
+        }
+        self.at = self.settle();
+    }
+
+    fn seek_layers(&mut self, key: &[u8]) {
+        self.layers.iter_mut().for_each(|layer| layer.seek(key));
+        self.at = self.settle();
+    }
+
+    /// Finds the lowest key that has a value, and moves past its older rows.
+    fn settle(&mut self) -> At {
+        loop {
+            let keys = self.layers.iter().enumerate().filter_map(|(number, layer)| Some((layer.key()?, number)));
+            let Some((key, number)) = keys.min() else { return At::Base };
+            match self.base.key().map(|below| below.cmp(key)) {
+                Some(std::cmp::Ordering::Less) => return At::Base,
+                Some(std::cmp::Ordering::Equal) => self.base.next(),
+                // To continue with the buffer would skip the unreadable rows in silence.
+                None if self.base.status().is_err() => return At::Nobody,
+                _ => {}
+            }
+            let (newest, older) = self.layers[number..].split_first_mut().expect("just seen");
+            older.iter_mut().filter(|older| older.key() == newest.key()).for_each(Cursor::next);
+            if newest.value().is_some() {
+                return At::Layer(number);
+            }
+            newest.next();
+        }
+    }
+
+    /// Whether it is at a row.
+    pub fn valid(&self) -> bool {
+        self.key().is_some()
+    }
+
+    /// The current row.
+    pub fn item(&self) -> Option<(&[u8], &[u8])> {
+        Some((self.key()?, self.value()?))
+    }
+
+    /// The current row's key.
+    pub fn key(&self) -> Option<&[u8]> {
+        match self.at {
+            At::Nobody => None,
+            At::Base => self.base.key(),
+            At::Layer(layer) => self.layers[layer].key(),
+        }
+    }
+
+    /// The current row's value.
+    pub fn value(&self) -> Option<&[u8]> {
+        match self.at {
+            At::Nobody => None,
+            At::Base => self.base.value(),
+            At::Layer(layer) => self.layers[layer].value(),
+        }
+    }
+
+    /// Whether the iteration has ended at the last row, and not because of an error.
+    ///
+    /// # Errors
+    /// If a row could not be read.
+    pub fn status(&self) -> Result<(), Error> {
+        self.base.status()
+    }
+
+    /// Copies of the rows. An error is the last item.
+    pub(crate) fn copied(mut self, mode: IteratorMode<'_>) -> impl Iterator<Item = Result<Row, Error>> + use<'a> {
+        match mode {
+            IteratorMode::Start => self.seek_to_first(),
+            IteratorMode::From(key) => self.seek(key),
+        }
+        let mut left = Some(self);
+        std::iter::from_fn(move || {
+            let rows = left.as_mut()?;
+            let Some((key, value)) = rows.item() else { return left.take()?.status().err().map(Err) };
+            let row = (key.into(), value.into());
+            rows.next();
+            Some(Ok(row))
+        })
+    }
+}

@@ -1,0 +1,78 @@
+//! How much of its CPU the store's process uses. Placement gathers leaders only on a store that has some to spare.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Shorter times say little. The kernel counts in hundredths of a second.
+const MEASURED_MIN: Duration = Duration::from_millis(1_900);
+
+/// The CPU time of each thread, in hundredths of a second.
+type Times = BTreeMap<OsString, u64>;
+
+/// Measures from one call to a later one.
+#[derive(Default)]
+pub struct CpuMeter {
+    last: Option<(Instant, Times)>,
+    percent: u32,
+}
+
+impl CpuMeter {
+    /// See `StorePace::busy_percent`. 0 where the system does not tell.
+    pub fn busy_percent(&mut self) -> u32 {
+        let now = Instant::now();
+        if braid_proto::world::is_simulated() || self.last.as_ref().is_some_and(|(at, _)| now - *at < MEASURED_MIN) {
+            return self.percent;
+        }
+        let times = times(Path::new("/proc/self"));
+        if let Some((at, before)) = &self.last {
+            self.percent = percent(before, &times, (now - *at).as_secs_f64(), braid_proto::machine::cores());
+        }
+        self.last = Some((now, times));
+        self.percent
+    }
+}
+
+/// The times of the threads that work more at a leader, and under the empty name that of the whole process.
+fn times(process: &Path) -> Times {
+    let read = |folder: &Path| parse(&std::fs::read_to_string(folder.join("stat")).ok()?);
+    let threads = std::fs::read_dir(process.join("task")).into_iter().flatten().flatten();
+    let leading = threads.filter_map(|thread| {
+        let (name, time) = read(&thread.path())?;
+        let is_raft = name.strip_prefix("raft-").is_some_and(|number| number.parse::<u32>().is_ok());
+        (is_raft || name == "apply" || name.starts_with("tokio")).then(|| (thread.file_name(), time))
+    });
+    leading.chain(read(process).map(|(_, time)| (OsString::new(), time))).collect()
+}
+
+/// The name and the CPU time in a `stat` file.
+fn parse(stat: &str) -> Option<(String, u64)> {
+    let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
+    let mut times = fields.split(' ').skip(11).map(|field| field.parse::<u64>().ok());
+    Some((name.to_owned(), times.next()?? + times.next()??))
+}
+
+fn percent(before: &Times, after: &Times, seconds: f64, cores: f64) -> u32 {
+    let shares = after.iter().filter_map(|(name, time)| {
+        let used = time.saturating_sub(*before.get(name)?) as f64;
+        Some(used / seconds / if name.is_empty() { cores } else { 1.0 })
+    });
+    shares.map(|share| (share as u32).clamp(1, 100)).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_busiest_thread_counts_or_the_process_against_its_cores() {
+        let times = |process, thread| Times::from([(OsString::new(), process), ("7".into(), thread)]);
+        let of = |after, cores| percent(&times(0, 0), &after, 2.0, cores);
+        assert_eq!([of(times(200, 140), 8.0), of(times(90, 20), 0.5), of(times(0, 0), 2.0)], [70, 90, 1]);
+        assert_eq!(of(Times::new(), 2.0), 0);
+        assert_eq!(parse("7 (a) b) S 1 7 7 0 -1 64 9 0 0 0 30 12 0 0 20"), Some(("a) b".to_owned(), 42)));
+    }
+}

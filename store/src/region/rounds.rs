@@ -1,0 +1,109 @@
+//! The shell around [`braid_store_core::rounds`]. A lone request begins its round itself. Under load a task does, after the runtime has
+//! looked at its connections once more.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use braid_store_core::rounds::{RoundId, Rounds};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::timeout_at;
+
+use super::{RegionPeer, Shared};
+
+/// The rounds of a store.
+#[derive(Default)]
+pub struct StoreRounds {
+    state: Mutex<State>,
+    /// Tells the task that the next round is due sooner.
+    sooner: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    rounds: Rounds<Weak<RegionPeer>>,
+    /// Whether there is a task that will begin the next round.
+    has_task: bool,
+}
+
+impl StoreRounds {
+    fn change(&self, state: &mut State, change: impl FnOnce(&mut Rounds<Weak<RegionPeer>>)) {
+        let before = state.rounds.due();
+        change(&mut state.rounds);
+        if state.rounds.due() < before {
+            self.sooner.notify_one();
+        }
+    }
+}
+
+/// A round under way. It ends with the first of its entries, so that a slow region delays no others, or when it turns out to have none.
+pub struct Round {
+    shared: Weak<Shared>,
+    id: RoundId,
+    has_ended: AtomicBool,
+}
+
+impl Round {
+    /// Lets the next round begin. Takes no lock of a region.
+    pub fn end(&self) {
+        if !self.has_ended.swap(true, Ordering::Relaxed)
+            && let Some(shared) = self.shared.upgrade()
+        {
+            shared.rounds.change(&mut shared.rounds.state.lock(), |rounds| rounds.end(self.id));
+        }
+    }
+}
+
+impl Drop for Round {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// Adds requests to the next round, and their region unless it waits already. The caller holds no lock of a region.
+pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: usize) {
+    let mut state = shared.rounds.state.lock();
+    shared.rounds.change(&mut state, |rounds| rounds.join(region, requests));
+    if state.has_task {
+        return;
+    }
+    let begun = if state.rounds.is_quiet() { state.rounds.begin(shared.now()) } else { None };
+    state.has_task = begun.is_none();
+    drop(state);
+    match begun {
+        Some(begun) => run(shared, begun),
+        None => _ = shared.runtime.spawn(begin_when_due(Arc::clone(shared))),
+    }
+}
+
+async fn begin_when_due(shared: Arc<Shared>) {
+    loop {
+        tokio::task::yield_now().await;
+        let (begun, due) = {
+            let mut state = shared.rounds.state.lock();
+            let next = (state.rounds.begin(shared.now()), state.rounds.due());
+            state.has_task = next.1.is_some();
+            next
+        };
+        if let Some(begun) = begun {
+            run(&shared, begun);
+        }
+        let Some(due) = due else { return };
+        _ = timeout_at(shared.started + Duration::from_millis(due), shared.rounds.sooner.notified()).await;
+    }
+}
+
+/// Has each region make its batch, and asks the sequencer once for all of them.
+fn run(shared: &Arc<Shared>, (id, regions): (RoundId, Vec<Weak<RegionPeer>>)) {
+    let round = Arc::new(Round { shared: Arc::downgrade(shared), id, has_ended: AtomicBool::new(false) });
+    // Entries that need no numbers are proposed now, the others by callbacks. The last of these drops `later`.
+    let (mut now, later) = (braid_host::Burst::default(), Arc::default());
+    let mut requests = Vec::with_capacity(regions.len());
+    for region in regions.iter().filter_map(Weak::upgrade) {
+        now.include(region.handle());
+        region.begin_batch(&round, &later, &mut requests);
+    }
+    drop(later);
+    shared.numbers.request_all(requests);
+}
