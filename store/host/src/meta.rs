@@ -214,8 +214,8 @@ impl RegionState {
 
 /// How far a peer has applied its log. Written in the same batch as the applied data.
 ///
-/// Invariant: `truncated_index <= applied_index <= committed`. After a restart, the applied index is also the commit index that the peer
-/// can be sure of. Everything applied was committed, so no separate commit index is stored.
+/// Invariant: `truncated_index <= applied_index <= committed`. After a restart, the applied index is also a commit index that the peer
+/// can be sure of. The one in the log may be lower or higher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApplyState {
     /// Highest applied index. Inclusive.

@@ -122,6 +122,8 @@ pub(crate) struct Peer {
     arrival: Option<Arrival>,
     /// Epoch of the region in the note that the log has about it.
     noted: RegionEpoch,
+    /// The commit index that the log has.
+    logged_commit: u64,
 }
 
 /// What a peer has of its region.
@@ -217,6 +219,7 @@ impl Peer {
             apply_bytes: 0,
             arrival: None,
             noted,
+            logged_commit: raft_state.commit,
         }
     }
 

@@ -116,9 +116,10 @@ impl Peer {
             effects.appended += ready.entries().len() as u64;
             effects.log.push(region, LogOp::Append(ready.entries().clone()));
         }
-        // It is not worth a write if only the commit index has changed: after a restart, the apply state makes up for it.
+        // If only the commit index has changed, the next tick writes it.
         if ready.must_sync() {
             effects.log.push(region, LogOp::State(self.raw.store().state));
+            self.logged_commit = self.raw.store().state.commit;
             effects.sync = true;
         }
         let committed = ready.take_committed_entries();
@@ -174,6 +175,14 @@ impl Peer {
             effects.log.push(self.region_id(), LogOp::State(state));
         }
         settled
+    }
+
+    /// Writes the commit index if it has moved. A killed process loses its write buffer, and can apply only that far again without a leader.
+    pub fn log_commit(&mut self, effects: &mut Effects) {
+        let commit = self.raw.store().state.commit;
+        if commit > self.logged_commit && self.repeat_state(effects) {
+            self.logged_commit = commit;
+        }
     }
 
     /// If a caller has asked whether this peer leads, asks the other voters.

@@ -156,3 +156,15 @@ fn leadership_is_confirmed_by_a_quorum_and_by_nothing_less() {
     eventually("the isolated leader steps down", || (!handle.is_leader(term)).then_some(()));
     assert!(!ask().recv().unwrap());
 }
+
+#[test]
+fn the_log_learns_of_the_last_commit_although_no_entry_follows() {
+    let cluster = Cluster::three();
+    cluster.put(1, "k", "v");
+    for host in 1..=3 {
+        cluster.await_value(host, "k", "v");
+        let (core, peer) = (cluster.nodes[&host].host.core(), cluster.handle(host, 1).unwrap());
+        let is_logged = || Some(core.log.raft_state(1).unwrap()?.commit >= peer.applied_index());
+        eventually("the commit index is in the log", || is_logged()?.then_some(()));
+    }
+}

@@ -45,8 +45,10 @@ impl Worker {
             self.next_gc = now.plus(self.core.env.timing.log_gc);
         }
         let Self { core, peers, awake, dirty, standings, .. } = self;
+        let mut commits = Effects::default();
         awake.retain(|region| {
             let Some(peer) = peers.get_mut(region) else { return false };
+            peer.log_commit(&mut commits);
             peer.tick(now, &core.env, elections);
             if gc {
                 peer.consider_gc(&core.env, Need::Usual);
@@ -60,6 +62,7 @@ impl Worker {
             }
             !sleeps
         });
+        self.write(&mut commits);
         metrics::gauge!("braid_raft_peers_awake", "host" => self.label.clone()).set(self.awake.len() as f64);
     }
 
