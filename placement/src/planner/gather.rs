@@ -7,7 +7,7 @@
 //! |---|---|
 //! | below [`SPARE_PERCENT`] | more come |
 //! | between the two | stay |
-//! | from [`STRAINED_PERCENT`] on | are balanced like any others, and no more come for [`MEMORY_MS`] |
+//! | from [`STRAINED_PERCENT`] on, for [`STRAINED_MS`] | are balanced like any others for [`MEMORY_MS`], and twice as long each time |
 
 use braid_proto::id::StoreId;
 
@@ -20,6 +20,9 @@ const SPARE_PERCENT: u32 = 70;
 const STRAINED_PERCENT: u32 = 90;
 /// How long load and strain are remembered, so that bursts do not move leaders back and forth.
 const MEMORY_MS: u64 = 10 * 60_000;
+const DOUBLINGS_MAX: u32 = 7;
+/// Several measurements.
+const STRAINED_MS: u64 = 5_000;
 /// Leaders of a store checked in one pass.
 const LOOKED_AT_MAX: usize = 128;
 
@@ -27,7 +30,10 @@ const LOOKED_AT_MAX: usize = 128;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Gathering {
     loaded_until_ms: u64,
-    strained_until_ms: u64,
+    strained_since_ms: Option<u64>,
+    /// How often a strain has ended it, and when the pause after the last one is over.
+    strains: u32,
+    resumes_ms: u64,
     at: Option<StoreId>,
 }
 
@@ -37,16 +43,27 @@ impl Gathering {
         if map.index().ops >= config.gather_ops {
             self.loaded_until_ms = now_ms + MEMORY_MS;
         }
-        // In a larger cluster, most regions would gain nothing, and all would depend on a busier sequencer.
-        let suits = |store: &&StoreView| store.may_lead() && 2 * store.replicas.len() > map.regions().len();
-        let is_wanted = config.gather_ops > 0 && now_ms < self.loaded_until_ms;
-        self.at = map.beside_leader().filter(suits).filter(|_| is_wanted).and_then(|store| {
-            if store.pace.busy_percent >= STRAINED_PERCENT {
-                self.strained_until_ms = now_ms + MEMORY_MS;
-            }
-            (1..STRAINED_PERCENT).contains(&store.pace.busy_percent).then_some(store.id)
-        });
+        let suits = |store: &&StoreView| {
+            // In a larger cluster, most regions would gain nothing, and all would depend on a busier sequencer.
+            let has_most = 2 * store.replicas.len() > map.regions().len();
+            let is_spared = map.leading().any(|other| other.weight > store.weight);
+            store.may_lead() && store.pace.busy_percent > 0 && has_most && !is_spared
+        };
+        let is_wanted = config.gather_ops > 0 && (self.resumes_ms..self.loaded_until_ms).contains(&now_ms);
+        let near = map.beside_leader().filter(suits).filter(|_| is_wanted);
+        let strained = near.filter(|store| store.pace.busy_percent >= STRAINED_PERCENT);
+        self.strained_since_ms = strained.map(|_| self.strained_since_ms.unwrap_or(now_ms));
+        self.at = near.map(|store| store.id);
+        if self.strained_since_ms.is_some_and(|since| now_ms >= since + STRAINED_MS) {
+            self.resumes_ms = now_ms + (MEMORY_MS << self.strains);
+            (self.at, self.strains) = (None, DOUBLINGS_MAX.min(self.strains + 1));
+        }
         self
+    }
+
+    /// Whether a leader must stay where an administrator has put it. From any other store it would be gathered again.
+    pub(super) fn pins(&self, region: &RegionView) -> bool {
+        self.at.is_some() && region.chosen_leader == Some(region.leader_store())
     }
 
     /// Whether no balance may take leaders away from this store.
@@ -64,11 +81,11 @@ pub(super) fn propose(pass: &Pass) -> Option<Proposal> {
         "leaders of busy regions gather on {}, beside placement's leader, which uses {busy} % of its CPU (setting gather-ops)",
         near.id
     );
-    let takes_more = near.is_fresh() && busy < SPARE_PERCENT && pass.now_ms >= gathering.strained_until_ms;
+    let takes_more = near.is_fresh() && busy < SPARE_PERCENT;
     let comes = |region: &&RegionView| {
         let load = region.news.load;
         (load.ops > 0 || load.written > 0)
-            && region.chosen_leader != Some(region.leader_store())
+            && !gathering.pins(region)
             && pass.is_free(region)
             && region.is_calm()
             && region.can_lead(map, near.id)
@@ -77,5 +94,5 @@ pub(super) fn propose(pass: &Pass) -> Option<Proposal> {
     let led = others.flat_map(|store| around(&store.leaders, pass.seed()).take(LOOKED_AT_MAX));
     let busiest = led.filter_map(|id| map.region(id)).filter(comes).max_by_key(|region| region.news.load.ops);
     let plan = busiest.and_then(|region| pass.ready(Plan::transfer(region, near.id), why.clone()).ok());
-    Some(plan.map_or_else(|| Proposal::nothing(why), Proposal::one))
+    Some(plan.map_or_else(|| Proposal::stays(why), Proposal::one))
 }

@@ -184,7 +184,11 @@ fn written(pass: &Pass) -> Result<Plan, Idle> {
 /// Whether it may move, and its load has been measured for long enough.
 fn is_movable(pass: &Pass, region: &RegionView) -> bool {
     let settled = pass.now_ms.saturating_sub(region.range_since_ms) >= pass.config.load_settle_ms;
-    settled && pass.is_free(region) && region.is_calm() && region.voters_well(pass.map) == region.voters().count()
+    settled
+        && !pass.map.gathering.pins(region)
+        && pass.is_free(region)
+        && region.is_calm()
+        && region.voters_well(pass.map) == region.voters().count()
 }
 
 /// Whether a store can take over the replica on `from`.

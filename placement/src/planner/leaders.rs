@@ -104,7 +104,7 @@ fn best<'a>(pass: &Pass<'a>, source: &'a StoreView, tolerated: f64) -> Option<(&
     let regions = around(&source.leaders, pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| map.region(id));
     let free =
         regions.filter(|region| pass.is_free(region) && region.is_calm() && !hot::is_hot(map, pass.config, region));
-    let with_target = free.filter_map(|region| {
+    let with_target = free.filter(|region| !map.gathering.pins(region)).filter_map(|region| {
         let target = map.store(choose::next_leader(map, region, source.id)?)?;
         is_less(source, target, tolerated).then_some((region, target))
     });

@@ -563,7 +563,7 @@ async fn wrong_orders_are_refused_with_what_would_do() {
     assert!(wrong.contains("there is no scheduler reparr; there are repair, evict-slow-store"), "{wrong}");
     let wrong = world.schedule(&["hot"], &["hot"], &[]).await;
     assert!(wrong.contains("paused and resumed at once"), "{wrong}");
-    let wrong = world.schedule(&[], &[], &[("merge-bytes", "90MiB")]).await;
+    let wrong = world.schedule(&[], &[], &[("merge-bytes", "180MiB")]).await;
     assert!(wrong.contains("at most a quarter"), "{wrong}");
     let wrong = world.schedule(&[], &[], &[("merge", "90MiB")]).await;
     assert!(wrong.contains("there is no setting merge"), "{wrong}");

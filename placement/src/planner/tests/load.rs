@@ -141,7 +141,7 @@ fn schedule_spreads_a_uniform_load() {
 fn schedule_spreads_sequential_keys() {
     let mut sim = few(config(), 5, 1, |_| Load::default());
     let tail = |sim: &Sim| sim.regions.values().find(|news| news.region.end.is_empty()).unwrap().region.region_id();
-    for _ in 0..400 {
+    for _ in 0..800 {
         // Clients write 12 MiB per tick, all of it at the end of the key space.
         let id = tail(&sim);
         sim.change(id, |news| {

@@ -74,7 +74,10 @@ fn schedule_comes_to_rest_as_even_as_before_wherever_placement_is_led() {
 /// The leaders of each store, after the first has used so much of its CPU for a while.
 fn led_at(sim: &mut Sim, busy_percent: u32) -> [usize; 3] {
     sim.planner.map_mut().set_pace(StoreId(1), StorePace { busy_percent, ..StorePace::default() });
-    beside(sim, 1);
+    let until_ms = sim.now_ms + 10_000;
+    while sim.now_ms < until_ms {
+        beside(sim, 1);
+    }
     led(sim)
 }
 
@@ -94,4 +97,19 @@ fn hot_leaders_gather_too_but_not_idle_ones_or_those_of_a_cluster_with_little_lo
     let mut sim = cluster(1, &[5_000, 5_000, 300, 0, 0, 0]);
     assert_eq!((led_at(&mut sim, 40), sim.counts.transfers), ([4, 1, 1], 2));
     assert_eq!(led_at(&mut cluster(1, &[50; 12]), 10), [4, 4, 4]);
+}
+
+#[test]
+fn gathering_yields_to_transfers_and_weights_of_an_administrator() {
+    let mut sim = cluster(1, &[200; 12]);
+    assert_eq!(led_at(&mut sim, 40), [12, 0, 0]);
+    let regions = sim.planner.map().store(StoreId(1)).unwrap().leaders.clone();
+    for id in regions.into_iter().take(4) {
+        let plan = Plan::transfer(sim.planner.map().region(id).unwrap(), StoreId(2));
+        let (_, order) = sim.planner.start(plan, sim.now_ms).unwrap();
+        sim.at(10, order.unwrap());
+    }
+    assert_eq!(led_at(&mut sim, 40), [8, 4, 0]);
+    sim.planner.map_mut().put_store(StoreId(1), Default::default(), 0.1);
+    assert!(led_at(&mut sim, 40)[0] <= 1);
 }
