@@ -164,6 +164,9 @@ impl Brake {
             self.usual = if was_on { self.usual } else { rate.max(self.usual * USUAL_KEPT) };
             return 0;
         }
+        if !was_on {
+            self.usual = self.usual.max(rate);
+        }
         (self.usual * (1.0 - behind)).max(LIMIT_MIN) as u64
     }
 }

@@ -35,6 +35,12 @@ const LEVEL0_BRAKES: (i32, i32) = (48, 64);
 /// Memtables of one column family, including the active one.
 const MEMTABLES_MAX: i32 = 3;
 
+/// A block cache of this size gets the blocks of live records as they are written, and loses those of deleted files. So reads do not start
+/// cold after each compaction, or at a new leader. In a smaller cache, they would displace the blocks that are in use.
+const WARM_CACHE_BYTES_MIN: usize = 1 << 30;
+const KEPT_WARM: &str =
+    "block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction};uncache_aggressiveness=300";
+
 /// Memory that the column families may use.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineOptions {
@@ -57,6 +63,9 @@ pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<Colu
     let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
     let family = |name| {
         let mut family = common(name, options.memtable_bytes, &cache);
+        if name == LATEST && options.block_cache_bytes >= WARM_CACHE_BYTES_MIN {
+            family = family.get_options_from_string(KEPT_WARM).expect("RocksDB has these options");
+        }
         family.set_disable_auto_compactions(boundary.compactions_wait());
         if matches!(name, HISTORY | EVENTS) {
             family.set_target_file_size_base(HISTORY_FILE_BYTES);

@@ -23,7 +23,7 @@ pub struct Debt {
     pub level0_files: u64,
     /// Bytes that wait for compaction in all column families, by RocksDB's estimate.
     pub pending_bytes: u64,
-    /// How full the write buffer is. Above 100, its last spill has not ended in time. At 200, apply waits for it.
+    /// How full the write buffer is. Well above 100, its last spill has not ended in time. At 200, apply waits for it.
     pub buffer_percent: u64,
 }
 
@@ -33,7 +33,7 @@ impl Debt {
         let share = |now: u64, slow: u64, full: u64| now.saturating_sub(slow) as f64 / (full - slow) as f64;
         share(self.level0_files, LEVEL0_SLOW, LEVEL0_FULL)
             .max(share(self.pending_bytes, PENDING_SLOW, PENDING_FULL))
-            .max(share(self.buffer_percent, 100, 200))
+            .max(share(self.buffer_percent, 150, 200))
     }
 }
 

@@ -107,3 +107,31 @@ fn run(shared: &Arc<Shared>, (id, regions): (RoundId, Vec<Weak<RegionPeer>>)) {
     drop(later);
     shared.numbers.request_all(requests);
 }
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::pb::region_response;
+    use futures::future::join_all;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::test_store::TestStore;
+
+    #[tokio::test]
+    async fn puts_in_fifty_regions_share_their_requests_to_the_sequencer() {
+        let (store, begun) = (TestStore::open(50), Instant::now());
+        // At first there are no leaders. And on a busy machine, each put may end before the next one comes.
+        loop {
+            let before = store.shared.numbers.progress().0;
+            let answers = join_all((1..=50).map(|region| store.put(region, "k", 1))).await;
+            let asked = store.shared.numbers.progress().0 - before;
+            if asked <= 2 && answers.iter().all(|answer| matches!(answer.result, Some(region_response::Result::Put(_))))
+            {
+                break;
+            }
+            assert!(begun.elapsed() < Duration::from_secs(60), "{asked} requests");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        store.close().await;
+    }
+}

@@ -70,3 +70,24 @@ fn a_miss_in_the_caches_is_never_taken_for_an_absent_key_or_the_end_of_a_range()
     }
     assert!(hits > 300 && misses > 300, "{hits} hits, {misses} misses");
 }
+
+#[test]
+fn only_a_large_cache_gets_the_blocks_of_new_files_and_it_loses_those_of_old_ones() {
+    for (block_cache_bytes, is_warm) in [(192 << 20, false), (1 << 30, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        let engine = EngineOptions { block_cache_bytes, memtable_bytes: 8 << 20 };
+        let db = DB::open_cf_descriptors(&options, dir.path(), column_families(&engine, &Boundary::default())).unwrap();
+        let latest = db.cf_handle(LATEST).unwrap();
+        for _ in 0..6 {
+            (0..1_000_u32).for_each(|key| db.put_cf(latest, key.to_be_bytes(), [7; 1_000]).unwrap());
+            db.compact_range_cf(latest, None::<&[u8]>, None::<&[u8]>);
+        }
+        assert_eq!(braid_rows::from_caches(|| db.get_cf(latest, 500_u32.to_be_bytes())).is_some(), is_warm);
+        let number = |name| db.property_int_value_cf(latest, name).unwrap().unwrap();
+        assert_eq!(number("rocksdb.block-cache-capacity"), block_cache_bytes as u64);
+        assert!(number("rocksdb.block-cache-usage") < 6 << 20);
+    }
+}
