@@ -16,7 +16,8 @@ use crate::loader::Loader;
 use crate::measure::BULK_FILLERS;
 use crate::metrics::Page;
 use crate::progress;
-use crate::report::Report;
+use crate::report::{Cpu, Report};
+use crate::resources::Usage;
 use crate::runner::Plan;
 
 /// The usual sizes, and the usual rows for them.
@@ -24,6 +25,10 @@ pub const SIZES: &str = "30000000:alone,5000000,100000/1000,100000/24,100000";
 /// See [`SIZES`].
 pub const ROWS: &str = "put:64,put:256,txn:256,get:256";
 
+/// Servers are quiet when they have used less than a fifth of a core in so many looks in a row.
+const QUIET_LOOKS: u32 = 4;
+const LOOK: Duration = Duration::from_millis(300);
+const LOOKS_MAX: u32 = 6_000;
 /// The metrics of entries, syncs and raft messages.
 const COUNTERS: [&str; 3] =
     ["braid_raft_proposals_total", "etcd_disk_wal_fsync_duration_seconds_count", "braid_raft_messages_sent_total"];
@@ -246,12 +251,34 @@ fn measure(options: &Options, row: Row, round: usize, cluster: &Cluster, runtime
         runtime.block_on(work.fill(&plan))?;
     }
     let (before, bar) = (runtime.block_on(counts(cluster))?, progress::timing(&row.to_string(), plan.duration));
-    let report = work.run(&plan, options.shape, &bar).with_context(|| row.to_string())?;
+    let mut report = work.run(&plan, options.shape, &bar).with_context(|| row.to_string())?;
     bar.finish_and_clear();
+    if row.writes() {
+        let more = Cpu::new(&aftermath(cluster)?, report.operations);
+        report.server_cpu_us_per_operation = Some(server_cpu(&report) + more.servers.unwrap_or(f64::NAN));
+        for (threads, time) in more.groups {
+            *report.server_cpu_us_by_threads.entry(threads).or_default() += time;
+        }
+    }
     let after = runtime.block_on(counts(cluster))?;
     let counts =
         std::array::from_fn(|at| after[at].saturating_sub(before[at]) as f64 / report.operations.max(1) as f64);
     Ok(Run { report, counts, resident_bytes: cluster.resident_bytes()? / cluster.members.len() as u64 })
+}
+
+/// What the servers use until they are quiet. Buffers and compactions put off a part of the work of writes.
+fn aftermath(cluster: &Cluster) -> anyhow::Result<Usage> {
+    let read = || Usage::read(&cluster.pids());
+    let (first, mut last, mut quiet) = (read()?, read()?, 0);
+    for _ in 0..LOOKS_MAX {
+        std::thread::sleep(LOOK);
+        let before = std::mem::replace(&mut last, read()?);
+        quiet = if last.since(&before).servers < Some(LOOK / 5) { quiet + 1 } else { 0 };
+        if quiet == QUIET_LOOKS {
+            return Ok(last.since(&first));
+        }
+    }
+    anyhow::bail!("the servers are still busy {:?} after the last request", LOOK * LOOKS_MAX)
 }
 
 async fn counts(cluster: &Cluster) -> anyhow::Result<[u64; 4]> {
