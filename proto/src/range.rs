@@ -11,6 +11,8 @@
 //! 4. Cut to `limit`. If this removed keys, `more` is set.
 //! 5. Drop the values if only keys are wanted.
 //!
+//! A [`Sieve`] gets the same result without holding all keys.
+//!
 //! `count` is the number of keys in the range, regardless of limit and filters.
 //!
 //! If keys are equal in the sort target, etcd does not define their order. Here it is key order.
@@ -22,6 +24,10 @@ use crate::etcd::etcdserverpb::request_op::Request as Op;
 use crate::etcd::etcdserverpb::response_op::Response as Done;
 use crate::etcd::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use crate::etcd::mvccpb::KeyValue;
+
+mod sieve;
+
+pub use sieve::Sieve;
 
 /// How many keys of a range must be read, in key order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +51,12 @@ pub fn fetch(request: &RangeRequest) -> Fetch {
         Some(limit) if default_order && !has_filters(request) => Fetch::First(limit.saturating_add(1)),
         _ => Fetch::All,
     }
+}
+
+/// Whether the response can be made without reading all keys: it has none, or the first ones that pass. `count` then needs the counts.
+pub fn ends_early(request: &RangeRequest) -> bool {
+    let in_key_order = request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
+    fetch(request) != Fetch::All || in_key_order && limit(request).is_some()
 }
 
 /// Whether `request` needs the values, if only to sort by them.

@@ -2,7 +2,9 @@
 
 pub mod compact;
 pub mod delete_range;
+mod gets;
 pub mod large;
+pub mod page_counts;
 pub mod put;
 pub mod range;
 pub mod range_stream;

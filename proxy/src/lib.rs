@@ -80,6 +80,7 @@ mod region_check;
 mod settings;
 mod user_range;
 mod write_buffer;
+mod write_streak;
 
 pub use config::ProxyConfig;
 pub use maintenance::ETCD_VERSION;

@@ -83,6 +83,8 @@ impl Proxy {
         let shared = Arc::new(Shared {
             regions,
             lock_terms: LockTerms::default(),
+            write_streak: Default::default(),
+            page_counts: Default::default(),
             placement: Arc::clone(&placement),
             auth: Auth::new(&config.auth),
             presence,

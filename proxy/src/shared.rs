@@ -13,10 +13,12 @@ use tonic::{Request, Status};
 use crate::auth::{Auth, Caller, Credentials, RightsAge, Shown};
 use crate::config::ProxyConfig;
 use crate::in_flight::InFlight;
+use crate::kv::page_counts::PageCounts;
 use crate::maintenance::alarms;
 use crate::presence::Presence;
 use crate::seen_revision::SeenRevision;
 use crate::watch::starts::WatchStarts;
+use crate::write_streak::WriteStreak;
 use braid_store_client::RegionClient;
 use braid_store_client::bound::{self, unheard};
 use braid_store_client::deadline::Patience;
@@ -37,6 +39,10 @@ pub struct Shared {
     pub placement: Arc<PlacementClient>,
     /// The terms in which leaders of regions last took a lock of ours, as far as known.
     pub lock_terms: LockTerms,
+    /// Whether transactions over several regions usually write.
+    pub(crate) write_streak: WriteStreak,
+    /// Counts for the later pages of lists.
+    pub page_counts: PageCounts,
     /// Placement's last response about proxies and itself.
     pub presence: Presence,
     /// Users, roles and their rights.

@@ -6,7 +6,7 @@
 //! 2. Ask every region for its part at that revision. Order, filters and limit are passed on, so no region sends more than the client may
 //!    receive.
 //! 3. For a limited request in key order, ask the first region for keys and the others for their counts, all in parallel. If there are not
-//!    enough keys, a second round fetches the rest, and by then it is known where they are.
+//!    enough keys, a second round fetches the rest, and by then it is known where they are. Later pages reuse the counts.
 //! 4. Combine the parts ([`braid_proto::range`]). The header has R.
 //!
 //! If a compaction overtakes a request without an explicit revision, it starts again with a new R (rule Q5). Serializable requests are
@@ -14,19 +14,21 @@
 
 use std::sync::Arc;
 
+use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::check;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, region_request, region_response};
-use braid_proto::range::{Fetch, fetch, for_each_region, merge};
+use braid_proto::range::{ends_early, for_each_region, has_filters, merge};
 use braid_proto::world;
-use futures::future::BoxFuture;
-use futures::stream::{StreamExt, TryStreamExt};
+use futures::future::{BoxFuture, try_join};
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::time::timeout_at;
 use tonic::Status;
 
+use super::page_counts::Counted;
 use super::{replicas, unexpected};
 use crate::shared::Shared;
 use crate::user_range::user_range;
@@ -125,7 +127,7 @@ pub(crate) async fn snapshot(
 ) -> Result<RangeResponse, Status> {
     let read_at = bound.read_at(request.revision)?;
     let part = RangeRequest { revision: read_at, serializable: false, ..for_each_region(request) };
-    let answer = spread_out(shared, part, span.clone(), patience).await?;
+    let answer = spread_out(shared, part, span.clone(), request.revision > 0, patience).await?;
     let mut answer = merge(request, [answer]);
     answer.header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
     Ok(answer)
@@ -157,67 +159,130 @@ pub(crate) async fn next_keys(
     Ok(Vec::new())
 }
 
-/// Asks every region of `span` for its part of `request`, which has an explicit revision, and combines the parts.
+/// Asks every region of `span` for its part of `request`, which has an explicit revision, and combines the parts. `is_continued`: the
+/// client has named that revision, as it does for the later pages of a list.
 pub(super) fn spread_out(
     shared: &Shared,
     request: RangeRequest,
     span: KeyRange,
+    is_continued: bool,
     patience: Patience,
 ) -> BoxFuture<'_, Result<RangeResponse, Status>> {
     let patience = patience.naming_lost();
     Box::pin(async move {
         let pieces = shared.regions.pieces(&span, patience).await?;
-        match (fetch(&request), &pieces[..]) {
-            (Fetch::First(_), [first, rest @ ..]) if !rest.is_empty() => {
-                limited(shared, &request, first, rest, patience).await
-            }
-            _ => {
-                let all = pieces.iter().map(|piece| (piece, request.clone()));
-                Ok(merge(&request, ask_each(shared, all, patience).await?))
+        if let [first, rest @ ..] = &pieces[..]
+            && !rest.is_empty()
+            && !request.count_only
+            && ends_early(&request)
+        {
+            return page(shared, &request, &first.1, rest, is_continued, patience).await;
+        }
+        let mut answers =
+            ask_each(shared, pieces.into_iter().map(|(_, piece)| (piece, request.clone())).collect(), patience);
+        let mut parts = Vec::new();
+        while let Some(answer) = answers.try_next().await? {
+            parts.push(answer);
+            if request.limit > 0 && parts.len() > 1 {
+                parts = vec![merge(&request, parts)];
             }
         }
+        Ok(merge(&request, parts))
     })
 }
 
-/// A limited read in key order. `more` and `count` come from the counts; keys are only read where they are needed.
-async fn limited(
+/// A limited read in key order. `count` comes from the counts; keys are only read where they are needed.
+async fn page(
     shared: &Shared,
     request: &RangeRequest,
-    first: &Piece,
+    first: &KeyRange,
     rest: &[Piece],
+    is_continued: bool,
     patience: Patience,
 ) -> Result<RangeResponse, Status> {
-    let count = RangeRequest { count_only: true, ..request.clone() };
-    let counts = rest.iter().map(|piece| (piece, count.clone()));
-    let asked = std::iter::once((first, request.clone())).chain(counts);
-    let mut answers = ask_each(shared, asked, patience).await?.into_iter();
-    let mut whole = answers.next().unwrap_or_default();
-    let mut wanted = request.limit - whole.kvs.len() as i64;
-    let mut missing = Vec::new();
-    for (piece, answer) in rest.iter().zip(answers) {
-        whole.count += answer.count;
-        let limit = wanted.min(answer.count);
-        if limit > 0 {
-            wanted -= limit;
-            missing.push((piece, RangeRequest { limit, ..request.clone() }));
-        }
+    // The first region is always asked, and notices if the revision has been compacted.
+    let keys = Box::pin(ask_piece(shared, first.clone(), request.clone(), patience));
+    let (mut whole, (counted, from)) = try_join(keys, counts(shared, request, rest, is_continued, patience)).await?;
+    whole.count += counted[from..].iter().map(|(_, count)| count).sum::<i64>();
+    let behind: Vec<_> = counted[from..].iter().filter(|(_, count)| *count > 0).collect();
+    if has_filters(request) {
+        return sift(shared, request, whole, &behind, patience).await;
     }
-    for answer in ask_each(shared, missing.into_iter(), patience).await? {
+    let (mut wanted, mut missing) = (request.limit - whole.kvs.len() as i64, Vec::new());
+    for (piece, count) in behind {
+        let limit = wanted.min(*count);
+        if limit <= 0 {
+            break;
+        }
+        wanted -= limit;
+        missing.push((piece.clone(), RangeRequest { limit, ..request.clone() }));
+    }
+    let mut answers = ask_each(shared, missing, patience);
+    while let Some(answer) = answers.try_next().await? {
         whole.kvs.extend(answer.kvs);
     }
     whole.more = whole.count > request.limit;
     Ok(whole)
 }
 
-/// Asks for several pieces in parallel. The responses are in the order of the pieces.
-async fn ask_each<'a>(
-    shared: &'a Shared,
-    asked: impl Iterator<Item = (&'a Piece, RangeRequest)>,
+/// Continues a page with filters until a key beyond its limit passes. Counts do not say where that is, so each step asks twice as many
+/// pieces as the one before.
+async fn sift(
+    shared: &Shared,
+    request: &RangeRequest,
+    mut whole: RangeResponse,
+    mut behind: &[&(KeyRange, i64)],
     patience: Patience,
-) -> Result<Vec<RangeResponse>, Status> {
-    // Collected first, because the compiler cannot see that a borrowing iterator inside a boxed future is Send.
-    let asked: Vec<_> = asked.map(|(piece, request)| ask_piece(shared, piece.1.clone(), request, patience)).collect();
-    futures::stream::iter(asked).buffered(FANOUT).try_collect().await
+) -> Result<RangeResponse, Status> {
+    let mut at_once = 1;
+    while !whole.more && !behind.is_empty() {
+        let (next, rest) = behind.split_at(behind.len().min(at_once));
+        let part = RangeRequest { limit: (request.limit - whole.kvs.len() as i64).max(1), ..request.clone() };
+        let mut answers =
+            ask_each(shared, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), patience);
+        while !whole.more
+            && let Some(answer) = answers.try_next().await?
+        {
+            whole = merge(request, [whole, RangeResponse { count: 0, ..answer }]);
+        }
+        (behind, at_once) = (rest, 2 * at_once);
+    }
+    Ok(whole)
+}
+
+/// The counts of `pieces` at the revision of `request`, and the position of the first one.
+async fn counts(
+    shared: &Shared,
+    request: &RangeRequest,
+    pieces: &[Piece],
+    is_continued: bool,
+    patience: Patience,
+) -> Result<(Counted, usize), Status> {
+    let all = KeyRange { start: pieces[0].1.start.clone(), end: pieces[pieces.len() - 1].1.end.clone() };
+    if is_continued && let Some(known) = shared.page_counts.find(request.revision, &all) {
+        return Ok(known);
+    }
+    // Only a restore adds keys to a revision that can be read already.
+    let is_final = !shared.presence.status().alarms.contains(&UNFINISHED_RESTORE);
+    let count = RangeRequest { count_only: true, ..request.clone() };
+    let answers = ask_each(shared, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), patience);
+    let answers: Vec<RangeResponse> = answers.try_collect().await?;
+    let counted: Counted =
+        pieces.iter().zip(answers).map(|((_, piece), answer)| (piece.clone(), answer.count)).collect();
+    if is_final {
+        shared.page_counts.keep(request.revision, Arc::clone(&counted));
+    }
+    Ok((counted, 0))
+}
+
+/// Asks for several pieces in parallel. The responses are in the order of the pieces.
+fn ask_each(
+    shared: &Shared,
+    asked: Vec<(KeyRange, RangeRequest)>,
+    patience: Patience,
+) -> BoxStream<'_, Result<RangeResponse, Status>> {
+    let ask = move |(piece, request)| ask_piece(shared, piece, request, patience);
+    futures::stream::iter(asked).map(ask).buffered(FANOUT).boxed()
 }
 
 /// Asks for one piece, which may have been split into several regions in the meantime.
@@ -233,7 +298,9 @@ async fn ask_piece(
     match ask_one(shared, &span, request, at, patience).await {
         Ok(answer) => Ok(answer),
         Err((NoAnswer::Failed(status), _)) => Err(status),
-        Err((NoAnswer::Spread | NoAnswer::TooLarge, request)) => spread_out(shared, request, span, patience).await,
+        Err((NoAnswer::Spread | NoAnswer::TooLarge, request)) => {
+            spread_out(shared, request, span, false, patience).await
+        }
     }
 }
 

@@ -105,7 +105,7 @@ async fn snapshot(
 ) -> Result<RangeResponse, Status> {
     let revision = read_at(request, newest)?;
     let part = RangeRequest { revision, ..for_each_region(request) };
-    let answer = spread_out(shared, part, span.clone(), patience).await?;
+    let answer = spread_out(shared, part, span.clone(), request.revision > 0, patience).await?;
     Ok(RangeResponse { header: header(newest), ..merge(request, [answer]) })
 }
 

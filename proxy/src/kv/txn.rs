@@ -21,7 +21,7 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::range::{overtaken, snapshot};
-use super::unexpected;
+use super::{gets, unexpected};
 use crate::shared::Shared;
 use crate::transact;
 use braid_store_client::bound::{self, Bound};
@@ -140,8 +140,13 @@ async fn read_all(
             return Err((error::COMPACTED.into(), 1));
         }
     }
-    let reads: Vec<_> = ranges.iter().map(|range| read(shared, range, bound, patience)).collect();
-    futures::stream::iter(reads).buffered(FANOUT).try_collect().await
+    let mut answers = gets::together(shared, ranges, bound.revision, patience).await.map_err(|status| (status, 0))?;
+    let open = ranges.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
+    let reads: Vec<_> = open.map(|(range, _)| read(shared, range, bound, patience)).collect();
+    let read: Vec<_> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await?;
+    answers.iter_mut().filter(|answer| answer.is_none()).zip(read).for_each(|(open, answer)| *open = Some(answer));
+    let op = |answer| response_op::Response::ResponseRange(RangeResponse { header: header(bound), ..answer });
+    Ok(answers.into_iter().map(|answer| ResponseOp { response: answer.map(op) }).collect())
 }
 
 /// Reads one range.
@@ -150,11 +155,9 @@ async fn read(
     range: &RangeRequest,
     bound: Bound,
     patience: Patience,
-) -> Result<ResponseOp, (Status, i64)> {
+) -> Result<RangeResponse, (Status, i64)> {
     let span = KeyRange::user(&range.key, &range.range_end);
-    let answer = snapshot(shared, range, &span, bound, patience).await.map_err(|status| (status, range.revision))?;
-    let answer = RangeResponse { header: header(bound), ..answer };
-    Ok(ResponseOp { response: Some(response_op::Response::ResponseRange(answer)) })
+    snapshot(shared, range, &span, bound, patience).await.map_err(|status| (status, range.revision))
 }
 
 fn header(bound: Bound) -> Option<ResponseHeader> {

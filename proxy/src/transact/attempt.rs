@@ -92,6 +92,9 @@ pub async fn run(
     let known = attach_leases(shared, request, &mut parts, patience).await?;
     let Locked { locks, taken, bound, outcome } =
         Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, patience)).await?;
+    if !surely_writes(request) {
+        shared.write_streak.note(matches!(outcome, Ok(Evaluation::Write(..))));
+    }
     match outcome {
         Ok(Evaluation::Write(changes, mut answer)) => {
             if let Err(status) = apart::past(shared, request, &mut answer, bound, patience.under_locks()).await {
@@ -145,7 +148,7 @@ async fn without_locks(
     let writes = match surely_writes(request) {
         _ if !plan.writes() => false,
         sure if sure || again => sure,
-        _ => is_judged_in_turn(shared, parts) || guess(shared, request, plan).await,
+        _ => shared.write_streak.holds() || is_judged_in_turn(shared, parts) || guess(shared, request, plan).await,
     };
     if writes {
         return Ok(ControlFlow::Continue(None));
@@ -153,6 +156,9 @@ async fn without_locks(
     let bound = bound::take(&shared.numbers, patience).await?;
     let state = look(shared, plan, bound, patience).await?;
     if let Evaluation::Read(answer) = evaluate(request, &state, bound, Leases::default())? {
+        if plan.writes() {
+            shared.write_streak.note(false);
+        }
         return unchanged(shared, request, answer, bound, patience).await.map(ControlFlow::Break);
     }
     Ok(ControlFlow::Continue(Some(bound)))

@@ -231,7 +231,7 @@ async fn only_a_page_may_be_read_for_longer_than_the_proxys_timeout() {
     let cluster = Cluster::impatient(Duration::from_secs(2)).await;
     let (world, mut client) = (&cluster.world, cluster.client().await);
     client.put("k", "0").await.expect("served");
-    let page = RangeRequest { limit: 10, ..range("a", "z") };
+    let page = RangeRequest { limit: 10, min_mod_revision: 1, sort_order: 2, ..range("a", "z") };
     let (finish, finished) = tokio::sync::oneshot::channel();
     world.script(1, Script::Hold(finished));
     let before = world.reached_so_far();
@@ -243,11 +243,7 @@ async fn only_a_page_may_be_read_for_longer_than_the_proxys_timeout() {
     world.reached(before, 1).await;
 
     let begin = Instant::now();
-    let others = [
-        range("a", "z"),
-        RangeRequest { limit: 1 << 40, ..page.clone() },
-        RangeRequest { min_mod_revision: 1, ..page },
-    ];
+    let others = [range("a", "z"), RangeRequest { limit: 1 << 40, ..page }];
     others.iter().for_each(|_| world.script(1, Script::Hang));
     for other in others.map(read) {
         fails_as(other.await.expect("no panic"), error::TIMEOUT);

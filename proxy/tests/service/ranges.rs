@@ -114,6 +114,35 @@ async fn a_page_asks_only_where_it_must() {
 }
 
 #[tokio::test]
+async fn a_later_page_asks_only_the_regions_whose_keys_it_returns() {
+    let (cluster, mut client) = cluster().await;
+    let first = client.range(RangeRequest { limit: 3, ..range("a", "\0") }).await.expect("served");
+    cluster.world.put("z", "later");
+    for max_mod_revision in [0, 99] {
+        cluster.world.take_calls();
+        let next = RangeRequest { limit: 3, revision: revision(&first.header), max_mod_revision, ..range("e", "\0") };
+        let page = client.range(next).await.expect("served");
+        assert_eq!((keys(&page).as_str(), page.more, page.count), ("e f h", true, 9));
+        assert_eq!(cluster.world.take_calls(), ["s2 r2 read", "s3 r3 read"]);
+    }
+}
+
+#[tokio::test]
+async fn the_gets_of_a_transaction_take_one_request_for_each_region() {
+    let (cluster, mut client) = cluster().await;
+    let gets = ["x", "a", "y", "absent", "e", "c", "a"].map(|key| range(key, ""));
+    let txn = TxnRequest { success: gets.iter().cloned().map(range_op).collect(), ..Default::default() };
+    let answer = client.txn(txn.clone()).await.expect("served");
+    assert_eq!(cluster.world.take_calls(), ["s1 r1 txn", "s1 r4 txn", "s2 r2 read"]);
+    for (at, get) in gets.iter().enumerate() {
+        let Some(response_op::Response::ResponseRange(found)) = &answer.responses[at].response else { panic!() };
+        assert_eq!(found.kvs, cluster.world.oracle(get).kvs);
+    }
+    cluster.world.split("b");
+    assert_eq!(client.txn(txn).await.expect("served").responses, answer.responses);
+}
+
+#[tokio::test]
 async fn paging_sees_one_snapshot() {
     let (cluster, mut client) = cluster().await;
     let mut request = RangeRequest { limit: 5, ..range("a", "\0") };

@@ -391,3 +391,20 @@ async fn faults_under_the_locks_give_them_up() {
     assert_eq!(calls.iter().filter(|call| call.ends_with("release")).count(), 2);
     client.put("a", "free").await.expect("nothing is locked");
 }
+
+#[tokio::test]
+async fn nothing_is_read_beforehand_while_compares_keep_holding() {
+    let cluster = Cluster::local(&["m"]).await;
+    let mut client = cluster.client().await;
+    let mut create = async |number: u32| {
+        let (a, x) = (format!("a{number}"), format!("x{number}"));
+        let (compare, success) = (vec![mod_is(&a, 0), mod_is(&x, 0)], vec![put_op(&a, "1"), put_op(&x, "1")]);
+        let answer = client.txn(TxnRequest { compare, success, failure: Vec::new() }).await.expect("served");
+        (answer.succeeded, cluster.world.take_calls().iter().any(|call| call.ends_with("read")))
+    };
+    for number in 0..10 {
+        assert_eq!(create(number).await, (true, number < 8));
+    }
+    assert!(!create(0).await.0);
+    assert_eq!(create(10).await, (true, true));
+}

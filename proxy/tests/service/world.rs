@@ -619,7 +619,7 @@ impl State {
             }
             request_op::Request::RequestRange(range) => {
                 let span = KeyRange::user(&range.key, &range.range_end);
-                let answer = self.range(range, &span, next);
+                let answer = self.range(range, &span, if range.revision > 0 { range.revision } else { next });
                 let header = header(if *changed { next } else { self.revision });
                 response_op::Response::ResponseRange(RangeResponse { header, ..answer })
             }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use braid_proto::elections;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::pb::{ReadRequest, region_request};
-use braid_proto::range::{Fetch, fetch};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
@@ -22,7 +21,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// The longest time for a page, if its client has no deadline.
 const READING_MAX: Duration = Duration::from_secs(300);
 /// The highest limit of a page. That is ten times what API servers ask for.
-const PAGE_KEYS_MAX: usize = 100_000;
+const PAGE_KEYS_MAX: i64 = 100_000;
 /// See [`lost_after`].
 const LOST_AFTER: Duration = Duration::from_secs(5);
 /// See [`Patience::cut_off`].
@@ -33,15 +32,11 @@ pub fn request_timeout() -> Duration {
     elections::outlast(REQUEST_TIMEOUT)
 }
 
-/// Whether `range` is a count, or reads only its first keys. Other ranges get no more time than any request, because they could outgrow the
+/// Whether `range` is a count, or has a limit. Other ranges get no more time than any request, because they could outgrow the
 /// memory. Neither do serializable ones, which divide their time among the replicas that they try.
 pub fn is_page(range: &RangeRequest) -> bool {
-    let is_limited = || match fetch(range) {
-        Fetch::Nothing => true,
-        Fetch::First(keys) => keys <= PAGE_KEYS_MAX + 1,
-        Fetch::All => false,
-    };
-    !range.range_end.is_empty() && !range.serializable && is_limited()
+    let is_limited = range.count_only || (1..=PAGE_KEYS_MAX).contains(&range.limit);
+    !range.range_end.is_empty() && !range.serializable && is_limited
 }
 
 /// A region that has not answered anyone for this long counts as lost, and requests stop waiting for it. Elections take less, even on a

@@ -21,7 +21,7 @@ use braid_proto::error::EtcdStatus;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest, request_op::Request as Op};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, EtcdError, region_response};
-use braid_proto::range::{Fetch, fetch};
+use braid_proto::range::ends_early;
 use braid_proto::span::txn_accesses;
 use braid_proto::world;
 
@@ -130,7 +130,7 @@ fn txn_puts(txn: &TxnRequest) -> bool {
 
 fn txn_counts(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Op::RequestRange(range)) => !range.range_end.is_empty() && fetch(range) != Fetch::All,
+        Some(Op::RequestRange(range)) => !range.range_end.is_empty() && ends_early(range),
         Some(Op::RequestTxn(nested)) => txn_counts(nested),
         Some(Op::RequestPut(_) | Op::RequestDeleteRange(_)) | None => false,
     })

@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::RegionId;
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{ReadRequest, RegionEpoch, RegionRequest, RegionResponse, WatchFeed, WatchOrder};
-use braid_proto::range::{Fetch, fetch};
+use braid_proto::range::ends_early;
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_store::engine::quick_looks;
 use futures::StreamExt;
@@ -55,7 +55,7 @@ fn at_once<T>(most: usize, asked: &dyn Fn() -> String, work: impl FnOnce() -> T)
 
 /// How many rows may be looked at in one go for a read.
 fn for_range(range: &RangeRequest) -> usize {
-    let counted = if fetch(range) == Fetch::All { 0 } else { ROWS_COUNTED };
+    let counted = if ends_early(range) { ROWS_COUNTED } else { 0 };
     ROWS_A_LOOK * quick_looks() + ROWS_BESIDE + counted
 }
 

@@ -4,14 +4,13 @@
 //! applies rule O5 to filters and sort orders that use revisions which are not known yet.
 
 use std::cmp::Ordering;
-use std::ops::ControlFlow;
 
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::SortTarget;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
-use braid_proto::range::{Fetch, fetch, finish, has_filters};
+use braid_proto::range::{Fetch, Sieve, fetch, finish, has_filters};
 
 use super::run::{ON, Run, Stop, key_value};
 use super::{WaitFor, fail, own_revision};
@@ -110,23 +109,34 @@ fn collect<E>(
     scan: &mut dyn FnMut(Visit<'_>) -> Result<(), E>,
     count: &mut dyn FnMut() -> Result<u64, E>,
 ) -> Result<(Vec<KeyValue>, i64), E> {
-    let most = match fetch(request) {
-        Fetch::Nothing => return Ok((Vec::new(), count()? as i64)),
-        Fetch::First(most) => most,
-        Fetch::All => usize::MAX,
-    };
-    let mut kvs = Vec::new();
+    if request.count_only {
+        return Ok((Vec::new(), count()? as i64));
+    }
+    let (mut sieve, mut unsure, mut seen, mut flow) = (Sieve::new(request), Vec::new(), 0, ON);
+    let may_drop = fetch(request) == Fetch::All;
     scan(&mut |key, record| {
-        kvs.push(key_value(key, record));
-        if kvs.len() < most { ON } else { ControlFlow::Break(()) }
+        seen += 1;
+        match key_value(key, record) {
+            // Only `shape` can tell whether it passes, and where it belongs.
+            kv if may_drop && is_unknown(&kv) => unsure.push(kv),
+            kv => flow = sieve.push(kv),
+        }
+        flow
     })?;
-    let count = if kvs.len() < most { kvs.len() as u64 } else { count()? };
-    Ok((kvs, count as i64))
+    let mut kvs = sieve.into_kept();
+    if !unsure.is_empty() {
+        kvs.append(&mut unsure);
+        kvs.sort_by(|a, b| a.key.cmp(&b.key));
+    }
+    Ok((kvs, if flow.is_break() { count()? as i64 } else { seen }))
+}
+
+fn is_unknown(kv: &KeyValue) -> bool {
+    unknown(kv.mod_revision).is_some() || unknown(kv.create_revision).is_some()
 }
 
 /// Builds the response. If some revisions are unknown, first makes sure that filters and sorting do not depend on them.
 fn shape(run: &Run<'_>, request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i64) -> Result<RangeResponse, Stop> {
-    let is_unknown = |kv: &KeyValue| unknown(kv.mod_revision).is_some() || unknown(kv.create_revision).is_some();
     if !kvs.iter().any(is_unknown) {
         return Ok(finish(request, kvs, count));
     }

@@ -1,0 +1,51 @@
+//! Keeps of a range's keys only those that can be in the response, so that its memory grows with the limit and not with the range.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::{ends_early, limit, needs_values, passes, sort};
+use crate::etcd::etcdserverpb::RangeRequest;
+use crate::etcd::mvccpb::KeyValue;
+
+/// Takes the keys of a range in key order.
+pub struct Sieve<'a> {
+    request: &'a RangeRequest,
+    /// One more than the limit, to see whether there are more.
+    wanted: usize,
+    ends_early: bool,
+    needs_values: bool,
+    kept: Vec<KeyValue>,
+}
+
+impl<'a> Sieve<'a> {
+    /// An empty one for `request`.
+    pub fn new(request: &'a RangeRequest) -> Self {
+        let wanted = limit(request).map_or(usize::MAX, |limit| limit.saturating_add(1));
+        Self { request, wanted, ends_early: ends_early(request), needs_values: needs_values(request), kept: Vec::new() }
+    }
+
+    /// Takes the next key. Breaks if no later one matters.
+    pub fn push(&mut self, mut kv: KeyValue) -> ControlFlow<()> {
+        if !passes(self.request, &kv) {
+            return ControlFlow::Continue(());
+        }
+        if !self.needs_values {
+            kv.value = Bytes::new();
+        }
+        self.kept.push(kv);
+        if self.ends_early && self.kept.len() >= self.wanted {
+            return ControlFlow::Break(());
+        }
+        if self.kept.len() / 2 >= self.wanted {
+            sort(self.request, &mut self.kept);
+            self.kept.truncate(self.wanted);
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// The keys for [`super::finish`]. Those that are equal in the sort target are in key order.
+    pub fn into_kept(self) -> Vec<KeyValue> {
+        self.kept
+    }
+}
