@@ -5,6 +5,7 @@
 //! | Source | Complete above | Cost grows with |
 //! |---|---|---|
 //! | the newest changes in memory (`recent`) | its own mark | changes since, a few thousand at most |
+//! | live records and history of a range that has few | the boundary's floor | nothing: a few hundred rows at most |
 //! | the events on disk | the events mark: when the region last got data without its events | changes since, in the region |
 //! | live records and history of the range | the boundary's floor | keys of the range, and their versions |
 //!
@@ -40,6 +41,11 @@ pub fn page_changes() -> usize {
 const PAGE_BYTES: usize = 1 << 20;
 /// The most pages for which changes are read at once.
 const PAGES_AHEAD: usize = 16;
+
+/// A range with at most so many versions is read from these, however much has happened beside it.
+const FEW_VERSIONS: usize = 512;
+/// Events that one page looks at, wanted or not. Then other watches get their turn.
+const PAGE_LOOKS: usize = 32_768;
 
 /// A position in a region's past: revision and sub. Everything up to it, inclusive, is known.
 pub type Cursor = (i64, u32);
@@ -78,6 +84,8 @@ pub struct Ahead {
     upto: Cursor,
     /// Pages that were read from them.
     pages: usize,
+    /// The range has turned out to have too many versions to be read from these.
+    is_large: bool,
 }
 
 /// What has happened in a range, and up to which revision nothing can be added to it.
@@ -106,6 +114,11 @@ impl RegionData {
         let inner = self.inner.read();
         let frontier = inner.frontier().of(range);
         Ok(Moment { snapshot: self.snapshot_of(&inner.published), frontier })
+    }
+
+    /// Whether all changes above `revision` are in memory.
+    pub fn remembers(&self, revision: i64) -> bool {
+        self.inner.read().published.recent.complete_above() <= revision
     }
 
     /// The record that `key` had before the change at `revision`, which is applied. `None` if the key was absent, or if the record may be
@@ -223,9 +236,12 @@ impl Snapshot {
                 ControlFlow::Continue(())
             });
         } else if published.events_mark <= known(cursor) {
-            return self.rows_behind(range, cursor, upto);
+            if ahead.is_large || !self.versions_behind(range, (cursor, upto), world::limit(FEW_VERSIONS), &mut found)? {
+                ahead.is_large = true;
+                return self.rows_behind(range, cursor, upto);
+            }
         } else {
-            self.versions_behind(range, cursor, upto, &mut found)?;
+            self.versions_behind(range, (cursor, upto), usize::MAX, &mut found)?;
         }
         *ahead = found.finish(upto);
         Ok(ahead.page(upto))
@@ -242,30 +258,42 @@ impl Snapshot {
         let mut rows = reader.rows(EVENTS, options);
         rows.seek(start);
         let (mut found, mut bytes, page) = (Vec::new(), 0, page_changes());
-        let mut last = cursor;
+        let (mut last, mut looks) = (cursor, world::limit(PAGE_LOOKS));
         while let Some((row, value)) = rows.item()? {
             let change = Change::decode(row, value)?;
             if change.revision > upto {
                 break;
             }
-            if (change.revision, change.sub) > cursor && range.contains(change.key) {
-                if found.len() >= page || bytes >= PAGE_BYTES {
+            if (change.revision, change.sub) > cursor {
+                if found.len() >= page || bytes >= PAGE_BYTES || looks == 0 {
                     return Ok((found, last));
                 }
-                (last, bytes) = ((change.revision, change.sub), bytes + change.key.len());
-                found.push(owned(change));
+                (last, looks) = ((change.revision, change.sub), looks - 1);
+                if range.contains(change.key) {
+                    bytes += change.key.len();
+                    found.push(owned(change));
+                }
             }
             rows.next();
         }
         Ok((found, (upto, u32::MAX)))
     }
 
-    fn versions_behind(&self, range: &KeyRange, cursor: Cursor, upto: i64, found: &mut Lowest) -> Result<(), Damaged> {
+    /// Returns false if the range has more than `most` versions, of which large ones count more. What was found does not count then.
+    fn versions_behind(
+        &self,
+        range: &KeyRange,
+        (cursor, upto): (Cursor, i64),
+        mut most: usize,
+        found: &mut Lowest,
+    ) -> Result<bool, Damaged> {
         let range = range.intersect(self.range());
         let wanted = |place: Cursor| place > cursor && place.0 <= upto;
         // Key and position of the previous row: the next newer version, if it has the same key.
         let (mut newer_key, mut newer) = (Vec::new(), None);
         let walked = self.walk_all(&range, &mut |row| {
+            let Some(left) = most.checked_sub(1 + row.record.len() / 4_096) else { return Ok(ControlFlow::Break(())) };
+            most = left;
             if newer_key != row.key {
                 newer_key.clear();
                 newer_key.extend_from_slice(row.key);
@@ -283,8 +311,7 @@ impl Snapshot {
             newer = Some(row.made);
             Ok(ControlFlow::Continue(()))
         })?;
-        debug_assert!(walked.is_continue(), "the visitor never stops the walk");
-        Ok(())
+        Ok(walked.is_continue())
     }
 }
 
@@ -310,7 +337,7 @@ impl Ahead {
         }
         self.pages += 1;
         if self.is_empty() || self.pages >= PAGES_AHEAD {
-            *self = Self::default();
+            *self = Self { is_large: self.is_large, ..Self::default() };
         }
     }
 }
@@ -348,7 +375,7 @@ impl Lowest {
     fn finish(self, upto: i64) -> Ahead {
         let changes = self.heap.into_sorted_vec();
         let last = changes.last().filter(|_| self.end.is_some()).map(|last| last.place);
-        Ahead { upto: last.unwrap_or((upto, u32::MAX)), changes: changes.into(), pages: 0 }
+        Ahead { upto: last.unwrap_or((upto, u32::MAX)), changes: changes.into(), ..Ahead::default() }
     }
 }
 

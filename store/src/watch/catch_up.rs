@@ -68,8 +68,9 @@ struct Past {
 pub async fn run(region: Arc<RegionPeer>, follow: &Arc<Follow>) {
     metrics::counter!("braid_watch_catch_ups_total").increment(1);
     let cursor = (follow.after, u32::MAX);
+    let is_short = region.data().remembers(follow.after);
     let past = Past { region, follow: Arc::clone(follow), cursor, ahead: Ahead::default(), last: None };
-    page_by_page(follow, past, Past::read_on).await;
+    page_by_page(follow, is_short, past, Past::read_on).await;
 }
 
 /// When the next page is read.
@@ -83,11 +84,19 @@ enum Next {
 }
 
 /// Calls `read_on` until there is no more to read, each time after waiting for room in the proxy's queue and for the follow's turn.
-async fn page_by_page<P: Send + 'static>(follow: &Arc<Follow>, mut past: P, read_on: fn(&mut P) -> Next) {
+/// The first turn of a past that `is_short` comes from a queue of its own.
+async fn page_by_page<P: Send + 'static>(
+    follow: &Arc<Follow>,
+    mut is_short: bool,
+    mut past: P,
+    read_on: fn(&mut P) -> Next,
+) {
     let mut turn = None;
     while follow.feed.wait_for_room(|| !follow.is_gone()).await {
         if turn.is_none() {
-            turn = follow.feed.catch_ups.acquire().await.ok();
+            let turns =
+                if std::mem::take(&mut is_short) { &follow.feed.short_catch_ups } else { &follow.feed.catch_ups };
+            turn = turns.acquire().await.ok();
         }
         let read = world::off_thread(move || {
             let next = read_on(&mut past);
@@ -258,7 +267,7 @@ mod tests {
     async fn a_panic_while_the_past_is_read_ends_the_follow_with_a_refusal() {
         let feed = Feed::new(1);
         let follow = Follow::of_nowhere(&feed, 7);
-        page_by_page(&follow, (), |()| panic!("a page that cannot be read")).await;
+        page_by_page(&follow, false, (), |()| panic!("a page that cannot be read")).await;
         assert!(follow.is_gone());
         let news = feed.take().await.expect("an open feed");
         let [WatchNews { news: Some(watch_news::News::Left(left)) }] = &news[..] else { panic!("{news:?}") };
@@ -272,12 +281,12 @@ mod tests {
         // More than can read at the same time, and none of them ever finishes.
         let long: Vec<_> = (1..=9).map(|id| Follow::of_nowhere(&feed, id)).collect();
         let read = long.iter().cloned().map(|follow| {
-            let reading = async move { page_by_page(&follow, (), |()| Next::Later).await };
+            let reading = async move { page_by_page(&follow, false, (), |()| Next::Later).await };
             tokio::spawn(reading)
         });
         let reading: Vec<_> = read.collect();
         let short = Follow::of_nowhere(&feed, 99);
-        let read = page_by_page(&short, (), |()| Next::Never);
+        let read = page_by_page(&short, false, (), |()| Next::Never);
         tokio::time::timeout(Duration::from_secs(60), read).await.expect("it has had its turn");
         long.iter().for_each(|follow| follow.end());
         for reading in reading {

@@ -56,6 +56,8 @@ pub struct Feed {
     pub follows: Mutex<Follows>,
     /// Permits to read the past.
     pub catch_ups: Semaphore,
+    /// The same for follows that are nearly up to date, so that they wait for no others.
+    pub short_catch_ups: Semaphore,
     queue: Mutex<Queue>,
     filled: Notify,
     room: Notify,
@@ -140,6 +142,7 @@ impl Feed {
             id,
             follows: Mutex::default(),
             catch_ups: Semaphore::new(CATCH_UPS),
+            short_catch_ups: Semaphore::new(CATCH_UPS),
             queue: Mutex::default(),
             filled: Notify::new(),
             room: Notify::new(),

@@ -40,7 +40,8 @@ fn a_read_that_takes_more_than_it_may_is_given_up() {
         (RangeRequest { limit: 256, ..keys("k", "l") }, Ok(256)),
         (keys("k1", "k2"), Ok(100)),
         (RangeRequest { count_only: true, ..keys("k", "l") }, Ok(0)),
-        // Each of these looks at all keys, whatever its limit.
+        (RangeRequest { limit: 100, min_mod_revision: 50, ..keys("k", "l") }, Ok(100)),
+        // Each of these looks at most keys, whatever its limit.
         (last, Err(Unread::TooMuch)),
         (filtered, Err(Unread::TooMuch)),
         (keys("k", "l"), Err(Unread::TooMuch)),
@@ -130,4 +131,37 @@ fn a_look_at_what_belongs_to_others_by_now_has_no_answer() {
         assert_eq!(data.look(&|| false).range(&request, &span, 1, &[], ALL), Err(Unread::Moved));
     }
     assert_eq!(data.look(&|| false).snapshot().err(), Some(Unread::Moved));
+}
+
+/// The rows that each of several reads looks at, in a region with so many keys.
+fn rows_looked_at(keys: i64) -> Vec<u64> {
+    let db = Arc::new(DB::open_memory(&braid_rows::memory::Disk::default(), "rows"));
+    let data = RegionData::open(db, &region(), Arc::default());
+    for n in 0..keys {
+        let key = user_key(format!("k{n:05}").as_bytes());
+        apply(&data, pb::Change { key, create_revision: n + 2, version: 1, ..Default::default() });
+    }
+    data.build_counts().expect("counted");
+    data.trim();
+    let all = KeyRange::user(b"k", b"l");
+    let page = |min_mod_revision| {
+        let page =
+            RangeRequest { key: "k".into(), range_end: "l".into(), limit: 50, min_mod_revision, ..Default::default() };
+        assert_eq!(data.look(&|| true).range(&page, &all, keys + 1, &[], ALL).expect("readable").count, keys);
+    };
+    let watch = |end: &[u8], events| assert_eq!(events::past(&data, &KeyRange::user(b"k00100", end), 1).len(), events);
+    let reads: [&dyn Fn(); 4] = [&|| page(0), &|| page(20), &|| watch(b"", 1), &|| watch(b"k00110", 10)];
+    let looks = |read: &dyn Fn()| {
+        let before = braid_rows::memory::looks();
+        read();
+        braid_rows::memory::looks() - before
+    };
+    reads.map(looks).into()
+}
+
+#[test]
+fn pages_and_the_past_of_a_few_keys_cost_the_same_among_ten_times_as_many() {
+    let (few, many) = (rows_looked_at(1_024), rows_looked_at(10_240));
+    // The buckets at the ends of a count differ in size.
+    assert!(few.iter().zip(&many).all(|(few, many)| *many < 2 * few), "{few:?}, {many:?}");
 }
