@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::compaction::{End, rewrite};
 use crate::engine::{ATTACHED, Boundary, EVENTS, HISTORY, LATEST};
 
+mod deletes;
 mod keep;
 pub use keep::keep;
 

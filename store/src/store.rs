@@ -356,6 +356,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         ended: Ended::default(),
         flow: Arc::new(Flow::default()),
         log_hangs: false.into(),
+        reads_stumble: false.into(),
         errands: PerStore { publisher, revocations: Arc::default() },
     })
 }

@@ -92,6 +92,7 @@ impl TestStore {
             ended: Ended::default(),
             flow: Arc::new(Flow::default()),
             log_hangs: false.into(),
+            reads_stumble: false.into(),
             errands: PerStore { publisher, revocations: Arc::default() },
         });
         let region = |id| Region {

@@ -36,7 +36,7 @@ pub use merged::{IteratorMode, RawRows};
 use read::PinnedKind;
 pub use read::{OwnedSnapshot, Pinned, ReadOptions, Snapshot};
 pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
-pub use waits::{DiskWaits, from_caches};
+pub use waits::{DiskWaits, Hindrance, briefly, from_caches};
 
 /// With blocks of this size, memtables are in huge pages, if the kernel has them.
 pub const MEMTABLE_BLOCK_BYTES: usize = 2 << 20;

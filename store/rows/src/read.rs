@@ -67,6 +67,9 @@ impl<'a> ReadOptions<'a> {
         if let Some(upper) = self.upper.as_deref() {
             options.set_iterate_upper_bound(upper);
         }
+        if waits::is_brief() {
+            options.set_max_skippable_internal_keys(waits::SKIPPED_MAX);
+        }
         options.fill_cache(!self.keeps_cache);
         options.set_prefix_same_as_start(self.prefix_same_as_start);
         options.set_total_order_seek(self.total_order);

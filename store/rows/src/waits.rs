@@ -23,34 +23,66 @@ const QUICK_MISSES: u32 = 64;
 /// They are also no longer expected this long after the last one.
 const EXPECTED_FOR: Duration = Duration::from_secs(1);
 
-thread_local! {
-    /// Within [`from_caches`]: whether a read has missed them.
-    static MISSED: Cell<Option<bool>> = const { Cell::new(None) };
+/// Deleted or overwritten rows that one step of a [brief](briefly) read may pass over.
+pub(crate) const SKIPPED_MAX: u64 = 2_048;
+
+/// Why a read is not brief.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hindrance {
+    /// It would have to read a file.
+    Files,
+    /// It would have to pass over many deleted rows.
+    Deletes,
 }
 
-/// Runs `read`, whose gets and iterators fail where they would have to read a file. `None` if one of them did.
-pub fn from_caches<T>(read: impl FnOnce() -> T) -> Option<T> {
+#[derive(Clone, Copy)]
+struct Brief {
+    caches_only: bool,
+    met: Option<Hindrance>,
+}
+
+thread_local! {
+    /// Set within [`briefly`].
+    static BRIEF: Cell<Option<Brief>> = const { Cell::new(None) };
+}
+
+/// Runs `read`, whose iterators fail among many deleted rows. With `caches_only`, they and its gets also fail instead of reading a file.
+///
+/// # Errors
+/// One of them has failed in this way.
+pub fn briefly<T>(caches_only: bool, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
     /// Ends the restriction, also after a panic.
-    struct Restore(Option<bool>);
+    struct Restore(Option<Brief>);
     impl Drop for Restore {
         fn drop(&mut self) {
-            MISSED.set(self.0);
+            BRIEF.set(self.0);
         }
     }
-    let _restore = Restore(MISSED.replace(Some(false)));
+    let _restore = Restore(BRIEF.replace(Some(Brief { caches_only, met: None })));
     let found = read();
-    (MISSED.get() == Some(false)).then_some(found)
+    BRIEF.get().and_then(|brief| brief.met).map_or(Ok(found), Err)
 }
 
-/// Whether this thread is within [`from_caches`].
+/// [`briefly`], from the caches only.
+pub fn from_caches<T>(read: impl FnOnce() -> T) -> Option<T> {
+    briefly(true, read).ok()
+}
+
+/// Whether this thread is within [`briefly`].
+pub(crate) fn is_brief() -> bool {
+    BRIEF.get().is_some()
+}
+
+/// Whether this thread must not read files.
 pub(crate) fn is_kept_to_caches() -> bool {
-    MISSED.get().is_some()
+    BRIEF.get().is_some_and(|brief| brief.caches_only)
 }
 
-/// Tells [`from_caches`] if `error` only means that a file was not read.
+/// Tells [`briefly`] if `error` only means that a read has given up.
 pub(crate) fn note_miss(error: &Error) {
-    if is_kept_to_caches() && error.kind() == rocksdb::ErrorKind::Incomplete {
-        MISSED.set(Some(true));
+    if let Some(brief) = BRIEF.get().filter(|_| error.kind() == rocksdb::ErrorKind::Incomplete) {
+        let met = if error.as_ref().contains("keys skipped") { Hindrance::Deletes } else { Hindrance::Files };
+        BRIEF.set(Some(Brief { met: Some(met), ..brief }));
     }
 }
 

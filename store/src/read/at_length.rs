@@ -10,6 +10,7 @@ use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::RegionResponse;
 use braid_proto::world;
+use braid_rows::Hindrance;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
@@ -38,7 +39,11 @@ pub async fn at_length<T: Send + 'static>(
     read: impl Fn(&Look<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
     let quick =
-        region.look(asked, |look| cold::without_waiting(region, || read(look, asked.keys, Effort::Quick)).transpose());
+        region.look(asked, |look| match cold::without_waiting(region, || read(look, asked.keys, Effort::Quick)) {
+            Ok(found) => found.map(Some),
+            Err(Hindrance::Files) => Ok(None),
+            Err(Hindrance::Deletes) => Err(Unread::TooMuch),
+        });
     let is_cold = match quick {
         Ok(Some(found)) => return Ok(found),
         Ok(None) => true,

@@ -4,11 +4,13 @@
 //! This happens only while waits are expected ([`braid_rows::DiskWaits`]). As long as the kernel has the files, a request reads them itself.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::RegionResponse;
 use braid_proto::service::BoxFuture;
+use braid_rows::Hindrance;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -18,9 +20,16 @@ use crate::region::RegionPeer;
 /// Limits how many short reads of this process wait for disks at the same time. Further ones wait for a place until their time is up.
 static PLACES: Semaphore = Semaphore::const_new(64);
 
-/// Runs `read` on this thread. `None` if it would probably have had to wait for the disk.
-pub fn without_waiting<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Option<T> {
-    if region.data().disk_waits().are_expected() { braid_rows::from_caches(read) } else { Some(read()) }
+/// Runs `read` on this thread.
+///
+/// # Errors
+/// It would probably have had to wait for the disk, or to pass over many deleted keys.
+pub fn without_waiting<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
+    let found = braid_rows::briefly(region.data().disk_waits().are_expected(), read);
+    if matches!(found, Err(Hindrance::Deletes)) {
+        region.shared().reads_stumble.store(true, Ordering::Relaxed);
+    }
+    found
 }
 
 /// Runs `read` on a thread that may wait for the disk, for a caller who waits for this long.

@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Reclaimer;
+use super::deletes::Deletes;
 use crate::compaction::GRACE;
 use crate::region::Shared;
 use crate::space::let_compact;
@@ -38,12 +39,16 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
     // The task that frees space, and the boundary for which it last ran.
     let mut making: Option<JoinHandle<bool>> = None;
     let mut made_for = 0;
+    let mut deletes = Deletes::default();
     let mut ticks = tokio::time::interval(LOOK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
-            _ = stop.changed() => return reclaimer.stop(),
+            _ = stop.changed() => {
+                reclaimer.stop();
+                return deletes.end().await;
+            }
             _ = ticks.tick() => {}
         }
         let space = &shared.space;
@@ -55,6 +60,9 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
             usize::try_from(admission.replicated / BUFFER_SHARE).unwrap_or(usize::MAX).max(BUFFER_BYTES_MIN),
         );
         let may = admission.compactions;
+        if may {
+            deletes.look(host.db(), &shared);
+        }
         if compacts != Some(may) {
             let db = host.db();
             match world::off_thread(move || let_compact(&db, may)).await {

@@ -43,6 +43,8 @@ pub struct Shared {
     pub flow: Arc<Flow>,
     /// Whether a raft worker hangs, so that what peers know about their leaders may be old.
     pub log_hangs: AtomicBool,
+    /// Set by a read that meets many deleted keys.
+    pub reads_stumble: AtomicBool,
     /// What the modules behind [`Errands`] share.
     pub errands: <RegionPeer as Errands>::PerStore,
 }

@@ -1,0 +1,109 @@
+//! Gets deleted keys out of the way of reads. RocksDB steps over each of them until a compaction has dropped it, and starts one only for
+//! those in files (`engine::options`). A quiet store may never write a file by itself.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use braid_proto::world;
+use braid_rows::{DB, LiveFile};
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::engine::LATEST;
+use crate::region::Shared;
+
+/// Fewer deletes are not worth a file.
+const DELETES_MIN: u64 = 1_024;
+/// The largest range of files that is rewritten for its deletes. RocksDB takes care of files that overlap more.
+const REWRITTEN_BYTES_MAX: u64 = 96 << 20;
+/// Time between two such flushes, because each may cause a compaction.
+const REST: Duration = Duration::from_secs(5);
+
+/// Flushes deletes when a read has stumbled over them, or revisions were compacted.
+#[derive(Default)]
+pub struct Deletes {
+    /// The compaction boundary at the last attempt.
+    boundary: i64,
+    last: Option<(Instant, JoinHandle<()>)>,
+}
+
+impl Deletes {
+    /// Call this about once a second.
+    pub fn look(&mut self, db: Arc<DB>, shared: &Shared) {
+        if db.disk().is_none()
+            || self.last.as_ref().is_some_and(|(at, work)| at.elapsed() < REST || !work.is_finished())
+        {
+            return;
+        }
+        let before = std::mem::replace(&mut self.boundary, shared.boundary.get());
+        if shared.reads_stumble.swap(false, Ordering::Relaxed) || before != self.boundary {
+            let work = world::off_thread(move || {
+                if let Err(error) = flush(&db) {
+                    tracing::warn!(%error, "deleted keys could not be written to a file, so reads among them stay slow");
+                }
+            });
+            self.last = Some((Instant::now(), work));
+        }
+    }
+
+    /// Returns when the database is no longer in use.
+    pub async fn end(self) {
+        if let Some((_, work)) = self.last {
+            _ = work.await;
+        }
+    }
+}
+
+fn flush(db: &DB) -> Result<(), braid_rows::Error> {
+    db.spill()?;
+    let latest = db.cf_handle(LATEST).expect("a family of the engine");
+    let deletes = db.property_int_value_cf(latest, "rocksdb.num-deletes-active-mem-table")?;
+    if deletes >= Some(DELETES_MIN) {
+        db.flush_cf(latest)?;
+    }
+    // RocksDB moves a file that overlaps no other to the last level as it is, and leaves it there.
+    let is_cheap = |file: &LiveFile| {
+        let [start, end] = [&file.start_key, &file.end_key].map(|key| key.as_deref().unwrap_or_default());
+        db.approximate_size_cf(latest, start, end) <= REWRITTEN_BYTES_MAX
+    };
+    let is_littered = |file: &LiveFile| file.num_deletions >= DELETES_MIN.max(file.num_entries / 4);
+    let files = db.live_files()?.into_iter().filter(|file| file.column_family_name == LATEST);
+    let worst = files.filter(is_littered).filter(is_cheap).max_by_key(|file| file.num_deletions);
+    if let Some((file, db)) = worst.zip(db.disk()) {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        let latest = db.cf_handle(LATEST).expect("a family of the engine");
+        db.compact_range_cf_opt(latest, file.start_key, file.end_key, &options);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_rows::{Hindrance, IteratorMode, briefly};
+
+    use super::*;
+    use crate::test_store::TestStore;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_read_gives_up_among_many_deletes_until_they_are_dropped() {
+        let store = TestStore::open(1);
+        let db = store.host.db();
+        let latest = db.cf_handle(LATEST).unwrap();
+        (0..10_000_u32).for_each(|key| db.delete_cf(latest, key.to_be_bytes()).unwrap());
+        db.spill().unwrap();
+        let read = || briefly(false, || db.iterator_cf(latest, IteratorMode::Start).count());
+        assert_eq!(read(), Err(Hindrance::Deletes));
+        store.shared.reads_stumble.store(true, Ordering::Relaxed);
+        Deletes::default().look(Arc::clone(&db), &store.shared);
+        let begun = Instant::now();
+        while read() != Ok(0) {
+            assert!(begun.elapsed() < Duration::from_secs(60), "they are still there");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        store.close().await;
+    }
+}
