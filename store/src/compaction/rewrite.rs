@@ -48,14 +48,8 @@ pub fn rewrite(
 ) -> Result<End, rocksdb::Error> {
     db.spill()?;
     let Some(db) = db.disk() else { return in_memory(db, family, floor).map(|()| End::Through) };
-    let mut options = CompactOptions::default();
-    // Beside the engine's own compactions, not instead of them.
-    options.set_exclusive_manual_compaction(false);
-    if [HISTORY, EVENTS].contains(&family) {
-        // A filter drops history row by row, and most of it is in the lowest level, so that is rewritten too, except for what was just
-        // written there. In other families only files with deletions matter.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-    }
+    // A filter drops history row by row, and most of it is in the lowest level. In other families only files with deletions matter.
+    let options = options([HISTORY, EVENTS].contains(&family));
     let mut end = End::Through;
     for slice in slices(files_of(db, family)?, SLICE_BYTES) {
         match rewrite_slice(db, family, &slice, floor, &options)? {
@@ -65,6 +59,26 @@ pub fn rewrite(
         }
     }
     Ok(end)
+}
+
+/// Rewrites one file with what it overlaps, even in the lowest level. Returns false if the disk has no room for that.
+///
+/// # Errors
+/// As for [`rewrite`].
+pub fn rewrite_file(db: &DB, file: LiveFile) -> Result<bool, rocksdb::Error> {
+    let slice = (file.start_key, file.end_key);
+    Ok(rewrite_slice(db, &file.column_family_name, &slice, 0, &options(true))?.is_some())
+}
+
+fn options(with_lowest_level: bool) -> CompactOptions {
+    let mut options = CompactOptions::default();
+    // Beside the engine's own compactions, not instead of them.
+    options.set_exclusive_manual_compaction(false);
+    if with_lowest_level {
+        // Except for what was just written there.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+    }
+    options
 }
 
 /// Rewrites one slice, and returns how long that took. `None`: the disk has no room for it.
@@ -277,9 +291,14 @@ mod tests {
         let another = ONE_SLICE.lock();
         std::thread::scope(|scope| {
             scope.spawn(|| rewrite(&db, LATEST, 0, &mut |_| sender.send(()).is_ok()).expect("readable"));
+            scope.spawn(|| {
+                assert!(rewrite_file(db.disk().expect("files"), file(6, "a", "z", 1)).expect("readable"));
+                sender.send(()).expect("the test waits");
+            });
             assert!(receiver.recv_timeout(Duration::from_millis(200)).is_err(), "another slice takes the room");
             drop(another);
             receiver.recv_timeout(Duration::from_secs(60)).expect("it is this one's turn");
+            receiver.recv_timeout(Duration::from_secs(60)).expect("and the other one's");
         });
     }
 

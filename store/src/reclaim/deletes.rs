@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use braid_proto::world;
 use braid_rows::{DB, LiveFile};
-use rocksdb::{BottommostLevelCompaction, CompactOptions};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::compaction::rewrite_file;
 use crate::engine::LATEST;
 use crate::region::Shared;
 
@@ -71,12 +71,10 @@ fn flush(db: &DB) -> Result<(), braid_rows::Error> {
     let is_littered = |file: &LiveFile| file.num_deletions >= DELETES_MIN.max(file.num_entries / 4);
     let files = db.live_files()?.into_iter().filter(|file| file.column_family_name == LATEST);
     let worst = files.filter(is_littered).filter(is_cheap).max_by_key(|file| file.num_deletions);
-    if let Some((file, db)) = worst.zip(db.disk()) {
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let latest = db.cf_handle(LATEST).expect("a family of the engine");
-        db.compact_range_cf_opt(latest, file.start_key, file.end_key, &options);
+    if let Some((file, db)) = worst.zip(db.disk())
+        && !rewrite_file(db, file)?
+    {
+        tracing::warn!("the disk has no room to drop deleted keys, so reads among them stay slow");
     }
     Ok(())
 }
