@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 /// Lists that are remembered. The one that was used longest ago goes first.
 const LISTS_MAX: usize = 256;
-/// Pieces of all lists together, unless there is only one.
-const PIECES_MAX: usize = 200_000;
+/// Memory of all lists together, unless there is only one.
+const BYTES_MAX: usize = 32 << 20;
 
 /// How long counts are used. A restore or a recovery from a lost majority can change them after all.
 const LIFETIME: Duration = Duration::from_secs(30);
@@ -20,37 +20,47 @@ const LIFETIME: Duration = Duration::from_secs(30);
 /// Adjacent pieces of a range, in key order, each with its number of keys.
 pub type Counted = Arc<[(KeyRange, i64)]>;
 
+struct List {
+    revision: i64,
+    counted: Counted,
+    bytes: usize,
+    until: Instant,
+}
+
 /// See the module's documentation.
 #[derive(Default)]
-pub struct PageCounts(Mutex<VecDeque<(i64, Counted, Instant)>>);
+pub struct PageCounts(Mutex<VecDeque<List>>);
 
 impl PageCounts {
     /// Remembers counts at `revision`.
     pub fn keep(&self, revision: i64, counted: Counted) {
+        let bytes = size_of_val(&*counted)
+            + counted.iter().map(|(piece, _)| piece.start.len() + piece.end.len()).sum::<usize>();
         let mut lists = self.0.lock();
         // A client that repeats its first page must not displace the lists of others.
-        lists.retain(|(at, known, _)| *at != revision || *known != counted);
-        let mut pieces = counted.len();
-        let fit = lists.iter().take(LISTS_MAX - 1).take_while(|(_, known, _)| {
-            pieces += known.len();
-            pieces <= PIECES_MAX
+        lists.retain(|list| list.revision != revision || list.counted != counted);
+        let mut all = bytes;
+        let fit = lists.iter().take(LISTS_MAX - 1).take_while(|list| {
+            all += list.bytes;
+            all <= BYTES_MAX
         });
         let fit = fit.count();
         lists.truncate(fit);
-        lists.push_front((revision, counted, Instant::now() + LIFETIME));
+        lists.push_front(List { revision, counted, bytes, until: Instant::now() + LIFETIME });
     }
 
     /// Counts at `revision`, and the position from which their pieces make up exactly `range`.
     pub fn find(&self, revision: i64, range: &KeyRange) -> Option<(Counted, usize)> {
         let mut lists = self.0.lock();
         let now = Instant::now();
-        lists.retain(|(.., until)| now < *until);
-        let (list, from) = lists.iter().enumerate().find_map(|(list, (at, known, _))| {
-            known.last().filter(|(last, _)| *at == revision && last.end == range.end)?;
-            Some((list, known.binary_search_by(|(piece, _)| piece.start.cmp(&range.start)).ok()?))
+        lists.retain(|list| now < list.until);
+        let (at, from) = lists.iter().enumerate().find_map(|(at, list)| {
+            list.counted.last().filter(|(last, _)| list.revision == revision && last.end == range.end)?;
+            Some((at, list.counted.binary_search_by(|(piece, _)| piece.start.cmp(&range.start)).ok()?))
         })?;
-        let (_, counted, until) = lists.remove(list)?;
-        lists.push_front((revision, Arc::clone(&counted), until));
+        let list = lists.remove(at)?;
+        let counted = Arc::clone(&list.counted);
+        lists.push_front(list);
         Some((counted, from))
     }
 }
@@ -58,6 +68,14 @@ impl PageCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn long_keys_count_towards_the_bound() {
+        let range = KeyRange { start: "a".into(), end: vec![b'z'; 1 << 20].into() };
+        let counts = PageCounts::default();
+        (1..=100).for_each(|revision| counts.keep(revision, [(range.clone(), 1)].into()));
+        assert_eq!((1..=100).filter(|revision| counts.find(*revision, &range).is_some()).count(), 31);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_the_same_revision_and_whole_pieces_are_found_and_lists_in_use_stay() {
