@@ -251,11 +251,8 @@ pub fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyh
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut clusters = Vec::new();
     let mut loaded = Vec::new();
-    for ((binary, setup), name) in options.binaries.iter().zip(&options.setups).zip(&options.names) {
-        let home = folder.join(name);
-        std::fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
-        let mut cluster = Cluster::start(binary, setup, &home)?;
-        runtime.block_on(cluster.ready(READY))?;
+    for (side, name) in options.names.iter().enumerate() {
+        let cluster = start(options, side, folder, &runtime)?;
         tell(&format!("{name}: {} members are ready", cluster.members.len()));
         clusters.push(cluster);
     }
@@ -316,6 +313,15 @@ pub fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyh
         footprint_wanted: options.has_goals().then_some(goals::FOOTPRINT),
         rows: rows.collect(),
     })
+}
+
+/// Starts a side's cluster below `folder`, and waits until it is ready.
+fn start(options: &Options, side: usize, folder: &Path, runtime: &tokio::runtime::Runtime) -> anyhow::Result<Cluster> {
+    let home = folder.join(&options.names[side]);
+    std::fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
+    let mut cluster = Cluster::start(&options.binaries[side], &options.setups[side], &home)?;
+    runtime.block_on(cluster.ready(READY))?;
+    Ok(cluster)
 }
 
 /// A side's version. If both sides are the same system, also its path and environment, because the versions may be equal.

@@ -83,7 +83,7 @@ impl Measure {
         if let Self::Operations(Workload::Kubernetes(_)) = self {
             objects::fill(&plan.keys, &pool, &loader, plan.seed, &bar).await?;
         } else if plan.keys.present(&pool).await? < plan.keys.count {
-            plan.keys.fill_in_bulk(&Loader::spread(&plan.endpoints, BULK_FILLERS), plan.seed, &bar).await?;
+            plan.keys.fill(&loader, plan.seed, &bar).await?;
         }
         bar.finish_and_clear();
         Ok(())
@@ -164,8 +164,6 @@ impl fmt::Display for Measure {
 
 /// Puts in flight while keys are loaded.
 pub const FILLERS: usize = 128;
-/// The same for transactions of many puts.
-pub const BULK_FILLERS: usize = 8;
 
 /// Puts every key once, as fast as the plan's clients can.
 fn load(plan: &Plan, bar: &ProgressBar) -> anyhow::Result<Report> {

@@ -51,7 +51,7 @@ pub struct Compare {
     #[arg(long, conflicts_with = "rows")]
     all: bool,
     /// Measure the rows at several sizes, each on new clusters, and count entries, syncs, messages and bytes read. A size is KEYS or
-    /// KEYS/REGIONS; with :alone, only braid is measured. The usual ones go up to 30 million keys, and need 35 GB of disk
+    /// KEYS/REGIONS; with :alone, only braid is measured. The usual ones go up to 30 million keys, and need an estimated 35 GB of disk
     #[arg(long, value_name = "SIZE,..", value_delimiter = ',', num_args = 0..=1, default_missing_value = sizes::SIZES)]
     #[arg(conflicts_with_all = ["all", "keys", "braid_regions", "warmup_seconds", "secure", "cost_of_security"])]
     sizes: Vec<sizes::Size>,

@@ -10,10 +10,9 @@ use serde::Serialize;
 use tokio::runtime::Runtime;
 
 use super::chart::{self, Bar};
-use super::{Options, READY, Ratio, Row, Work, cpus, describe, median, plan, server_cpu};
+use super::{Options, Ratio, Row, Work, cpus, describe, median, plan, server_cpu, start};
 use crate::cluster::{Cluster, System};
 use crate::loader::Loader;
-use crate::measure::BULK_FILLERS;
 use crate::metrics::Page;
 use crate::progress;
 use crate::report::{Cpu, Report};
@@ -25,6 +24,8 @@ pub const SIZES: &str = "30000000:alone,5000000,100000/1000,100000/24,100000";
 /// See [`SIZES`].
 pub const ROWS: &str = "put:64,put:256,txn:256,get:256";
 
+/// Transactions in flight while keys are loaded.
+const BULK_FILLERS: usize = 8;
 /// Servers are quiet when they have used less than a fifth of a core in so many looks in a row.
 const QUIET_LOOKS: u32 = 4;
 const LOOK: Duration = Duration::from_millis(300);
@@ -209,10 +210,7 @@ fn at_size(options: &Options, size: Size, folder: &Path, tell: &mut impl FnMut(&
     let (runtime, sides) = (Runtime::new()?, if size.alone { 1 } else { 2 });
     let mut clusters = Vec::new();
     for (side, name) in options.names.iter().enumerate().take(sides) {
-        let home = folder.join(name);
-        std::fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
-        let mut cluster = Cluster::start(&options.binaries[side], &options.setups[side], &home)?;
-        runtime.block_on(cluster.ready(READY))?;
+        let cluster = start(options, side, folder, &runtime)?;
         let (loader, bar) = (
             Loader::spread(&cluster.endpoints(), BULK_FILLERS),
             progress::counting(&format!("filling {name}"), size.keys),
@@ -271,6 +269,7 @@ fn aftermath(cluster: &Cluster) -> anyhow::Result<Usage> {
     let read = || Usage::read(&cluster.pids());
     let (first, mut last, mut quiet) = (read()?, read()?, 0);
     for _ in 0..LOOKS_MAX {
+        // The time over which their use of CPU is measured. No event tells that another process has become idle.
         std::thread::sleep(LOOK);
         let before = std::mem::replace(&mut last, read()?);
         quiet = if last.since(&before).servers < Some(LOOK / 5) { quiet + 1 } else { 0 };
