@@ -308,8 +308,12 @@ impl DB {
         self.on_disk(family).map_or(Ok(()), |(db, family)| db.flush_cf(family))
     }
 
-    /// Compacts the files that hold `[start, end)`.
+    /// Compacts the rows in `[start, end)`, also those in memory. For tests.
+    ///
+    /// # Panics
+    /// If the buffer cannot be spilled.
     pub fn compact_range_cf(&self, family: Family<'_>, start: Option<impl AsRef<[u8]>>, end: Option<impl AsRef<[u8]>>) {
+        self.spill().expect("the buffer can be spilled");
         if let Some((db, family)) = self.on_disk(family) {
             db.compact_range_cf(family, start, end);
         }
