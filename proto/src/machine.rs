@@ -47,3 +47,27 @@ fn groups(root: &Path, controller: &str) -> Vec<PathBuf> {
 fn read(folder: &Path, file: &str) -> String {
     std::fs::read_to_string(folder.join(file)).unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn quota(groups: &str, files: &[(&str, &str)]) -> Option<f64> {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: PathBuf, text: &str| {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, format!("{text}\n")).unwrap();
+        };
+        write(root.path().join("proc/self/cgroup"), groups);
+        files.iter().for_each(|(name, text)| write(root.path().join("sys/fs/cgroup").join(name), text));
+        cpu_quota(root.path())
+    }
+
+    #[test]
+    fn the_lowest_cpu_quota_counts_in_both_versions_of_control_groups() {
+        let nested = [("a/b/cpu.max", "200000 100000"), ("a/cpu.max", "50000 100000"), ("cpu.max", "max 100000")];
+        assert_eq!([quota("0::/a/b", &nested), quota("0::/", &nested)], [Some(0.5), None]);
+        let old = |us| quota("3:cpu,cpuacct:/a", &[("cpu/cpu.cfs_quota_us", us), ("cpu/cpu.cfs_period_us", "100000")]);
+        assert_eq!([old("150000"), old("-1")], [Some(1.5), None]);
+    }
+}

@@ -4,8 +4,8 @@
 //! wait for too, so clients would get no answer for seconds. Therefore puts wait here, before they are evaluated, and without holding
 //! anything:
 //!
-//! 1. Once a second, [`Debt`] says how far spills or compaction are behind: from 0, where puts are not slowed down yet, to 1, where hardly any are let
-//!    through.
+//! 1. Once a second, [`Debt`] says how far spills or compaction are behind: from 0, where puts are not slowed down yet, to 1, where hardly
+//!    any are let through.
 //! 2. The rest, up to 1, is the share of the usual bytes per second that is let through.
 //! 3. A put waits for its turn, for [`PATIENCE`] at most, and not longer than its timeout leaves time for the write. If that is not enough,
 //!    the store is busy, and the caller tries again. A later turn would be wasted: its caller could have gone by then, and no other put
@@ -203,6 +203,12 @@ mod tests {
         assert_eq!(again, usual as u64 / 2, "the limited rate is not taken for the usual one");
         assert_eq!(brake.limit(files(0), 1e6), 0, "it has caught up");
         assert_eq!(brake.limit(files(half), 1e6), again);
+    }
+
+    #[test]
+    fn a_late_spill_slows_down_a_burst_from_its_own_rate() {
+        let limit = |buffer_percent| Brake::default().limit(Debt { buffer_percent, ..Debt::default() }, 40e6);
+        assert_eq!([150, 175, 200].map(limit), [0, 20_000_000, LIMIT_MIN as u64]);
     }
 
     #[test]

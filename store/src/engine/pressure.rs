@@ -15,6 +15,9 @@ pub const LEVEL0_FULL: u64 = 40;
 /// The same limits for the bytes that wait for compaction, in all column families. RocksDB slows down at 64 GiB in one of them.
 const PENDING_SLOW: u64 = 32 << 30;
 const PENDING_FULL: u64 = 64 << 30;
+/// The same limits for [`Debt::buffer_percent`].
+const BUFFER_SLOW: u64 = 150;
+const BUFFER_FULL: u64 = 200;
 
 /// How far compaction is behind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,7 +36,7 @@ impl Debt {
         let share = |now: u64, slow: u64, full: u64| now.saturating_sub(slow) as f64 / (full - slow) as f64;
         share(self.level0_files, LEVEL0_SLOW, LEVEL0_FULL)
             .max(share(self.pending_bytes, PENDING_SLOW, PENDING_FULL))
-            .max(share(self.buffer_percent, 150, 200))
+            .max(share(self.buffer_percent, BUFFER_SLOW, BUFFER_FULL))
     }
 }
 

@@ -41,7 +41,7 @@ fn a_read_that_takes_more_than_it_may_is_given_up() {
         (keys("k1", "k2"), Ok(100)),
         (RangeRequest { count_only: true, ..keys("k", "l") }, Ok(0)),
         (RangeRequest { limit: 100, min_mod_revision: 50, ..keys("k", "l") }, Ok(100)),
-        // Each of these looks at most keys, whatever its limit.
+        // Each of these looks at nearly all keys, whatever its limit.
         (last, Err(Unread::TooMuch)),
         (filtered, Err(Unread::TooMuch)),
         (keys("k", "l"), Err(Unread::TooMuch)),

@@ -153,6 +153,25 @@ fn large_pasts_come_in_pages() {
     assert_eq!((pages, walks), (3, 1), "one walk over all keys finds the changes of several pages");
 }
 
+#[test]
+fn the_events_of_other_keys_are_skipped_for_a_small_range_and_end_a_page_of_a_large_one() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let db = open(&dir);
+    let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
+    let key = |n: u32| user_key(format!("k{n:06}").as_bytes());
+    let change = |n| pb::Change { key: key(n), create_revision: 2, version: 1, ..Default::default() };
+    let txn = TxnEffect { revision: 2, changes: (0..40_000).map(change).collect(), subs: Vec::new() };
+    data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
+    let reopened = RegionData::open(Arc::clone(&db), &region(), Arc::default());
+    for (from, on_first_page) in [(39_990, 10), (39_000, 0)] {
+        let range = KeyRange { start: key(from), end: key(40_000) };
+        let snapshot = reopened.snapshot().expect("readable");
+        let page = snapshot.past(&range, (1, u32::MAX), i64::MAX, false, &mut Ahead::default());
+        assert!(matches!(page, Ok(Page::Events { events, .. }) if events.len() == on_first_page), "from {from}");
+        assert!(past(&reopened, &range, 1).iter().map(|event| event.sub).eq(from..40_000));
+    }
+}
+
 /// The frontier up to which pages are read goes back if a region takes a lock and has heard of fewer revisions than it has applied.
 #[test]
 fn a_page_that_ends_below_the_one_before_leads_to_no_event_twice() {
