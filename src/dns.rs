@@ -262,11 +262,22 @@ pub mod tests {
         reply.build_bytes_vec().expect("an answer")
     }
 
+    /// One port for both protocols. A port that is free for one of them may be in use for the other.
+    async fn same_port() -> (UdpSocket, TcpListener) {
+        for _ in 0..100 {
+            let streams = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            match UdpSocket::bind(streams.local_addr().expect("it is bound")).await {
+                Ok(packets) => return (packets, streams),
+                Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
+            }
+        }
+        panic!("no port is free for both TCP and UDP");
+    }
+
     /// A DNS server on this machine, and a resolver that asks nobody else. It lives as long as the test.
     pub async fn serving(zone: Zone, config: &str) -> Resolver {
-        let packets = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let (packets, streams) = same_port().await;
         let server = packets.local_addr().expect("it is bound");
-        let streams = TcpListener::bind(server).await.expect("the same port");
         let zone = Arc::new(zone);
         let same = Arc::clone(&zone);
         tokio::spawn(async move {
