@@ -308,6 +308,9 @@ impl Peer {
                 self.publish_lease();
             }
         }
+        let followers = self.raw.raft.prs().iter().filter(|_| self.is_leader());
+        let everywhere = followers.map(|(_, progress)| progress.matched).fold(index, u64::min);
+        self.raw.mut_store().uncache(everywhere);
         self.raw.mut_store().trim_cache(index, false);
         self.leave_joint(env);
     }

@@ -21,7 +21,7 @@ use crate::meta::{ApplyState, RaftState};
 use crate::room::Claim;
 use crate::snapshot::Permit;
 
-/// Bytes of entries that a region keeps in memory. Entries that are not applied yet are kept in any case.
+/// Bytes of entries that a leader keeps in memory for followers that lag. Entries that are not applied yet are kept in any case.
 const CACHE_BYTES_MAX: usize = 1 << 20;
 
 /// One region's log as raft reads it. Owned by the raft group, so by one thread.
@@ -36,6 +36,9 @@ pub struct PeerStorage {
     truncated: (u64, u64),
     /// Index and term of the last entry. Equals `truncated` if there is none.
     last: (u64, u64),
+    /// From this index on, entries have the term of the last one. raft asks for terms with every append, and the log would have to read
+    /// the entries of all regions that were written together.
+    last_term_from: u64,
     /// A contiguous run of entries that ends at `last`.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
@@ -133,6 +136,7 @@ impl PeerStorage {
             state,
             truncated,
             last: truncated,
+            last_term_from: truncated.0,
             cache: VecDeque::new(),
             cache_bytes: 0,
             bytes: 0,
@@ -142,6 +146,7 @@ impl PeerStorage {
         if let Some((_, last)) = storage.log.span(region_id).filter(|(_, last)| *last > truncated.0) {
             let entry = storage.fetch(last, last + 1, usize::MAX).unwrap_or_else(|error| storage.unreadable(&error));
             storage.last = (last, entry[0].term);
+            storage.last_term_from = last;
         }
         // `recover::checks` describes the one case in which it is beyond the last entry.
         storage.state.commit = storage.state.commit.min(storage.last.0);
@@ -183,6 +188,9 @@ impl PeerStorage {
         self.cache_bytes += bytes;
         self.bytes += bytes as u64;
         let last = entries.last().expect("not empty");
+        let same_from = entries[entries.partition_point(|entry| entry.term < last.term)].index;
+        let continues = first.term == self.last.1 && last.term == self.last.1;
+        self.last_term_from = if continues { self.last_term_from.min(same_from) } else { same_from };
         self.last = (last.index, last.term);
     }
 
@@ -207,6 +215,11 @@ impl PeerStorage {
         let (left, all) = (self.last.0 - index, self.last.0 - self.truncated.0);
         self.bytes = (u128::from(self.bytes) * u128::from(left) / u128::from(all)) as u64;
         self.truncated = (index, term);
+        self.uncache(index);
+    }
+
+    /// Drops cached entries up to `index`. Each may keep the whole frame in memory in which it came.
+    pub fn uncache(&mut self, index: u64) {
         while self.cache.front().is_some_and(|entry| entry.index <= index) {
             let dropped = self.cache.pop_front().expect("just seen");
             self.cache_bytes -= entry_bytes(&dropped);
@@ -219,6 +232,7 @@ impl PeerStorage {
         (self.cache_bytes, self.bytes) = (0, 0);
         self.truncated = (index, term);
         self.last = (index, term);
+        self.last_term_from = index;
     }
 
     fn fetch(&self, low: u64, high: u64, bytes_max: usize) -> Result<Vec<Entry>, LogError> {
@@ -295,14 +309,14 @@ impl Storage for PeerStorage {
         if index == self.truncated.0 {
             return Ok(self.truncated.1);
         }
-        if index == self.last.0 {
-            return Ok(self.last.1);
-        }
         if index < self.truncated.0 {
             return Err(StorageError::Compacted.into());
         }
         if index > self.last.0 {
             return Err(StorageError::Unavailable.into());
+        }
+        if index >= self.last_term_from {
+            return Ok(self.last.1);
         }
         if let Some(first) = self.cache.front().filter(|first| index >= first.index) {
             return Ok(self.cache[(index - first.index) as usize].term);
@@ -399,6 +413,20 @@ mod tests {
         let compacted = |error: raft::Error| error == raft::Error::from(StorageError::Compacted);
         assert!(for_a_follower(8).is_err_and(compacted) && storage.term(8).is_err_and(compacted));
         assert_eq!(for_a_follower(10).unwrap()[0].index, 10);
+    }
+
+    #[test]
+    fn the_newest_term_is_known_without_the_log() {
+        let mut storage = storage(30, 1);
+        storage.log = Arc::new(MemoryLog::default());
+        let mut terms_after = |index, term| {
+            storage.append(&[Entry { index, term, ..Default::default() }]);
+            storage.uncache(index);
+            [29, 30, 33, 35].map(|index| storage.term(index).ok())
+        };
+        assert_eq!(terms_after(36, 8), [None, Some(8), Some(8), Some(8)]);
+        assert_eq!(terms_after(33, 9), [None, None, Some(9), None]);
+        assert_eq!(terms_after(30, 7), [None, Some(7), None, None]);
     }
 
     #[test]
