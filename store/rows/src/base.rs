@@ -41,6 +41,8 @@ impl Base {
         };
         let families: Vec<_> = (0..files.names.len()).map(|family| files.family(family)).collect();
         let mut batch = rocksdb::WriteBatch::with_capacity_bytes(bytes);
+        #[cfg(target_os = "linux")]
+        crate::pages::ask_for_huge_pages(batch.data().as_ptr(), bytes);
         changes.for_each(|change| match change {
             Change::Row { family, key, value: Some(value) } => batch.put_cf(families[family], key, value),
             Change::Row { family, key, value: None } => batch.delete_cf(families[family], key),

@@ -1,9 +1,7 @@
 //! Changes that are written together.
 
-use crate::Family;
+use crate::{Family, Scratch};
 
-/// Room for the rows of one put of a usual size.
-const USUAL_BYTES: usize = 1 << 10;
 /// Bytes before each change: its kind, its column family, and two lengths.
 const HEAD_BYTES: usize = 10;
 const PUT: u8 = 0;
@@ -49,14 +47,14 @@ impl Change<'_> {
 /// Changes of one database's rows that are written together, in order.
 #[derive(Default)]
 pub struct WriteBatch {
-    bytes: Vec<u8>,
+    bytes: Scratch,
     pub(crate) deletes_ranges: bool,
 }
 
 impl WriteBatch {
     /// Starts without changes.
     pub fn new() -> Self {
-        Self { bytes: Vec::with_capacity(USUAL_BYTES), deletes_ranges: false }
+        Self::default()
     }
 
     /// Puts a row.

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::base::Base;
 use crate::batch::{Change, WriteBatch};
-use crate::{DB, Error, Family};
+use crate::{DB, Error, Family, Scratch};
 use kept::Kept;
 use layer::Layer;
 pub(crate) use layer::{Cursor, LayerView};
@@ -59,6 +59,8 @@ pub(crate) struct Buffer {
     layers: RwLock<Layers>,
     /// Held while the base is changed.
     spilling: Mutex<()>,
+    /// An empty layer, with the memory of the one that was spilled last.
+    spare: Mutex<Layer>,
     kept_family: Option<usize>,
     kept: Kept,
     /// For each spill of that family, newest first: its rows, and the changes that led to them.
@@ -119,7 +121,8 @@ impl Buffer {
         self.spill_sealed(base)?;
         let mut layers = self.layers.write();
         if layers.open.read().writes > 0 {
-            layers.sealed = Some(std::mem::take(&mut layers.open));
+            let next = Arc::new(RwLock::new(std::mem::take(&mut *self.spare.lock())));
+            layers.sealed = Some(std::mem::replace(&mut layers.open, next));
         }
         drop(layers);
         self.spill_sealed(base)?;
@@ -142,7 +145,13 @@ impl Buffer {
             self.kept.add(table);
             self.note_spill(table.keys(), table.versions());
         }
+        drop(layer);
         self.layers.write().sealed = None;
+        // Unless a snapshot still reads it.
+        if let Some(mut layer) = Arc::into_inner(sealed).map(RwLock::into_inner) {
+            layer.clear();
+            *self.spare.lock() = layer;
+        }
         Ok(())
     }
 
@@ -156,7 +165,7 @@ impl Buffer {
     }
 
     /// The present value of a key. `None`: only the base knows it.
-    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Vec<u8>>> {
+    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Scratch>> {
         let layers = self.layers.read();
         let buffered = layers.newest_first().find_map(|layer| layer.read().get(family, key, u32::MAX));
         buffered.or_else(|| (Some(family) == self.kept_family).then(|| self.kept.get(key))?.map(Some))

@@ -18,6 +18,7 @@ mod merged;
 #[cfg(target_os = "linux")]
 mod pages;
 mod read;
+mod scratch;
 #[cfg(test)]
 mod tests;
 mod waits;
@@ -36,6 +37,7 @@ pub use merged::{IteratorMode, RawRows};
 use read::PinnedKind;
 pub use read::{OwnedSnapshot, Pinned, ReadOptions, Snapshot};
 pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
+pub use scratch::Scratch;
 pub use waits::{DiskWaits, Hindrance, briefly, from_caches};
 
 /// With blocks of this size, memtables are in huge pages, if the kernel has them.

@@ -26,13 +26,22 @@ pub unsafe extern "C-unwind" fn _Znam(bytes: usize) -> *mut c_void {
     let mut block = ptr::null_mut();
     // SAFETY: `block` is writable, and the alignment is a power of two.
     if bytes >= HUGE_PAGE && unsafe { libc::posix_memalign(&raw mut block, HUGE_PAGE, bytes) } == 0 {
-        // A kernel without huge pages refuses. Then this is a block like any other.
-        // SAFETY: these are whole pages of this block, and their contents do not change.
-        unsafe { libc::madvise(block, bytes / HUGE_PAGE * HUGE_PAGE, libc::MADV_HUGEPAGE) };
+        ask_for_huge_pages(block.cast(), bytes);
         return block;
     }
     // SAFETY: this passes the caller's request on.
     unsafe { _Znwm(bytes) }
+}
+
+/// Asks for huge pages within these bytes. A kernel without them refuses, and then nothing changes.
+#[allow(unsafe_code, reason = "the standard library does not have the call")]
+pub fn ask_for_huge_pages(start: *const u8, bytes: usize) {
+    let before = start.addr().next_multiple_of(HUGE_PAGE) - start.addr();
+    let whole = bytes.saturating_sub(before) / HUGE_PAGE * HUGE_PAGE;
+    if whole > 0 {
+        // SAFETY: this advice changes no contents, wherever it points.
+        unsafe { libc::madvise(start.wrapping_add(before).cast_mut().cast(), whole, libc::MADV_HUGEPAGE) };
+    }
 }
 
 #[cfg(test)]

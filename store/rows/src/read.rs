@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::base::BaseSnapshot;
 use crate::buffer::LayerView;
 use crate::memory::{Moment, Opened};
-use crate::{DB, Error, Family, IteratorMode, RawRows, Row, waits};
+use crate::{DB, Error, Family, IteratorMode, RawRows, Row, Scratch, waits};
 
 /// Options for a read.
 #[derive(Default)]
@@ -127,7 +127,7 @@ impl Snapshot<'_> {
 pub struct Pinned<'a>(pub(crate) PinnedKind<'a>);
 
 pub(crate) enum PinnedKind<'a> {
-    Buffer(Vec<u8>),
+    Buffer(Scratch),
     Disk(rocksdb::DBPinnableSlice<'a>),
     Memory(Arc<[u8]>),
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{self, LeaseRow, LockRow, TxnEffect};
-use braid_rows::{Family, WriteBatch};
+use braid_rows::{Family, Scratch, WriteBatch};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
 use foldhash::{HashMap, HashMapExt as _};
@@ -21,9 +21,6 @@ use super::region::{Inner, RegionData};
 use super::rows::StoredRows;
 use super::scan::{Reader, decode_live, decode_record};
 use super::{lease_records, locks};
-
-/// Room for most keys and values.
-const USUAL_ROW_BYTES: usize = 512;
 
 /// Records that a batch has superseded, by the position of the change that did, for watches that show previous values.
 #[derive(Debug, Default)]
@@ -78,8 +75,8 @@ impl RegionData {
             attached: reader.family(ATTACHED),
             region: self.region,
             batch,
-            row: Vec::with_capacity(USUAL_ROW_BYTES),
-            value: Vec::with_capacity(USUAL_ROW_BYTES),
+            row: Scratch::default(),
+            value: Scratch::default(),
             written: (count > 1).then(|| HashMap::with_capacity(count)),
             run: None,
             wanted,
@@ -169,8 +166,8 @@ struct Rows<'a, 't> {
     region: RegionId,
     batch: WriteBatch,
     /// Buffers, reused for every row.
-    row: Vec<u8>,
-    value: Vec<u8>,
+    row: Scratch,
+    value: Scratch,
     /// Keys that this batch has already changed; `None` if it makes only one change.
     written: Option<HashMap<&'t [u8], Written<'t>>>,
     /// Reads the records that a large delete supersedes.

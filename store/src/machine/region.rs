@@ -1,5 +1,7 @@
 //! The host's calls to a region peer: entries to apply, changes of the leader and of the region, and its end.
 
+use std::cell::Cell;
+
 use braid_host::{Entry, Frozen, RegionMachine, end_damaged};
 use braid_proto::id::Term;
 use braid_proto::pb::{LoadedRows, Peer, Region};
@@ -11,21 +13,28 @@ use braid_store_core::{entry, epoch};
 use crate::merge;
 use crate::region::RegionPeer;
 
+thread_local! {
+    /// Empty between two batches.
+    static TXNS: Cell<entry::Txns> = Cell::default();
+}
+
 impl RegionMachine for RegionPeer {
     fn apply(&self, entries: &[Entry], batch: WriteBatch) {
         if self.load().wrote(entries.iter().map(|entry| entry.data.len()).sum()) {
             self.has_news();
         }
-        let mut txns = Vec::with_capacity(entries.len());
+        let mut batched = TXNS.take();
         let mut locks = Vec::new();
         let mut leases = Vec::new();
         let mut is_restored = false;
         for entry in entries {
-            let decoded = entry::decode(&entry.data).unwrap_or_else(|e| {
+            let earlier = batched.all().len();
+            let decoded = batched.decode(&entry.data).unwrap_or_else(|e| {
                 panic!("{} index {}: a committed entry cannot be decoded: {e}", self.id(), entry.index)
             });
             // It was evaluated in another term, on a state that may differ from this log's (rule O1).
             if decoded.term != entry.term.0 {
+                batched.truncate(earlier);
                 continue;
             }
             is_restored |= decoded.restored || decoded.loaded.is_some();
@@ -33,12 +42,12 @@ impl RegionMachine for RegionPeer {
                 self.load_rows(&rows, entry.index);
             }
             if !decoded.restored {
-                self.promise().check(self, &decoded.txns);
+                self.promise().check(self, &batched.all()[earlier..]);
             }
-            txns.extend(decoded.txns);
             locks.extend(decoded.locks);
             leases.extend(decoded.leases);
         }
+        let txns = batched.all();
         // Follows may have been told that there is nothing up to a higher revision. They read from disk when they start again.
         if is_restored && self.live().any() {
             self.live().leave(Term(u64::MAX), &self.not_leader());
@@ -49,12 +58,14 @@ impl RegionMachine for RegionPeer {
             // Locked, so that what a follow reads from disk ends exactly where its live events begin.
             let mut live = self.live().lock();
             let superseded =
-                match self.data().apply_keeping(&txns, &locks, &leases, batch, &|key| live.wants_before(key)) {
+                match self.data().apply_keeping(txns, &locks, &leases, batch, &|key| live.wants_before(key)) {
                     Ok(superseded) => superseded,
                     Err(damage) => self.cannot_apply(newest(entries), &damage),
                 };
-            live.publish(self.data(), &txns, &superseded)
+            live.publish(self.data(), txns, &superseded)
         };
+        batched.truncate(0);
+        TXNS.set(batched);
         if let Err(damage) = published {
             self.poison(&damage.0);
             self.live().leave(Term(u64::MAX), &not_found());

@@ -8,8 +8,9 @@ use std::collections::VecDeque;
 use parking_lot::RwLock;
 
 use super::table::Table;
+use crate::Scratch;
 
-/// The memory is divided into at least so many tables. The oldest one is dropped as a whole.
+/// The memory is divided into at least so many tables. The oldest one is emptied as a whole, and filled again.
 const TABLES_MIN: usize = 4;
 /// A larger table would stop its readers for too long when its index grows.
 const TABLE_BYTES_MAX: usize = 64 << 20;
@@ -32,8 +33,8 @@ impl Kept {
     }
 
     /// The value of `key`. `None` says nothing about it.
-    pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.tables.read().iter().find_map(|table| Some(table.newest(table.find(key)?).1))?.map(<[u8]>::to_vec)
+    pub fn get(&self, key: &[u8]) -> Option<Scratch> {
+        self.tables.read().iter().find_map(|table| Some(table.newest(table.find(key)?).1))?.map(Scratch::from)
     }
 
     /// Adds the newest rows of a table that was spilled.
@@ -41,15 +42,13 @@ impl Kept {
         let table_bytes = (self.bytes_max / TABLES_MIN).min(TABLE_BYTES_MAX);
         let mut rows = spilled.ids(0).map(|id| spilled.newest(id)).peekable();
         while table_bytes > 0 && rows.peek().is_some() {
-            // Declared first, so that it is freed after the lock is released.
-            let mut dropped = Vec::new();
             let mut tables = self.tables.write();
             for (key, value) in rows.by_ref().take(ROWS_AT_ONCE) {
                 if tables.front().is_none_or(|newest| newest.bytes() >= table_bytes) {
-                    tables.push_front(Table::default());
-                }
-                if tables.len() * table_bytes > self.bytes_max {
-                    dropped.extend(tables.pop_back());
+                    let is_full = (tables.len() + 1) * table_bytes > self.bytes_max;
+                    let mut next = is_full.then(|| tables.pop_back()).flatten().unwrap_or_default();
+                    next.clear();
+                    tables.push_front(next);
                 }
                 tables[0].replace(key, value.filter(|value| value.len() <= VALUE_BYTES_MAX));
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use super::table::{KeyId, Run, Table};
+use crate::Scratch;
 use crate::batch::{Change, WriteBatch};
 
 /// The writes between two spills.
@@ -28,14 +29,20 @@ impl Layer {
         }
     }
 
+    /// See [`Table::clear`].
+    pub fn clear(&mut self) {
+        self.writes = 0;
+        self.tables.iter_mut().for_each(Table::clear);
+    }
+
     pub fn bytes(&self) -> usize {
         self.tables.iter().map(Table::bytes).sum()
     }
 
     /// What the first `writes` batches have done to a key. `None`: nothing. `Some(None)`: they have deleted it.
-    pub fn get(&self, family: usize, key: &[u8], writes: u32) -> Option<Option<Vec<u8>>> {
+    pub fn get(&self, family: usize, key: &[u8], writes: u32) -> Option<Option<Scratch>> {
         let table = self.tables.get(family)?;
-        Some(table.version(table.find(key)?, writes)?.map(<[u8]>::to_vec))
+        Some(table.version(table.find(key)?, writes)?.map(Scratch::from))
     }
 }
 
@@ -54,7 +61,7 @@ impl LayerView {
     }
 
     /// See [`Layer::get`].
-    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Vec<u8>>> {
+    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Scratch>> {
         self.layer.read().get(family, key, self.writes)
     }
 

@@ -36,6 +36,8 @@ pub struct Table {
     index: HashTable<(u32, KeyId)>,
     keys: Vec<u8>,
     values: Vec<Vec<u8>>,
+    /// Empty chunks.
+    spare: Vec<Vec<u8>>,
     bytes: usize,
     versions: u64,
     order: Mutex<Order>,
@@ -62,6 +64,19 @@ impl Table {
     /// The number of versions of all keys.
     pub fn versions(&self) -> u64 {
         self.versions
+    }
+
+    /// Removes all rows, but keeps the memory that they had: pages that come fresh from the kernel cost more than filling them does.
+    pub fn clear(&mut self) {
+        let keys = self.index.len();
+        self.index.clear();
+        self.index.shrink_to(2 * keys, |(hash, _)| widened(*hash));
+        self.keys.shrink_to(2 * self.keys.len());
+        self.keys.clear();
+        self.spare = std::mem::take(&mut self.values);
+        self.spare.retain(|chunk| chunk.capacity() == CHUNK_BYTES);
+        self.spare.iter_mut().for_each(Vec::clear);
+        (self.bytes, self.versions, self.order) = Default::default();
     }
 
     /// Adds a version of `key`, made by the write with this number.
@@ -169,9 +184,10 @@ impl Table {
         let bytes = VALUE_HEAD + value.map_or(0, <[u8]>::len);
         match self.values.last() {
             // The first chunk grows by itself, because many tables stay small.
-            None => self.values.push(Vec::new()),
+            None => self.values.push(self.spare.pop().unwrap_or_default()),
             Some(last) if last.len() + bytes > CHUNK_BYTES => {
-                self.values.push(Vec::with_capacity(bytes.max(CHUNK_BYTES)));
+                let spare = self.spare.pop().filter(|_| bytes <= CHUNK_BYTES);
+                self.values.push(spare.unwrap_or_else(|| Vec::with_capacity(bytes.max(CHUNK_BYTES))));
             }
             Some(_) => {}
         }
