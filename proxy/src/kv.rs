@@ -24,7 +24,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::pb::region_response;
 use braid_proto::range::{asks_for_keys, forget_leases, forget_leases_in};
 use braid_proto::span::txn_writes;
-use braid_store_client::deadline::{Patience, is_page};
+use braid_store_client::deadline::{Patience, is_page, reads_pages};
 use braid_store_core::eval;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -56,7 +56,7 @@ impl KvService {
     }
 
     /// It is the whole request that must be `in_pages`: the parts of a huge range, one for each region, would all be small enough.
-    fn range_patience(&self, request: &Request<RangeRequest>, in_pages: bool) -> Patience {
+    fn range_patience<T>(&self, request: &Request<T>, in_pages: bool) -> Patience {
         let patience = self.shared.patience(request.metadata());
         if in_pages { patience.reading(request.metadata()) } else { patience }
     }
@@ -124,7 +124,7 @@ impl KvService {
 
     async fn serve_txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let _bytes = self.shared.in_flight_bytes.begin_write(request.get_ref().encoded_len())?;
-        let patience = self.shared.patience(request.metadata());
+        let patience = self.range_patience(&request, reads_pages(request.get_ref()));
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
         let asked = caller.asks(|| check::txn(txn, ops_max).map(|()| Needs::txn(txn)))?;

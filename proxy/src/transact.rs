@@ -20,6 +20,7 @@ mod alone;
 mod apart;
 mod attach;
 mod attempt;
+mod compared;
 mod fetched;
 mod locks;
 mod plan;
@@ -30,6 +31,7 @@ use std::sync::Arc;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeResponse;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
+use braid_proto::span::txn_writes;
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
 use braid_store_core::eval::Request;
@@ -81,16 +83,37 @@ impl From<EtcdError> for Failed {
 pub async fn run(
     shared: &Arc<Shared>,
     request: Request,
+    mut patience: Patience,
+) -> Result<region_response::Result, Status> {
+    if matches!(&request, Request::Txn(txn) if !txn_writes(txn)) {
+        // It takes no locks, so it can end with its client.
+        return Box::pin(attempts(shared, &request, patience.naming_lost())).await;
+    }
+    let request = Arc::new(request);
+    loop {
+        // Also the first time: a region may have let it wait for a large delete, before it found it too large.
+        patience = patience.prolonged();
+        match in_a_task(shared, Arc::clone(&request), patience.restarting()).await {
+            // Nothing has happened. The region says so only every few seconds, which is the pause.
+            Err(status) if status.message() == retry::WIPING => {}
+            ended => return ended,
+        }
+    }
+}
+
+async fn in_a_task(
+    shared: &Arc<Shared>,
+    request: Arc<Request>,
     patience: Patience,
 ) -> Result<region_response::Result, Status> {
     // Counted in addition to its request, which ends when the client disconnects, while this goes on.
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
-    let size = if let Request::Txn(txn) = &request { txn.encoded_len() } else { 0 };
+    let size = if let Request::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
     let bytes = shared.in_flight_bytes.begin_write(size)?;
     let shared = Arc::clone(shared);
     let work = tokio::spawn(async move {
         let _tickets = (ticket, bytes);
-        attempts(&shared, &request, patience.naming_lost()).await
+        Box::pin(attempts(&shared, &request, patience.naming_lost())).await
     });
     work.await.unwrap_or_else(|error| Err(Status::internal(format!("braid: the transaction failed: {error}"))))
 }

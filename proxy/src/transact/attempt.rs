@@ -28,6 +28,7 @@ use tonic::Status;
 
 use super::apart::{self, Own};
 use super::attach::{KnownLeases, attach_leases};
+use super::compared;
 use super::fetched::Fetched;
 use super::locks;
 use super::plan::{self, Look, LookAt, Part, Plan, by_region, surely_writes};
@@ -251,10 +252,13 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
 /// Reads at the bound what decides the outcome of the transaction. Large ranges that it may delete are left out: if it deletes one, it
 /// surely changes something.
 async fn look(shared: &Shared, plan: &Plan, bound: Bound, patience: Patience) -> Result<Fetched, Failed> {
-    let reads = plan.looks.iter().map(|look| {
+    let reads = plan.looks.iter().map(|look| async move {
+        if let LookAt::Compare(compare) = &look.at {
+            return compared::deciding(shared, (look, compare), bound.revision, patience).await.map_err(failed);
+        }
         let limit = if look.is_for_delete() { world::limit(LOOKED_KEYS_MAX) as i64 } else { 0 };
         let request = RangeRequest { limit, ..look.request() };
-        read_at_bound(shared, request, &look.span, bound, patience)
+        read_at_bound(shared, request, &look.span, bound, patience).await
     });
     let mut state = Fetched::default();
     for (look, answer) in plan.looks.iter().zip(try_join_all(reads).await?) {

@@ -1,15 +1,16 @@
 //! How long a request is tried, according to its metadata.
 //!
-//! The timeout of a request is meant for waiting: for leaders, the sequencer and earlier writes. Reading can take longer than that. The first
-//! count of a region walks all its keys, and a page of a busy API server has tens of megabytes. If that were cut off, the client would
+//! The timeout of a request is meant for waiting: for leaders, the sequencer and earlier writes. Reading can take longer than that. A sort
+//! walks all keys of its range, and a page of a busy API server has tens of megabytes. If that were cut off, the client would
 //! repeat it, and the store would never catch up. So a [page](is_page) may take as long as its client allows, as in etcd. Proxy and store
-//! still limit each wait for it to [`request_timeout`].
+//! still limit each wait for it to [`request_timeout`]. A write may wait as long for a large delete, [while that advances](Patience::prolonged).
 
 use std::time::Duration;
 
 use braid_proto::elections;
-use braid_proto::etcd::etcdserverpb::RangeRequest;
+use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest, request_op};
 use braid_proto::pb::{ReadRequest, region_request};
+use braid_proto::range::{Fetch, fetch};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
@@ -33,10 +34,21 @@ pub fn request_timeout() -> Duration {
 }
 
 /// Whether `range` is a count, or has a limit. Other ranges get no more time than any request, because they could outgrow the
-/// memory. Neither do serializable ones, which divide their time among the replicas that they try.
+/// memory. Neither do serializable ones, which divide their time among the replicas that they try, unless they sort or filter.
 pub fn is_page(range: &RangeRequest) -> bool {
     let is_limited = range.count_only || (1..=PAGE_KEYS_MAX).contains(&range.limit);
-    !range.range_end.is_empty() && !range.serializable && is_limited
+    !range.range_end.is_empty() && is_limited && (!range.serializable || fetch(range) == Fetch::All)
+}
+
+/// Whether `txn` reads a page or compares a range, and otherwise only reads pages and single keys.
+pub fn reads_pages(txn: &TxnRequest) -> bool {
+    let mut has_page = txn.compare.iter().any(|compare| !compare.range_end.is_empty());
+    let is_limited = txn.success.iter().chain(&txn.failure).all(|op| {
+        let Some(request_op::Request::RequestRange(range)) = &op.request else { return false };
+        has_page |= is_page(range);
+        range.range_end.is_empty() || is_page(range)
+    });
+    is_limited && has_page
 }
 
 /// A region that has not answered anyone for this long counts as lost, and requests stop waiting for it. Elections take less, even on a
@@ -65,6 +77,10 @@ pub struct Patience {
     pub pages_by: Option<Instant>,
     /// See [`Self::renewed`].
     pub step_ms: u32,
+    /// How long the client waits beyond the deadline.
+    pub spare_ms: u32,
+    /// See [`Self::restarting`].
+    pub restarts: bool,
     /// See [`Self::under_locks`].
     pub holds_locks: bool,
 }
@@ -72,10 +88,10 @@ pub struct Patience {
 impl Patience {
     /// For a request that has just arrived: the client's `grpc-timeout` or `timeout_max`, whichever is shorter.
     pub fn of(metadata: &MetadataMap, timeout_max: Duration) -> Self {
-        let text = |key: &str| metadata.get(key).and_then(|value| value.to_str().ok());
-        let client = text("grpc-timeout").and_then(grpc_timeout);
-        let timeout = client.map_or(timeout_max, in_time_for);
-        Self { require_leader: text("hasleader") == Some("true"), ..Self::within(timeout.min(timeout_max)) }
+        let client = client_timeout(metadata).unwrap_or(Duration::MAX);
+        let timeout = client.min(timeout_max);
+        let require_leader = metadata.get("hasleader").is_some_and(|value| value == "true");
+        Self { require_leader, step_ms: millis(timeout), spare_ms: millis(client - timeout), ..Self::within(timeout) }
     }
 
     /// For a request that comes from this process.
@@ -88,13 +104,29 @@ impl Patience {
             leader_by: None,
             pages_by: None,
             step_ms: 0,
+            spare_ms: 0,
+            restarts: false,
             holds_locks: false,
         }
     }
 
     /// The same, but a store that reads a page may take as long as the client with this `metadata` waits.
     pub fn reading(self, metadata: &MetadataMap) -> Self {
-        Self { pages_by: Some(Self::of(metadata, READING_MAX).deadline), step_ms: self.left_ms(), ..self }
+        let pages_by = Some(Instant::now() + client_timeout(metadata).unwrap_or(READING_MAX));
+        Self { pages_by, step_ms: self.left_ms(), ..self }
+    }
+
+    /// The same with all its time again, as far as the client waits. What the request has waited for is advancing.
+    pub fn prolonged(self) -> Self {
+        let more = self.step_ms.saturating_sub(self.left_ms()).min(self.spare_ms);
+        let deadline = self.deadline + Duration::from_millis(more.into());
+        Self { deadline, spare_ms: self.spare_ms - more, ..self }
+    }
+
+    /// The same for a request of several steps. Instead of being prolonged, a step fails with [`crate::retry::WIPING`], so that the caller
+    /// can release its locks and start again.
+    pub fn restarting(self) -> Self {
+        Self { restarts: true, ..self }
     }
 
     /// The same, but a request that reads pages has all its time for waiting again. The steps before may have used it up by reading.
@@ -116,6 +148,7 @@ impl Patience {
             (Some(deadline), region_request::Op::Read(ReadRequest { range: Some(range), .. })) if is_page(range) => {
                 Self { deadline, ..self }
             }
+            (Some(deadline), region_request::Op::Txn(txn)) if reads_pages(txn) => Self { deadline, ..self },
             _ => self,
         }
     }
@@ -155,14 +188,23 @@ impl Patience {
 
     /// Milliseconds left, but at least 1, because a store takes 0 as "no time at all".
     pub fn left_ms(&self) -> u32 {
-        let left = self.deadline.saturating_duration_since(Instant::now()).as_millis();
-        u32::try_from(left).unwrap_or(u32::MAX).max(1)
+        millis(self.deadline.saturating_duration_since(Instant::now())).max(1)
     }
 
     /// Whether the time is up.
     pub fn is_over(&self) -> bool {
         Instant::now() >= self.deadline
     }
+}
+
+fn millis(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+}
+
+/// The time within which the client needs its answer, if it has a deadline. At most 49 days, which timers and messages can hold.
+fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
+    let timeout = grpc_timeout(metadata.get("grpc-timeout")?.to_str().ok()?)?;
+    Some(in_time_for(timeout).min(Duration::from_millis(u32::MAX.into())))
 }
 
 /// Parses gRPC's timeout header: up to eight digits and a unit. `None` if it is malformed; gRPC says to ignore it then.
@@ -198,6 +240,24 @@ mod tests {
         for malformed in ["", "S", "5", "5s", "123456789S", "-1S", "1 S", "1ü"] {
             assert_eq!(grpc_timeout(malformed), None, "{malformed}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_are_prolonged_and_pages_are_read_for_as_long_as_the_client_waits() {
+        let (mut metadata, end) = (MetadataMap::new(), Instant::now() + in_time_for(Duration::from_secs(600)));
+        metadata.insert("grpc-timeout", "10M".parse().expect("ASCII"));
+        let mut patience = Patience::of(&metadata, REQUEST_TIMEOUT);
+        let sorted =
+            RangeRequest { range_end: "z".into(), limit: 1, sort_order: 2, serializable: true, ..Default::default() };
+        let mut txn = TxnRequest { success: vec![Default::default()], ..Default::default() };
+        txn.success[0].request = Some(request_op::Request::RequestRange(sorted));
+        assert_eq!(patience.reading(&metadata).for_answer(&region_request::Op::Txn(txn)).deadline, end);
+        while !patience.is_over() {
+            patience = patience.prolonged();
+            assert_eq!(patience.deadline, end.min(Instant::now() + REQUEST_TIMEOUT));
+            tokio::time::advance(Duration::from_secs(5)).await;
+        }
+        assert_eq!(patience.deadline, end);
     }
 
     #[tokio::test(start_paused = true)]

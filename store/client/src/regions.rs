@@ -162,6 +162,12 @@ impl RegionClient {
             if matches!(refusal.reason, Some(refusal::Reason::TimedOut(_))) {
                 self.doubt_leader(ask.anchor, store);
             }
+            if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == retry::WIPING) {
+                if patience.restarts {
+                    return Err(NoAnswer::Failed(Status::unavailable(retry::WIPING)));
+                }
+                patience = patience.prolonged();
+            }
             match retry::decide(kind, refusal, attempts.count) {
                 Step::TooLarge => return Err(NoAnswer::TooLarge),
                 Step::Fail(status) => return Err(NoAnswer::Failed(status.into())),

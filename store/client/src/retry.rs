@@ -27,6 +27,9 @@ use braid_proto::pb::{Refusal, Region, refusal::Reason};
 /// leader that was replaced.
 pub const CONNECTION_LOST: &str = "connection lost";
 
+/// Why a region is busy for a request that may wait beyond its timeout. The text comes from the region's pipeline.
+pub const WIPING: &str = "a large delete of these keys advances";
+
 /// How many retries have no pause.
 const IMMEDIATE: u32 = 2;
 /// The first pause. It doubles with each attempt.

@@ -95,6 +95,11 @@ pub trait BaseView {
     /// The number of live keys in `range`, except those in `except`, which is sorted and lies in `range`.
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged>;
 
+    /// Whether [`Self::count`] needs no walk over the range.
+    fn counts_quickly(&self) -> bool {
+        true
+    }
+
     /// The records of `range` as they were at `revision`. Everything in `range` up to that revision must be applied.
     fn scan_at(&self, range: &KeyRange, revision: i64, visit: Visit<'_>) -> Result<(), Damaged>;
 

@@ -16,7 +16,7 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ReadRequest, RegionResponse, region_request};
 use braid_proto::range::{Fetch, fetch};
-use braid_store_client::deadline::{Patience, in_time_for};
+use braid_store_client::deadline::{Patience, in_time_for, request_timeout};
 use braid_store_client::regions::Ask;
 use braid_store_client::retry;
 use braid_store_core::pipeline::timed_out;
@@ -41,6 +41,8 @@ pub async fn at_the_leader(
     asked: RequestScope<'_>,
     waits: Duration,
 ) -> Option<RegionResponse> {
+    // A longer time is for reading, not for waiting.
+    let waits = waits.min(request_timeout());
     let patience = Patience::within(in_time_for(waits));
     // The rest of the time is for the read itself.
     let is_behind = || async { frontier::near(region, floor, waits / 2).await == Near::Behind };

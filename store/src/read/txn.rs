@@ -14,7 +14,7 @@ use braid_proto::span::txn_spans;
 use braid_store_client::bound::Bound;
 use braid_store_core::eval::Request;
 
-use super::at_length;
+use super::{at_length, waited};
 use crate::earlier_writes::wait_for_earlier_writes;
 use crate::engine::{Effort, Gone, Look};
 use crate::region::{RegionPeer, refusal};
@@ -52,15 +52,15 @@ async fn once(
 ) -> Result<RegionResponse, Unanswered> {
     region.admit(asked)?;
     let term = region.speaks_for(asked).map_err(refusal)?;
-    let Bound { revision, compacted } = region.bound().await?;
-    let Some(gone) = gone(region, txn, asked.keys, (revision, term)).await else {
+    let Bound { revision, compacted } = waited(timeout, region.bound()).await??;
+    let Some(gone) = waited(timeout, gone(region, txn, asked.keys, (revision, term))).await? else {
         return Err(region.refuse_not_leader().into());
     };
     let txn = Arc::clone(txn);
     let read =
         move |look: &Look<'_>, _: &[KeyRange], effort: Effort<'_>| look.txn(&txn, revision, compacted, &gone, effort);
     let answer = at_length(region, asked, timeout, read).await?;
-    Ok(region.judged(term, asked.epoch, answer).await)
+    waited(timeout, region.judged(term, asked.epoch, answer)).await
 }
 
 /// Waits for earlier writes, but not for the end of a large delete. Returns what such deletes have left. `None`: leadership was lost.

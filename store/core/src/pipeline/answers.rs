@@ -36,6 +36,12 @@ pub fn busy(what: &str) -> Refusal {
     Refusal { reason: Some(refusal::Reason::Busy(pb::Busy { what: what.to_owned(), retry_after_ms: 20 })) }
 }
 
+/// Refusal: try again, with a new timeout.
+pub fn wiping() -> Refusal {
+    // Senders know it by this text, and those of older versions simply try again.
+    busy("a large delete of these keys advances")
+}
+
 /// Refusal: nothing was proposed before the deadline.
 pub fn timed_out(what: &str) -> Refusal {
     Refusal { reason: Some(refusal::Reason::TimedOut(pb::TimedOut { what: what.to_owned() })) }

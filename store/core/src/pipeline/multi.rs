@@ -37,7 +37,7 @@ pub use lock::Lock;
 pub use locks::{ASK_TICKS, LOCKS_MAX, LockTable, OVERDUE_TICKS, SILENT_TICKS_MAX};
 use taking::{MayLock, wanted};
 #[cfg(test)]
-pub use wiping::WIPE_KEYS;
+pub use wiping::{PROGRESS_TICKS, WIPE_KEYS};
 pub use wiping::{is_wipe_full, wiped_at_once};
 
 /// When this many records are done, they are deleted before the next tick.
@@ -271,6 +271,7 @@ impl<R, W> Reign<R, W> {
         if self.locks.any(|lock| lock.silent == OVERDUE_TICKS && lock.is_overdue()) {
             self.queue.unpark();
         }
+        self.report_wipes(effects);
         self.schedule_steps();
         if self.locks.any(|lock| lock.is_over() || lock.is_done()) {
             self.schedule_tidying();

@@ -204,12 +204,18 @@ impl<R> Queue<R> {
 
     /// See [`super::Pipeline::forget_gone`].
     pub fn forget_gone(&mut self, is_gone: &impl Fn(&R) -> bool) {
-        let before = self.parked.len();
-        self.parked.retain(|parked| !parked.queued.to.as_ref().is_some_and(is_gone));
-        if self.parked.len() < before {
+        self.send_back(|parked| parked.queued.to.as_ref().is_some_and(is_gone));
+    }
+
+    /// Drops the parked requests for which `leaves` is true, and returns their senders.
+    pub fn send_back(&mut self, leaves: impl Fn(&Parked<R>) -> bool) -> Vec<R> {
+        let left = self.parked.extract_if(.., |parked| parked.queued.to.is_some() && leaves(parked));
+        let senders: Vec<R> = left.filter_map(|parked| parked.queued.to).collect();
+        if !senders.is_empty() {
             // Others may have waited behind them.
             self.unpark();
         }
+        senders
     }
 
     /// All work that is left when the reign ends.

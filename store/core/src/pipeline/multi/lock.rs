@@ -32,6 +32,8 @@ pub struct Lock {
     pub next: Option<(u64, StoredLock)>,
     /// Its next step (a wipe or a removal) is queued or in flight.
     pub stepping: bool,
+    /// Its wipe has advanced since waiting requests last heard of it.
+    pub has_stepped: bool,
     /// The next step is not queued before `age` has reached this.
     pub step_at: u32,
     /// The primary has said that its transaction is over.
@@ -72,6 +74,7 @@ impl Lock {
             ended: None,
             next: None,
             stepping: false,
+            has_stepped: false,
             step_at: 0,
             over: false,
             later_than,

@@ -19,6 +19,7 @@ mod ends;
 mod overdue;
 mod stalls;
 mod waiting;
+mod wipes;
 
 pub(super) const M: TxnId = TxnId { high: 1, low: 1 };
 const OTHER: TxnId = TxnId { high: 1, low: 2 };
@@ -770,7 +771,8 @@ fn a_wipe_goes_in_chunks_and_survives_its_leader() {
     let rows = script.rows().into_iter().cloned().collect();
     script.pipeline.on_leader(Term(7), rows, Vec::new(), &mut script.effects);
     script.pump();
-    script.submit(3, put("k000000", "after"));
+    let next = format!("k{:06}", 2 * WIPE_KEYS);
+    script.submit(3, put(&next, "after"));
     script.work(4, commit(30, part));
     let second = script.proposed();
     let entry = RegionEntry::decode(second.1.clone()).expect("an entry");
@@ -783,7 +785,7 @@ fn a_wipe_goes_in_chunks_and_survives_its_leader() {
     assert!(matches!(script.blocker(&last, 30), Some(Blocker::InFlight(_))));
     script.apply(third);
     script.number(30);
-    assert_eq!(script.value("k000000"), Some(("after".to_owned(), 31)));
+    assert_eq!(script.value(&next), Some(("after".to_owned(), 31)));
     assert_eq!(script.applied.0.len(), 1);
     assert_eq!(script.rows().len(), 0);
 }
