@@ -13,7 +13,8 @@
 //! - A read at R looks at `latest` first. If the record there is not newer than R, it is the answer. Only keys that have changed since R
 //!   are looked up in `history`. The few changes between a bound and its read come from a ring in memory (`recent`).
 //! - The most recently written records are in memory too: the database's write buffer keeps them.
-//! - Counts come from buckets in memory ([`braid_store_core::buckets`]), corrected by the changes after R.
+//! - Counts come from buckets in memory ([`braid_store_core::buckets`]), corrected by the changes after R. They are stored now and then
+//!   (`stored_counts`).
 //! - Data and apply state are written in one batch. What readers need to know besides the data is published under the same lock, so a
 //!   snapshot includes both (`region`).
 //! - A history row says from when to when it was valid, so when RocksDB compacts, it can decide from the row alone whether to drop it
@@ -47,6 +48,7 @@ mod rows;
 mod scan;
 mod size;
 mod snapshot;
+mod stored_counts;
 #[cfg(test)]
 mod tests;
 mod versions;
@@ -57,7 +59,7 @@ pub use changes::{Change, ChangeKind, Completeness};
 pub use compaction_filter::{Fate, fate};
 pub use events::{Ahead, Cursor, Moment, Page, PastEvent, known, page_changes, shown};
 pub use hash::Unhashed;
-pub use key::{ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};
+pub use key::{ATTACHED, CountsPart, EVENTS, HISTORY, LATEST, LEASES, LOCKS, StoredKey};
 pub use lease_index::{collect, forget};
 pub use loaded::rows_of;
 pub use look::{Effort, Look, QUICK_LOOKS_MAX, Still, quick_looks};
@@ -68,6 +70,7 @@ pub use pressure::{Debt, LEVEL0_FULL, LEVEL0_SLOW, Pressure};
 pub use region::RegionData;
 pub use size::{Memtables, NoHalf};
 pub use snapshot::Snapshot;
+pub use stored_counts::{continue_series, forget_counts};
 
 use braid_store_core::view::Damaged;
 

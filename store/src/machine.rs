@@ -25,6 +25,13 @@ impl Machine {
     pub fn new(regions: Arc<Regions>, engine: EngineOptions) -> Self {
         Self { regions, engine }
     }
+
+    /// The rows under the id of `region` are about to be deleted, so none may be added.
+    fn stop_upkeep(&self, region: &Region) {
+        if let Some(peer) = self.regions.get(region.region_id()) {
+            peer.data().stop_upkeep();
+        }
+    }
 }
 
 impl StateMachine for Machine {
@@ -52,6 +59,10 @@ impl StateMachine for Machine {
         self.regions.shared().boundary.open(db).map_err(|damage| damage.0)
     }
 
+    fn started(&self, db: &DB, last: Option<u64>, incarnation: u64) -> Result<(), String> {
+        engine::continue_series(db, &self.regions.shared().boundary, last, incarnation).map_err(|damage| damage.0)
+    }
+
     fn snapshot_mark(&self) -> i64 {
         self.regions.shared().boundary.floor()
     }
@@ -61,14 +72,17 @@ impl StateMachine for Machine {
     }
 
     fn merge(&self, db: &DB, target: &Region, source: &Region, batch: &mut WriteBatch) -> Result<(), String> {
+        self.stop_upkeep(source);
         engine::merge(db, &self.regions.shared().boundary, target, source, batch).map_err(|damage| damage.0)
     }
 
     fn before_clear(&self, db: &DB, region: &Region) -> Result<(), String> {
+        self.stop_upkeep(region);
         engine::forget(db, region).map_err(|damage| damage.0)
     }
 
     fn on_snapshot(&self, db: &DB, region: &Region) -> Result<(), String> {
+        engine::forget_counts(db, region.region_id()).map_err(|damage| damage.0)?;
         engine::collect(db, region).map_err(|damage| damage.0)
     }
 }

@@ -22,6 +22,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 
 use crate::compaction::{self, Compaction};
+use crate::counts;
 use crate::engine::{self, Boundary, EngineOptions};
 use crate::errands::PerStore;
 use crate::fitness;
@@ -160,7 +161,7 @@ pub struct Store {
     stop: signal::Sender<bool>,
     refused: signal::Receiver<String>,
     /// The tasks that end after `stop`, in the order in which a stop waits for them.
-    tasks: [JoinHandle<()>; 6],
+    tasks: [JoinHandle<()>; 7],
     publisher: Arc<Publisher>,
     space: Arc<Space>,
 }
@@ -219,10 +220,11 @@ impl Store {
             times: Times::default(),
             cpu: CpuMeter::default(),
         };
+        let counts = tokio::spawn(counts::keep(Arc::clone(&host), Arc::clone(&regions), stopped.clone()));
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
         let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped));
-        let tasks = [heartbeat, ticker, rounds, flow, disk_check, fitness];
+        let tasks = [heartbeat, ticker, rounds, flow, disk_check, fitness, counts];
         Ok(Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space })
     }
 

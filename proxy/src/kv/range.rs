@@ -127,7 +127,7 @@ pub(crate) async fn snapshot(
 ) -> Result<RangeResponse, Status> {
     let read_at = bound.read_at(request.revision)?;
     let part = RangeRequest { revision: read_at, serializable: false, ..for_each_region(request) };
-    let answer = spread_out(shared, part, span.clone(), request.revision > 0, patience).await?;
+    let answer = spread_out(shared, part, span.clone(), is_continued(request), patience).await?;
     let mut answer = merge(request, [answer]);
     answer.header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
     Ok(answer)
@@ -159,8 +159,13 @@ pub(crate) async fn next_keys(
     Ok(Vec::new())
 }
 
-/// Asks every region of `span` for its part of `request`, which has an explicit revision, and combines the parts. `is_continued`: the
-/// client has named that revision, as it does for the later pages of a list.
+/// Whether a client's `request` looks like a later page of a list: it names a revision, or leaves out what is newer than one.
+pub(super) fn is_continued(request: &RangeRequest) -> bool {
+    request.revision > 0 || request.max_mod_revision > 0
+}
+
+/// Asks every region of `span` for its part of `request`, which has an explicit revision, and combines the parts. If it
+/// [`is_continued`], counts at that revision are reused.
 pub(super) fn spread_out(
     shared: &Shared,
     request: RangeRequest,

@@ -20,7 +20,7 @@ use braid_store_client::regions::{Ask, NoAnswer};
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::range::{At, ask_one, is, spread_out};
+use super::range::{At, ask_one, is, is_continued, spread_out};
 use super::unexpected;
 use crate::shared::Shared;
 
@@ -105,7 +105,7 @@ async fn snapshot(
 ) -> Result<RangeResponse, Status> {
     let revision = read_at(request, newest)?;
     let part = RangeRequest { revision, ..for_each_region(request) };
-    let answer = spread_out(shared, part, span.clone(), request.revision > 0, patience).await?;
+    let answer = spread_out(shared, part, span.clone(), is_continued(request), patience).await?;
     Ok(RangeResponse { header: header(newest), ..merge(request, [answer]) })
 }
 

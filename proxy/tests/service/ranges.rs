@@ -128,6 +128,19 @@ async fn a_later_page_asks_only_the_regions_whose_keys_it_returns() {
 }
 
 #[tokio::test]
+async fn a_walk_that_only_filters_by_its_revision_counts_again_only_after_a_write() {
+    let (cluster, mut client) = cluster().await;
+    let max_mod_revision = revision(&client.get("a").await.expect("served").header);
+    let page = |from| RangeRequest { limit: 1, max_mod_revision, serializable: true, ..range(from, "\0") };
+    client.range(page("a")).await.expect("served");
+    cluster.world.take_calls();
+    assert_eq!(client.range(page("b")).await.expect("served").count, 11);
+    assert_eq!(cluster.world.take_calls(), ["s1 r1 read"]);
+    client.put("z", "later").await.expect("served");
+    assert_eq!(client.range(page("b")).await.expect("served").count, 12);
+}
+
+#[tokio::test]
 async fn the_gets_of_a_transaction_take_one_request_for_each_region() {
     let (cluster, mut client) = cluster().await;
     let gets = ["x", "a", "y", "absent", "e", "c", "a"].map(|key| range(key, ""));

@@ -118,6 +118,37 @@ impl Buckets {
         Self { keys: chunks.iter().map(|chunk| chunk.keys).sum(), chunks }
     }
 
+    /// Buckets with these first keys and counts. `None` unless the keys ascend from the empty one.
+    pub fn from_parts(parts: impl IntoIterator<Item = (Bytes, u64)>) -> Option<Self> {
+        let buckets = parts.into_iter().map(|(start, keys)| Bucket { start, keys });
+        let buckets: Vec<_> = buckets.filter(|bucket| bucket.keys > 0 || bucket.start.is_empty()).collect();
+        let is_sound = buckets.first()?.start.is_empty() && buckets.is_sorted_by(|a, b| a.start < b.start);
+        is_sound.then(|| Self::from_buckets(buckets))
+    }
+
+    /// The first key and the count of each bucket, in key order.
+    pub fn parts(&self) -> impl Iterator<Item = (&Bytes, u64)> {
+        self.chunks.iter().flat_map(|chunk| &chunk.buckets).map(|bucket| (&bucket.start, bucket.keys))
+    }
+
+    /// These buckets followed by `right`. `None` unless `border` is between them.
+    pub fn joined(&self, border: &Bytes, right: &Self) -> Option<Self> {
+        let right = right.parts().map(|(start, keys)| (start.max(border), keys));
+        Self::from_parts(self.parts().chain(right).map(|(start, keys)| (start.clone(), keys)))
+    }
+
+    /// A key inside `range` from which on the range has at least this many `keys`, and at most two buckets more.
+    pub fn start_of_last(&self, range: &KeyRange, keys: u64) -> Option<Bytes> {
+        let (c, b) = if range.end.is_empty() { (self.chunks.len() - 1, usize::MAX) } else { self.find(&range.end) };
+        let before = self.chunks[..c].iter().flat_map(|chunk| &chunk.buckets);
+        let backwards = before.chain(self.chunks[c].buckets.iter().take(b)).rev();
+        let mut found = 0;
+        backwards.take_while(|bucket| bucket.start > range.start).find_map(|bucket| {
+            found += bucket.keys;
+            (found >= keys).then(|| bucket.start.clone())
+        })
+    }
+
     /// The number of live keys.
     pub fn total(&self) -> u64 {
         self.keys
@@ -140,15 +171,15 @@ impl Buckets {
         (keys > BUCKET_KEYS_MAX).then(|| Overfull { range: self.bucket_range(c, b), keys })
     }
 
-    /// Removes a key that is no longer live.
-    ///
-    /// # Panics
-    /// If the bucket of `key` is empty, which means that a key is removed that was never added.
-    pub fn remove(&mut self, key: &[u8]) {
+    /// Removes a key that is no longer live. Returns false if its bucket is empty, which means that it was never added.
+    #[must_use = "the counts may be wrong"]
+    pub fn remove(&mut self, key: &[u8]) -> bool {
         let (c, b) = self.find(key);
         let chunk = Arc::make_mut(&mut self.chunks[c]);
         let bucket = &mut chunk.buckets[b];
-        assert!(bucket.keys > 0, "a key is removed from a bucket that has none");
+        if bucket.keys == 0 {
+            return false;
+        }
         bucket.keys -= 1;
         chunk.keys -= 1;
         self.keys -= 1;
@@ -158,6 +189,7 @@ impl Buckets {
                 self.join_chunk(c);
             }
         }
+        true
     }
 
     /// Splits the bucket that contains `at`. The right part starts at `at`, and `below` keys remain in the left part.
@@ -187,6 +219,9 @@ impl Buckets {
     pub fn count<E>(&self, range: &KeyRange, walk: &mut dyn FnMut(&KeyRange) -> Result<u64, E>) -> Result<u64, E> {
         if range.is_empty() {
             return Ok(0);
+        }
+        if range.start.is_empty() && range.end.is_empty() {
+            return Ok(self.keys);
         }
         let mut keys = 0;
         let (first, _) = self.find(&range.start);

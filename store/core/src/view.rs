@@ -95,6 +95,11 @@ pub trait BaseView {
     /// The number of live keys in `range`, except those in `except`, which is sorted and lies in `range`.
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged>;
 
+    /// An end of `range` that probably has a few more than this many keys. `None`: that is all of it, or not known.
+    fn tail(&self, _range: &KeyRange, _keys: u64) -> Option<KeyRange> {
+        None
+    }
+
     /// Whether [`Self::count`] needs no walk over the range.
     fn counts_quickly(&self) -> bool {
         true

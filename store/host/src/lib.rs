@@ -120,6 +120,15 @@ pub trait StateMachine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Called once at start, before any region is opened. `last` is the incarnation of the start before, unless data was lost since.
+    ///
+    /// # Errors
+    /// The machine's own rows cannot be read or written.
+    fn started(&self, db: &DB, last: Option<u64>, incarnation: u64) -> Result<(), String> {
+        _ = (db, last, incarnation);
+        Ok(())
+    }
+
     /// What a receiver of a raft snapshot must know about all data of this host; 0 if nothing. Requested after the files are written, so
     /// that it covers everything that was deleted while they were being written.
     fn snapshot_mark(&self) -> i64 {

@@ -164,7 +164,9 @@ fn go_on(
         write_ident(config)?;
     }
     let leap = if accepts { INCARNATION_LEAP } else { 0 };
+    let last = incarnation(dir, &db)?.filter(|_| !accepts);
     let incarnation = next_incarnation(dir, &db, config.first_incarnation, leap)?;
+    machine.started(&db, last, incarnation).map_err(|why| OpenError::engine(dir, why))?;
     notes::incarnation(&*log, incarnation).map_err(|error| OpenError::engine(dir, error))?;
     if accepts {
         data_loss::loss_accepted(dir).map_err(io)?;

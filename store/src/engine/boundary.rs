@@ -47,6 +47,8 @@ pub struct Boundary {
     written: AtomicU64,
     /// Bytes of live records deleted since the start. Here for the same reason.
     deleted: AtomicU64,
+    /// The series of stored counts that are valid. Here for the same reason.
+    pub(super) series: OnceLock<u64>,
     /// See [`Self::hold_compactions`].
     compactions_wait: AtomicBool,
     /// Revisions of backups in progress, and until when each is held.

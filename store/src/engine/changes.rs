@@ -107,7 +107,12 @@ impl Snapshot {
         if after < boundary - 1 { Ok(Completeness::CompleteAbove(boundary - 1)) } else { Ok(Completeness::Complete) }
     }
 
-    fn events_after(&self, after: i64, visit: &mut dyn FnMut(Change<'_>) -> ControlFlow<()>) -> Result<(), Damaged> {
+    /// Visits the events on disk above `after`, whether or not they are complete.
+    pub(super) fn events_after(
+        &self,
+        after: i64,
+        visit: &mut dyn FnMut(Change<'_>) -> ControlFlow<()>,
+    ) -> Result<(), Damaged> {
         let (mut start, mut end) = (Vec::new(), Vec::new());
         key::event_key(&mut start, self.region(), after.max(0) + 1, 0);
         // After every event of the region: revisions never use their highest bit.

@@ -55,10 +55,10 @@ fn fate_of_version(value: &[u8], floor: i64) -> Fate<'_> {
     }
 }
 
-/// Marks are not events, and stay.
+/// Marks and stored counts are not events, and stay.
 fn fate_of_event(row: &[u8], floor: i64) -> Fate<'static> {
     match key::split_event_key(row) {
-        Some((_, revision, _)) if revision < floor => Fate::Goes,
+        Some((_, revision, _)) if (1..floor).contains(&revision) => Fate::Goes,
         _ => Fate::Stays,
     }
 }

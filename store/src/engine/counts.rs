@@ -1,7 +1,8 @@
-//! The key counts of a region: built for the first count, kept exact by apply, divided by splits.
+//! The key counts of a region: loaded (`stored_counts`) or built, kept exact by apply, divided by splits and joined by merges.
 //!
 //! Building them takes a walk over all keys of the region, which does not hold up apply: keys that are created or deleted meanwhile are
-//! noted, and added at the end. A region whose keys are never counted pays nothing.
+//! noted, and added at the end. Splitting a bucket takes a walk over its keys. Apply does that only where requests use the counts.
+//! Elsewhere it is done in the background, and less often.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use braid_proto::invariant::{self, Invariant};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::Region;
-use braid_store_core::buckets::{Buckets, Builder, Overfull};
+use braid_store_core::buckets::{BUCKET_KEYS_MAX, Buckets, Builder, Overfull};
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -25,49 +26,110 @@ use super::snapshot::Snapshot;
 /// an attempt succeeds at a quieter time. At most 30 MB with keys of 100 bytes.
 const DELTAS_MAX: usize = 1 << 18;
 
+/// While no request uses the counts, a bucket is split only above this. A created key is then walked once or twice.
+const UNUSED_BUCKET_KEYS_MAX: u64 = 2 * BUCKET_KEYS_MAX;
+
 /// One of them is held while counts are built, in all stores of a process. The first count of all keys asks hundreds of regions, and others
 /// need the cores as well.
 static PLACES: [Mutex<()>; 2] = [const { Mutex::new(()) }; 2];
 static TURN: AtomicUsize = AtomicUsize::new(0);
 
 impl RegionData {
-    /// Whether the counts are built. Without them, a count walks the range.
-    pub fn is_counted(&self) -> bool {
+    /// Whether there are counts, if only with large buckets. Without them, a count walks the range.
+    pub fn has_counts(&self) -> bool {
         self.inner.read().published.counts.is_some()
     }
 
-    /// Builds the counts if there are none, before the first count in a region. Takes as long as a walk over the region's keys.
+    /// Whether the counts are ready for requests.
+    pub fn is_counted(&self) -> bool {
+        self.inner.read().published.is_counted()
+    }
+
+    /// Makes the counts ready for requests, before the first count in a region. If none are in memory or stored, this walks its keys.
     ///
     /// # Errors
     /// The keys cannot be read.
     pub fn build_counts(&self) -> Result<(), Damaged> {
+        self.renew_counts(true, &|| true)
+    }
+
+    /// Leaves little to do for [`Self::build_counts`], while it `goes_on`. Returns false if the next round should try again.
+    ///
+    /// # Errors
+    /// The keys cannot be read.
+    pub fn prepare_counts(&self, goes_on: &dyn Fn() -> bool) -> Result<bool, Damaged> {
+        {
+            let mut stored = self.stored.lock();
+            stored.rounds_to_wait = stored.rounds_to_wait.saturating_sub(1);
+            if stored.is_stopped || stored.rounds_to_wait > 0 && !self.has_counts() {
+                return Ok(stored.is_stopped);
+            }
+        }
+        let published = Arc::clone(&self.inner.read().published);
+        if published.counts.as_ref().is_none_or(|counts| coarse(counts).next().is_some()) {
+            self.renew_counts(false, goes_on)?;
+        }
+        Ok(self.has_counts())
+    }
+
+    fn renew_counts(&self, are_used: bool, goes_on: &dyn Fn() -> bool) -> Result<(), Damaged> {
+        self.sound()?;
         let _one_builds = self.counting.lock();
-        if self.inner.read().published.counts.is_some() {
+        // Apply may be splitting a bucket of counts that are in use, so those are never replaced.
+        if self.is_counted() || self.replace_counts(are_used, &|snapshot| self.refined(snapshot))? {
             return Ok(());
         }
         let _place = PLACES[TURN.fetch_add(1, Ordering::Relaxed) % PLACES.len()].lock();
+        metrics::counter!("braid_store_count_walks_total").increment(1);
+        self.replace_counts(are_used, &|snapshot| walked(snapshot, goes_on)).map(drop)
+    }
+
+    /// Replaces the counts by those `of` a snapshot, with the changes since. Returns false if there are none of it.
+    fn replace_counts(
+        &self,
+        are_used: bool,
+        of: &impl Fn(&Snapshot) -> Result<Option<Buckets>, Damaged>,
+    ) -> Result<bool, Damaged> {
         // Under one lock: every applied change is either in the snapshot or in the notes.
         let snapshot = {
             let mut inner = self.inner.write();
             inner.deltas = Some(Vec::new());
             self.snapshot_of(&inner.published)
         };
-        let mut builder = Builder::default();
-        let walked = snapshot.reader().walk_keys(snapshot.range(), snapshot.published().sound_upto, &mut |key| {
-            builder.push(key);
-            ControlFlow::Continue(())
-        });
+        let found = of(&snapshot);
+        let mut stored = self.stored.lock();
         let mut inner = self.inner.write();
         let deltas = inner.deltas.take();
-        walked?;
+        let Some(counts) = found? else { return Ok(false) };
         // A split has cut the range meanwhile, or there were too many changes. The next count tries again.
-        let Some(deltas) = deltas.filter(|_| inner.published.range == *snapshot.range()) else { return Ok(()) };
-        let mut counts = builder.finish();
+        let Some(deltas) = deltas.filter(|_| inner.published.range == *snapshot.range()) else { return Ok(true) };
+        let published = Arc::make_mut(&mut inner.published);
+        (published.counts, published.counts_are_used, stored.done) = (Some(counts), are_used, None);
         for (kind, key) in &deltas {
-            count(&mut counts, *kind, key);
+            published.count(*kind, key);
         }
-        Arc::make_mut(&mut inner.published).counts = Some(counts);
-        Ok(())
+        Ok(true)
+    }
+
+    /// The counts in memory, or else the stored ones, with their large buckets split.
+    fn refined(&self, snapshot: &Snapshot) -> Result<Option<Buckets>, Damaged> {
+        let known = match &snapshot.published().counts {
+            None => self.load_counts(snapshot)?,
+            known => known.clone(),
+        };
+        let Some(mut counts) = known else { return Ok(None) };
+        let large: Vec<Overfull> = coarse(&counts).collect();
+        for bucket in large {
+            let (cuts, walked) =
+                cuts_of(&bucket, snapshot.range(), snapshot.reader(), snapshot.published().sound_upto)?;
+            if walked != bucket.keys {
+                // No broken invariant: a raft snapshot may be replacing the data.
+                tracing::warn!(region = %self.region, ?bucket, walked, "a bucket has other keys than were counted");
+                return Ok(None);
+            }
+            cuts.into_iter().for_each(|cut| counts.split(cut, bucket.piece()));
+        }
+        Ok(Some(counts))
     }
 
     /// Counts the keys of `range` that were live at `revision`, in `snapshot`. If the region's counts contradict its changes, the keys are
@@ -86,10 +148,8 @@ impl RegionData {
         snapshot.reader().count_versions(range, revision)
     }
 
-    /// The counts are wrong. They are built again for the next count.
     fn drop_counts(&self, facts: fmt::Arguments<'_>) {
-        invariant::broken(Invariant::KeyCounts, facts);
-        Arc::make_mut(&mut self.inner.write().published).counts = None;
+        Arc::make_mut(&mut self.inner.write().published).drop_counts(facts);
     }
 
     /// The region's range has changed. After a split, the counts of the remaining keys stay, and the others are kept for the child. Any
@@ -112,7 +172,7 @@ impl RegionData {
             behind.map(|behind| (KeyRange { start: range.end.clone(), end: before.range.end.clone() }, behind));
         let published = Arc::make_mut(&mut inner.published);
         published.range = range;
-        published.counts = counts;
+        (published.counts, published.counts_are_used) = (counts, before.counts_are_used);
         inner.cut_locks();
     }
 
@@ -129,16 +189,7 @@ impl RegionData {
         };
         for bucket in overfull {
             let piece = bucket.piece();
-            let mut cuts: Vec<Bytes> = Vec::new();
-            let mut walked = 0;
-            // The first and the last bucket extend beyond the region, into the keys of its neighbours.
-            Reader::now(&self.db).walk_keys(&bucket.range.intersect(&own), i64::MAX, &mut |key| {
-                if walked > 0 && walked % piece == 0 {
-                    cuts.push(Bytes::copy_from_slice(key));
-                }
-                walked += 1;
-                ControlFlow::Continue(())
-            })?;
+            let (cuts, walked) = cuts_of(&bucket, &own, Reader::now(&self.db), i64::MAX)?;
             if walked != bucket.keys {
                 let (region, range, counted) = (self.region, &bucket.range, bucket.keys);
                 self.drop_counts(format_args!("region {region} counted {counted} keys in {range:?}, and has {walked}"));
@@ -165,19 +216,72 @@ impl Inner {
                 *deltas = None;
             }
         }
-        published.counts.as_mut().is_some_and(|counts| count(counts, change.kind, change.key))
+        published.count(change.kind, change.key) && published.counts_are_used
     }
 }
 
-fn count(counts: &mut Buckets, kind: ChangeKind, key: &[u8]) -> bool {
-    match kind {
-        ChangeKind::Created => counts.add(key),
-        ChangeKind::Updated => false,
-        ChangeKind::Deleted => {
-            counts.remove(key);
-            false
-        }
+impl Published {
+    /// See [`RegionData::is_counted`].
+    pub(super) fn is_counted(&self) -> bool {
+        self.counts.is_some() && self.counts_are_used
     }
+
+    /// Adds the counts of the neighbour that is merged into this region. Called before the range changes.
+    pub(super) fn join_counts(&mut self, theirs: Option<&Self>) {
+        self.counts = theirs.and_then(|theirs| {
+            let (left, right) = if self.range.start < theirs.range.start { (&*self, theirs) } else { (theirs, &*self) };
+            left.counts.as_ref()?.joined(&right.range.start, right.counts.as_ref()?)
+        });
+        self.counts_are_used &= theirs.is_some_and(|theirs| theirs.counts_are_used);
+    }
+
+    /// Returns whether the bucket of `key` has grown too large.
+    fn count(&mut self, kind: ChangeKind, key: &[u8]) -> bool {
+        let Some(counts) = &mut self.counts else { return false };
+        if kind == ChangeKind::Created {
+            return counts.add(key);
+        }
+        if kind == ChangeKind::Deleted && !counts.remove(key) {
+            self.drop_counts(format_args!("{:?} is deleted, but was not counted", Bytes::copy_from_slice(key)));
+        }
+        false
+    }
+
+    /// The counts are wrong. They are built again.
+    fn drop_counts(&mut self, facts: fmt::Arguments<'_>) {
+        invariant::broken(Invariant::KeyCounts, facts);
+        (self.counts, self.counts_were_wrong) = (None, true);
+    }
+}
+
+/// The counts from a walk over all keys. `None`: it was given up.
+fn walked(snapshot: &Snapshot, goes_on: &dyn Fn() -> bool) -> Result<Option<Buckets>, Damaged> {
+    let (mut builder, mut is_whole) = (Builder::default(), true);
+    snapshot.reader().walk_keys(snapshot.range(), snapshot.published().sound_upto, &mut |key| {
+        builder.push(key);
+        is_whole = goes_on();
+        if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    Ok(is_whole.then(|| builder.finish()))
+}
+
+/// The buckets that are too large even for counts that are not in use.
+fn coarse(counts: &Buckets) -> impl Iterator<Item = Overfull> {
+    counts.parts().filter(|(_, keys)| *keys > UNUSED_BUCKET_KEYS_MAX).filter_map(|(start, _)| counts.overfull(start))
+}
+
+/// Where to split a bucket of the region with the range `own`, and how many keys it really has that are not newer than `upto`.
+fn cuts_of(bucket: &Overfull, own: &KeyRange, reader: Reader<'_>, upto: i64) -> Result<(Vec<Bytes>, u64), Damaged> {
+    let (mut cuts, mut walked, piece) = (Vec::new(), 0_u64, bucket.piece());
+    // The first and the last bucket extend beyond the region, into the keys of its neighbours.
+    reader.walk_keys(&bucket.range.intersect(own), upto, &mut |key| {
+        if walked > 0 && walked.is_multiple_of(piece) {
+            cuts.push(Bytes::copy_from_slice(key));
+        }
+        walked += 1;
+        ControlFlow::Continue(())
+    })?;
+    Ok((cuts, walked))
 }
 
 /// Divides the counts of the region's previous range, `before`: returns those of `range`, and those of the keys after it. Buckets do not

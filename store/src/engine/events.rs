@@ -145,6 +145,7 @@ impl RegionData {
         let published = std::sync::Arc::make_mut(&mut inner.published);
         published.recent = theirs.recent.clone();
         published.counts = counts.filter(|(range, _)| *range == published.range).map(|(_, counts)| counts);
+        published.counts_are_used = theirs.counts_are_used;
     }
 }
 

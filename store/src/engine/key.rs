@@ -80,6 +80,16 @@ pub enum StoredKey {
     /// Value: revision 8 bytes: older history may be gone; revision 8 bytes: the boundary of the last complete pass over all history.
     /// Absent: nothing was ever compacted.
     Boundary,
+    /// `events`: region id 8 bytes, 8 zero bytes, part 4 bytes. That is the key of an event at revision 0, which no version reads.
+    Counts {
+        /// The region.
+        region: RegionId,
+        /// What the value is.
+        part: CountsPart,
+    },
+    /// `events`: 20 zero bytes.
+    /// Value: incarnation 8 bytes: the last start that has continued the series of stored counts; id of that series 8 bytes.
+    Series,
     /// `locks`: escaped internal key, then the lock's token: region id, term, seq, 8 bytes each.
     /// Value: the lock (`StoredLock`).
     Lock {
@@ -109,6 +119,17 @@ pub enum StoredKey {
     },
 }
 
+/// The rows of a region's stored counts. They change at different rates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CountsPart {
+    /// Series 8 bytes, escaped start and end of the region, revision 8 bytes. Without it, the others mean nothing.
+    Head = 1,
+    /// For the first key of each bucket: varint length of what it shares with the one before, varint length of the rest, the rest.
+    Starts = 2,
+    /// For each bucket: varint number of its keys at that revision.
+    Keys = 3,
+}
+
 impl StoredKey {
     /// Name of its column family.
     pub fn column_family(&self) -> &'static str {
@@ -116,6 +137,7 @@ impl StoredKey {
             Self::Latest { .. } => LATEST,
             Self::History { .. } => HISTORY,
             Self::Event { .. } | Self::EventsMark { .. } | Self::AppliedMark { .. } | Self::Boundary => EVENTS,
+            Self::Counts { .. } | Self::Series => EVENTS,
             Self::Lock { .. } => LOCKS,
             Self::Lease { .. } => LEASES,
             Self::Attached { .. } => ATTACHED,
@@ -136,6 +158,8 @@ impl StoredKey {
             Self::EventsMark { region } => out.extend_from_slice(&region.0.to_be_bytes()),
             Self::AppliedMark { region } => applied_mark(&mut out, *region),
             Self::Boundary => out.push(0),
+            Self::Counts { region, part } => event_key(&mut out, *region, 0, *part as u32),
+            Self::Series => event_key(&mut out, RegionId(0), 0, 0),
             Self::Lease { id } => out.extend_from_slice(&lease_key(*id)),
             Self::Attached { lease, key } => attached_key(&mut out, *lease, key),
         }
@@ -168,10 +192,13 @@ impl StoredKey {
                 1 if bytes == [0] => Ok(Self::Boundary),
                 9 if bytes[8] == 0 => Ok(Self::AppliedMark { region: RegionId(u64_at(bytes, 0).ok_or_else(damaged)?) }),
                 8 => Ok(Self::EventsMark { region: RegionId(u64_at(bytes, 0).ok_or_else(damaged)?) }),
-                20 => {
-                    let (region, revision, sub) = split_event_key(bytes).ok_or_else(damaged)?;
-                    Ok(Self::Event { region, revision, sub })
-                }
+                20 => Ok(match split_event_key(bytes).ok_or_else(damaged)? {
+                    (RegionId(0), 0, 0) => Self::Series,
+                    (region, 0, 1) => Self::Counts { region, part: CountsPart::Head },
+                    (region, 0, 2) => Self::Counts { region, part: CountsPart::Starts },
+                    (region, 0, 3) => Self::Counts { region, part: CountsPart::Keys },
+                    (region, revision, sub) => Self::Event { region, revision, sub },
+                }),
                 _ => Err(damaged()),
             },
             LEASES => lease_of(bytes).map(|id| Self::Lease { id }).ok_or_else(damaged),

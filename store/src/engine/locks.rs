@@ -98,7 +98,7 @@ impl Inner {
     }
 
     /// The frontier of the keys for which it is lowest.
-    fn least(&self) -> i64 {
+    pub(super) fn least(&self) -> i64 {
         frontier::least(self.published.applied, self.locks.holders())
     }
 

@@ -248,6 +248,10 @@ impl BaseView for Within<'_> {
         self.walk(|visit| self.base.scan_at_cost(range, revision, &mut pass, visit), visit)
     }
 
+    fn tail(&self, range: &KeyRange, keys: u64) -> Option<KeyRange> {
+        self.base.tail(range, keys)
+    }
+
     fn count_at(&self, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {
         self.sum(|| self.base.count_at(range, revision))
     }

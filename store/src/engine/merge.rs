@@ -85,6 +85,7 @@ impl RegionData {
         let mut inner = self.inner.write();
         inner.deltas = None;
         let published = Arc::make_mut(&mut inner.published);
+        published.join_counts(theirs.as_deref());
         published.range = merged.range();
         published.applied = published.applied.max(newest);
         published.sound_upto = i64::MAX;
@@ -92,7 +93,6 @@ impl RegionData {
         // A merge ends all follows. Without these changes, each of them would continue with a walk over all versions of its keys.
         published.recent =
             theirs.map_or_else(|| Recent::new(newest), |theirs| published.recent.merged(&theirs.recent, &theirs.range));
-        published.counts = None;
         Ok(())
     }
 }

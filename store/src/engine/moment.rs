@@ -35,12 +35,12 @@ impl<'a> Counting<'a> {
         let published = self.snapshot.published();
         let in_memory = published.applied <= revision || published.recent.complete_above() <= revision;
         // What memory has from before a split or a merge is only for watches.
-        published.counts.is_some() && in_memory && published.events_mark <= revision
+        published.is_counted() && in_memory && published.events_mark <= revision
     }
 
     /// The moment to use for counts.
     fn counted(&self) -> Result<&Snapshot, Damaged> {
-        if self.snapshot.published().counts.is_some() {
+        if self.snapshot.published().is_counted() {
             return Ok(&self.snapshot);
         }
         if self.counted.get().is_none() {
@@ -80,6 +80,11 @@ impl BaseView for Counting<'_> {
 
     fn scan_at_cost(&self, range: &KeyRange, revision: i64, pass: Pass<'_>, visit: Visit<'_>) -> Result<(), Damaged> {
         self.snapshot.scan_at_cost(range, revision, pass, visit)
+    }
+
+    fn tail(&self, range: &KeyRange, keys: u64) -> Option<KeyRange> {
+        let start = self.snapshot.published().counts.as_ref()?.start_of_last(range, keys)?;
+        Some(KeyRange { start, end: range.end.clone() })
     }
 
     fn count_at(&self, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {
@@ -122,6 +127,10 @@ impl BaseView for AsOf<'_> {
 
     fn scan_at_cost(&self, range: &KeyRange, revision: i64, pass: Pass<'_>, visit: Visit<'_>) -> Result<(), Damaged> {
         self.counting.scan_at_cost(range, revision, pass, visit)
+    }
+
+    fn tail(&self, range: &KeyRange, keys: u64) -> Option<KeyRange> {
+        self.counting.tail(range, keys)
     }
 
     fn count_at(&self, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {

@@ -87,6 +87,10 @@ impl BaseView for RegionData {
         self.boundary.get()
     }
 
+    fn counts_quickly(&self) -> bool {
+        self.has_counts()
+    }
+
     fn is_blank(&self, range: &KeyRange) -> Result<bool, Damaged> {
         self.has_nothing_in(range)
     }
@@ -243,6 +247,10 @@ impl BaseView for Without<'_> {
             }
         }
         Ok(())
+    }
+
+    fn tail(&self, range: &KeyRange, keys: u64) -> Option<KeyRange> {
+        self.base.tail(range, keys)
     }
 
     fn count_at(&self, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {

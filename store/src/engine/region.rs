@@ -27,6 +27,7 @@ use super::recent::Recent;
 use super::scan::Reader;
 use super::size::Written;
 use super::snapshot::Snapshot;
+use super::stored_counts::Stored;
 use super::unreadable;
 
 /// What is true of the data at one moment, besides the data itself. Snapshots share it, so a change copies it if a snapshot still holds it.
@@ -44,8 +45,12 @@ pub struct Published {
     pub events_mark: i64,
     /// The newest changes. Right after a split, the child's go further back than its events on disk.
     pub recent: Recent,
-    /// How many keys are live, by range; `None` until the first count.
+    /// How many keys are live, by range; `None` until they are loaded or built.
     pub counts: Option<Buckets>,
+    /// Whether a request has needed them. Only then does apply keep their buckets small.
+    pub counts_are_used: bool,
+    /// Whether they have ever contradicted the data. The stored ones may be wrong too, then.
+    pub counts_were_wrong: bool,
 }
 
 /// Keys that were created or deleted, in order.
@@ -75,6 +80,8 @@ pub struct RegionData {
     pub(super) marked: AtomicBool,
     /// Held while the counts are built.
     pub(super) counting: Mutex<()>,
+    /// Locked after `counting`, and before `inner`.
+    pub(super) stored: Mutex<Stored>,
     /// What was written here; some of it may still be in memtables.
     pub(super) written: Mutex<Written>,
     /// Whether this is the child of a split that has just happened.
@@ -114,6 +121,8 @@ impl RegionData {
             events_mark: events.mark,
             recent: Recent::new(applied.max(events.mark)),
             counts: None,
+            counts_are_used: false,
+            counts_were_wrong: false,
         };
         Self {
             db,
@@ -123,6 +132,7 @@ impl RegionData {
             ceiling: AtomicI64::new(applied.max(events.mark)),
             marked: AtomicBool::new(events.marked),
             counting: Mutex::new(()),
+            stored: Mutex::default(),
             written: Mutex::default(),
             newborn: events.newborn,
             damage,
@@ -274,10 +284,11 @@ fn last_region_before(db: &DB, before: Option<RegionId>) -> Result<Option<Region
     rows.seek_to_last();
     let Some(row) = rows.key()? else { return Ok(None) };
     match StoredKey::decode(EVENTS, row)? {
-        StoredKey::Event { region, .. } | StoredKey::EventsMark { region } | StoredKey::AppliedMark { region } => {
-            Ok(Some(region))
-        }
-        // The boundary, which sorts before every region.
+        StoredKey::Event { region, .. }
+        | StoredKey::Counts { region, .. }
+        | StoredKey::EventsMark { region }
+        | StoredKey::AppliedMark { region } => Ok(Some(region)),
+        // The boundary and the series, which sort before every region.
         _ => Ok(None),
     }
 }

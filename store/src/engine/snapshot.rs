@@ -9,6 +9,7 @@ use braid_proto::key::KeyRange;
 use braid_rows::{DB, OwnedSnapshot};
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, Pass, Visit};
+use bytes::Bytes;
 
 use super::boundary::Boundary;
 use super::look::quick_looks;
@@ -82,6 +83,12 @@ impl Snapshot {
         }
     }
 
+    /// `range` without the bounds that it shares with the region. The first and the last bucket have none either, so they need no walk.
+    fn widened(&self, range: &KeyRange) -> KeyRange {
+        let open = |bound: &Bytes, own: &Bytes| if bound == own { Bytes::new() } else { bound.clone() };
+        KeyRange { start: open(&range.start, &self.range().start), end: open(&range.end, &self.range().end) }
+    }
+
     /// The number of keys in `range` that were live at `revision`. `None`: the region's counts contradict its changes.
     pub(super) fn counted_at(&self, range: &KeyRange, revision: i64) -> Result<Option<u64>, Damaged> {
         if self.published.applied <= revision {
@@ -117,10 +124,10 @@ impl BaseView for Snapshot {
 
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged> {
         let reader = self.reader();
-        let mut walk = |part: &KeyRange| reader.count_latest(part, self.published.sound_upto);
+        let mut walk = |part: &KeyRange| reader.count_latest(&part.intersect(range), self.published.sound_upto);
         let mut keys = match &self.published.counts {
-            Some(counts) => counts.count(range, &mut walk)?,
-            None => walk(range)?,
+            Some(counts) if !range.is_empty() => counts.count(&self.widened(range), &mut walk)?,
+            _ => walk(range)?,
         };
         for key in except {
             keys -= u64::from(reader.is_live(key)?);

@@ -33,6 +33,7 @@ mod merge;
 mod moments;
 mod size;
 mod split;
+mod stored_counts;
 mod transfer;
 mod versions;
 

@@ -19,7 +19,7 @@ thread_local! {
 }
 
 impl RegionMachine for RegionPeer {
-    fn apply(&self, entries: &[Entry], batch: WriteBatch) {
+    fn apply(&self, entries: &[Entry], mut batch: WriteBatch) {
         if self.load().wrote(entries.iter().map(|entry| entry.data.len()).sum()) {
             self.has_news();
         }
@@ -55,6 +55,8 @@ impl RegionMachine for RegionPeer {
         // Without these changes, this replica would differ from the others forever. So the process ends, and applies the entries again
         // after its restart.
         let published = {
+            let oldest = txns.iter().map(|txn| txn.revision).min().unwrap_or(i64::MAX);
+            let _stale = self.data().before_changes(oldest, is_restored, &mut batch);
             // Locked, so that what a follow reads from disk ends exactly where its live events begin.
             let mut live = self.live().lock();
             let superseded =

@@ -129,6 +129,7 @@ impl RegionPeer {
         self.life.tell();
         self.load.lead(false, self.shared.now());
         self.has_news();
+        self.data.stop_upkeep();
         self.data.trim();
     }
 

@@ -49,7 +49,7 @@ impl Owner {
     fn remove(&mut self, number: u64) {
         let key = key(number);
         if self.keys.remove(&key) {
-            self.counts.remove(&key);
+            assert!(self.counts.remove(&key));
         }
     }
 
@@ -155,7 +155,6 @@ fn splitting_off_gives_each_side_its_keys() {
 }
 
 #[test]
-#[should_panic(expected = "a bucket that has none")]
-fn removing_what_was_not_there_is_a_bug() {
-    Buckets::default().remove(b"k");
+fn removing_what_was_not_there_is_reported() {
+    assert!(!Buckets::default().remove(b"k"));
 }

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use braid_proto::error;
-use braid_proto::etcd::etcdserverpb::range_request::SortTarget;
+use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
@@ -14,6 +14,7 @@ use braid_proto::range::{Fetch, Sieve, fetch, finish, has_filters};
 
 use super::run::{ON, Run, Stop, key_value};
 use super::{WaitFor, fail, own_revision};
+use crate::buckets::BUCKET_KEYS_MAX;
 use crate::placeholder::{Unknown, compare_unknown, unknown};
 use crate::view::{BaseView, Damaged, Visit};
 
@@ -29,7 +30,9 @@ pub fn read(
     revision: i64,
 ) -> Result<RangeResponse, Damaged> {
     let (kvs, count) =
-        collect(request, &mut |visit| base.scan_at(range, revision, visit), &mut || base.count_at(range, revision))?;
+        collect(request, base, range, &mut |part, visit| base.scan_at(part, revision, visit), &mut || {
+            base.count_at(range, revision)
+        })?;
     Ok(finish(request, kvs, count))
 }
 
@@ -98,23 +101,48 @@ fn now(run: &Run<'_>, request: &RangeRequest) -> Result<RangeResponse, Stop> {
         return shape(run, request, kvs.into_iter().collect(), count);
     }
     let range = KeyRange::user(&request.key, &request.range_end);
-    let (kvs, count) = collect(request, &mut |visit| run.scan(&range, visit), &mut || run.count(&range))?;
+    let (kvs, count) =
+        collect(request, run.view.base, &range, &mut |part, visit| run.scan(part, visit), &mut || run.count(&range))?;
     shape(run, request, kvs, count)
 }
+
+/// Visits the records of a part of a range.
+type Scan<'a, E> = &'a mut dyn FnMut(&KeyRange, Visit<'_>) -> Result<(), E>;
 
 /// Reads the keys that `request` needs, and returns them with the number of keys in its range. Counts separately only if not all keys are
 /// read.
 fn collect<E>(
     request: &RangeRequest,
-    scan: &mut dyn FnMut(Visit<'_>) -> Result<(), E>,
+    base: &dyn BaseView,
+    range: &KeyRange,
+    scan: Scan<'_, E>,
     count: &mut dyn FnMut() -> Result<u64, E>,
 ) -> Result<(Vec<KeyValue>, i64), E> {
     if request.count_only {
         return Ok((Vec::new(), count()? as i64));
     }
+    // Rows are only read forwards, so the last keys are looked for in ever longer tails.
+    if request.limit > 0 && request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Descend {
+        let mut keys = request.limit as u64 + 1;
+        while let Some(tail) = base.tail(range, keys) {
+            let (kvs, _) = sift(request, &tail, scan)?;
+            if kvs.iter().filter(|kv| !is_unknown(kv)).count() as i64 > request.limit {
+                return Ok((kvs, count()? as i64));
+            }
+            keys = keys.max(BUCKET_KEYS_MAX).saturating_mul(4);
+        }
+    }
+    match sift(request, range, scan)? {
+        (kvs, Some(seen)) => Ok((kvs, seen)),
+        (kvs, None) => Ok((kvs, count()? as i64)),
+    }
+}
+
+/// The keys of `range` that can be in the response, and the number of all its keys if all were read.
+fn sift<E>(request: &RangeRequest, range: &KeyRange, scan: Scan<'_, E>) -> Result<(Vec<KeyValue>, Option<i64>), E> {
     let (mut sieve, mut unsure, mut seen, mut flow) = (Sieve::new(request), Vec::new(), 0, ON);
     let may_drop = fetch(request) == Fetch::All;
-    scan(&mut |key, record| {
+    scan(range, &mut |key, record| {
         seen += 1;
         match key_value(key, record) {
             // Only `shape` can tell whether it passes, and where it belongs.
@@ -128,7 +156,7 @@ fn collect<E>(
         kvs.append(&mut unsure);
         kvs.sort_by(|a, b| a.key.cmp(&b.key));
     }
-    Ok((kvs, if flow.is_break() { count()? as i64 } else { seen }))
+    Ok((kvs, flow.is_continue().then_some(seen)))
 }
 
 fn is_unknown(kv: &KeyValue) -> bool {

@@ -52,7 +52,9 @@ fn join(db: &Arc<DB>, (target, data): (&Region, &RegionData), (source, other): (
     merge(db, &Boundary::default(), target, source, &mut batch).expect("nothing is in the way");
     db.write(batch).expect("written");
     let merged = whole(target.id);
+    let were_counted = data.is_counted() && other.is_counted();
     data.absorb(&merged, Some(other)).expect("readable");
+    assert_eq!(data.is_counted(), were_counted);
     // The host calls this as well, as after every change of a region.
     data.on_region(&merged);
     merged

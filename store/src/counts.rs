@@ -1,0 +1,57 @@
+//! Keeps the key counts of all replicas ready and stored, so that neither a restart nor a new leader makes a request walk a region's keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_host::Host;
+use braid_proto::world;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::regions::Regions;
+
+/// The shortest rest between two rounds. After a restart, the changes since the last round are read again.
+const REST: Duration = Duration::from_secs(2);
+/// After this time, a round leaves the regions that have no counts yet to the next one.
+const BUILDING: Duration = Duration::from_secs(1);
+
+/// Runs rounds until `stop` is set. They take at most half of one thread's time.
+pub async fn keep(host: Arc<Host>, regions: Arc<Regions>, mut stop: watch::Receiver<bool>) {
+    let (mut rest, mut done_at) = (REST, None);
+    loop {
+        tokio::select! {
+            biased;
+            _ = stop.changed() => return,
+            () = sleep(rest) => {}
+        }
+        let state = Some((host.db().latest_sequence_number(), regions.len()));
+        if state == done_at {
+            continue;
+        }
+        let (regions, stop, begun) = (Arc::clone(&regions), stop.clone(), Instant::now());
+        // An error: the runtime ends, or the round has panicked.
+        let Ok(is_done) = world::off_thread(move || round(&regions, &|| !*stop.borrow())).await else { return };
+        (rest, done_at) = (REST.max(begun.elapsed()), state.filter(|_| is_done));
+    }
+}
+
+/// Returns whether nothing is left to do until more is written.
+fn round(regions: &Regions, goes_on: &dyn Fn() -> bool) -> bool {
+    let (begun, has_room) = (Instant::now(), regions.shared().space.takes_puts());
+    let (mut all, mut is_done) = (regions.all(), has_room);
+    all.sort_by_cached_key(|region| (region.data().has_counts(), region.id().0));
+    for region in all.iter().filter(|region| !region.is_frozen() && !region.is_damaged()).take_while(|_| goes_on()) {
+        let data = region.data();
+        if !data.has_counts() && begun.elapsed() > BUILDING {
+            is_done = false;
+            continue;
+        }
+        let prepared = data.prepare_counts(goes_on).map(|is_ready| is_done &= is_ready);
+        if let Err(damage) = prepared.and_then(|()| if has_room { data.store_counts() } else { Ok(()) }) {
+            // Requests that need the same data find the damage too, and have the replica replaced.
+            tracing::warn!(region = %region.id(), %damage, "the counts of a region are not stored any more");
+            data.stop_upkeep();
+        }
+    }
+    is_done
+}
