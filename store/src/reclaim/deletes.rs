@@ -82,9 +82,40 @@ fn flush(db: &DB) -> Result<(), braid_rows::Error> {
 #[cfg(test)]
 mod tests {
     use braid_rows::{Hindrance, IteratorMode, briefly};
+    use rocksdb::perf;
 
     use super::*;
     use crate::test_store::TestStore;
+
+    /// The rows that RocksDB steps over to find the head of a queue: on the thread of the connections, and once deletes are dropped.
+    async fn steps_after(jobs: u32) -> [u64; 2] {
+        let store = TestStore::open(1);
+        let db = store.host.db();
+        let latest = db.cf_handle(LATEST).unwrap();
+        (0..=jobs).for_each(|key| db.put_cf(latest, key.to_be_bytes(), "job").unwrap());
+        db.flush_cf(latest).unwrap();
+        (0..jobs).for_each(|key| db.delete_cf(latest, key.to_be_bytes()).unwrap());
+        db.spill().unwrap();
+        let steps = || {
+            perf::set_perf_stats(perf::PerfStatsLevel::EnableCount);
+            let mut counted = perf::PerfContext::default();
+            counted.reset();
+            _ = briefly(false, || db.iterator_cf(latest, IteratorMode::Start).next());
+            counted.metric(perf::PerfMetric::InternalDeleteSkippedCount)
+                + counted.metric(perf::PerfMetric::InternalKeySkippedCount)
+        };
+        let littered = steps();
+        flush(&db).unwrap();
+        let found = [littered, steps()];
+        store.close().await;
+        found
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn ten_times_as_many_deleted_rows_cost_a_read_the_same() {
+        let (few, many) = (steps_after(3_000).await, steps_after(30_000).await);
+        assert!(few == many && few[1] < few[0] / 100, "{few:?}, {many:?}");
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_read_gives_up_among_many_deletes_until_they_are_dropped() {

@@ -275,6 +275,54 @@ mod tests {
         assert!(left.id == 7 && matches!(reason, Some(refusal::Reason::Busy(_))), "{left:?}");
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_that_is_up_to_date_or_nearly_waits_for_none_that_is_far_behind() {
+        let (store, feed) = (TestStore::open(1), Feed::new(1));
+        let region = store.regions.get(RegionId(1)).expect("just created");
+        let after = |revision: i64| {
+            let mut follow = Follow::of_nowhere(&feed, revision as u64);
+            Arc::get_mut(&mut follow).expect("just created").after = revision;
+            region.live().lock().add(Arc::clone(&follow));
+            follow
+        };
+        let told = async |count| {
+            let mut told = Vec::new();
+            while told.len() < count {
+                feed.flush();
+                for news in feed.take().await.expect("an open feed") {
+                    if let Some(watch_news::News::Events(events)) = news.news {
+                        told.extend(events.ids.iter().map(|id| (*id, events.revision)));
+                    }
+                }
+            }
+            told.sort_unstable();
+            told
+        };
+        let all = async {
+            while !region.leads() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            store.put(1, "only on disk", 1).await;
+            region.data().trim();
+            store.put(1, "in memory", 1).await;
+            let (far, near, current) = (after(1), after(2), after(3));
+            // Others that are far behind read without end.
+            let others = feed.catch_ups.acquire_many(feed.catch_ups.available_permits() as u32).await;
+            let mut waiting = Box::pin(run(Arc::clone(&region), &far));
+            assert!(futures::poll!(&mut waiting).is_pending());
+            assert!(at_once(&region, &current));
+            run(Arc::clone(&region), &near).await;
+            store.put(1, "new", 1).await;
+            assert_eq!(told(3).await, [(2, 3), (2, 4), (3, 4)]);
+            drop(others);
+            waiting.await;
+            assert_eq!(told(3).await, [(1, 2), (1, 3), (1, 4)]);
+        };
+        tokio::time::timeout(Duration::from_secs(60), all).await.expect("none has waited for a turn");
+        drop(region);
+        store.close().await;
+    }
+
     #[tokio::test]
     async fn one_with_a_long_past_lets_others_have_their_turn() {
         let feed = Feed::new(1);

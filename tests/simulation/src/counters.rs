@@ -13,6 +13,7 @@ use crate::{ambush, computers, crash, destructions};
 #[derive(Default)]
 pub struct Counters {
     holes: Arc<AtomicU64>,
+    entries: Arc<AtomicU64>,
     lost_regions: RefCell<Vec<Moment>>,
 }
 
@@ -20,6 +21,11 @@ impl Counters {
     /// Revisions that were left unused, for any reason.
     pub fn holes(&self) -> u64 {
         self.holes.load(Ordering::Relaxed)
+    }
+
+    /// Raft entries that were applied.
+    pub fn entries(&self) -> u64 {
+        self.entries.load(Ordering::Relaxed)
     }
 
     /// When revocations of leases have skipped a region that did not respond (rule L2).
@@ -42,6 +48,7 @@ impl Recorder for Counters {
         destructions::cue(key.name());
         match key.name() {
             "braid_revision_holes_total" => Counter::from_arc(Arc::clone(&self.holes)),
+            "braid_raft_applied_entries_total" => Counter::from_arc(Arc::clone(&self.entries)),
             "braid_store_lease_partial_revocations_total" => {
                 self.lost_regions.borrow_mut().push(computers::elapsed().into());
                 Counter::noop()

@@ -19,6 +19,7 @@ mod chance;
 pub mod client;
 mod clock;
 pub mod computers;
+pub mod costs;
 mod counters;
 mod crash;
 mod destructions;

@@ -40,6 +40,16 @@ pub fn judge(servers: u64) -> Vec<String> {
     most.chain(left.map(|(server, left)| format!("{} holds {left} bytes after its load", name(server)))).collect()
 }
 
+/// Forgets the most that the servers have held. The result tells the most that one of them has held in addition since.
+pub fn growth(servers: u64) -> impl Fn() -> u64 {
+    let before = HELD.with(Clone::clone);
+    MOST.with(|most| most.iter().zip(&before).for_each(|(most, held)| most.set(held.get())));
+    move || {
+        let grown = |server: usize| MOST.with(|most| most[server].get().abs_diff(before[server].get()));
+        (1..=servers as usize).map(grown).max().unwrap_or(0)
+    }
+}
+
 fn count(computer: usize, bytes: i64) {
     let held = HELD.with(|held| {
         held[computer].set(held[computer].get() + bytes);

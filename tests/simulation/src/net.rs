@@ -285,6 +285,11 @@ pub fn comes_late(late: Option<Late>) {
     NET.with_borrow_mut(|net| net.late = late);
 }
 
+/// From now on, all traffic arrives only at multiples of so many milliseconds.
+pub fn arrives_every(step: u64) {
+    NET.with_borrow_mut(|net| net.step = step);
+}
+
 /// Every second connection from one computer to another takes so many milliseconds longer from now on; 0: none does.
 pub fn slow_down(from: Address, to: Address, by: u64) {
     NET.with_borrow_mut(|net| _ = net.slow.insert((from, to), by));
@@ -493,6 +498,15 @@ impl AsyncRead for Connection {
     }
 }
 
+thread_local! {
+    static SENT: RefCell<(u64, u64)> = const { RefCell::new((0, 0)) };
+}
+
+/// The writes to all connections so far, and their bytes.
+pub fn sent() -> (u64, u64) {
+    SENT.with_borrow(|sent| *sent)
+}
+
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
         let to = &self.end.to;
@@ -510,6 +524,7 @@ impl AsyncWrite for Connection {
             }
         };
         to.send(&from[..length]);
+        SENT.with_borrow_mut(|sent| *sent = (sent.0 + 1, sent.1 + length as u64));
         Poll::Ready(Ok(length))
     }
 

@@ -2,6 +2,7 @@
 //! ([`braid_judges::differential`]), with any number of regions, and also while an administrator splits, merges and moves them.
 
 use std::cell::{Cell, RefCell};
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -28,7 +29,7 @@ use crate::server::{Folder, Machine, name};
 use crate::setup::MINUTE;
 use crate::{chance, machine, net, panics};
 
-const SERVERS: u64 = 3;
+pub(crate) const SERVERS: u64 = 3;
 /// The keys at which the first regions are split: into one, three and sixteen regions.
 const CUTS: [&[&[u8]]; 3] = [
     &[],
@@ -118,20 +119,7 @@ fn run_here(setup: Setup) -> Report {
     let client = Cell::new(Some(ask(setup.clone(), Rc::clone(&found))));
     computers.add(move || client.take().expect("clients are started once"));
     for number in 1..=SERVERS {
-        let machine = Arc::new(Machine {
-            number,
-            servers: SERVERS,
-            is_bare: false,
-            cuts: setup.cuts.iter().map(|key| user_key(key)).collect(),
-            folder: Mutex::new(Folder::new(dir.path().join(name(number)))),
-            clock: None,
-            slow_disk: None,
-            bug: None,
-            is_refused: AtomicBool::default(),
-            stop: Mutex::default(),
-            has_stopped: AtomicBool::default(),
-            leases: Mutex::default(),
-        });
+        let machine = server(number, setup.cuts, dir.path());
         computers.add(move || Arc::clone(&machine).run());
     }
     let ended = loop {
@@ -149,8 +137,26 @@ fn run_here(setup: Setup) -> Report {
     Report { setup, outcome: trouble.map_or(found, Err) }
 }
 
+/// A server without faults, with its folder in `dir`.
+pub(crate) fn server(number: u64, cuts: &[&[u8]], dir: &Path) -> Arc<Machine> {
+    Arc::new(Machine {
+        number,
+        servers: SERVERS,
+        is_bare: false,
+        cuts: cuts.iter().map(|key| user_key(key)).collect(),
+        folder: Mutex::new(Folder::new(dir.join(name(number)))),
+        clock: None,
+        slow_disk: None,
+        bug: None,
+        is_refused: AtomicBool::default(),
+        stop: Mutex::default(),
+        has_stopped: AtomicBool::default(),
+        leases: Mutex::default(),
+    })
+}
+
 /// Some seeds have small limits, so that work is split over several entries, locks or pages.
-fn world_of(seed: u64) -> crate::Setup {
+pub(crate) fn world_of(seed: u64) -> crate::Setup {
     crate::Setup { threads: Duration::ZERO, minute: MINUTE, ..crate::Setup::of(seed) }
 }
 

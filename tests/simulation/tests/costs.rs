@@ -1,0 +1,45 @@
+//! A request costs what it returns or changes, not what lies around it.
+
+use std::time::Duration;
+
+use braid_simulation::apart;
+use braid_simulation::costs::{UNITS, Work, measure, write_after_a_large_delete};
+use braid_store_client::deadline::request_timeout;
+
+const SEED: u64 = 1;
+const KEYS: u64 = 1_000;
+/// Besides a factor of two: a part of a bucket of the counts, a buffer that grows, and what idle servers do.
+const NOISE: Work = [200, 32 << 10, 10, 2 << 10, 1];
+
+#[test]
+fn requests_cost_the_same_among_ten_times_as_many_keys() {
+    let results = apart::results(&[KEYS, 10 * KEYS], |keys| {
+        let lines = |(shape, work): (String, Work)| {
+            UNITS.into_iter().zip(work).map(move |(unit, work)| format!("{shape}: {unit}\t{work}\n"))
+        };
+        measure(SEED, *keys).into_iter().flat_map(lines).collect()
+    });
+    let [few, many] = [0, 1].map(|size| {
+        let lines = results[size].lines().map(|line| line.split_once('\t').expect("two columns"));
+        lines.map(|(what, work)| (what, work.parse::<u64>().expect("a number"))).collect::<Vec<_>>()
+    });
+    for unit in UNITS {
+        assert!(few.iter().any(|(what, work)| what.ends_with(unit) && *work > 0), "{unit} are not counted");
+    }
+    let mut grown = Vec::new();
+    for (((what, few), (_, many)), noise) in few.into_iter().zip(many).zip(NOISE.into_iter().cycle()) {
+        let line = format!("{what}: {few}, then {many}");
+        println!("{line}");
+        grown.extend((many > 2 * few + noise).then_some(line));
+    }
+    assert!(grown.is_empty(), "{}", grown.join("\n"));
+}
+
+#[test]
+fn writes_under_a_prefix_that_was_just_deleted_pass_or_outwait_their_timeout() {
+    apart::each(&[SEED], |seed| {
+        let [put, spread, deleted] = write_after_a_large_delete(seed, 10 * KEYS);
+        assert!(put < Duration::from_secs(4), "{put:?} are more than a few round trips");
+        assert!(spread.min(deleted) > request_timeout(), "{spread:?} and {deleted:?} show nothing");
+    });
+}
