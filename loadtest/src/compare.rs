@@ -413,6 +413,7 @@ fn summarize(row: Row, rounds: Vec<[Report; 2]>) -> RowOutcome {
     let ratio = match row.yardstick() {
         Yardstick::Throughput => ratios(|a, b| a.operations_per_second / b.operations_per_second),
         Yardstick::Latency => ratios(|a, b| b.latency.p50_us / a.latency.p50_us),
+        Yardstick::Tail => ratios(|a, b| b.latency.p99_us / a.latency.p99_us),
     };
     RowOutcome {
         row: row.to_string(),

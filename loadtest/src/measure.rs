@@ -33,6 +33,8 @@ pub enum Measure {
     Load,
     /// Puts, while a lease with many keys expires every second.
     LeaseExpiry,
+    /// Progress requests, beside puts to the watched keys.
+    WatchProgress,
     /// Watches.
     Watch(Scenario),
 }
@@ -41,7 +43,7 @@ pub enum Measure {
 pub const IDLE_WATCHES: usize = 10_000;
 
 impl Measure {
-    const NAMES: [(Self, &'static str); 7] = [
+    const NAMES: [(Self, &'static str); 8] = [
         (Self::Load, "load"),
         (Self::LeaseExpiry, "lease-expiry"),
         (Self::PutIdleWatchers, "put-idle-watchers"),
@@ -49,6 +51,7 @@ impl Measure {
         (Self::Watch(Scenario::Keys), "watch-keys"),
         (Self::Watch(Scenario::Latency), "watch-latency"),
         (Self::Watch(Scenario::LatencyEverything), "watch-latency-everything"),
+        (Self::WatchProgress, "watch-progress"),
     ];
 
     /// Whether the keys must exist before it starts.
@@ -91,7 +94,10 @@ impl Measure {
 
     /// Whether it only makes sense at a fixed rate.
     pub fn needs_rate(self) -> bool {
-        matches!(self, Self::LeaseExpiry | Self::Watch(Scenario::Latency | Scenario::LatencyEverything))
+        matches!(
+            self,
+            Self::LeaseExpiry | Self::WatchProgress | Self::Watch(Scenario::Latency | Scenario::LatencyEverything)
+        )
     }
 
     /// Runs it as described in `plan`, whose workload is ignored. There are as many watches as clients, in the default shape with `change`.
@@ -109,6 +115,9 @@ impl Measure {
             }
             Self::Load => load(plan, bar),
             Self::LeaseExpiry => expiry::run(&Plan { workload: Workload::Put, ..plan.clone() }, &self.to_string(), bar),
+            Self::WatchProgress => {
+                watch::progress::run(&Plan { workload: Workload::Put, ..plan.clone() }, &self.to_string(), bar)
+            }
             Self::Watch(scenario) => {
                 let watch = watch::Plan {
                     scenario,

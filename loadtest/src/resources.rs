@@ -12,6 +12,11 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use serde::Serialize;
 
+/// Servers are quiet when they have used less than a fifth of a core in so many looks in a row.
+const QUIET_LOOKS: u32 = 4;
+const LOOK: Duration = Duration::from_millis(300);
+const LOOKS_MAX: u32 = 6_000;
+
 /// User and system time that a process has used since its start, in all threads, including those that have ended.
 pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     let path = format!("/proc/{pid}/stat");
@@ -63,6 +68,22 @@ impl Usage {
     }
 }
 
+/// What the servers use until they are quiet. Buffers and compactions put off a part of the work of writes.
+pub async fn until_quiet(servers: &[u32]) -> anyhow::Result<Usage> {
+    let read = || Usage::read(servers);
+    let (first, mut last, mut quiet) = (read()?, read()?, 0);
+    for _ in 0..LOOKS_MAX {
+        // The time over which their use of CPU is measured. No event tells that another process has become idle.
+        tokio::time::sleep(LOOK).await;
+        let before = std::mem::replace(&mut last, read()?);
+        quiet = if last.since(&before).servers < Some(LOOK / 5) { quiet + 1 } else { 0 };
+        if quiet == QUIET_LOOKS {
+            return Ok(last.since(&first));
+        }
+    }
+    anyhow::bail!("the servers are still busy {:?} after the last request", LOOK * LOOKS_MAX)
+}
+
 /// Name and CPU time of every thread of a process. Threads that end meanwhile are skipped.
 fn thread_times(pid: u32) -> anyhow::Result<Vec<(String, Duration)>> {
     let folder = format!("/proc/{pid}/task");
@@ -92,11 +113,20 @@ fn thread_group(name: &str) -> String {
 
 /// Resident memory of a process.
 pub fn resident_bytes(pid: u32) -> anyhow::Result<u64> {
+    status_bytes(pid, "VmRSS")
+}
+
+/// The most resident memory that a process has had since its start.
+pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
+    status_bytes(pid, "VmHWM")
+}
+
+fn status_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| format!("cannot read {path}: is process {pid} alive?"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
     let kib = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
-    Ok(kib.with_context(|| format!("{path} has no VmRSS"))? * 1024)
+    Ok(kib.with_context(|| format!("{path} has no {field}"))? * 1024)
 }
 
 /// Resident memory of local servers together.

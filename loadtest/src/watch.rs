@@ -27,6 +27,7 @@ use crate::keys::KeySpace;
 
 pub mod idle;
 pub mod ledger;
+pub mod progress;
 pub mod run;
 mod share;
 pub mod stream;

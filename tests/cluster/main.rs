@@ -4,6 +4,7 @@
 //! - `as_etcd`: start lines, config files and sockets of etcd's.
 //! - `tour`: the guided tour of the README, word for word.
 //! - `etcdctl`: etcd's client on eight regions over three store processes.
+//! - `applications`: the measurements that imitate JuiceFS, and the cache of an API server.
 //! - `tls`: certificates on every port: good ones, bad ones, new ones.
 //! - `doors`: who is served on which port: every call, asked by programs and by web pages.
 //! - `web`: `/health`, `/version`, `/metrics`.
@@ -45,6 +46,7 @@
 mod addresses;
 mod admin;
 mod alerts;
+mod applications;
 mod as_etcd;
 mod auth;
 mod backup;

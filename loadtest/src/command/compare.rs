@@ -19,6 +19,7 @@ Examples:
   loadtest compare --braid-bin target/release/braid --rows put:64,get:256 --rounds 5
   loadtest compare --etcd-bin /usr/local/bin/etcd --rows restart:3,page-500-count:1 --keys 1000000
   loadtest compare --braid-bin new/braid --braid-bin old/braid --rows put:64 --rounds 6
+  loadtest compare --rows watch-progress:1000 --braid-regions 24
   loadtest compare --env BRAID_LOG_LEVEL=debug --rows put:64
   loadtest compare --cost-of-security --rows put:64,get:64 --rounds 7";
 
@@ -37,8 +38,8 @@ pub struct Compare {
     #[arg(long, value_name = "FILE", default_value = "auto")]
     etcd_bin: PathBuf,
     /// What to measure: workload:clients, separated by commas; `run --help` lists the workloads. For watch-fanout and watch-keys, the
-    /// number is the number of watches; for watch-latency, watch-latency-everything and lease-expiry, the puts per second. restart:N kills
-    /// N members and starts them again
+    /// number is the number of watches; for watch-latency, watch-latency-everything, watch-progress and lease-expiry, the puts per second.
+    /// restart:N kills N members and starts them again
     #[arg(
         long,
         value_name = "ROW,..",

@@ -13,6 +13,7 @@ use crate::workload::Workload;
 
 mod control_plane;
 mod growth;
+mod juicefs;
 mod moves;
 mod overwrite;
 mod started;
@@ -52,6 +53,7 @@ Workloads (capital letters are numbers that you choose):
   watch-keys              --clients watches, each on a key of its own
   watch-latency           ten watches on a sixteenth of the keys; needs --rate
   watch-latency-everything  the same on all keys; needs --rate
+  watch-progress          the time from a progress request to its answer, under puts to the watched keys; needs --rate
   watch-past-N            open a watch that starts N events ago, and wait until it has received all of them
 
 Examples:
@@ -139,6 +141,8 @@ enum Case {
     Overwrite(Overwrite),
     /// Measure the store of a Kubernetes control plane: lease renewals of many nodes, pods that come and go, API servers that watch
     ControlPlane(ControlPlane),
+    /// Load the metadata of ten million JuiceFS files; measure lookup, list, create, rename and the walk of fsck, with fewer files also on etcd
+    Juicefs(juicefs::Juicefs),
 }
 
 impl Run {
@@ -149,6 +153,7 @@ impl Run {
             Some(Case::Moves(case)) => block_on(case.run()),
             Some(Case::Overwrite(case)) => block_on(case.run()),
             Some(Case::ControlPlane(case)) => case.run(),
+            Some(Case::Juicefs(case)) => block_on(case.run()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! braid's goals beside etcd.
 
-/// How many times as fast as etcd each row should be: in throughput, or in median latency if its rate is fixed.
-const SPEED: [(&str, f64); 17] = [
+/// How many times as fast as etcd each row should be, by its `Yardstick`.
+const SPEED: [(&str, f64); 18] = [
     ("get:1", 2.5),
     ("get:64", 3.0),
     ("get:256", 3.0),
@@ -17,6 +17,7 @@ const SPEED: [(&str, f64); 17] = [
     ("watch-fanout:1000", 3.0),
     ("watch-keys:10000", 2.0),
     ("watch-latency:300", 0.83),
+    ("watch-progress:1000", 1.0),
     ("lease-keepalive:1000", 3.0),
     ("restart:3", 1.0),
 ];

@@ -36,6 +36,8 @@ pub enum Yardstick {
     Throughput,
     /// Median latency, the second side's over the first one's: for rows with a fixed rate, and for restarts.
     Latency,
+    /// The same with the 99th percentile: for progress requests.
+    Tail,
 }
 
 impl Yardstick {
@@ -44,6 +46,7 @@ impl Yardstick {
         match self {
             Self::Throughput => "",
             Self::Latency => " p50",
+            Self::Tail => " p99",
         }
     }
 }
@@ -53,11 +56,11 @@ const RESTART: &str = "restart";
 /// Number of watches in the rows that measure latencies.
 pub(super) const LATENCY_WATCHES: usize = 10;
 
-/// Clients that write while leases expire.
-const EXPIRY_CLIENTS: usize = 64;
+/// Clients that write while leases expire, or progress is requested.
+const WRITERS: usize = 64;
 
 /// The rows of `--all`, in this order. Workloads that only read come first, so that they see the data as it was loaded.
-pub const ALL: [&str; 21] = [
+pub const ALL: [&str; 22] = [
     "get:1",
     "get:64",
     "get:256",
@@ -75,6 +78,7 @@ pub const ALL: [&str; 21] = [
     "watch-fanout:1000",
     "watch-keys:10000",
     "watch-latency:300",
+    "watch-progress:1000",
     "put-idle-watchers:64",
     "lease-keepalive:1000",
     "kubernetes:64",
@@ -94,7 +98,7 @@ impl Row {
             Work::Measure(Measure::Watch(Scenario::Latency | Scenario::LatencyEverything)) => {
                 (LATENCY_WATCHES, Some(self.number as f64))
             }
-            Work::Measure(Measure::LeaseExpiry) => (EXPIRY_CLIENTS, Some(self.number as f64)),
+            Work::Measure(Measure::LeaseExpiry | Measure::WatchProgress) => (WRITERS, Some(self.number as f64)),
             _ => (self.number, None),
         }
     }
@@ -103,6 +107,7 @@ impl Row {
     pub fn yardstick(self) -> Yardstick {
         match self.work {
             Work::Restart => Yardstick::Latency,
+            Work::Measure(Measure::WatchProgress) => Yardstick::Tail,
             Work::Measure(_) if self.load().1.is_some() => Yardstick::Latency,
             Work::Measure(_) => Yardstick::Throughput,
         }
@@ -222,6 +227,7 @@ mod tests {
             ["watch-latency:500", "lease-expiry:300", "restart:3", "put:1"].map(|text| row(text).yardstick());
         use Yardstick::{Latency, Throughput};
         assert_eq!(yardsticks, [Latency, Latency, Latency, Throughput]);
+        assert_eq!(row("watch-progress:500").yardstick(), Yardstick::Tail);
     }
 
     #[test]
@@ -229,7 +235,12 @@ mod tests {
         let writes = ALL.into_iter().filter(|text| row(text).writes());
         let want =
             ["put:1", "put:64", "put:256", "txn:256", "watch-fanout:100", "watch-fanout:1000", "watch-keys:10000"];
-        let want = want.into_iter().chain(["watch-latency:300", "put-idle-watchers:64", "kubernetes:64"]);
+        let want = want.into_iter().chain([
+            "watch-latency:300",
+            "watch-progress:1000",
+            "put-idle-watchers:64",
+            "kubernetes:64",
+        ]);
         assert!(writes.eq(want));
     }
 

@@ -16,7 +16,7 @@ use crate::loader::Loader;
 use crate::metrics::Page;
 use crate::progress;
 use crate::report::{Cpu, Report};
-use crate::resources::Usage;
+use crate::resources::until_quiet;
 use crate::runner::Plan;
 
 /// The usual sizes, and the usual rows for them.
@@ -26,10 +26,6 @@ pub const ROWS: &str = "put:64,put:256,txn:256,get:256";
 
 /// Transactions in flight while keys are loaded.
 const BULK_FILLERS: usize = 8;
-/// Servers are quiet when they have used less than a fifth of a core in so many looks in a row.
-const QUIET_LOOKS: u32 = 4;
-const LOOK: Duration = Duration::from_millis(300);
-const LOOKS_MAX: u32 = 6_000;
 /// The metrics of entries, syncs and raft messages.
 const COUNTERS: [&str; 3] =
     ["braid_raft_proposals_total", "etcd_disk_wal_fsync_duration_seconds_count", "braid_raft_messages_sent_total"];
@@ -252,7 +248,7 @@ fn measure(options: &Options, row: Row, round: usize, cluster: &Cluster, runtime
     let mut report = work.run(&plan, options.shape, &bar).with_context(|| row.to_string())?;
     bar.finish_and_clear();
     if row.writes() {
-        let more = Cpu::new(&aftermath(cluster)?, report.operations);
+        let more = Cpu::new(&runtime.block_on(until_quiet(&cluster.pids()))?, report.operations);
         report.server_cpu_us_per_operation = Some(server_cpu(&report) + more.servers.unwrap_or(f64::NAN));
         for (threads, time) in more.groups {
             *report.server_cpu_us_by_threads.entry(threads).or_default() += time;
@@ -262,22 +258,6 @@ fn measure(options: &Options, row: Row, round: usize, cluster: &Cluster, runtime
     let counts =
         std::array::from_fn(|at| after[at].saturating_sub(before[at]) as f64 / report.operations.max(1) as f64);
     Ok(Run { report, counts, resident_bytes: cluster.resident_bytes()? / cluster.members.len() as u64 })
-}
-
-/// What the servers use until they are quiet. Buffers and compactions put off a part of the work of writes.
-fn aftermath(cluster: &Cluster) -> anyhow::Result<Usage> {
-    let read = || Usage::read(&cluster.pids());
-    let (first, mut last, mut quiet) = (read()?, read()?, 0);
-    for _ in 0..LOOKS_MAX {
-        // The time over which their use of CPU is measured. No event tells that another process has become idle.
-        std::thread::sleep(LOOK);
-        let before = std::mem::replace(&mut last, read()?);
-        quiet = if last.since(&before).servers < Some(LOOK / 5) { quiet + 1 } else { 0 };
-        if quiet == QUIET_LOOKS {
-            return Ok(last.since(&first));
-        }
-    }
-    anyhow::bail!("the servers are still busy {:?} after the last request", LOOK * LOOKS_MAX)
 }
 
 async fn counts(cluster: &Cluster) -> anyhow::Result<[u64; 4]> {

@@ -29,7 +29,7 @@ pub fn markdown(outcome: &CompareReport) -> String {
     push(
         &mut text,
         format_args!(
-            "\nRatios above 1 are in favour of {a}. Speed is throughput, or median latency where it says p50. All \
+            "\nRatios above 1 are in favour of {a}. Speed is throughput, or latency where it says p50 or p99. All \
              values are medians of the rounds."
         ),
     );
@@ -38,6 +38,7 @@ pub fn markdown(outcome: &CompareReport) -> String {
     about_roles(&mut text, outcome);
     about_footprints(&mut text, outcome);
     about_watches(&mut text, outcome);
+    about_progress(&mut text, outcome);
     about_expiry(&mut text, outcome);
     notes(&mut text, outcome);
     text
@@ -233,6 +234,20 @@ fn about_watches(text: &mut String, outcome: &CompareReport) {
                         "\n{name}: put:{clients} with {idle} idle watches {median:.2} ({min:.2}..{max:.2}) of without"
                     ),
                 );
+            }
+        }
+    }
+}
+
+/// Progress requests together with the gets before them.
+fn about_progress(text: &mut String, outcome: &CompareReport) {
+    for row in &outcome.rows {
+        for (number, Side { name, .. }) in outcome.sides.iter().enumerate() {
+            let rounds = row.rounds.iter().filter_map(|round| round[number].kinds.get(watch::progress::WITH_GET));
+            let (p50, p99): (Vec<_>, Vec<_>) = rounds.map(|both| (both.p50_us / 1e3, both.p99_us / 1e3)).unzip();
+            if !p50.is_empty() {
+                let (row, p50, p99) = (&row.row, median(p50), median(p99));
+                push(text, format_args!("\n{row} on {name}, with the get before: p50 {p50:.2} ms, p99 {p99:.2} ms"));
             }
         }
     }
