@@ -11,13 +11,11 @@
 //!    the store is busy, and the caller tries again. A later turn would be wasted: its caller could have gone by then, and no other put
 //!    would get it.
 //!
-//! Deletes have to wait too while the disk has no room for what they write ([`crate::reclaim`]).
-//!
 //! A store slows down only what its own leaders accept. If only a follower is behind, RocksDB slows that one down, and no quorum waits for
 //! it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_host::{Host, Pace};
@@ -58,27 +56,13 @@ pub struct Flow {
     pace: Pace,
     /// Bytes of entries that were proposed here since the last check.
     proposed: AtomicU64,
-    /// Whether writes without puts have to wait. Puts do not, because they are refused for lack of space.
-    held: AtomicBool,
 }
 
 impl Flow {
     /// When a put of this many bytes may continue, whose caller waits for `timeout`. The bytes are only computed if something has to wait. 0
-    /// is a write without puts, such as a delete: it waits only while the disk has no room ([`Self::hold`]).
+    /// is a write without puts, such as a delete: it does not wait.
     pub fn admit(&self, timeout: Duration, bytes: impl FnOnce() -> usize) -> Turn {
-        let held = self.held.load(Ordering::Relaxed);
-        if !held && !self.pace.is_limited() {
-            return Turn::Now;
-        }
-        match bytes() {
-            0 if held => Turn::Later(LOOK),
-            bytes => self.turn(bytes, timeout, Instant::now()),
-        }
-    }
-
-    /// Sets whether deletes have to wait.
-    pub fn hold(&self, held: bool) {
-        self.held.store(held, Ordering::Relaxed);
+        if self.pace.is_limited() { self.turn(bytes(), timeout, Instant::now()) } else { Turn::Now }
     }
 
     fn turn(&self, bytes: usize, timeout: Duration, now: Instant) -> Turn {
@@ -231,13 +215,6 @@ mod tests {
         assert_eq!(flow.turn(1, LIMIT, start), Turn::Later(Duration::from_millis(500)));
         assert_eq!(flow.turn(0, LIMIT, start), Turn::Now, "a write without puts does not wait");
         flow.pace.set(0);
-        flow.hold(true);
-        assert_eq!(
-            [flow.admit(LIMIT, || 0), flow.admit(LIMIT, || 1)],
-            [Turn::Later(LOOK), Turn::Now],
-            "it waits only for room on the disk"
-        );
-        flow.hold(false);
         assert_eq!(flow.admit(LIMIT, || unreachable!("nobody asks")), Turn::Now);
     }
 

@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 use braid_host::PeerHandle;
 use braid_proto::error;
 use braid_proto::id::{RegionId, Term};
-use braid_proto::pb::{Region, RegionEpoch, RegionResponse, StoredLease, region_request};
+use braid_proto::pb::{self, Region, RegionEpoch, RegionResponse, Shortage, StoredLease, region_request};
 use braid_rows::DB;
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{Effect, LeaseWork, Pipeline, Woken, Work};
@@ -175,13 +175,14 @@ impl RegionPeer {
             _ = reply.send(self.refuse_damaged());
             return;
         }
-        // Only the leader's disk decides, because the caller takes this for the region's final answer.
-        if !self.shared.space.takes_puts()
+        let shortage = self.shared.space.shortage(&self.handle);
+        // Only the leader decides, because the caller takes this for the region's final answer.
+        if shortage != Shortage::None
             && span_ok
-            && adds(&work)
+            && let Some(answer) = without_room(&work, shortage)
             && let Ok(term) = self.speaks_for(RequestScope { epoch, keys: &[] })
         {
-            return self.judge(reply, term, etcd_error(error::NO_SPACE));
+            return self.judge(reply, term, answer);
         }
         self.with(|pipeline, effects| pipeline.submit(reply, work, epoch, span_ok, effects));
     }
@@ -331,6 +332,17 @@ impl Drop for RegionPeer {
     fn drop(&mut self) {
         self.shared.busy.count_leases(*self.counted_leases.get_mut(), 0);
     }
+}
+
+/// The answer to work that a region with this shortage does not begin. Work that ends locks always goes on.
+fn without_room(work: &Work, shortage: Shortage) -> Option<RegionResponse> {
+    if adds(work) {
+        return Some(etcd_error(error::NO_SPACE));
+    }
+    (shortage == Shortage::Deletes && matches!(work, Work::Evaluate(_) | Work::Lock(_))).then(|| {
+        let what = "deletes wait for disk space: compact the newest revision".to_owned();
+        refusal(pb::Refusal { reason: Some(pb::refusal::Reason::Busy(pb::Busy { what, retry_after_ms: 1_000 })) })
+    })
 }
 
 /// Whether work may add keys or leases. A full store refuses it.

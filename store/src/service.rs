@@ -300,7 +300,7 @@ pub fn in_turn(
             answered.await
         }),
         Turn::Later(wait) => {
-            let what = "this store waits for its compaction, or for room on its disk".to_owned();
+            let what = "this store waits for its compaction".to_owned();
             ready(refusal(Refusal {
                 reason: Some(Reason::Busy(Busy { what, retry_after_ms: wait.as_millis() as u32 })),
             }))

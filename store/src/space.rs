@@ -1,8 +1,8 @@
 //! What a store has room for. Its quota and the disk's free space are checked once a second. The result is one value, [`Admission`], which
 //! says what the store accepts.
 //!
-//! A store without room refuses puts with etcd's no-space error, and continues with reads and deletes. A little earlier, other stores start
-//! to lead its regions, if they have room. [`crate::reclaim`] reclaims what deletes have freed.
+//! A region refuses puts with etcd's no-space error unless its leader and a majority of its voters have room. Reads and deletes continue.
+//! Before a store is full, others lead its regions. [`crate::reclaim`] reclaims what deletes have freed.
 //!
 //! The quota applies to files. Data in memory takes less space once it is in files, because overwritten values are left out. So when both
 //! together reach the quota, memory is written to files first.
@@ -15,14 +15,19 @@
 //!  free_bytes_min * 5/4 + headroom   leaders move to other stores; headroom is what compactions may need at once
 //!  free_bytes_min       + headroom   puts are refused
 //!  free_bytes_min / 2   + headroom   RocksDB starts no compaction by itself
-//!  free_bytes_min / 4                deletes wait, and nothing is accepted that other stores replicate
+//!  free_bytes_min / 2                followers take no puts, unless their region needs them
+//!  free_bytes_min * 3/16             deletes wait, and so do raft snapshots
+//!  free_bytes_min / 64               followers take no entry at all
 //! ```
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use braid_host::Host;
+use braid_host::support::{Now, SupportTable};
+use braid_host::{Allowance, Host, PeerHandle};
 use braid_proto::etcd::EMPTY_BYTES;
+use braid_proto::pb::Shortage;
 use braid_proto::pb::store_stats::Full;
 use braid_proto::world::{self, DiskBytes};
 use parking_lot::Mutex;
@@ -80,6 +85,8 @@ pub struct Space {
     admission: Mutex<Admission>,
     /// The part of it that every put checks.
     takes_puts: AtomicBool,
+    /// Tells other stores about this one, and knows about them.
+    support: OnceLock<Arc<SupportTable>>,
     memtables: Memtables,
     used: AtomicU64,
     available: AtomicU64,
@@ -94,6 +101,7 @@ impl Space {
             limits,
             admission: Mutex::default(),
             takes_puts: AtomicBool::new(true),
+            support: OnceLock::new(),
             memtables: Memtables::default(),
             used: AtomicU64::new(0),
             available: AtomicU64::new(u64::MAX),
@@ -115,6 +123,19 @@ impl Space {
     /// Whether puts are accepted.
     pub fn takes_puts(&self) -> bool {
         self.takes_puts.load(Ordering::Relaxed)
+    }
+
+    /// Passes all later measurements on to `host`.
+    pub fn attach(&self, host: &Host) {
+        _ = self.support.set(Arc::clone(host.support()));
+    }
+
+    /// What the region of `peer` has no room for while it is led here. Takes no lock while all stores have room.
+    pub fn shortage(&self, peer: &PeerHandle) -> Shortage {
+        let own = if self.takes_puts() { Shortage::None } else { self.admission().host.shortage };
+        let support = self.support.get().filter(|support| support.hears_of_shortage());
+        let majority = support.and_then(|support| support.majority_shortage(&peer.region().peers, Now::monotonic()));
+        own.max(majority.unwrap_or_default())
     }
 
     /// Why puts are refused, if they are.
@@ -160,11 +181,19 @@ impl Space {
         self.used.store(used, Ordering::Relaxed);
         self.capacity.store(capacity, Ordering::Relaxed);
         self.available.store(available, Ordering::Relaxed);
-        let admission = {
-            let mut admission = self.admission.lock();
-            *admission = self.limits.judge(size, disk.available, *admission);
-            *admission
-        };
+        // Locked to the end, so that the host gets measurements in the same order.
+        let mut current = self.admission.lock();
+        let admission = self.limits.judge(size, disk.available, *current);
+        let before = std::mem::replace(&mut *current, admission);
+        if let Some(support) = self.support.get() {
+            support.room().set(admission.host);
+        }
+        if admission.host.shortage == Shortage::Deletes && before.host.shortage != Shortage::Deletes {
+            tracing::warn!(
+                free = disk.available,
+                "deletes wait for room: compact the newest revision, or free some space on the disk"
+            );
+        }
         let takes_puts = admission.full == Full::NotFull;
         if self.takes_puts.swap(takes_puts, Ordering::Relaxed) != takes_puts {
             match takes_puts {
@@ -198,19 +227,17 @@ impl Space {
 pub struct Admission {
     /// Why it accepts nothing that clients add: puts, restored keys, leases, locks of transactions that may put.
     pub full: Full,
-    /// Raft log that is kept only for followers that are down.
-    pub kept_log: bool,
-    /// Leadership, and replicas of more regions. A region's leader decides for all replicas whether puts are accepted.
+    /// Leadership, and replicas of more regions.
     pub leaders: bool,
     /// Compactions that RocksDB starts by itself.
     pub compactions: bool,
-    /// Bytes that other stores may replicate to it, as entries or raft snapshots. At 0 deletes wait as well.
-    pub replicated: u64,
+    /// Entries, raft snapshots and raft log.
+    pub host: Allowance,
 }
 
 impl Default for Admission {
     fn default() -> Self {
-        Self { full: Full::NotFull, kept_log: true, leaders: true, compactions: true, replicated: u64::MAX }
+        Self { full: Full::NotFull, leaders: true, compactions: true, host: Allowance::default() }
     }
 }
 
@@ -228,12 +255,24 @@ impl SpaceLimits {
         };
         // Once compactions wait, they wait until there is room for puts again. Otherwise they would start and stop by turns.
         let enough = if before.compactions { min / 2 } else { min };
+        let deletes_min = min / 16 * 3;
+        let shortage = match full {
+            Full::NotFull => Shortage::None,
+            _ if free < deletes_min => Shortage::Deletes,
+            _ if free < min / 2 => Shortage::ReplicatedPuts,
+            _ => Shortage::Puts,
+        };
         Admission {
             full,
-            kept_log: free >= min + min / 2 + size.headroom,
             leaders: full == Full::NotFull && self.has_room_to_lead(size, free, before.leaders),
             compactions: free >= enough + size.headroom,
-            replicated: free.saturating_sub(min / 4),
+            host: Allowance {
+                shortage,
+                snapshot_bytes: free.saturating_sub(deletes_min),
+                // What is in memory can stay there. Without entries, a region could not even elect a leader to serve reads.
+                takes_entries: available >= min / 64,
+                keeps_log: free >= min + min / 2 + size.headroom,
+            },
         }
     }
 
@@ -312,7 +351,13 @@ mod tests {
         let mut now = Admission::default();
         let mut at = |available| {
             now = limits.judge(size, available, now);
-            [now.kept_log, now.leaders, now.full == Full::NotFull, now.compactions, now.replicated > 0]
+            [
+                now.host.keeps_log,
+                now.leaders,
+                now.full == Full::NotFull,
+                now.compactions,
+                now.host.shortage < Shortage::Deletes,
+            ]
         };
         assert_eq!(at(30 + 400 + 384), [true, true, true, true, true]);
         assert_eq!(at(30 + 400 + 383), [false, true, true, true, true]);
@@ -320,10 +365,10 @@ mod tests {
         assert_eq!(at(30 + 400 + 255), [false, false, false, true, true]);
         assert_eq!(at(30 + 400 + 127), [false, false, false, false, true]);
         assert_eq!(at(30 + 400 + 255), [false, false, false, false, true], "they wait for as long as puts are refused");
-        assert_eq!(at(30 + 64), [false, false, false, false, false]);
+        assert_eq!(at(30 + 47), [false, false, false, false, false]);
         assert_eq!(at(30 + 400 + 383), [false, false, true, true, true], "leaders do not come and go by turns");
         assert_eq!(at(30 + 400 + 384), [true, true, true, true, true]);
-        assert_eq!(now.replicated, 400 + 384 - 64);
+        assert_eq!(now.host.snapshot_bytes, 400 + 384 - 48);
     }
 
     #[test]

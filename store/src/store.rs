@@ -190,6 +190,7 @@ impl Store {
         let host_config = host_config(&config);
         let host = Arc::new(world::off_thread(move || Host::open(host_config, machine, transport)).await??);
         publisher.lean_on(&host);
+        space.attach(&host);
         let orders = Arc::new(Orders::new(config.store_id, Arc::clone(&host), Arc::clone(&regions)));
         let local = Arc::new(LocalRegions::new(Arc::clone(&regions)));
         cluster.add_local(config.store_id, Arc::clone(&local) as Arc<dyn RegionService>);

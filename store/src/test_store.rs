@@ -82,7 +82,7 @@ impl TestStore {
         let shared = Arc::new(Shared {
             numbers,
             runtime: Handle::current(),
-            space: Arc::new(Space::new(dir.path().into(), SpaceLimits { quota_bytes: 0, free_bytes_min: 0 })),
+            space: Arc::new(Space::new(dir.path().into(), SpaceLimits { quota_bytes: 0, free_bytes_min: 1 << 10 })),
             boundary: Arc::new(Boundary::default()),
             rounds: Default::default(),
             cluster: RegionClient::connect(ClusterId(80), placement),
@@ -109,6 +109,7 @@ impl TestStore {
         let config = HostConfig::new(dir.path().join("store"), Domain::Store, ClusterId(80), 1);
         let config = HostConfig { buffer: buffer(engine.memtable_bytes, 1 << 20), ..config };
         let host = Host::open(config, machine, Arc::new(Alone)).expect("a host");
+        shared.space.attach(&host);
         host.create_regions(created).expect("created");
         Self { host: Arc::new(host), regions, shared, _dir: dir }
     }

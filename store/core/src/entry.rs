@@ -3,7 +3,7 @@
 //! An entry with loaded rows begins with a zero byte, which no protobuf message does. So a version that does not know loaded rows cannot
 //! decode the entry, and stops. If the rows were only a new field, it would ignore them and continue without them.
 
-use braid_proto::pb::{RegionEntry, TxnEffect};
+use braid_proto::pb::{Change, RegionEntry, TxnEffect};
 use bytes::Bytes;
 use prost::encoding::{DecodeContext, decode_key, message};
 use prost::{DecodeError, Message};
@@ -84,9 +84,14 @@ pub fn has_loaded(data: &[u8]) -> bool {
     data.first() == Some(&LOADED)
 }
 
+/// Whether this encoded entry, which has no loaded rows, makes such a change. False if it cannot be decoded, which apply reports.
+pub fn has_change(data: &[u8], such: impl Fn(&Change) -> bool) -> bool {
+    RegionEntry::decode(data).is_ok_and(|entry| entry.txns.iter().flat_map(|txn| &txn.changes).any(such))
+}
+
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::{Change, LoadedRows};
+    use braid_proto::pb::LoadedRows;
 
     use super::*;
 

@@ -136,7 +136,7 @@ impl Garbage {
             }
         }
         self.left = core.log.used_bytes();
-        if !core.room.keeps_log() && self.left >= core.log.purge_bytes() {
+        if !core.room.allowance().keeps_log && self.left >= core.log.purge_bytes() {
             // What is kept for followers is in new files by now, which no region pins.
             let is_long = |region: &u64| core.log.span(*region).is_some_and(|(first, last)| last - first > SHORT_LOG);
             pinned = core.log.regions().into_iter().filter(is_long).collect();

@@ -134,7 +134,7 @@ impl Core {
 
     /// Whether there is enough disk space for the log that all regions keep for followers that are away.
     pub fn keeps_log(&self) -> bool {
-        self.room.keeps_log() && self.log.used_bytes() <= self.env.keep.bytes_of_all()
+        self.room.allowance().keeps_log && self.log.used_bytes() <= self.env.keep.bytes_of_all()
     }
 
     /// An empty frame to `host`.
@@ -235,6 +235,7 @@ impl Host {
         let queues = Queues { notes, apply: (apply_tasks, apply_bell), helpers: helper_tasks, gc: gc_tasks };
         let keep = Keep { entries: config.log_keep_entries, bytes: config.log_keep_bytes };
         let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
+        let room = Arc::clone(support.room());
         meters::begin();
         let snapshot_pace = Arc::new(Pace::new(config.snapshot_bytes_per_second));
         let core = Arc::new(Core {
@@ -257,7 +258,7 @@ impl Host {
             snapshot_pace: Arc::clone(&snapshot_pace),
             apply_bytes: AtomicUsize::new(0),
             apply_moved: AtomicBool::new(false),
-            room: Arc::default(),
+            room,
             still_until: Now::monotonic().plus(timing.quiet()),
             neighbours: ArcSwap::default(),
             apply,
@@ -293,19 +294,9 @@ impl Host {
         neighbours.iter().map(held).collect::<Option<_>>().map(SupportHeld)
     }
 
-    /// Sets how many more bytes other hosts may replicate to this one. Larger raft snapshots are refused. At 0, entries are refused too:
-    /// this host then lags behind as if it were away, while the others continue. `keeps_log` says whether there is also space for log
-    /// entries that only absent followers need. If not, these entries are removed, and such followers get raft snapshots instead.
-    pub fn set_room(&self, bytes: u64, keeps_log: bool) {
-        match self.core.room.set(bytes, keeps_log) {
-            Some(true) => tracing::info!("there is disk space again for data replicated from other stores"),
-            Some(false) => {
-                tracing::error!(
-                    "no disk space left for data replicated from other stores: the replicas here fall behind"
-                )
-            }
-            None => {}
-        }
+    /// What this host and the others tell each other, including their disk space.
+    pub fn support(&self) -> &Arc<SupportTable> {
+        &self.core.env.support
     }
 
     /// Whether this host can do the work of a leader.

@@ -56,7 +56,7 @@ impl Inbound for Door {
         {
             core.transport.send(RaftFrame { support: Some(grant), ..core.frame(host) });
         }
-        let takes_entries = core.room.takes_entries();
+        let takes_entries = core.room.allowance().takes_entries;
         let mut letters: Vec<Vec<Letter>> = Vec::new();
         letters.resize_with(core.posts.len(), Vec::new);
         for message in frame.messages {

@@ -87,7 +87,7 @@ pub use merge::Frozen;
 pub use pace::Pace;
 pub use reads::Confirmed;
 pub use recover::{begin_use, is_used, owner};
-pub use room::Claim;
+pub use room::{Allowance, Claim, Room};
 pub use split::SplitSpec;
 
 /// The meaning of the entries of a host's regions. One value serves all regions of a host.
@@ -202,6 +202,12 @@ pub struct Entry {
 
 /// The state machine of one replica of a region. Called from the host's threads, so it must not block on anything but RocksDB.
 pub trait RegionMachine: Send + Sync + 'static {
+    /// Whether the entry with this data adds to what is stored. A host that runs short of space refuses such entries first.
+    fn adds(&self, data: &Bytes) -> bool {
+        _ = data;
+        true
+    }
+
     /// Applies `entries` in index order. `batch` already contains the matching apply state; the machine adds its changes and writes the
     /// batch exactly once (with the RocksDB WAL, not synced). Must be deterministic: equal entries result in equal data on every replica. A
     /// write error is fatal for the process.

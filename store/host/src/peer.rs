@@ -64,6 +64,7 @@ mod reign;
 mod renounce;
 mod reports;
 mod role;
+mod shortage;
 mod sleep;
 mod snapshot;
 mod step;

@@ -35,21 +35,23 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 pub use braid_proto::clocks::Now;
 #[cfg(not(test))]
 use braid_proto::clocks::cycles;
 use braid_proto::clocks::{Moment, cycles::Rate};
-use braid_proto::pb::{Domain, Fitness};
+use braid_proto::pb::{Domain, Fitness, Shortage};
 use braid_proto::{elections, pb};
 use parking_lot::{Mutex, RwLock};
 
 use crate::fitness::Vitals;
+use crate::room::Room;
 use crate::seqlock::SeqLock;
 use crate::{config, meters};
 
+mod shortage;
 pub mod tempo;
 
 use tempo::Tempo;
@@ -173,6 +175,9 @@ pub struct SupportTable {
     rate: Mutex<Rate>,
     tempo: Tempo,
     vitals: Vitals,
+    room: Arc<Room>,
+    /// Until then (exclusive), another host may count as short of space; 0: none ever was.
+    others_short_until: AtomicU64,
     /// Kind of these hosts; `None`: their response times are not among the metrics.
     domain: Option<Domain>,
 }
@@ -186,7 +191,18 @@ impl SupportTable {
         assert!(config.margin < config.period, "margin {:?} >= period {:?}", config.margin, config.period);
         assert!(!config.interval.is_zero(), "support interval is zero");
         let (hosts, rate, tempo) = (RwLock::default(), Mutex::default(), Tempo::default());
-        SupportTable { host_id, incarnation, config, hosts, rate, tempo, vitals: Vitals::default(), domain: None }
+        SupportTable {
+            host_id,
+            incarnation,
+            config,
+            hosts,
+            rate,
+            tempo,
+            vitals: Vitals::default(),
+            room: Arc::default(),
+            others_short_until: AtomicU64::new(0),
+            domain: None,
+        }
     }
 
     /// The same for hosts of `domain`, whose round trips are among the process's metrics.
@@ -267,8 +283,9 @@ impl SupportTable {
         self.rate.lock().look(sent);
         let others = peers.filter(|&peer| peer != self.host_id);
         let fitness = self.vitals.fitness(now).into();
+        let shortage = self.room.allowance().shortage.into();
         let request = |peer| self.host(peer).pair.lock().request(&self.config, sent);
-        others.filter_map(|peer| Some((peer, pb::Support { fitness, ..request(peer)? }))).collect()
+        others.filter_map(|peer| Some((peer, pb::Support { fitness, shortage, ..request(peer)? }))).collect()
     }
 
     /// Handles what a frame from `from` says about support, and returns the grant to send back, if it asked for one. `now` must be read
@@ -289,6 +306,10 @@ impl SupportTable {
         pair.heard = pair.heard.max(now);
         if support.request_seq != 0 || support.grant_seq != 0 {
             pair.fitness = support.fitness();
+            pair.shortage = support.shortage();
+            if pair.shortage != Shortage::None {
+                self.others_short_until.fetch_max(now.plus(shortage::REMEMBERED).0, Ordering::Relaxed);
+            }
         }
         if support.grant_seq != 0
             && support.grant_incarnation == self.incarnation
@@ -321,6 +342,7 @@ impl SupportTable {
             takes_loaded: true,
             patience_ms: self.config.patience.as_millis() as u64,
             fitness: self.vitals.fitness(now).into(),
+            shortage: self.room.allowance().shortage.into(),
         })
     }
 
@@ -362,6 +384,7 @@ struct Pair {
     patience: Option<Duration>,
     /// What it has said last about itself.
     fitness: Fitness,
+    shortage: Shortage,
     /// When it was last heard.
     heard: Now,
     /// Another incarnation that sends frames, and since when.

@@ -16,6 +16,7 @@ mod kv;
 mod leases;
 mod merges;
 mod net;
+mod shortage;
 mod sleep;
 mod snapshots;
 mod splits;

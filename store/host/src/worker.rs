@@ -336,7 +336,7 @@ impl Worker {
             Note::ForceCompact { region } => {
                 let need = if self.core.keeps_log() { Need::Files } else { Need::Room };
                 if let Some(peer) = self.peers.get_mut(&region) {
-                    peer.consider_gc(&self.core.env, need);
+                    peer.consider_gc(Now::monotonic(), &self.core.env, need);
                     self.touch(region);
                 }
             }

@@ -9,6 +9,7 @@ use braid_rows::WriteBatch;
 use braid_store_core::pipeline::not_found;
 use braid_store_core::view::Damaged;
 use braid_store_core::{entry, epoch};
+use bytes::Bytes;
 
 use crate::merge;
 use crate::region::RegionPeer;
@@ -72,6 +73,10 @@ impl RegionMachine for RegionPeer {
             self.poison(&damage.0);
             self.live().leave(Term(u64::MAX), &not_found());
         }
+    }
+
+    fn adds(&self, data: &Bytes) -> bool {
+        entry::has_loaded(data) || entry::has_change(data, |change| !change.delete)
     }
 
     fn stands_alone(&self, data: &[u8]) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! 1. Check the disk, even if placement cannot be reached.
 //! 2. Let RocksDB start compactions by itself only as long as there is room for them beside the raft log.
-//! 3. If there is not even room for deletes, let them wait, and accept nothing that other stores replicate.
+//! 3. Keep the write buffer small compared with the free space.
 //! 4. On a full disk, reclaim what deletes and compactions of revisions have freed. Do the same in a store that was full a moment ago, for
 //!    whatever reason: as long as it keeps what was compacted, it is full again after a few puts. (While its quota is used up, the
 //!    heartbeat does this.)
@@ -54,10 +54,8 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
         let space = &shared.space;
         space.refresh(space.measure(&host));
         let admission = space.admission();
-        shared.flow.hold(admission.replicated == 0);
-        host.set_room(admission.replicated, admission.kept_log);
         host.db().limit_buffer(
-            usize::try_from(admission.replicated / BUFFER_SHARE).unwrap_or(usize::MAX).max(BUFFER_BYTES_MIN),
+            usize::try_from(admission.host.snapshot_bytes / BUFFER_SHARE).unwrap_or(usize::MAX).max(BUFFER_BYTES_MIN),
         );
         let may = admission.compactions;
         if may {

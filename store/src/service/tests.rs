@@ -60,7 +60,7 @@ async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
     assert!(matches!(leads.call(1, delete()).await.result, Some(Answer::DeleteRange(_))));
 
     for store in [&follows, &leads] {
-        store.shared.flow.hold(true);
+        store.shared.space.refresh(DataSize { memory: 1 << 60, ..DataSize::default() });
     }
     assert!(says_who_leads(&follows.call(1, delete()).await));
     let waits = leads.call(1, delete()).await.result;

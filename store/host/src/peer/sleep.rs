@@ -66,7 +66,7 @@ impl Peer {
             return false;
         }
         // The log of a sleeping peer is not checked.
-        self.consider_gc(env, Need::Usual);
+        self.consider_gc(now, env, Need::Usual);
         !self.is_busy()
     }
 

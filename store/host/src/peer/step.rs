@@ -56,7 +56,8 @@ impl Peer {
         }
         let (term, leading) = (message.term, from_leader(&message));
         // Servers of version 0.1.0 may send such entries.
-        if let Err(error) = self.raw.step(without_stray_entries(message)) {
+        let Some(message) = self.within_room(without_stray_entries(message), now, env) else { return };
+        if let Err(error) = self.raw.step(message) {
             tracing::debug!(region = self.region_id(), %error, "raft refused a message");
         }
         let raft = &self.raw.raft;

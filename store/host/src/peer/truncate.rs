@@ -4,10 +4,11 @@ use super::{Env, Peer};
 use crate::gc::{Need, Span, compact_index};
 use crate::meta::{Admin, Compact};
 use crate::storage::SnapshotSlot;
+use crate::support::Now;
 
 impl Peer {
     /// Truncates the log if that is worth an entry.
-    pub fn consider_gc(&mut self, env: &Env, need: Need) {
+    pub fn consider_gc(&mut self, now: Now, env: &Env, need: Need) {
         let Some(reign) = self.reign() else { return };
         if !self.settled() || !reign.waiting.is_empty() || self.transfer.is_some() {
             return;
@@ -16,6 +17,7 @@ impl Peer {
         if self.is_freezing() {
             return;
         }
+        let need = if self.prefers_snapshot(now, env) { Need::Room } else { need };
         let Some(index) = compact_index(self.log_span(), env.keep, need) else { return };
         if index <= reign.truncates_to {
             return;

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use braid_judges::Random;
 
 use super::cluster::{Cluster, eventually};
+use crate::Allowance;
 
 /// Together several times the log size from which on purges free space.
 const VALUES: usize = 480;
@@ -48,7 +49,7 @@ fn a_disk_without_room_keeps_no_log_for_a_host_that_is_away() {
     let value = noise();
     (0..VALUES).for_each(|n| cluster.put(1, &format!("k{n}"), &value));
     for host in [1, 2] {
-        cluster.nodes[&host].host.set_room(u64::MAX, false);
+        cluster.nodes[&host].host.support().room().set(Allowance { keeps_log: false, ..Allowance::default() });
     }
     for host in [1, 2] {
         let log = cluster.nodes[&host].host.log();

@@ -51,7 +51,7 @@ impl Worker {
             peer.log_commit(&mut commits);
             peer.tick(now, &core.env, elections);
             if gc {
-                peer.consider_gc(&core.env, Need::Usual);
+                peer.consider_gc(now, &core.env, Need::Usual);
             }
             let sleeps = !dirty.contains(region) && peer.may_sleep(now, &core.env, standings);
             if sleeps {

@@ -10,6 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::*;
+use crate::Allowance;
 
 /// Files of a snapshot on the sender's disk.
 struct Files {
@@ -141,7 +142,7 @@ async fn what_does_not_match_the_manifest_is_refused_and_removed() {
 async fn a_snapshot_that_does_not_fit_is_refused_before_its_first_byte() {
     let process = Process::start().await;
     let mut received = process.open(2);
-    received.mirror.room.set(3 << 20, true);
+    received.mirror.room.set(Allowance { snapshot_bytes: 3 << 20, ..Allowance::default() });
     let transport = transport(&book(2, &process.address));
     let local = LocalRegistry::default();
     local.register(Domain::Store, 2, received.mirror.clone());
@@ -154,7 +155,7 @@ async fn a_snapshot_that_does_not_fit_is_refused_before_its_first_byte() {
         assert_eq!(why, "store s2 refuses the raft snapshot: the disk has room for 3 MiB more, not for 4 MiB");
         assert_eq!(received.folders(), 0);
     }
-    received.mirror.room.set(4 << 20, true);
+    received.mirror.room.set(Allowance { snapshot_bytes: 4 << 20, ..Allowance::default() });
     assert_eq!(send(&transport, snapshot_frame(2, &files.manifest()), files.paths()).await, Ok(()));
     assert_intact(&files, &received.snapshot().await.1);
 }
