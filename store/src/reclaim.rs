@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::compaction::{End, rewrite};
 use crate::engine::{ATTACHED, Boundary, EVENTS, HISTORY, LATEST};
+use crate::space::free_bytes;
 
 mod deletes;
 mod keep;
@@ -25,6 +26,7 @@ pub use keep::keep;
 /// The column families that take space.
 const FAMILIES: [&str; 4] = [LATEST, HISTORY, EVENTS, ATTACHED];
 const ROWS_IN_MEMORY: &str = "rocksdb.num-entries-active-mem-table";
+const BYTES_IN_MEMORY: &str = "rocksdb.cur-size-all-mem-tables";
 /// Minimum rest between two rewrites.
 const REST_MIN: Duration = Duration::from_secs(2);
 /// Rest, as a multiple of the time for the last rewrite.
@@ -80,7 +82,10 @@ impl Reclaimer {
         db.spill()?;
         for name in FAMILIES {
             let family = db.cf_handle(name).expect("a family of the engine");
-            if db.property_int_value_cf(family, ROWS_IN_MEMORY)?.is_some_and(|rows| rows > 0) {
+            let bytes = db.property_int_value_cf(family, BYTES_IN_MEMORY)?.unwrap_or(0);
+            // After a flush that has failed, RocksDB takes no writes until it succeeds.
+            let fits = free_bytes(db.path()).is_none_or(|free| free > bytes);
+            if fits && db.property_int_value_cf(family, ROWS_IN_MEMORY)?.is_some_and(|rows| rows > 0) {
                 db.flush_cf(family)?;
             }
         }
@@ -96,6 +101,11 @@ impl Reclaimer {
             state.seen = seen;
         }
         is_worth_it
+    }
+
+    /// Lets the next rewrite begin without a rest, because deletes wait for it.
+    fn end_rest(&self) {
+        self.state.lock().next = None;
     }
 
     /// Ends a rewrite in progress after its current slice.

@@ -214,6 +214,7 @@ impl RegionPeer {
             let mut pipeline = self.pipeline.lock();
             pipeline.at(self.shared.now());
             pipeline.set_held(true);
+            pipeline.set_lacks_space(self.shared.space.shortage(&self.handle) == Shortage::Deletes);
             let result = event(&mut pipeline, &mut effects);
             let heard = self.shared.numbers.heard().1;
             if let Err(damage) = pipeline.pump(&self.data, heard, &mut effects) {

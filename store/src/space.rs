@@ -1,5 +1,5 @@
-//! What a store has room for. Its quota and the disk's free space are checked once a second. The result is one value, [`Admission`], which
-//! says what the store accepts.
+//! What a store has room for. Its quota and the disk's free space are checked once a second, and while entries are applied (`applying`).
+//! The result is one value, [`Admission`], which says what the store accepts.
 //!
 //! A region refuses puts with etcd's no-space error unless its leader and a majority of its voters have room. Reads and deletes continue.
 //! Before a store is full, others lead its regions. [`crate::reclaim`] reclaims what deletes have freed.
@@ -17,6 +17,7 @@
 //!  free_bytes_min / 2   + headroom   RocksDB starts no compaction by itself
 //!  free_bytes_min / 2                followers take no puts, unless their region needs them
 //!  free_bytes_min * 3/16             deletes wait, and so do raft snapshots
+//!  free_bytes_min * 3/32             apply waits
 //!  free_bytes_min / 64               followers take no entry at all
 //! ```
 
@@ -32,8 +33,10 @@ use braid_proto::pb::store_stats::Full;
 use braid_proto::world::{self, DiskBytes};
 use parking_lot::Mutex;
 
+use crate::compaction::rewriting_bytes;
 use crate::engine::Memtables;
 
+mod applying;
 mod headroom;
 pub use headroom::{headroom, let_compact};
 
@@ -41,8 +44,8 @@ pub use headroom::{headroom, let_compact};
 const FREE_BYTES_MIN: u64 = 256 << 20;
 /// With this many free bytes, compactions have room in any case.
 const FREE_BYTES_PLENTY: u64 = 8 << 30;
-/// Free bytes that compactions leave to everything else.
-pub const FREE_BYTES_KEPT: u64 = FREE_BYTES_MIN / 2;
+/// Free bytes that a rewrite of files leaves to everything else. Less than deletes leave, because it is what lets them go on.
+pub const FREE_BYTES_KEPT: u64 = FREE_BYTES_MIN / 32 * 3;
 
 /// When a store refuses puts.
 #[derive(Clone, Copy, Debug)]
@@ -69,6 +72,8 @@ pub struct DataSize {
     pub memory: u64,
     /// What compactions may write at once before they remove their input.
     pub headroom: u64,
+    /// What a rewrite of files in progress may write.
+    pub rewriting: u64,
 }
 
 impl DataSize {
@@ -88,6 +93,9 @@ pub struct Space {
     /// Tells other stores about this one, and knows about them.
     support: OnceLock<Arc<SupportTable>>,
     memtables: Memtables,
+    /// The data as last measured.
+    size: Mutex<DataSize>,
+    applying: applying::State,
     used: AtomicU64,
     available: AtomicU64,
     capacity: AtomicU64,
@@ -103,6 +111,8 @@ impl Space {
             takes_puts: AtomicBool::new(true),
             support: OnceLock::new(),
             memtables: Memtables::default(),
+            size: Mutex::default(),
+            applying: applying::State::default(),
             used: AtomicU64::new(0),
             available: AtomicU64::new(u64::MAX),
             capacity: AtomicU64::new(0),
@@ -155,6 +165,7 @@ impl Space {
             files: files.iter().map(|file| file.size as u64).sum(),
             memory: self.memtables.bytes(&host.db()),
             headroom: headroom(&files),
+            rewriting: rewriting_bytes(),
         }
     }
 
@@ -184,6 +195,8 @@ impl Space {
         // Locked to the end, so that the host gets measurements in the same order.
         let mut current = self.admission.lock();
         let admission = self.limits.judge(size, disk.available, *current);
+        *self.size.lock() = size;
+        self.applying.set_free(disk.available.saturating_sub(size.memory));
         let before = std::mem::replace(&mut *current, admission);
         if let Some(support) = self.support.get() {
             support.room().set(admission.host);
@@ -258,7 +271,7 @@ impl SpaceLimits {
         let deletes_min = min / 16 * 3;
         let shortage = match full {
             Full::NotFull => Shortage::None,
-            _ if free < deletes_min => Shortage::Deletes,
+            _ if free < deletes_min + size.rewriting => Shortage::Deletes,
             _ if free < min / 2 => Shortage::ReplicatedPuts,
             _ => Shortage::Puts,
         };
@@ -347,7 +360,7 @@ mod tests {
     #[test]
     fn a_disk_is_given_up_by_kept_log_then_leaders_then_puts_then_compactions_then_deletes() {
         let limits = SpaceLimits { quota_bytes: 0, free_bytes_min: 256 };
-        let size = DataSize { files: 500, memory: 30, headroom: 400 };
+        let size = DataSize { files: 500, memory: 30, headroom: 400, rewriting: 0 };
         let mut now = Admission::default();
         let mut at = |available| {
             now = limits.judge(size, available, now);
@@ -388,7 +401,7 @@ mod tests {
     fn a_full_store_refuses_and_recovers() {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let space = Space::new(dir.path().to_owned(), SpaceLimits { quota_bytes: 100, free_bytes_min: 0 });
-        let size = |files, memory| DataSize { files, memory, headroom: 0 };
+        let size = |files, memory| DataSize { files, memory, ..DataSize::default() };
         for (size, full, short) in [
             (size(0, 99), Full::NotFull, false),
             (size(99, 1), Full::NotFull, true),

@@ -64,6 +64,7 @@ mod elections;
 mod empty_folders;
 mod etcdctl;
 mod examples;
+mod full_disk;
 mod gateway;
 mod harness;
 mod health;

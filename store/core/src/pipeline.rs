@@ -125,6 +125,8 @@ struct Lasting<R> {
     is_gone: fn(&R) -> bool,
     /// Whether evaluated work has to wait for a round.
     is_held: bool,
+    /// Whether wipes have to wait for disk space.
+    lacks_space: bool,
 }
 
 impl<R> Lasting<R> {
@@ -157,6 +159,7 @@ impl<R, W> Pipeline<R, W> {
             entries: Entries::new(),
             is_gone: |_| false,
             is_held: false,
+            lacks_space: false,
         };
         Self { state: State::Following, lasting, newest_term: Term::default(), leader: None }
     }
@@ -207,6 +210,11 @@ impl<R, W> Pipeline<R, W> {
     /// Sets whether evaluated work waits, instead of becoming a batch. The shell lets it go on with each [round](crate::rounds).
     pub fn set_held(&mut self, is_held: bool) {
         self.lasting.is_held = is_held;
+    }
+
+    /// Sets whether wipes wait for disk space. They try again with each tick.
+    pub fn set_lacks_space(&mut self, lacks_space: bool) {
+        self.lasting.lacks_space = lacks_space;
     }
 
     /// Takes work. `span_ok`: everything that it touches lies in the region that `epoch` refers to.

@@ -366,7 +366,9 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     if let Some(disk) = MemoryDisk::at(&config.dir) {
         return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer));
     }
-    let mut options = Options::default();
+    // Otherwise each new file takes its full size from the disk at once, which no measurement of the free space foresees.
+    let settings = "allow_fallocate=false";
+    let mut options = Options::default().get_options_from_string(settings).expect("RocksDB has these options");
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     // A hole in the WAL must not be skipped: an apply state could get ahead of its data.
@@ -379,8 +381,6 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     // Its own messages: some megabytes a day, even if nothing happens.
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(MESSAGES_BYTES_MAX);
-    // Preallocated space is taken from the disk at once, even if little is stored.
-    options.set_manifest_preallocation_size(64 << 10);
     options.set_max_background_jobs(background_jobs());
     options.set_max_open_files(open_files_max(config.more_open_files));
     let mut host = Options::default();
@@ -391,7 +391,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     let mut families = machine.column_families();
     families.push(ColumnFamilyDescriptor::new(CF_HOST, host));
     let mut unused = Options::default();
-    // The size of the largest memtable decides how much is preallocated for the first write-ahead log.
+    // After a write has found the disk full, RocksDB waits for room for its largest memtable.
     unused.set_write_buffer_size(64 << 10);
     families.push(ColumnFamilyDescriptor::new("default", unused));
     let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| OpenError::engine(dir, error))?;

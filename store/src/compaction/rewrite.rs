@@ -4,10 +4,11 @@
 //! is larger than the free space, its rows are read first, to find out how much would be left: after a large delete, or a compaction of its
 //! revision, that is next to nothing.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rocksdb::properties::LIVE_SST_FILES_SIZE;
+use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile, ReadOptions};
 
 use tokio::time::Instant;
@@ -17,12 +18,19 @@ use crate::space::{FREE_BYTES_KEPT, free_bytes};
 
 /// Bytes of files that are compacted at once. This takes some tenths of a second, for which the engine's own compactions wait.
 const SLICE_BYTES: u64 = 16 << 20;
-/// Only in families up to this size are rows read to find out how much would be left.
+/// Only for an input up to this size are rows read to find out how much would be left.
 const READ_BYTES_MAX: u64 = 4 << 30;
 
 /// Held from the look at the free space until a slice is written. Several threads rewrite files, and the stores of a process usually share a
 /// disk: two slices could each find the same room.
 static ONE_SLICE: Mutex<()> = Mutex::new(());
+/// The most that this slice writes.
+static REWRITING: AtomicU64 = AtomicU64::new(0);
+
+/// The free space that a rewrite in progress counts on.
+pub fn rewriting_bytes() -> u64 {
+    REWRITING.load(Ordering::Relaxed)
+}
 
 /// How a rewrite ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,12 +98,12 @@ fn rewrite_slice(
     options: &CompactOptions,
 ) -> Result<Option<Duration>, rocksdb::Error> {
     let _others_wait = ONE_SLICE.lock();
-    if !has_room(db, family, slice, floor)? {
-        return Ok(None);
-    }
+    let Some(bytes) = output_bytes(db, family, slice, floor)? else { return Ok(None) };
+    REWRITING.store(bytes, Ordering::Relaxed);
     let begin = Instant::now();
     let handle = db.cf_handle(family).expect("a family of the engine");
     db.compact_range_cf_opt(handle, slice.0.as_deref(), slice.1.as_deref(), options);
+    REWRITING.store(0, Ordering::Relaxed);
     Ok(Some(begin.elapsed()))
 }
 
@@ -120,25 +128,41 @@ fn files_of(db: &DB, family: &str) -> Result<Vec<LiveFile>, rocksdb::Error> {
     Ok(files)
 }
 
-/// Whether the disk has room for what a compaction of `slice` writes.
-fn has_room(db: &DB, family: &str, slice: &Slice, floor: i64) -> Result<bool, rocksdb::Error> {
+/// The most that a compaction of `slice` writes. `None`: the disk has no room for it.
+fn output_bytes(db: &DB, family: &str, slice: &Slice, floor: i64) -> Result<Option<u64>, rocksdb::Error> {
     // If the free space is unknown, nothing is held back.
-    let Some(free) = free_bytes(db.path()) else { return Ok(true) };
-    let room = free.saturating_sub(FREE_BYTES_KEPT);
+    let Some(free) = free_bytes(db.path()) else { return Ok(Some(0)) };
     let handle = db.cf_handle(family).expect("a family of the engine");
-    // Usually there is room for the whole family, and the single files do not matter.
+    // It begins with a flush.
+    let memory = db.property_int_value_cf(handle, CUR_SIZE_ALL_MEM_TABLES)?.unwrap_or(0);
+    let Some(free) = free.checked_sub(memory) else { return Ok(None) };
+    // A delete in progress fills the memtables of the history, which may be flushed meanwhile.
+    let history = db.cf_handle(HISTORY).filter(|_| family != HISTORY);
+    let pending = history.map_or(Ok(None), |history| db.property_int_value_cf(history, CUR_SIZE_ALL_MEM_TABLES))?;
+    let free = free.saturating_sub(pending.unwrap_or(0));
+    let room = free - FREE_BYTES_KEPT.min(free / 2);
+    // Usually there is ample room for the whole family, and the single files do not matter.
     let all = db.property_int_value_cf(handle, LIVE_SST_FILES_SIZE)?.unwrap_or(0);
-    if all <= room {
-        return Ok(true);
+    if all <= room / 2 {
+        return Ok(Some(all));
     }
     let files = files_of(db, family)?;
     let reach = reach(&files, slice);
-    Ok(goes_in(&files, slice, &reach) <= room || all <= READ_BYTES_MAX && leaves(db, family, &reach, floor, room)?)
+    let input = goes_in(&files, slice, &reach);
+    // Files are rewritten as a whole, with their rows outside of the slice.
+    let rows = widened(&reach, files.iter().filter(|file| overlaps(file, &reach)));
+    let fits = input <= room || input <= READ_BYTES_MAX && leaves(db, family, &rows, floor, room)?;
+    Ok(fits.then_some(input.min(room)))
 }
 
 /// The keys of all files that are compacted with `slice`: files of level 0 overlap each other, and are compacted together.
 fn reach(files: &[LiveFile], slice: &Slice) -> Slice {
-    files.iter().filter(|file| file.level == 0 && overlaps(file, slice)).fold(slice.clone(), |(start, end), file| {
+    widened(slice, files.iter().filter(|file| file.level == 0 && overlaps(file, slice)))
+}
+
+/// `slice` and the keys of `files`.
+fn widened<'f>(slice: &Slice, files: impl Iterator<Item = &'f LiveFile>) -> Slice {
+    files.fold(slice.clone(), |(start, end), file| {
         let start = start.zip(file.start_key.clone()).map(|(one, other)| one.min(other));
         (start, end.zip(file.end_key.clone()).map(|(one, other)| one.max(other)))
     })
@@ -317,6 +341,6 @@ mod tests {
         assert_eq!([leaves(&slice(Some("b"), Some("b")), 1001), leaves(&slice(Some("b"), None), 1001)], [true, false]);
         db.delete_cf(latest, "a").expect("deleted");
         assert!(leaves(&whole, 2002));
-        assert!(has_room(db, LATEST, &whole, 0).expect("readable"));
+        assert!(output_bytes(db, LATEST, &whole, 0).expect("readable").is_some());
     }
 }

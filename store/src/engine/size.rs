@@ -178,6 +178,11 @@ impl RegionData {
         found.ok_or(NoHalf::TooSmall)
     }
 
+    /// A counter that grows by the bytes of each batch that is applied.
+    pub fn written_bytes(&self) -> u64 {
+        self.written.lock().bytes
+    }
+
     /// Takes over what the parent of a split has written, which the split has already halved.
     pub(super) fn inherit_written(&self, parent: &Self) {
         *self.written.lock() = parent.written.lock().clone();

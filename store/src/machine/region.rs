@@ -21,7 +21,11 @@ thread_local! {
 
 impl RegionMachine for RegionPeer {
     fn apply(&self, entries: &[Entry], mut batch: WriteBatch) {
-        if self.load().wrote(entries.iter().map(|entry| entry.data.len()).sum()) {
+        let space = &self.shared().space;
+        space.wait_for_room(&self.data().database());
+        let (logged, written_before) =
+            (entries.iter().map(|entry| entry.data.len()).sum(), self.data().written_bytes());
+        if self.load().wrote(logged) {
             self.has_news();
         }
         let mut batched = TXNS.take();
@@ -69,6 +73,7 @@ impl RegionMachine for RegionPeer {
         };
         batched.truncate(0);
         TXNS.set(batched);
+        space.count_applied(logged as u64 + self.data().written_bytes() - written_before);
         if let Err(damage) = published {
             self.poison(&damage.0);
             self.live().leave(Term(u64::MAX), &not_found());
@@ -80,7 +85,8 @@ impl RegionMachine for RegionPeer {
     }
 
     fn stands_alone(&self, data: &[u8]) -> bool {
-        entry::has_loaded(data)
+        // A follower that catches up gets thousands of small entries at once, each of which may copy megabytes to the history.
+        entry::has_loaded(data) || self.shared().space.is_tight() && entry::has_change(data, |change| change.delete)
     }
 
     fn on_leader(&self, term: Term) {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::Host;
+use braid_proto::pb::Shortage;
 use braid_proto::pb::store_stats::Full;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -44,13 +45,14 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            biased;
-            _ = stop.changed() => {
-                reclaimer.stop();
-                return deletes.end().await;
-            }
-            _ = ticks.tick() => {}
-        }
+                    biased;
+                    _ = stop.changed() => {
+                        reclaimer.stop();
+        shared.space.stop_waiting();
+                        return deletes.end().await;
+                    }
+                    _ = ticks.tick() => {}
+                }
         let space = &shared.space;
         space.refresh(space.measure(&host));
         let admission = space.admission();
@@ -75,6 +77,9 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
             full_at = Some(Instant::now());
         }
         let was_full = full == Full::NotFull && full_at.is_some_and(|at| at.elapsed() < GRACE);
+        if admission.host.shortage == Shortage::Deletes {
+            reclaimer.end_rest();
+        }
         let is_idle = making.as_ref().is_none_or(JoinHandle::is_finished);
         if is_idle && (full == Full::Disk || was_full && made_for < boundary) {
             made_for = boundary;

@@ -38,7 +38,7 @@ pub use locks::{ASK_TICKS, LOCKS_MAX, LockTable, OVERDUE_TICKS, SILENT_TICKS_MAX
 use taking::{MayLock, wanted};
 #[cfg(test)]
 pub use wiping::{PROGRESS_TICKS, WIPE_KEYS};
-pub use wiping::{is_wipe_full, wiped_at_once};
+pub use wiping::{is_wipe_full, wipe_bytes, wiped_at_once};
 
 /// When this many records are done, they are deleted before the next tick.
 const DONE_AT_ONCE: usize = 64;
@@ -239,6 +239,9 @@ impl<R, W> Evaluator<'_, R, W> {
             Work::Release(txn) => self.release(to, txn),
             Work::GiveBack(token) => self.give_up(to, |lock| lock.token() == token),
             Work::Commit(request) => self.commit(to, request),
+            Work::Step(token) if self.lasting.lacks_space => {
+                self.reign.locks.get_mut(token).into_iter().for_each(Lock::pause_step)
+            }
             Work::Step(token) => self.step(token)?,
             Work::Tidy => {
                 self.reign.tidying = false;

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use crate::eval::{LOOKS_MAX, looks_at_once};
 use crate::pipeline::answers::too_large;
 use crate::pipeline::evaluate::Evaluator;
-use crate::pipeline::multi::{Lock, is_wipe_full, wiped_at_once};
+use crate::pipeline::multi::{Lock, is_wipe_full, wipe_bytes, wiped_at_once};
 use crate::pipeline::queue::Queued;
 use crate::pipeline::unproposed::{Item, Numbering};
 use crate::placeholder::{BEFORE, OWN};
@@ -180,7 +180,7 @@ impl<R, W> Evaluator<'_, R, W> {
             if found.too_large {
                 return ControlFlow::Break(());
             }
-            bytes += key.len();
+            bytes += wipe_bytes(key, &record.value);
             let supersedes = record.mod_revision;
             found.changes.push(Change { key: key.clone(), supersedes, delete: true, ..Change::default() });
             ControlFlow::Continue(())

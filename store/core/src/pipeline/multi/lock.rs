@@ -195,6 +195,12 @@ impl Lock {
         self.step_at = self.age.saturating_add(self.age.clamp(1, PUT_OFF_TICKS_MAX));
     }
 
+    /// Its next step waits for the next tick.
+    pub fn pause_step(&mut self) {
+        self.stepping = false;
+        self.step_at = self.age.saturating_add(1);
+    }
+
     /// Whether only a record is left, and all its shares are done.
     pub fn is_done(&self) -> bool {
         self.is_only_record() && self.to_carry.is_empty() && self.next.is_none() && self.ended.is_none()

@@ -40,6 +40,12 @@ pub fn wiped_at_once() -> usize {
     world::limit(WIPE_KEYS)
 }
 
+/// What the delete of a key counts for [`is_wipe_full`]. Its value is not in the entry, but every replica copies it to the history, and
+/// disk space is checked only between entries.
+pub fn wipe_bytes(key: &[u8], value: &[u8]) -> usize {
+    key.len() + value.len() / 4
+}
+
 /// Whether an entry that deletes this many keys, with this size in total, gets no more.
 pub fn is_wipe_full(keys: usize, bytes: usize) -> bool {
     keys >= wiped_at_once() || bytes >= WIPE_BYTES
@@ -203,7 +209,7 @@ fn wipe(wipes: &mut Vec<Wipe>, first: usize, view: &View<'_>) -> Result<(Vec<Cha
                 next.start = key.clone();
                 return ControlFlow::Break(());
             }
-            bytes += key.len();
+            bytes += wipe_bytes(key, &record.value);
             let supersedes = record.mod_revision;
             changes.push(Change { key: key.clone(), supersedes, delete: true, ..Change::default() });
             subs.push(next.first_sub);

@@ -704,6 +704,28 @@ fn a_chunk_of_a_wipe_has_few_very_long_keys() {
     }
 }
 
+#[test]
+fn a_wipe_of_large_values_waits_for_disk_space_between_small_chunks() {
+    let large: &str = "v".repeat(2 << 20).leak();
+    let mut script = ["k1", "k2", "k3"].iter().fold(Script::leading(10), |script, k| script.with_key(k, large, 5));
+    let ranges = vec![LockRange { start: key("k"), end: key("l"), exclusive: true }];
+    let request = LockRequest { txn: Some(M), primary: key("a"), ranges, wait: true, ..Default::default() };
+    let (token, _) = script.locked(1, Work::Lock(request));
+    let wipes = vec![Wipe { start: key("k"), end: key("l"), ..Default::default() }];
+    script.work(2, commit(30, Share { key: key("k"), token: Some(token), wipes, ..Default::default() }));
+    let mut entry = script.proposed();
+    for deleted in [2, 1] {
+        script.pipeline.set_lacks_space(true);
+        script.apply(entry);
+        assert!(!script.effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })));
+        script.pipeline.set_lacks_space(false);
+        script.pipeline.tick(&mut script.effects);
+        script.pump();
+        entry = script.proposed();
+        assert_eq!(RegionEntry::decode(entry.1.clone()).expect("an entry").txns[0].changes.len(), deleted);
+    }
+}
+
 /// Otherwise the entry would be too large, and refused in every term.
 #[test]
 fn locks_of_very_long_keys_do_not_end_in_one_entry() {

@@ -1,0 +1,47 @@
+//! One server on a real disk that other files fill. Mounting it needs root or `unshare --map-root-user --mount`; without that, these
+//! tests only say so.
+
+use std::path::Path;
+
+use braid_loadtest::disk::{Disk, Medium};
+use braid_loadtest::process::Process;
+
+use crate::etcdctl::Etcdctl;
+use crate::harness::{free_url, must_run, spec, texts, turn, wait_for};
+
+/// Runs `test` with a server that has so many keys under `k/`, each with a megabyte that does not compress.
+fn with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &Etcdctl)) {
+    let _turn = turn();
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    if let Some(why) = Disk::lacks(dir.path(), Medium::Memory) {
+        return eprintln!("not tested: {why}");
+    }
+    let disk = Disk::mount(&dir.path().join("disk"), Medium::Memory).expect("mounted");
+    let (url, data) = (free_url(), dir.path().join("disk/data"));
+    let args = texts(&["dev", "--listen-client-urls", &url, "--data-dir", &data.display().to_string()]);
+    let mut server = Process::start(spec(dir.path(), "dev", args)).expect("the program starts");
+    let etcdctl = Etcdctl::at(&url);
+    let noise = std::iter::successors(Some(1_u64), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005)));
+    let value: Vec<u8> = noise.map(|state| (state >> 56) as u8).take(1 << 20).collect();
+    (0..keys).for_each(|key| succeed(&mut server, &etcdctl, &["put", &format!("k/{key:03}")], &value));
+    test(&disk, &data, &mut server, &etcdctl);
+}
+
+fn succeed(server: &mut Process, etcdctl: &Etcdctl, args: &[&str], input: &[u8]) {
+    wait_for(&args.join(" "), || {
+        must_run(server);
+        etcdctl.output(args, input).status.success().then_some(())
+    });
+}
+
+#[test]
+fn a_delete_of_more_than_is_free_ends_after_its_compaction() {
+    with_server(200, |disk, _, server, etcdctl| {
+        disk.fill(120 << 20).expect("filled");
+        succeed(server, etcdctl, &["del", "k/", "--prefix"], b"");
+        let revision = etcdctl.json(&["get", "other"])["header"]["revision"].to_string();
+        etcdctl.lines(&["compaction", &revision]);
+        succeed(server, etcdctl, &["put", "k/199", "again"], b"");
+        assert_eq!(etcdctl.lines(&["get", "k/", "--prefix"]), ["k/199", "again"]);
+    });
+}
