@@ -23,6 +23,7 @@ pub mod founded;
 pub mod identity;
 pub mod members;
 pub mod neighbours;
+mod reserve;
 mod write_retry;
 
 use identity::{Claim, IDENTITY_FILE, Identity, IdentityError};
@@ -37,14 +38,14 @@ const LOCK_FILE: &str = "LOCK";
 const FREE_BYTES_NEW: u64 = 256 << 20;
 /// An existing folder needs this many free bytes, otherwise the log could not create its next file. This is far less than a new folder
 /// needs, so that a store whose disk has filled up can restart and serve reads.
-const FREE_BYTES_KNOWN: u64 = 32 << 20;
+const FREE_BYTES_KNOWN: u64 = 4 << 20;
 /// The subfolder of a placement member.
 pub const PLACEMENT: &str = "placement";
 /// The subfolder of a store.
 pub const STORE: &str = "store";
 /// A folder that contains nothing but these still counts as new.
-const HARMLESS: [&str; 5] =
-    ["lost+found", LOCK_FILE, identity::TEMPORARY_FILE, members::TEMPORARY_FILE, members::MEMBERS_FILE];
+const HARMLESS: [&str; 6] =
+    ["lost+found", reserve::FILE, LOCK_FILE, identity::TEMPORARY_FILE, members::TEMPORARY_FILE, members::MEMBERS_FILE];
 
 /// Why a data folder cannot be used.
 #[derive(Debug, Error)]
@@ -98,12 +99,20 @@ pub enum FolderError {
 pub struct Folder {
     path: PathBuf,
     identity: Option<Identity>,
+    _reserve: Option<reserve::Keeper>,
     _lock: File,
 }
 
 impl Folder {
-    /// Opens `path` for this process only.
+    /// Opens `path` for this process only, and keeps a reserve of disk space in it.
     pub fn open(path: &Path) -> Result<Self, FolderError> {
+        let folder = Self::open_nested(path)?;
+        let keeper = reserve::Keeper::start(path).map_err(|source| folder.unwritable(source))?;
+        Ok(Self { _reserve: Some(keeper), ..folder })
+    }
+
+    /// Opens a folder inside of another one, whose reserve it shares.
+    pub fn open_nested(path: &Path) -> Result<Self, FolderError> {
         let failed = |what| move |source| FolderError::Io { what, path: path.to_owned(), source };
         refuse_mistyped(path)?;
         make(path)?;
@@ -116,12 +125,13 @@ impl Folder {
             TryLockError::WouldBlock => FolderError::InUse(path.to_owned()),
             TryLockError::Error(source) => failed("lock")(source),
         })?;
+        reserve::release_for_start(path).map_err(failed("release the reserve of"))?;
         let space = braid_proto::world::disk(path).map_err(failed("determine the free space of"))?;
         // Read again under the lock, because another process may have written it in the meantime.
         let identity = Identity::read(path)?;
         let needed = if identity.is_some() { FREE_BYTES_KNOWN } else { FREE_BYTES_NEW };
         check_space(path, space.available, needed)?;
-        Ok(Self { path: path.to_owned(), identity, _lock: lock })
+        Ok(Self { path: path.to_owned(), identity, _reserve: None, _lock: lock })
     }
 
     /// The folder's identity; `None` before its first start.

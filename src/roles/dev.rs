@@ -106,7 +106,7 @@ impl Dev {
     async fn open_stores(&self, links: &Links, stores: &mut Vec<OpenStore>) -> Result<()> {
         for number in 1..=self.stores {
             let name = format!("store-{number}");
-            let mut folder = Folder::open(&self.folder.part(&name)?)?;
+            let mut folder = Folder::open_nested(&self.folder.part(&name)?)?;
             folder.claim(claim(Role::Store, &name, self.membership.cluster_id, None))?;
             let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
             let (cluster, known) = (self.membership.cluster_id, store_part::known(&folder));

@@ -40,7 +40,13 @@ impl StateMachine for Machine {
         if shared.space.may_be_short() {
             shared.boundary.hold_compactions();
         }
-        engine::column_families(&self.engine, &shared.boundary)
+        let mut options = self.engine;
+        // RocksDB flushes a memtable that its write-ahead log overfills, and does not open if that fails. The limit of that log still
+        // bounds the memory afterwards.
+        if shared.space.has_less_than(options.memtable_bytes as u64 * 3 / 2) {
+            options.memtable_bytes *= 3;
+        }
+        engine::column_families(&options, &shared.boundary)
     }
 
     fn open_region(&self, db: Arc<DB>, peer: PeerHandle) -> Arc<dyn RegionMachine> {

@@ -122,7 +122,12 @@ impl Space {
     /// Whether the disk may have too little room for compactions. This is asked before the data is open, when nobody knows how much they
     /// need.
     pub fn may_be_short(&self) -> bool {
-        free_bytes(&self.dir).is_some_and(|free| free < FREE_BYTES_PLENTY)
+        self.has_less_than(FREE_BYTES_PLENTY)
+    }
+
+    /// Whether the disk has fewer than `bytes` free right now.
+    pub fn has_less_than(&self, bytes: u64) -> bool {
+        free_bytes(&self.dir).is_some_and(|free| free < bytes)
     }
 
     /// What there is room for.

@@ -45,3 +45,37 @@ fn a_delete_of_more_than_is_free_ends_after_its_compaction() {
         assert_eq!(etcdctl.lines(&["get", "k/", "--prefix"]), ["k/199", "again"]);
     });
 }
+
+#[test]
+fn without_a_free_byte_a_server_goes_on_and_starts_again() {
+    with_server(20, |disk, data, server, etcdctl| {
+        let reserve = || data.join("RESERVE").metadata().map_or(0, |file| file.len() >> 20);
+        wait_for("the reserve", || (reserve() == 80).then_some(()));
+        disk.fill(0).expect("filled");
+        // It may be accepted before the disk is measured again.
+        etcdctl.output(&["put", "late"], &vec![b'v'; 1 << 20]);
+        wait_for("its release", || (reserve() < 80).then_some(()));
+        succeed(server, etcdctl, &["get", "k/000"], b"");
+
+        server.kill().expect("killed");
+        disk.clear().and_then(|()| disk.fill(0)).expect("filled again");
+        server.restart().expect("started");
+        succeed(server, etcdctl, &["get", "k/000"], b"");
+        assert_eq!(etcdctl.json(&["get", "k/", "--prefix", "--keys-only"])["count"], 20);
+        assert!(etcdctl.error(&["put", "a", "1"], b"").contains("database space exceeded"));
+        assert!(server.log_tail(1_000).contains("remove other files from the disk"));
+
+        disk.clear().expect("cleared");
+        succeed(server, etcdctl, &["put", "a", "1"], b"");
+    });
+}
+
+#[test]
+fn the_reserve_is_released_for_deletes() {
+    with_server(1, |disk, data, server, etcdctl| {
+        wait_for("the reserve", || data.join("RESERVE").metadata().ok().filter(|file| file.len() == 80 << 20));
+        disk.fill(30 << 20).expect("filled");
+        wait_for("a refused put", || (!etcdctl.output(&["put", "a", "1"], b"").status.success()).then_some(()));
+        succeed(server, etcdctl, &["del", "k/000"], b"");
+    });
+}

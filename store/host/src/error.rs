@@ -102,7 +102,7 @@ impl OpenError {
     /// An error of one of the engines while it opens or reads `dir`, classified by its text: neither engine has more specific types.
     pub(crate) fn engine(dir: &Path, error: impl std::fmt::Display) -> Self {
         let what = error.to_string();
-        if what.contains("No space left") || what.contains("nospace") || what.contains("NoSpace") {
+        if braid_rows::is_no_space(&what) {
             OpenError::DiskFull { dir: dir.to_owned() }
         } else if what.contains("Too many open files") {
             let error = io::Error::other("too many open files; raise the process's limit (LimitNOFILE=, ulimit -n)");

@@ -74,6 +74,7 @@ mod tests;
 pub mod transport;
 mod worker;
 
+pub use braid_rows::writes_wait_for_space;
 pub use change::{ChangeRefused, Changed, PeerChange, votes_new, votes_old};
 pub use data_loss::{
     end_damaged, goes_on_without, is_damage, let_start_again, may_start_again, note_damage, start_again,

@@ -367,7 +367,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
         return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer));
     }
     // Otherwise each new file takes its full size from the disk at once, which no measurement of the free space foresees.
-    let settings = "allow_fallocate=false";
+    let settings = format!("allow_fallocate=false;avoid_flush_during_recovery={}", lacks_room_to_flush(dir));
     let mut options = Options::default().get_options_from_string(settings).expect("RocksDB has these options");
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -396,6 +396,15 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     families.push(ColumnFamilyDescriptor::new("default", unused));
     let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| OpenError::engine(dir, error))?;
     Ok(db.with_buffer(config.buffer))
+}
+
+/// Whether the write-ahead logs in `dir` would take most of the free space if they were written to files. They stay in memory then.
+fn lacks_room_to_flush(dir: &Path) -> bool {
+    // If the folder cannot be read, opening it says why.
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    let logs = files.filter(|file| file.path().extension().is_some_and(|kind| kind == "log"));
+    let bytes: u64 = logs.filter_map(|log| Some(log.metadata().ok()?.len())).sum();
+    braid_proto::world::disk(dir).is_ok_and(|disk| disk.available < 2 * bytes)
 }
 
 /// How many files a database keeps open: an eighth of the process's limit. So two databases leave enough for logs, snapshots and

@@ -23,7 +23,7 @@ use std::thread;
 
 use braid_proto::durable::sync_dir;
 use braid_proto::pb::{Region, SnapshotFile, SnapshotManifest};
-use braid_rows::{DB, Options, RawRows, ReadOptions, WriteBatch, WriteOptions};
+use braid_rows::{DB, Options, RawRows, ReadOptions, WriteBatch, WriteOptions, until_it_fits};
 use crossbeam_channel::Receiver;
 use prost::Message as _;
 use raft::eraftpb::Snapshot;
@@ -289,7 +289,9 @@ fn take_in(core: &Arc<Core>, install: Install) {
     let dir = dir.path();
     let id = region.id;
     handle.0.replacements.fetch_add(1, Ordering::SeqCst);
-    if let Err(why) = replace_data(&core.db, &*core.machine, replaced.as_ref(), &region, &manifest, dir) {
+    if let Err(why) =
+        until_it_fits(|| replace_data(&core.db, &*core.machine, replaced.as_ref(), &region, &manifest, dir))
+    {
         fatal_for_data(core.db.path(), format_args!("the raft snapshot of r{id} cannot be installed"), &why);
     }
     // CRASH: data is complete, the region still says "applying". Safe: the files are still there, and steps 3 and 4 are repeated.

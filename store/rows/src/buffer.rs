@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::base::Base;
 use crate::batch::{Change, WriteBatch};
-use crate::{DB, Error, Family, Scratch};
+use crate::{DB, Error, Family, Scratch, until_it_fits};
 use kept::Kept;
 use layer::Layer;
 pub(crate) use layer::{Cursor, LayerView};
@@ -85,7 +85,8 @@ impl Buffer {
     pub fn write(&self, base: &Base, batch: &WriteBatch, sync: bool) -> Result<(), Error> {
         if self.bytes == 0 || sync || batch.deletes_ranges {
             let families = batch.changes().map(Change::family);
-            return self.bypass(base, families, || base.write(batch.changes(), batch.size_in_bytes(), sync))?;
+            let write = || base.write(batch.changes(), batch.size_in_bytes(), sync);
+            return self.bypass(base, families, || until_it_fits(write))?;
         }
         let limit = self.limit.load(Relaxed);
         loop {
@@ -135,12 +136,14 @@ impl Buffer {
     fn spill_sealed(&self, base: &Base) -> Result<(), Error> {
         let Some(sealed) = self.layers.read().sealed.clone() else { return Ok(()) };
         let layer = sealed.read();
-        let changes = layer.tables.iter().enumerate().flat_map(|(family, table)| {
-            let sorted = table.sorted();
-            let rows = (0..sorted.len()).map(move |at| table.newest(sorted[at]));
-            rows.map(move |(key, value)| Change::Row { family, key, value })
-        });
-        base.write(changes, layer.bytes(), false)?;
+        let changes = || {
+            layer.tables.iter().enumerate().flat_map(|(family, table)| {
+                let sorted = table.sorted();
+                let rows = (0..sorted.len()).map(move |at| table.newest(sorted[at]));
+                rows.map(move |(key, value)| Change::Row { family, key, value })
+            })
+        };
+        until_it_fits(|| base.write(changes(), layer.bytes(), false))?;
         if let Some(table) = self.kept_family.and_then(|family| layer.tables.get(family)) {
             self.kept.add(table);
             self.note_spill(table.keys(), table.versions());

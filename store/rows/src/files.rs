@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::base::{Base, Files};
-use crate::{DB, Family, Options, memory};
+use crate::{DB, Family, Options, memory, until_it_fits};
 
 /// Folder in the database's own, for files that are being added to it or made from it.
 pub(crate) const PASSING: &str = "passing";
@@ -64,9 +64,11 @@ impl DB {
     /// # Errors
     /// If it cannot be written, or is not such a file.
     pub fn take_in(&self, family: Family<'_>, file: &[u8]) -> Result<(), String> {
-        let path = self.passing_file()?;
-        std::fs::write(&path.0, file).map_err(|error| path.wrong(&error))?;
-        self.ingest_cf(family, vec![path.0.clone()])
+        until_it_fits(|| {
+            let path = self.passing_file()?;
+            std::fs::write(&path.0, file).map_err(|error| path.wrong(&error))?;
+            self.ingest_cf(family, vec![path.0.clone()])
+        })
     }
 
     fn passing_file(&self) -> Result<PassingFile, String> {

@@ -15,6 +15,7 @@ mod buffer;
 mod files;
 pub mod memory;
 mod merged;
+mod no_space;
 #[cfg(target_os = "linux")]
 mod pages;
 mod read;
@@ -34,6 +35,7 @@ pub use buffer::{BufferOptions, Buffered};
 use files::PASSING;
 pub use files::TableWriter;
 pub use merged::{IteratorMode, RawRows};
+pub use no_space::{is_no_space, until_it_fits, writes_wait_for_space};
 use read::PinnedKind;
 pub use read::{OwnedSnapshot, Pinned, ReadOptions, Snapshot};
 pub use rocksdb::{ColumnFamilyDescriptor, Error, LiveFile, Options};
@@ -239,7 +241,9 @@ impl DB {
     /// If it cannot be synced.
     pub fn flush_wal(&self, sync: bool) -> Result<(), Error> {
         self.spill()?;
-        self.disk().map_or_else(|| self.base.write(std::iter::empty(), 0, sync), |db| db.flush_wal(sync))
+        let Some(db) = self.disk() else { return self.base.write(std::iter::empty(), 0, sync) };
+        // If the log has found the disk full before, only a write names that as the cause.
+        until_it_fits(|| self.base.write(std::iter::empty(), 0, false).and_then(|()| db.flush_wal(sync)))
     }
 
     /// Iterates over rows in order, from where the caller seeks to.

@@ -67,6 +67,8 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
             let db = host.db();
             match world::off_thread(move || let_compact(&db, may)).await {
                 Ok(Ok(())) => compacts = Some(may),
+                // The setting takes effect although it cannot be stored.
+                Ok(Err(error)) if braid_rows::is_no_space(&error) => compacts = Some(may),
                 Ok(Err(error)) => tracing::warn!(%error, may, "cannot tell RocksDB whether to compact; will try again"),
                 // The runtime ends.
                 Err(_) => return,

@@ -60,6 +60,10 @@ impl Space {
     }
 
     fn may_apply(&self, db: &DB) -> bool {
+        // Otherwise apply would wait for the spill, with its region locked.
+        if braid_rows::writes_wait_for_space() && db.buffer_fill() >= 1.0 {
+            return false;
+        }
         if self.applying.applied.load(Relaxed) < MEASURE_BYTES {
             return true;
         }

@@ -8,7 +8,8 @@
 //!    may read data from memory that is not on the disk, and another sync would not write it. So everything behind the mark is written
 //!    again and synced before anything relies on it.
 //!
-//! RocksDB needs nothing like this: when it opens, it writes the contents of its own log and its manifest to new files.
+//! RocksDB needs nothing like this: when it opens, it writes the contents of its own log and its manifest to new files. The exception is a
+//! start on a disk that has no room for that.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -16,6 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use braid_rows::until_it_fits;
 use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
@@ -292,7 +294,7 @@ impl Writer {
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.open.settle()?;
-        let written = self.plain.write(bytes)?;
+        let written = until_it_fits(|| self.plain.write(bytes).map_err(name_quota))?;
         self.is_at(self.at + written as u64);
         Ok(written)
     }
@@ -322,6 +324,11 @@ impl WriteExt for Writer {
         self.file.open.settle()?;
         self.plain.allocate(offset, size)
     }
+}
+
+/// raft-engine replaces the system's text for a quota that is used up.
+fn name_quota(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::QuotaExceeded { rustix::io::Errno::DQUOT.into() } else { error }
 }
 
 /// Queue and number of the log file at `path`.

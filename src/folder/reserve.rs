@@ -1,0 +1,129 @@
+//! A file that holds disk space back for the day when other programs fill the disk.
+//!
+//! It is made once the disk begins to run short. When even deletes have no room, most of it is released, so that the process can delete
+//! and move replicas away. Whatever has filled the disk may take that too, so the rest is released only for a start.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use braid_proto::world::{self, DiskBytes};
+use tracing::{error, warn};
+
+use super::FREE_BYTES_NEW;
+
+/// Its name in the data folder. It may be deleted at any time.
+pub const FILE: &str = "RESERVE";
+/// The part that is released only for a start.
+const START_BYTES: u64 = 16 << 20;
+/// With fewer free bytes, the rest is released. A little more than a store needs for deletes.
+const RELEASE_BELOW_BYTES: u64 = 56 << 20;
+/// Its size: one part in so many of the disk, up to [`BYTES_MAX`].
+const DISK_SHARE: u64 = 16;
+const BYTES_MAX: u64 = 80 << 20;
+/// It is not made on a disk with this many free bytes.
+const AMPLE_BYTES: u64 = 16 << 30;
+/// Time between two checks. After an error it doubles, up to [`INTERVAL_MAX`].
+const INTERVAL: Duration = Duration::from_millis(500);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// Makes and releases the reserve until it is dropped. It has a thread of its own, because all others may be waiting for the disk.
+#[derive(Debug)]
+pub struct Keeper {
+    _stop: mpsc::Sender<()>,
+}
+
+impl Keeper {
+    /// Keeps the reserve in the data folder `dir`.
+    pub fn start(dir: &Path) -> io::Result<Self> {
+        let (dir, (stop, stopped)) = (dir.to_owned(), mpsc::channel());
+        thread::Builder::new().name("reserve".to_owned()).spawn(move || {
+            let (mut pause, mut was_full) = (INTERVAL, false);
+            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+                match adjust(&dir, was_full) {
+                    Ok(is_full) => (pause, was_full) = (INTERVAL, is_full),
+                    Err(error) => {
+                        warn!(%error, file = FILE, "cannot keep a reserve of disk space in the data folder");
+                        pause = INTERVAL_MAX.min(pause * 2);
+                    }
+                }
+            }
+        })?;
+        Ok(Self { _stop: stop })
+    }
+}
+
+/// Releases as much as a start needs.
+pub fn release_for_start(dir: &Path) -> io::Result<()> {
+    for (kept, needed) in [(START_BYTES, RELEASE_BELOW_BYTES), (0, START_BYTES)] {
+        if size(dir) > kept && world::disk(dir)?.available < needed {
+            resize(dir, kept)?;
+            report_full(dir);
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the disk is full.
+fn adjust(dir: &Path, was_full: bool) -> io::Result<bool> {
+    let disk = world::disk(dir)?;
+    let is_full = disk.available < RELEASE_BELOW_BYTES || braid_host::writes_wait_for_space();
+    resize(dir, wanted(size(dir), disk, is_full))?;
+    if is_full && !was_full {
+        report_full(dir);
+    }
+    Ok(is_full)
+}
+
+fn report_full(dir: &Path) {
+    error!(folder = %dir.display(), "the disk is full, and braid uses its last reserve: delete keys and compact, remove other files from the disk, or enlarge it");
+}
+
+/// The size that a reserve of `held` bytes should have. It never takes the room that a store keeps for deletes.
+fn wanted(held: u64, disk: DiskBytes, is_full: bool) -> u64 {
+    if is_full {
+        return held.min(START_BYTES);
+    }
+    let whole = (disk.total / DISK_SHARE).clamp(START_BYTES, BYTES_MAX);
+    if (FREE_BYTES_NEW + whole..AMPLE_BYTES).contains(&disk.available) { whole.max(held) } else { held }
+}
+
+fn size(dir: &Path) -> u64 {
+    fs::metadata(dir.join(FILE)).map_or(0, |file| file.len())
+}
+
+fn resize(dir: &Path, bytes: u64) -> io::Result<()> {
+    let held = size(dir);
+    if bytes == held {
+        return Ok(());
+    }
+    let mut file = File::options().create(true).append(true).open(dir.join(FILE))?;
+    if bytes < held {
+        return file.set_len(bytes);
+    }
+    match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
+        // Random bytes, because such a file system may compress.
+        Err(rustix::io::Errno::OPNOTSUPP) => {
+            io::copy(&mut File::open("/dev/urandom")?.take(bytes - held), &mut file).map(drop)
+        }
+        allocated => Ok(allocated?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_is_made_when_space_gets_short_and_a_part_outlasts_a_full_disk() {
+        let mut held = 0;
+        let sizes = [20_000, 16_000, 100, 0, 64, 0, 335, 336, 20_000].map(|mib: u64| {
+            held = wanted(held, DiskBytes { total: 1 << 40, free: mib << 20, available: mib << 20 }, mib == 0);
+            held >> 20
+        });
+        assert_eq!(sizes, [0, 80, 80, 16, 16, 16, 16, 80, 80]);
+    }
+}
