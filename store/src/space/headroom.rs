@@ -4,57 +4,41 @@
 //! raft log on it has no room either.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use braid_rows::{DB, LiveFile};
 
 use crate::engine::{ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS};
 
-/// Files in a compaction below level 0: one, and those that it overlaps in the next level, which is ten times as large.
-const FILES_AT_ONCE: u64 = 11;
+/// Each level is this many times as large as the one above. So a file overlaps about as many in the next level.
+const LEVEL_RATIO: u64 = 10;
+/// The largest files that compactions write. Larger ones have moved down as they were, because they overlapped nothing.
+const FILE_BYTES: u64 = 64 << 20;
+/// Level 0 is compacted into the lowest level whose target size is at most this. Targets follow from the size of the last level.
+const BASE_LEVEL_BYTES: u64 = 256 << 20;
+const LAST_LEVEL: i32 = 6;
 
 /// Bytes that compactions of `files` may write at once: one in each column family.
 pub fn headroom(files: &[LiveFile]) -> u64 {
-    let mut levels: BTreeMap<(&str, i32), Level> = BTreeMap::new();
+    let mut families: BTreeMap<&str, Vec<&LiveFile>> = BTreeMap::new();
     for file in files {
-        let level = levels.entry((&file.column_family_name, file.level)).or_default();
-        level.bytes += file.size as u64;
-        level.largest = level.largest.max(file.size as u64);
+        families.entry(&file.column_family_name).or_default().push(file);
     }
-    let mut families: BTreeMap<&str, Family> = BTreeMap::new();
-    for ((family, number), level) in levels {
-        families.entry(family).or_default().add(number, level);
-    }
-    families.values().map(|family| family.all.min(family.first.max(family.largest * FILES_AT_ONCE))).sum()
+    families.values().map(|files| of_family(files)).sum()
 }
 
-/// Files of one level.
-#[derive(Default)]
-struct Level {
-    bytes: u64,
-    largest: u64,
-}
-
-/// Files of one family.
-#[derive(Default)]
-struct Family {
-    all: u64,
-    /// In level 0 and in the next one that has any: the input of a compaction of level 0.
-    first: u64,
-    /// The largest file below level 0; 0: there is none.
-    largest: u64,
-}
-
-impl Family {
-    /// Adds a level. They have to come in order.
-    fn add(&mut self, number: i32, level: Level) {
-        self.all += level.bytes;
-        if self.largest == 0 {
-            self.first += level.bytes;
-        }
-        if number > 0 {
-            self.largest = self.largest.max(level.largest);
-        }
+fn of_family(files: &[&LiveFile]) -> u64 {
+    let sizes = |levels: RangeInclusive<i32>| {
+        files.iter().filter(move |file| levels.contains(&file.level)).map(|file| file.size as u64)
+    };
+    // The base level may be empty: with ascending keys, nearly all files are in the last one.
+    let (mut base, mut target) = (LAST_LEVEL, sizes(LAST_LEVEL..=LAST_LEVEL).sum::<u64>());
+    while target > BASE_LEVEL_BYTES && base > 1 {
+        (base, target) = (base - 1, target / LEVEL_RATIO);
     }
+    let largest = sizes(1..=LAST_LEVEL).max().unwrap_or(0);
+    let of_one_file = largest + LEVEL_RATIO * largest.min(FILE_BYTES);
+    of_one_file.max(sizes(0..=base).sum()).min(sizes(0..=LAST_LEVEL).sum())
 }
 
 /// Sets whether RocksDB starts compactions of regions' data by itself. Those in progress continue. Blocks on the disk.
@@ -98,5 +82,11 @@ mod tests {
         assert_eq!(of(&large), 11 * 64);
         let behind = [large, level(0, 20)].concat();
         assert_eq!(of(&behind), 25 * 64, "level 0 goes as a whole");
+    }
+
+    #[test]
+    fn ascending_keys_need_no_room_for_a_copy_of_everything() {
+        let files = [vec![file(LATEST, 0, 32); 3], vec![file(LATEST, 6, 32); 550]].concat();
+        assert_eq!(headroom(&files) / MIB, 11 * 32);
     }
 }
