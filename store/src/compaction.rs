@@ -39,7 +39,7 @@ use tokio::time::Instant;
 use crate::engine::{Boundary, EVENTS, HISTORY, LATEST};
 
 mod rewrite;
-pub use rewrite::{End, rewrite, rewrite_file, rewriting_bytes};
+pub use rewrite::{AFTER_ALL_KEYS, End, rewrite, rewrite_dead, rewrite_file, rewriting_bytes};
 
 /// A pass is worth it if at least one part in this many of the history is below the floor. The same holds for deleted records in the files
 /// of live ones.

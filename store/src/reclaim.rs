@@ -19,8 +19,10 @@ use crate::compaction::{End, rewrite};
 use crate::engine::{ATTACHED, Boundary, EVENTS, HISTORY, LATEST};
 use crate::space::free_bytes;
 
+mod dead;
 mod deletes;
 mod keep;
+pub use dead::sweep;
 pub use keep::keep;
 
 /// The column families that take space.
@@ -67,7 +69,7 @@ impl Reclaimer {
         if std::mem::replace(&mut self.state.lock().under_way, true) {
             return false;
         }
-        let made = self.write_down(db).and_then(|()| match full {
+        let made = write_down(db).and_then(|()| match full {
             Some(boundary) if self.is_worth_it(db, boundary) => self.rewrite(db, boundary).map(|()| true),
             _ => Ok(false),
         });
@@ -76,20 +78,6 @@ impl Reclaimer {
             tracing::warn!(%error, "no space was freed in a full store; will try again");
             false
         })
-    }
-
-    fn write_down(&self, db: &DB) -> Result<(), braid_rows::Error> {
-        db.spill()?;
-        for name in FAMILIES {
-            let family = db.cf_handle(name).expect("a family of the engine");
-            let bytes = db.property_int_value_cf(family, BYTES_IN_MEMORY)?.unwrap_or(0);
-            // After a flush that has failed, RocksDB takes no writes until it succeeds.
-            let fits = free_bytes(db.path()).is_none_or(|free| free > bytes);
-            if fits && db.property_int_value_cf(family, ROWS_IN_MEMORY)?.is_some_and(|rows| rows > 0) {
-                db.flush_cf(family)?;
-            }
-        }
-        Ok(())
     }
 
     fn is_worth_it(&self, db: &DB, boundary: i64) -> bool {
@@ -131,6 +119,21 @@ impl Reclaimer {
         }
         Ok(())
     }
+}
+
+/// Writes what is in memory to files.
+fn write_down(db: &DB) -> Result<(), braid_rows::Error> {
+    db.spill()?;
+    for name in FAMILIES {
+        let family = db.cf_handle(name).expect("a family of the engine");
+        let bytes = db.property_int_value_cf(family, BYTES_IN_MEMORY)?.unwrap_or(0);
+        // After a flush that has failed, RocksDB takes no writes until it succeeds.
+        let fits = free_bytes(db.path()).is_none_or(|free| free > bytes);
+        if fits && db.property_int_value_cf(family, ROWS_IN_MEMORY)?.is_some_and(|rows| rows > 0) {
+            db.flush_cf(family)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -161,7 +161,7 @@ pub struct Store {
     stop: signal::Sender<bool>,
     refused: signal::Receiver<String>,
     /// The tasks that end after `stop`, in the order in which a stop waits for them.
-    tasks: [JoinHandle<()>; 7],
+    tasks: [JoinHandle<()>; 8],
     publisher: Arc<Publisher>,
     space: Arc<Space>,
 }
@@ -199,6 +199,12 @@ impl Store {
         let (stop, stopped) = signal::channel(false);
         let flow = tokio::spawn(flow::run(Arc::clone(&host), Arc::clone(&shared.flow), stopped.clone()));
         let disk_check = tokio::spawn(reclaim::keep(Arc::clone(&host), Arc::clone(&shared), stopped.clone()));
+        let sweep = tokio::spawn(reclaim::sweep(
+            Arc::clone(&host),
+            Arc::clone(&regions),
+            rewrite_delay(config.store_id),
+            stopped.clone(),
+        ));
         tokio::spawn(renew::missed(Arc::downgrade(&host), Arc::clone(&shared), stopped.clone()));
         let fitness =
             tokio::spawn(fitness::run(Arc::clone(&host), Arc::clone(&shared), Arc::clone(&placement), stopped.clone()));
@@ -225,7 +231,7 @@ impl Store {
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
         let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped));
-        let tasks = [heartbeat, ticker, rounds, flow, disk_check, fitness, counts];
+        let tasks = [heartbeat, ticker, rounds, flow, disk_check, sweep, fitness, counts];
         Ok(Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space })
     }
 
@@ -364,9 +370,14 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
     })
 }
 
+/// How long a store lets others rewrite their files first.
+fn rewrite_delay(store: StoreId) -> Duration {
+    COMPACTION_STAGGER * (store.0 % COMPACTION_TURNS) as u32
+}
+
 /// Starts the thread that drops history. It notifies `news` when a pass has ended.
 fn start_compaction(store: StoreId, host: &Host, shared: &Shared, news: Arc<Notify>) -> Result<Compaction, OpenError> {
-    let delay = COMPACTION_STAGGER * (store.0 % COMPACTION_TURNS) as u32;
+    let delay = rewrite_delay(store);
     let grace = world::span(compaction::grace(elections::current()));
     let started = Compaction::start(host.db(), Arc::clone(&shared.boundary), grace, delay, move || news.notify_one());
     started.map_err(OpenError::Thread)

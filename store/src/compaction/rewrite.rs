@@ -4,6 +4,7 @@
 //! is larger than the free space, its rows are read first, to find out how much would be left: after a large delete, or a compaction of its
 //! revision, that is next to nothing.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -18,6 +19,10 @@ use crate::space::{FREE_BYTES_KEPT, free_bytes};
 
 /// Bytes of files that are compacted at once. This takes some tenths of a second, for which the engine's own compactions wait.
 const SLICE_BYTES: u64 = 16 << 20;
+/// A slice is rewritten for dead ranges if they are at least one part in this many of it.
+const DEAD_SHARE_MIN: u64 = 16;
+/// No row of any column family has a key this high.
+pub const AFTER_ALL_KEYS: [u8; 9] = [0xff; 9];
 /// Only for an input up to this size are rows read to find out how much would be left.
 const READ_BYTES_MAX: u64 = 4 << 30;
 
@@ -61,6 +66,38 @@ pub fn rewrite(
     let mut end = End::Through;
     for slice in slices(files_of(db, family)?, SLICE_BYTES) {
         match rewrite_slice(db, family, &slice, floor, &options)? {
+            None => end = End::NoRoom,
+            Some(took) if !go_on(took) => return Ok(End::Stopped),
+            Some(_) => {}
+        }
+    }
+    Ok(end)
+}
+
+/// Rewrites those slices of `family` of which a good part lies in the `dead` ranges. Otherwise like [`rewrite`].
+///
+/// # Errors
+/// As for [`rewrite`].
+pub fn rewrite_dead(
+    db: &DB,
+    family: &str,
+    dead: &[Range<Vec<u8>>],
+    floor: i64,
+    go_on: &mut dyn FnMut(Duration) -> bool,
+) -> Result<End, rocksdb::Error> {
+    let handle = db.cf_handle(family).expect("a family of the engine");
+    let bytes = |start: &[u8], end: &[u8]| match start < end {
+        true => db.get_approximate_sizes_cf(handle, &[rocksdb::Range::new(start, end)])[0],
+        false => 0,
+    };
+    let mut end = End::Through;
+    for slice in slices(files_of(db, family)?, SLICE_BYTES) {
+        let (first, last) = (slice.0.as_deref().unwrap_or_default(), slice.1.as_deref().unwrap_or(&AFTER_ALL_KEYS));
+        let freed: u64 = dead.iter().map(|dead| bytes(first.max(&dead.start[..]), last.min(&dead.end[..]))).sum();
+        if freed == 0 || freed * DEAD_SHARE_MIN < bytes(first, last) {
+            continue;
+        }
+        match rewrite_slice(db, family, &slice, floor, &options(true))? {
             None => end = End::NoRoom,
             Some(took) if !go_on(took) => return Ok(End::Stopped),
             Some(_) => {}

@@ -106,6 +106,9 @@ impl RegionData {
             inner.publish(newest, &changes)
         };
         self.boundary.deleted(deleted);
+        if deleted > 0 {
+            self.written.lock().deleted.add(deleted, newest);
+        }
         self.split_buckets(&grown)?;
         Ok(superseded)
     }

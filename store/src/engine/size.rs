@@ -32,6 +32,9 @@ const MARK_BYTES: u64 = 1 << 20;
 const MARKS_MAX: usize = 192;
 /// A region is walked to find its half if it has no more than this in files, or no more than twice as much in files as in memory.
 const WALKED_FILE_BYTES_MAX: u64 = 4 << 20;
+/// A region's files are rewritten for this many deleted bytes, if they are one part in so many of them.
+const DELETED_BYTES_MIN: u64 = 1 << 20;
+const DELETED_SHARE_MIN: u64 = 8;
 /// Keys that a walk keeps as candidates for the half. If there are more, every other one is dropped.
 const STEPS_MAX: usize = 2_048;
 /// A search between two keys looks at this many bytes after their common prefix.
@@ -48,6 +51,26 @@ pub struct Written {
     bytes: u64,
     /// Position of its last write.
     last: u64,
+    pub deleted: Deleted,
+}
+
+/// What a region has deleted since its files were last rewritten for that.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Deleted {
+    bytes: u64,
+    /// Nearly all of it was deleted up to this revision. A trickle of later deletes does not move it, or no compaction would reach it.
+    revision: i64,
+    /// The bytes up to that revision.
+    bytes_then: u64,
+}
+
+impl Deleted {
+    pub fn add(&mut self, bytes: u64, revision: i64) {
+        self.bytes += bytes;
+        if revision <= self.revision || self.bytes > self.bytes_then + self.bytes_then / 8 {
+            (self.revision, self.bytes_then) = (self.revision.max(revision), self.bytes);
+        }
+    }
 }
 
 impl Written {
@@ -89,6 +112,7 @@ impl Written {
         let marks = positions.into_iter().map(|position| (position, upto(self, position) + upto(other, position)));
         self.marks = marks.collect();
         self.bytes += other.bytes;
+        self.deleted.add(other.deleted.bytes, other.deleted.revision);
         self.last = self.last.max(other.last);
     }
 
@@ -176,6 +200,20 @@ impl RegionData {
             false => self.half_by_walking(&range)?,
         };
         found.ok_or(NoHalf::TooSmall)
+    }
+
+    /// Whether much of the region's files belongs to deletes that are compacted. If so, they are forgotten, and the caller rewrites them.
+    pub fn take_compacted_deletes(&self) -> bool {
+        let Deleted { bytes, revision, .. } = self.written.lock().deleted;
+        if bytes < DELETED_BYTES_MIN || revision > self.boundary.floor() {
+            return false;
+        }
+        let range = self.inner.read().published.range.clone();
+        let is_much = bytes * DELETED_SHARE_MIN >= self.bytes_of_files(&range);
+        if is_much {
+            self.written.lock().deleted = Deleted::default();
+        }
+        is_much
     }
 
     /// A counter that grows by the bytes of each batch that is applied.
