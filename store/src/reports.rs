@@ -26,13 +26,18 @@ const TURN_MIN: usize = 64;
 const OPS_LEAST: u64 = 4;
 const BYTES_LEAST: u64 = 1_024;
 /// Sizes may be off by this much, however small they are.
-const BYTES_SLACK: u64 = 256 << 10;
-const KEYS_SLACK: u64 = 256;
+const BYTES_SLACK: u64 = 256;
+/// A key takes at least this much. Files cannot tell the size of a region that is smaller than one of their blocks.
+const KEY_BYTES_MIN: u64 = 8;
+/// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
+const COUNTED_BYTES_MAX: u64 = 16 << 20;
 /// A size is measured again after this many bytes were written, or after this part of the size if that is more.
 const MEASURE_BYTES: u64 = 512 << 10;
 const MEASURE_SHARE: u64 = 64;
 /// Milliseconds after which it is measured again in any case: compaction makes regions smaller without any write.
-const MEASURE_MS: u64 = 600_000;
+const MEASURE_MS: u64 = 30_000;
+/// The same if anything was written.
+const MEASURE_WRITTEN_MS: u64 = 2_000;
 
 /// What placement has been told about the regions that are led here.
 #[derive(Default)]
@@ -132,6 +137,7 @@ impl Reports {
         let rates = region.load().fold(now);
         let written = region.load().written();
         let known = self.reported.remove(&id);
+        let exact_keys = region.data().exact_keys();
         let mut next = match known {
             Some(known) if !known.is_outdated(&report, written, now) => known,
             _ => {
@@ -142,8 +148,14 @@ impl Reports {
         };
         let last = &next.report;
         report.frozen = Some(region.is_frozen());
-        report.approximate_bytes = about(last.approximate_bytes, next.bytes, BYTES_SLACK);
-        report.approximate_keys = about(last.approximate_keys, next.keys, KEYS_SLACK);
+        report.approximate_bytes =
+            about(last.approximate_bytes, next.bytes.max(exact_keys.unwrap_or(0) * KEY_BYTES_MIN), BYTES_SLACK);
+        report.approximate_keys = match exact_keys {
+            Some(keys) if next.bytes <= COUNTED_BYTES_MAX => keys,
+            Some(keys) => about(last.approximate_keys, keys, 0),
+            // Placement takes 0 for an empty region.
+            None => about(last.approximate_keys, next.keys.max(u64::from(next.bytes > 0)), 0),
+        };
         report.is_uncounted = !rates.is_counted();
         report.ops_per_second = steady(last.ops_per_second, rates.ops(), OPS_LEAST);
         report.written_per_second = steady(last.written_per_second, rates.bytes(), BYTES_LEAST);
@@ -170,7 +182,7 @@ impl LastReport {
     fn is_outdated(&self, report: &RegionReport, written: u64, now: u64) -> bool {
         let range = |region: &Option<Region>| region.as_ref().map(Region::range);
         written.wrapping_sub(self.written) > MEASURE_BYTES.max(self.bytes / MEASURE_SHARE)
-            || now.saturating_sub(self.measured) > MEASURE_MS
+            || now.saturating_sub(self.measured) > if written == self.written { MEASURE_MS } else { MEASURE_WRITTEN_MS }
             || range(&report.region) != range(&self.report.region)
     }
 }

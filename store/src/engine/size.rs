@@ -174,11 +174,13 @@ impl RegionData {
         let latest = self.file_bytes(LATEST, &published.range.start, &published.range.end);
         let (history_start, history_end) = key::history_range(&published.range);
         let history = self.file_bytes(HISTORY, &history_start, &history_end);
-        let keys = match &published.counts {
-            Some(counts) => counts.total(),
-            None => self.estimated_keys(latest),
-        };
+        let keys = self.exact_keys().unwrap_or_else(|| self.estimated_keys(latest));
         (latest + history + self.bytes_in_memory(), keys)
+    }
+
+    /// The number of live keys, if they are counted.
+    pub fn exact_keys(&self) -> Option<u64> {
+        self.inner.read().published.counts.as_ref().map(|counts| counts.total())
     }
 
     /// The first key of the right half, if the region were split into two of about the same size: a key of user data strictly inside the

@@ -18,7 +18,8 @@ use crate::region::{LOCKS_PATIENCE, RegionPeer, Undrained};
 use braid_proto::world;
 
 /// The reason if no key halves the region.
-const TOO_SMALL: &str = "the region is too small to split: no key of user data divides its data in two";
+const TOO_SMALL: &str = "the region is too small to split: no key of user data divides its data in two; \
+    if it is large because one key has many versions, compact";
 
 impl Orders {
     /// Splits `region` at the key in `request`. If there is none, this looks for one.

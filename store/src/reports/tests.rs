@@ -54,3 +54,19 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     assert_eq!(gather(&mut reports, &scene, true).len(), REGIONS as usize, "everything is reported if placement asks");
     scene.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_few_small_keys_are_reported_exactly() {
+    let (scene, mut reports, begun) = (TestStore::open(1), Reports::default(), Instant::now());
+    for keys in 1..=3 {
+        while !matches!(scene.put(1, &keys.to_string(), 1).await.result, Some(region_response::Result::Put(_))) {
+            assert!(begun.elapsed() < LIMIT, "it does not lead");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        gather(&mut reports, &scene, false);
+        scene.regions.get(RegionId(1)).expect("just created").data().build_counts().expect("readable");
+        let report = gather(&mut reports, &scene, true).remove(0);
+        assert!(report.approximate_keys == keys && report.approximate_bytes > 0, "{report:?}");
+    }
+    scene.close().await;
+}
