@@ -179,7 +179,7 @@ pub struct StorageArgs {
     pub memtable_bytes: Option<u64>,
 
     /// Entries of its raft log that a region keeps for replicas that lag; one that needs more gets a snapshot
-    #[arg(long, value_name = "COUNT", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "COUNT", default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub raft_log_keep_entries: u64,
 
     /// Bytes of its raft log that a region keeps for them
@@ -187,19 +187,21 @@ pub struct StorageArgs {
     pub raft_log_keep_bytes: u64,
 
     /// Bytes per second that a store writes of replicas from other stores, and that it sends of its own; 0: no limit
+    /// [default: 32MiB, and up to 256MiB while the raft log stays quick]
     #[arg(
         long,
         value_name = "BYTES",
-        default_value_t = SNAPSHOT_BYTES_PER_SECOND,
         value_parser = size::<u64>(0..=i64::MAX)
     )]
-    pub snapshot_bytes_per_second: u64,
+    pub snapshot_bytes_per_second: Option<u64>,
 }
 
 impl StorageArgs {
     /// The settings for sending to other stores.
     pub fn transport(&self) -> TransportConfig {
-        TransportConfig { snapshot_bytes_per_second: self.snapshot_bytes_per_second }
+        TransportConfig {
+            snapshot_bytes_per_second: self.snapshot_bytes_per_second.unwrap_or(SNAPSHOT_BYTES_PER_SECOND),
+        }
     }
 
     /// The quota, if there is one. As in etcd, a negative number means none.

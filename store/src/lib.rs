@@ -31,6 +31,7 @@
 
 mod backup;
 mod compaction;
+mod copy_rate;
 mod counts;
 mod earlier_writes;
 pub mod engine;

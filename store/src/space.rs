@@ -42,6 +42,10 @@ pub use headroom::{headroom, let_compact};
 
 /// Puts are refused if the disk has fewer free bytes than this, in addition to what compactions need.
 const FREE_BYTES_MIN: u64 = 256 << 20;
+/// The raft log for followers that are down may take one part in this many of the data and the free space. Its index is in memory, and
+/// a start reads it, so there is a maximum.
+const LOG_SHARE: u64 = 20;
+const LOG_BYTES_MAX: u64 = 16 << 30;
 /// With this many free bytes, compactions have room in any case.
 const FREE_BYTES_PLENTY: u64 = 8 << 30;
 /// Free bytes that a rewrite of files leaves to everything else. Less than deletes leave, because it is what lets them go on.
@@ -290,6 +294,7 @@ impl SpaceLimits {
                 // What is in memory can stay there. Without entries, a region could not even elect a leader to serve reads.
                 takes_entries: available >= min / 64,
                 keeps_log: free >= min + min / 2 + size.headroom,
+                log_bytes: (size.files.saturating_add(available) / LOG_SHARE).min(LOG_BYTES_MAX),
             },
         }
     }
@@ -417,5 +422,12 @@ mod tests {
             assert_eq!((space.full(), space.is_short()), (full, short), "{size:?}");
             assert_eq!(space.takes_puts(), full == Full::NotFull);
         }
+    }
+
+    #[test]
+    fn the_log_for_absent_stores_grows_with_the_disk() {
+        let size = DataSize { files: 30 << 30, ..DataSize::default() };
+        let gib = |free: u64| SpaceLimits::default().judge(size, free << 30, Admission::default()).host.log_bytes >> 30;
+        assert_eq!([10, 70, 4_000].map(gib), [2, 5, 16]);
     }
 }

@@ -73,7 +73,8 @@ pub struct StoreConfig {
     /// The same in bytes.
     pub log_keep_bytes: u64,
     /// Bytes of raft snapshots that are written per second, both those for other stores and those from them; 0: no limit.
-    pub snapshot_bytes_per_second: u64,
+    /// `None`: as many as the store can take without slowing its raft log down.
+    pub snapshot_bytes_per_second: Option<u64>,
     /// When puts are refused.
     pub space: SpaceLimits,
 }
@@ -161,7 +162,7 @@ pub struct Store {
     stop: signal::Sender<bool>,
     refused: signal::Receiver<String>,
     /// The tasks that end after `stop`, in the order in which a stop waits for them.
-    tasks: [JoinHandle<()>; 8],
+    tasks: Vec<JoinHandle<()>>,
     publisher: Arc<Publisher>,
     space: Arc<Space>,
 }
@@ -230,8 +231,11 @@ impl Store {
         let counts = tokio::spawn(counts::keep(Arc::clone(&host), Arc::clone(&regions), stopped.clone()));
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
         let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
-        let heartbeat = tokio::spawn(heartbeat.run(stopped));
-        let tasks = [heartbeat, ticker, rounds, flow, disk_check, sweep, fitness, counts];
+        let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
+        let mut tasks = vec![heartbeat, ticker, rounds, flow, disk_check, sweep, fitness, counts];
+        if config.snapshot_bytes_per_second.is_none() {
+            tasks.push(tokio::spawn(crate::copy_rate::run(Arc::clone(&host), stopped)));
+        }
         Ok(Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space })
     }
 
@@ -399,7 +403,9 @@ fn host_config(config: &StoreConfig) -> HostConfig {
         log_purge_bytes: config.log_purge_bytes,
         log_keep_entries: config.log_keep_entries,
         log_keep_bytes: config.log_keep_bytes,
-        snapshot_bytes_per_second: config.snapshot_bytes_per_second,
+        snapshot_bytes_per_second: config
+            .snapshot_bytes_per_second
+            .unwrap_or(braid_host::config::SNAPSHOT_BYTES_PER_SECOND),
     }
 }
 

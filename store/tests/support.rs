@@ -74,7 +74,7 @@ pub fn config(id: u64, dir: &TempDir, space: SpaceLimits) -> StoreConfig {
         log_purge_bytes: 64 << 20,
         log_keep_entries: 10_000,
         log_keep_bytes: 64 << 20,
-        snapshot_bytes_per_second: 0,
+        snapshot_bytes_per_second: Some(0),
         space,
     }
 }

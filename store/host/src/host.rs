@@ -134,7 +134,8 @@ impl Core {
 
     /// Whether there is enough disk space for the log that all regions keep for followers that are away.
     pub fn keeps_log(&self) -> bool {
-        self.room.allowance().keeps_log && self.log.used_bytes() <= self.env.keep.bytes_of_all()
+        let room = self.room.allowance();
+        room.keeps_log && self.log.used_bytes() <= self.env.keep.bytes_of_all().max(room.log_bytes)
     }
 
     /// An empty frame to `host`.
@@ -297,6 +298,17 @@ impl Host {
     /// What this host and the others tell each other, including their disk space.
     pub fn support(&self) -> &Arc<SupportTable> {
         &self.core.env.support
+    }
+
+    /// The limit for writing raft snapshots.
+    pub fn snapshot_pace(&self) -> &Pace {
+        &self.core.snapshot_pace
+    }
+
+    /// Changes the limits for writing and for sending raft snapshots.
+    pub fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        self.core.snapshot_pace.set(bytes_per_second);
+        self.core.transport.set_snapshot_rate(bytes_per_second);
     }
 
     /// Whether this host can do the work of a leader.

@@ -286,6 +286,11 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a raft snapshot. `frame` contains the one MsgSnapshot, `files` are the manifest's files in order. `done` is called exactly
     /// once, with the reason if sending failed.
     fn send_snapshot(&self, frame: RaftFrame, files: Vec<PathBuf>, done: Box<dyn FnOnce(Result<(), String>) + Send>);
+
+    /// Changes the limit for sending raft snapshots, if this transport has one.
+    fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        _ = bytes_per_second;
+    }
 }
 
 /// Receives frames and raft snapshots from the transport.

@@ -34,6 +34,11 @@ impl Pace {
         self.bytes_per_second.load(Ordering::Relaxed) > 0
     }
 
+    /// Whether bytes have passed under a limit since `then`.
+    pub fn was_used_since(&self, then: Instant) -> bool {
+        self.free_at.lock().is_some_and(|free_at| free_at > then)
+    }
+
     /// Waits until `bytes` may pass.
     pub async fn take(&self, bytes: usize) {
         if let Ok(Some(turn)) = self.turn(bytes, Instant::now(), Duration::MAX) {

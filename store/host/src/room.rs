@@ -20,11 +20,13 @@ pub struct Allowance {
     pub takes_entries: bool,
     /// Whether raft log is kept for followers that are away. If not, they get raft snapshots.
     pub keeps_log: bool,
+    /// Bytes that it may take in all, if that is more than the settings for single regions allow.
+    pub log_bytes: u64,
 }
 
 impl Default for Allowance {
     fn default() -> Self {
-        Self { shortage: Shortage::None, snapshot_bytes: u64::MAX, takes_entries: true, keeps_log: true }
+        Self { shortage: Shortage::None, snapshot_bytes: u64::MAX, takes_entries: true, keeps_log: true, log_bytes: 0 }
     }
 }
 

@@ -319,7 +319,7 @@ fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
         log_purge_bytes: 1 << 20,
         log_keep_entries: 50,
         log_keep_bytes: 1 << 20,
-        snapshot_bytes_per_second: 0,
+        snapshot_bytes_per_second: Some(0),
         space: SpaceLimits { quota_bytes: 0, free_bytes_min: 0 },
     }
 }

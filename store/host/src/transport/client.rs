@@ -132,6 +132,10 @@ impl Transport for GrpcTransport {
         sent
     }
 
+    fn set_snapshot_rate(&self, bytes_per_second: u64) {
+        self.pace.set(bytes_per_second);
+    }
+
     fn send_snapshot(
         &self,
         mut frame: RaftFrame,
