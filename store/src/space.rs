@@ -178,7 +178,7 @@ impl Space {
         }
     }
 
-    /// `(capacity, available, used)` in bytes, as placement counts them: a quota limits the first two.
+    /// `(capacity, available, used)` in bytes, as placement counts them: a quota limits the first two. Available is what puts may still add.
     pub fn sizes(&self) -> (u64, u64, u64) {
         (
             self.capacity.load(Ordering::Relaxed),
@@ -197,7 +197,9 @@ impl Space {
                 return;
             }
         };
-        let Disk { capacity, available } = disk.within(self.limits.quota_bytes, used);
+        let reserved = self.limits.free_bytes_min + size.headroom + size.memory;
+        let for_puts = Disk { available: disk.available.saturating_sub(reserved), ..disk };
+        let Disk { capacity, available } = for_puts.within(self.limits.quota_bytes, used);
         self.used.store(used, Ordering::Relaxed);
         self.capacity.store(capacity, Ordering::Relaxed);
         self.available.store(available, Ordering::Relaxed);

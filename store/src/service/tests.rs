@@ -50,6 +50,7 @@ async fn only_the_leader_of_a_region_refuses_for_want_of_room() {
     }
     for store in [&follows, &leads] {
         store.shared.space.refresh(DataSize { headroom: 1 << 60, ..DataSize::default() });
+        assert_eq!(store.shared.space.sizes().1, 0, "nothing is available where puts are refused");
     }
     for op in adding() {
         let answer = follows.call(1, op.clone()).await;
