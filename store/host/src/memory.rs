@@ -86,6 +86,11 @@ impl MemoryDisk {
         states.filter_map(replica).collect()
     }
 
+    /// Bytes of all rows.
+    pub fn row_bytes(&self) -> u64 {
+        self.rows.bytes()
+    }
+
     /// All rows of a column family, as seen from outside of any process.
     pub fn rows(&self, family: &str) -> Vec<braid_rows::Row> {
         self.rows.rows(family)

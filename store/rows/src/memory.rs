@@ -69,6 +69,18 @@ impl Disk {
         found.map_or_else(Vec::new, |family| content.tables.rows(family))
     }
 
+    /// Bytes of all keys and values.
+    pub fn bytes(&self) -> u64 {
+        let content = self.0.lock();
+        content
+            .tables
+            .0
+            .iter()
+            .flat_map(|table| table.iter())
+            .map(|(key, value)| (key.len() + value.len()) as u64)
+            .sum()
+    }
+
     /// From now on, calls `witness` after every write. At that moment the write is done, but its caller does not know that yet.
     pub fn watch(&self, witness: Witness) {
         self.0.lock().witness = Some(witness);

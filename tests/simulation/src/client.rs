@@ -30,6 +30,7 @@ mod auditor;
 mod bulk;
 mod channel;
 mod compactor;
+mod filler;
 mod lease_holder;
 mod lister;
 mod liveness;

@@ -8,6 +8,7 @@ use std::panic::Location;
 use std::rc::Rc;
 use std::time::Duration;
 
+use braid_host::memory::MemoryDisk;
 use braid_judges::Random;
 use braid_proto::service::BoxFuture;
 use braid_proto::world::{self, DiskBytes, Simulated};
@@ -33,7 +34,7 @@ const USUAL_DELAY_MS: u64 = 8;
 /// The maximum of a small limit.
 const SMALL_MAX: u64 = 8;
 
-/// Every machine's disk: half of a terabyte is free.
+/// The disk of a machine that has no small one: half of a terabyte is free.
 const DISK: DiskBytes = DiskBytes { total: 1 << 40, free: 1 << 39, available: 1 << 39 };
 
 struct Machines {
@@ -58,6 +59,8 @@ pub enum Stuck {
 thread_local! {
     /// How many microseconds the clock of a computer counts in a second, if that is not a million.
     static RATES: RefCell<BTreeMap<Address, u64>> = RefCell::default();
+    /// Computers whose disk can fill up: its size, and what is on it.
+    static SMALL_DISKS: RefCell<BTreeMap<Address, (u64, MemoryDisk)>> = RefCell::default();
     /// Computers whose disk takes no rows at the moment.
     static STUCK: RefCell<BTreeMap<Address, Stuck>> = RefCell::default();
 }
@@ -70,6 +73,11 @@ pub fn rate(seed: u64, machine: u64) -> u64 {
 /// From now on, this computer's clock counts `rate` microseconds in a second.
 pub fn has_clock(computer: Address, rate: u64) {
     RATES.with_borrow_mut(|rates| _ = rates.insert(computer, rate));
+}
+
+/// From now on, this computer has room for `bytes`, which the rows on `disk` use up.
+pub fn set_disk(computer: Address, bytes: u64, disk: MemoryDisk) {
+    SMALL_DISKS.with_borrow_mut(|disks| _ = disks.insert(computer, (bytes, disk)));
 }
 
 /// Makes the disk of this computer stop taking rows, or take them again.
@@ -92,6 +100,7 @@ pub fn enter(setup: &Setup) -> Guard {
     let dice = RefCell::new(SmallRng::seed_from_u64(seed));
     RATES.take();
     STUCK.take();
+    SMALL_DISKS.take();
     world::simulate(Some(Rc::new(Machines { dice, seed, threads, small, lists, minute, broken })));
     turn(Duration::ZERO);
     Guard
@@ -139,7 +148,12 @@ impl Simulated for Machines {
     }
 
     fn disk(&self) -> Option<DiskBytes> {
-        Some(DISK)
+        let small =
+            computers::current().and_then(|computer| SMALL_DISKS.with_borrow(|disks| disks.get(&computer).cloned()));
+        Some(small.map_or(DISK, |(total, disk)| {
+            let free = total.checked_sub(disk.row_bytes()).expect("a store writes no more than its disk holds");
+            DiskBytes { total, free, available: free }
+        }))
     }
 
     /// Half of the time a thread is free at once. Occasionally the wait is long.

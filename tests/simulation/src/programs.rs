@@ -147,6 +147,7 @@ pub(crate) fn server(number: u64, cuts: &[&[u8]], dir: &Path) -> Arc<Machine> {
         folder: Mutex::new(Folder::new(dir.join(name(number)))),
         clock: None,
         slow_disk: None,
+        disk_bytes: None,
         bug: None,
         is_refused: AtomicBool::default(),
         stop: Mutex::default(),

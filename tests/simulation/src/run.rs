@@ -34,7 +34,7 @@ use crate::{chance, crash, holes, machine, memory, net, panics, work};
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The same if messages to a server are late, or disks or threads are slow. A transaction over several regions then takes a second.
 const PATIENCE_LATE: Duration = Duration::from_secs(120);
-/// The same if the cluster [crawls](Book::crawls).
+/// The same if the cluster [crawls](Book::crawls), or its disks are filled.
 const PATIENCE_CRAWLING: Duration = Duration::from_secs(360);
 /// Far more real time than one step of a simulation takes, even on a busy machine.
 const ENDLESS: Duration = Duration::from_secs(60);
@@ -175,7 +175,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
 }
 
 fn patience(setup: &Setup, book: &Book) -> Duration {
-    if book.crawls {
+    if book.crawls || !setup.disks.is_empty() {
         return PATIENCE_CRAWLING;
     }
     let is_slow = setup.late.is_some() || !setup.slow_disks.is_empty() || book.applies_late;
@@ -192,6 +192,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             folder: Mutex::new(Folder::new(dir.join(name(number)))),
             clock: setup.drift.then(|| machine::rate(setup.seed, number)),
             slow_disk: setup.slow_disks.iter().find(|(slow, _)| *slow == number).map(|(_, write)| *write),
+            disk_bytes: setup.disks.get(number as usize - 1).copied(),
             bug: setup.bug,
             is_refused: AtomicBool::default(),
             stop: Mutex::default(),
@@ -238,6 +239,11 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         bug: setup.bug,
     };
     let clients = FuturesUnordered::<LocalBoxFuture<'static, Outcome>>::new();
+    if !setup.disks.is_empty() {
+        clients.push(Box::pin(book.clone().fill_disks(setup.clone())));
+        start(computers, clients);
+        return book;
+    }
     if setup.rights {
         clients.push(Box::pin(book.clone().change_rights(seed)));
         start(computers, clients);

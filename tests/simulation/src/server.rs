@@ -42,6 +42,8 @@ pub const PLACEMENT_PORT: u16 = 2380;
 pub const STORE_PORT: u16 = 2381;
 /// Where clients are served.
 pub const CLIENT_PORT: u16 = 2379;
+/// A store refuses puts if its disk has fewer free bytes.
+pub const FREE_BYTES_MIN: u64 = 512 << 10;
 /// The lowest cost that bcrypt allows.
 const BCRYPT_COST: u32 = 4;
 const CLUSTER: ClusterId = ClusterId(0xb4a1d);
@@ -62,6 +64,8 @@ pub struct Machine {
     pub clock: Option<u64>,
     /// The longest time that a write of its store's raft log takes, if its disk is slow.
     pub slow_disk: Option<Duration>,
+    /// The size of its disk, if that can fill up.
+    pub disk_bytes: Option<u64>,
     /// Its planted bug.
     pub bug: Option<Bug>,
     /// Its store was removed, and must stop.
@@ -141,6 +145,9 @@ impl Machine {
         let raft = RaftService::new(CLUSTER, registry.clone());
 
         let folder = self.folder.lock().clone();
+        if let Some(bytes) = self.disk_bytes {
+            machine::set_disk(own, bytes, folder.disks[1].clone());
+        }
         files::start(&folder.dir);
         let dirs = ["placement", &folder.store].map(|part| folder.dir.join(part));
         folder.disks.iter().zip(&dirs).for_each(|(disk, dir)| disk.mount(dir));
@@ -320,7 +327,7 @@ fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
         log_keep_entries: 50,
         log_keep_bytes: 1 << 20,
         snapshot_bytes_per_second: Some(0),
-        space: SpaceLimits { quota_bytes: 0, free_bytes_min: 0 },
+        space: SpaceLimits { quota_bytes: 0, free_bytes_min: FREE_BYTES_MIN },
     }
 }
 

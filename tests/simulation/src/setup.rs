@@ -10,7 +10,7 @@ use crate::faults::{ALWAYS, Away, Handicap, Kind, Outage};
 use crate::net::{Address, Late};
 use crate::planted::Bug;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
-use crate::situations::{handicapped, long_outage, long_work};
+use crate::situations::{handicapped, long_outage, long_work, small_disks};
 
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
@@ -88,6 +88,8 @@ pub struct Setup {
     pub interrupts: bool,
     /// Servers whose stores have slow disks, and the longest time that a write of the raft log takes there.
     pub slow_disks: Vec<(Address, Duration)>,
+    /// The sizes of the servers' disks, which the only client fills. Empty: they never fill up.
+    pub disks: Vec<u64>,
     /// Whether there are two more processes: one with only a store, and one with only a proxy.
     pub separate: bool,
     /// Whether the last server then has only its placement member.
@@ -160,6 +162,7 @@ impl Setup {
             rights: false,
             interrupts: false,
             slow_disks: Vec::new(),
+            disks: Vec::new(),
             separate: false,
             bare: false,
             file_crashes: false,
@@ -214,6 +217,8 @@ impl Setup {
             *self = handicapped(*handicap, self.clone());
         } else if random.below(25) == 0 {
             *self = long_work(self.clone());
+        } else if random.below(40) == 0 {
+            *self = small_disks(self.clone());
         }
     }
 
@@ -233,7 +238,7 @@ impl Setup {
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
-        let calm = Self { ambush: None, handicap: None, bulk: false, ..calm };
+        let calm = Self { ambush: None, handicap: None, bulk: false, disks: Vec::new(), ..calm };
         let calm = Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
         Self { bug: Some(bug), ..if bug.needs_outage() { long_outage(calm) } else { calm } }
     }

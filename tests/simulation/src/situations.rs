@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use braid_judges::Random;
+
 use crate::Setup;
 use crate::faults::{Away, Handicap, Kind, Outage};
 use crate::net::Late;
-use crate::server::{PLACEMENT_PORT, STORE_PORT};
-use crate::setup::SHORT_MINUTE;
+use crate::server::{FREE_BYTES_MIN, PLACEMENT_PORT, STORE_PORT};
+use crate::setup::{MINUTE, SHORT_MINUTE};
 
 /// Turns a seed's setup into one in which a situation is frequent.
 pub type Situation = fn(Setup) -> Setup;
@@ -30,8 +32,27 @@ fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
     let calm = Setup { lists: false, small: false, threads: Duration::ZERO, late: None, favourite: None, ..calm };
     let calm = Setup { slow_disks: Vec::new(), separate: false, file_crashes: false, ambush: None, ..calm };
-    let calm = Setup { handicap: None, bulk: false, ..calm };
+    let calm = Setup { handicap: None, bulk: false, disks: Vec::new(), ..calm };
     Setup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
+}
+
+/// Three to five disks of different sizes fill up. The first two are small, and the others larger by more than a store's reserve.
+pub fn small_disks(setup: Setup) -> Setup {
+    let mut random = Random::new(setup.seed, 23_000);
+    let servers = 3 + setup.seed % 3;
+    let eighths = |server| if server <= 2 { 12 } else { 24 } + random.below(3);
+    let disks = (1..=servers).map(eighths).map(|eighths| FREE_BYTES_MIN / 8 * eighths).collect();
+    let cuts = Setup::prefixes()[1..].to_vec();
+    Setup {
+        servers,
+        disks,
+        cuts,
+        faults: setup.faults,
+        orders: None,
+        lost_folders: false,
+        minute: MINUTE,
+        ..busy(setup)
+    }
 }
 
 /// Raft has no room for a second entry.
@@ -146,6 +167,7 @@ pub fn long_outage(setup: Setup) -> Setup {
     let setup = Setup { orders: setup.orders.or(Some(Duration::from_millis(100))), ..setup };
     let outage = Some(Outage { left: 3, from, length: Duration::from_secs(40) });
     let steady = Setup { faults: None, ambush: None, late: None, slow_disks: Vec::new(), rights: false, ..setup };
+    let steady = Setup { disks: Vec::new(), ..steady };
     Setup { servers: 5, outage, separate: false, requests: 30, rest: Duration::from_millis(1_500), ..steady }
 }
 

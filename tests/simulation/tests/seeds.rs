@@ -6,7 +6,7 @@ use braid_judges::seeds;
 use braid_simulation::faults::{Away, Handicap};
 use braid_simulation::planted::{Bug, found};
 use braid_simulation::seen::Seen;
-use braid_simulation::situations::{handicapped, long_outage, long_work, restarts};
+use braid_simulation::situations::{handicapped, long_outage, long_work, restarts, small_disks};
 use braid_simulation::{Setup, apart, run};
 
 /// Seeds within which a planted bug is found. Most take one or two.
@@ -98,6 +98,15 @@ fn deletes_and_revocations_that_take_seconds_end_and_confuse_nobody() {
     for text in ["a delete has taken seconds", "a revocation has taken seconds"] {
         assert!(logged.concat().contains(text), "no seed came to: {text}");
     }
+}
+
+#[test]
+fn disks_of_different_sizes_fill_up_and_there_is_a_way_out() {
+    let seeds: Vec<u64> = (1..=seeds::count(3, 12)).collect();
+    apart::each(&seeds, |seed| {
+        let report = run(small_disks(Setup::of(seed)));
+        assert!(report.is_well(), "{report}");
+    });
 }
 
 #[test]

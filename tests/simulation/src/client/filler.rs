@@ -1,0 +1,98 @@
+//! A client that fills the disks, and takes the ways out. Each must succeed in the end, or the run makes no progress.
+
+use std::time::Duration;
+
+use braid_judges::{Answer, Random, Request};
+use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
+use braid_proto::pb::StoreSetRequest;
+use braid_proto::pb::admin_client::AdminClient;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::{Book, PATIENCE, call};
+use crate::Setup;
+use crate::computers::Outcome;
+use crate::server::FREE_BYTES_MIN;
+
+/// Stores measure their disks once a second, and a second of puts must be small compared with their reserve.
+const VALUE_BYTES: usize = 8 << 10;
+const PAUSE: Duration = Duration::from_millis(125);
+/// The cluster is full after so many refusals in a row, which leave placement the time to act.
+const REFUSALS: u32 = 80;
+
+impl Book {
+    /// Puts until every region refuses, deletes everything, compacts, puts again, and drains the first store.
+    pub async fn fill_disks(self, setup: Setup) -> Outcome {
+        let mut random = Random::new(setup.seed, 23_001);
+        self.insist(&mut random, Request::get("is anybody there")).await;
+        *self.begun.borrow_mut() = true;
+        let stored = self.put_until_full(&mut random).await;
+        tracing::info!(stored, "every region refuses puts");
+        // A majority of each region could be on the two largest disks. Regions move as a whole, so some of that stays unused.
+        let mut disks = setup.disks.clone();
+        disks.sort_unstable();
+        let possible = disks[disks.len() - 2] - FREE_BYTES_MIN;
+        if stored < possible * 2 / 3 {
+            self.violated(
+                "unused space",
+                format!("puts are refused after {stored} bytes, although {possible} would fit"),
+            );
+        }
+
+        let all = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
+        let revision = self.insist(&mut random, Request::DeleteRange(all)).await;
+        self.insist(&mut random, Request::compact(revision)).await;
+        for prefix in Setup::prefixes() {
+            self.insist(&mut random, Request::put(prefix, "again")).await;
+        }
+        if setup.servers > 3 {
+            self.drain_first_store(&mut random).await;
+        }
+        *self.busy.borrow_mut() = 0;
+        Ok(())
+    }
+
+    /// Returns how many bytes were accepted. Faults are over by then.
+    async fn put_until_full(&self, random: &mut Random) -> u64 {
+        let (mut stored, mut refusals, mut channel) = (0, 0, self.connect(random));
+        for (number, prefix) in Setup::prefixes().iter().cycle().enumerate() {
+            let put = Request::put(format!("{prefix}{number:05}"), vec![b'v'; VALUE_BYTES]);
+            match timeout(PATIENCE, call(channel.clone(), put)).await {
+                Ok(answer) if answer.revision().is_some() => (stored, refusals) = (stored + VALUE_BYTES as u64, 0),
+                Ok(answer) if answer == Answer::refused(&Status::from(error::NO_SPACE)) => {
+                    refusals += u32::from(*self.healed.borrow());
+                }
+                _ => (channel, refusals) = (self.connect(random), 0),
+            }
+            if refusals == REFUSALS {
+                break;
+            }
+            sleep(PAUSE).await;
+        }
+        stored
+    }
+
+    /// Repeats a request until it succeeds, and returns its revision.
+    async fn insist(&self, random: &mut Random, request: Request) -> i64 {
+        loop {
+            let answer = timeout(PATIENCE, call(self.connect(random), request.clone())).await;
+            if let Some(revision) = answer.ok().and_then(|answer| answer.revision()) {
+                return revision;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn drain_first_store(&self, random: &mut Random) {
+        let store_id = self.scene.store_of(1).expect("it has registered");
+        let drain = || StoreSetRequest { store_id, drain: Some(true), ..StoreSetRequest::default() };
+        while AdminClient::new(self.connect(random)).store_set(drain()).await.is_err() {
+            sleep(PAUSE).await;
+        }
+        while self.scene.truth().regions.values().flat_map(|region| &region.peers).any(|peer| peer.store_id == store_id)
+        {
+            sleep(PAUSE).await;
+        }
+    }
+}
