@@ -44,6 +44,7 @@ pub mod plan;
 pub mod preference;
 mod repair;
 mod replicas;
+pub mod room;
 pub mod scatter;
 pub mod scheduler;
 pub mod settings;
@@ -225,6 +226,7 @@ impl Planner {
     pub fn tick(&mut self, now_ms: u64) -> Vec<Order> {
         self.judge_slow(now_ms);
         self.map.gathering = self.map.gathering.next(&self.map, &self.config, now_ms);
+        self.map.limit_bytes(|store| room::limit(store, &self.config, now_ms));
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
         for kind in Kind::ALL {
             if self.is_paused(kind) {

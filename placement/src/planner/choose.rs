@@ -43,6 +43,9 @@ pub fn accepts_for_balance(store: &StoreView, bytes: u64, config: &Config) -> Re
     if store.slow.is_some() {
         return Err(format!("{} is slow", store.id));
     }
+    if !store.has_spare_space(bytes, config.space_reserve) {
+        return Err(format!("{} would be nearly full again", store.id));
+    }
     Ok(())
 }
 
@@ -99,9 +102,11 @@ fn best(map: &RegionMap, region: RegionId, staying: &[StoreId], mut open: Vec<&S
     })
 }
 
-/// Bytes per unit of weight that each store in service would hold if all were equally full.
+/// Bytes per unit of data weight that each store in service would hold if all were equally full.
 pub fn mean_fill(map: &RegionMap) -> f64 {
-    mean(map, |store| store.planned.bytes)
+    let weight: f64 = map.in_service().map(|store| store.data_weight).sum();
+    let bytes: u64 = map.in_service().map(|store| store.planned.bytes).sum();
+    if weight > 0.0 { bytes as f64 / weight } else { 0.0 }
 }
 
 /// The mean of something over the stores in service, per unit of weight.
@@ -127,7 +132,8 @@ pub fn least_leader(map: &RegionMap, among: impl Iterator<Item = StoreId>) -> Op
     open.min_by(|a, b| a.led().total_cmp(&b.led()).then(a.id.cmp(&b.id))).map(|store| store.id)
 }
 
-fn shortened(mut reasons: Vec<String>) -> String {
+/// The first few reasons, as one text.
+pub(super) fn shortened(mut reasons: Vec<String>) -> String {
     const REASONS_MAX: usize = 5;
     if reasons.is_empty() {
         return "no store has joined".to_owned();

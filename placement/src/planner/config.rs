@@ -69,7 +69,7 @@ pub struct Config {
     pub merge_rest_ms: u64,
     /// Regions per store up to which nothing is merged: fewer could not be spread.
     pub regions_per_store_min: usize,
-    /// Share of a store's capacity that must stay free when replicas move to it.
+    /// Share of a store's capacity that must stay free when replicas move to it. Below half of it, replicas move away.
     pub space_reserve: f64,
     /// Operators that one scheduler may start in one round.
     pub plans_per_round: usize,

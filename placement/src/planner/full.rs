@@ -1,8 +1,8 @@
-//! Moves leaders off full stores. Whether a region accepts puts depends only on its leader's disk. So if one disk of three is full, no put
-//! has to fail.
+//! Moves leaders off full stores. A full leader refuses puts, while a region can do without one full follower. So if one disk of three is
+//! full, no put has to fail.
 //!
 //! A store reports that it is full shortly before it refuses puts, and for a while after it has space again. If all stores with a replica
-//! are full, the leader stays. Replicas stay, too: the scheduler that balances bytes decides how much each store holds.
+//! are full, the leader stays. Replicas are moved by `room`.
 
 use super::leaders;
 use super::map::StoreView;

@@ -44,6 +44,7 @@ mod stores;
 #[cfg(test)]
 mod tests;
 mod turnover;
+mod weights;
 mod whole;
 
 use copies::Copies;
@@ -365,6 +366,7 @@ impl RegionMap {
         let region = match self.unlink(id) {
             Some(mut region) => {
                 self.removed.compare(&region.news.region, &news.region, now_ms);
+                self.count_moves(&region.news.region, &news.region, now_ms);
                 // A replica without a leader may know more than the last report, but may itself be outdated.
                 let is_hint = source == Source::Replica && region.news.region != news.region;
                 region.source = if is_hint { source } else { region.source.max(source) };

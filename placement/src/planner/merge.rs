@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use braid_proto::id::RegionId;
 
 use super::hot;
-use super::map::RegionView;
+use super::map::{RegionView, StoreView};
 use super::plan::Plan;
 use super::scheduler::{Findings, Pass, Proposal};
 
@@ -76,8 +76,11 @@ fn fits(pass: &Pass, source: &RegionView, target: &RegionView) -> bool {
     let config = pass.config;
     let (bytes, keys) = (source.news.bytes + target.news.bytes, source.news.keys + target.news.keys);
     let ops = source.news.load.ops + target.news.load.ops;
-    let in_service = target.stores().all(|id| pass.map.store(id).is_some_and(|store| store.is_in_service()));
-    in_service
+    let takes = |store: &StoreView| {
+        let has_it = source.news.region.peer_on(store.id).is_some();
+        store.is_in_service() && (has_it || store.has_spare_space(source.news.bytes, config.space_reserve))
+    };
+    target.stores().all(|id| pass.map.store(id).is_some_and(takes))
         && is_mergeable(pass, target)
         && bytes <= config.split_bytes / 2
         && keys <= config.split_keys / 2

@@ -343,15 +343,18 @@ impl Operators {
     }
 
     fn count_copies(&self, map: &mut RegionMap) {
-        let mut copies: BTreeMap<StoreId, (usize, usize)> = BTreeMap::new();
+        let mut copies: BTreeMap<StoreId, (usize, usize, u64)> = BTreeMap::new();
         for operator in self.active.values() {
             let receiving: Vec<StoreId> = receivers(operator.left()).collect();
-            let sender = map.region(operator.plan.region).map(|region| region.leader_store());
+            let region = map.region(operator.plan.region);
+            let sender = region.map(|region| region.leader_store());
             if let Some(sender) = sender.filter(|_| !receiving.is_empty()) {
                 copies.entry(sender).or_default().1 += 1;
             }
             for store in receiving {
-                copies.entry(store).or_default().0 += 1;
+                let (count, _, bytes) = copies.entry(store).or_default();
+                *count += 1;
+                *bytes += region.map_or(0, |region| region.news.bytes);
             }
         }
         map.set_copies(&copies);

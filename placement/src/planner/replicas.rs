@@ -1,4 +1,4 @@
-//! Balance of bytes: moves replicas from full stores to empty ones, by weight, until the stores differ by less than the tolerance.
+//! Balance of bytes: moves replicas from full stores to empty ones, by data weight, until the stores differ by less than the tolerance.
 //!
 //! A replica moves only if afterwards the source is still at least as full as the target. So every move reduces the sum of squares over all
 //! stores, and balancing comes to an end. Of the regions that could move, those that prefer the target by the ring go first, and followers
@@ -113,7 +113,7 @@ enum Bar {
 
 fn bar(pass: &Pass, region: &RegionView, source: &StoreView, target: &StoreView) -> Option<Bar> {
     let bytes = region.weight_bytes() as f64;
-    if source.fill() - target.fill() < bytes / source.weight + bytes / target.weight {
+    if source.fill() - target.fill() < bytes / source.data_weight + bytes / target.data_weight {
         return Some(Bar::Large);
     }
     if region.news.region.peer_on(target.id).is_some() {

@@ -119,7 +119,7 @@ impl Spread {
                 let bytes = self.copied.get(&store.id).copied().unwrap_or(0) + region.news.bytes;
                 let lacks_room = moves && !store.has_space(bytes, config.space_reserve);
                 let rank = ranks.iter().position(|other| *other == store.id);
-                (lacks_room, map.crowding_added(&chosen, store.id), share(&store.id, store.weight), moves, rank)
+                (lacks_room, map.crowding_added(&chosen, store.id), share(&store.id, store.data_weight), moves, rank)
             });
             chosen.push(best.expect("there are enough stores").id);
         }

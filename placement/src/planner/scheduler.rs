@@ -4,10 +4,9 @@ use std::fmt;
 
 use super::map::{RegionMap, RegionView};
 use super::plan::{By, Plan, Priority};
-use super::{Config, drain, full, hot, labels, leaders, merge, repair, replicas, scatter, slow, split};
+use super::{Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split};
 
-/// The schedulers, in the order in which they run: those that protect data first, housekeeping last. `Slow`, `Full` and `Split` copy
-/// nothing and take a moment. They run before `Labels` and `Drain`, which can use every free place for an operator for hours.
+/// The schedulers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// Gives every region the configured number of replicas, on stores that are available.
@@ -32,15 +31,19 @@ pub enum Kind {
     Leaders,
     /// Merges small neighbours.
     Merge,
+    /// Moves replicas off stores that are short of space.
+    Room,
 }
 
 impl Kind {
-    /// All schedulers, in order.
-    pub const ALL: [Self; 11] = [
+    /// All schedulers, in the order in which they run: those that protect data first, housekeeping last. `Slow`, `Full` and `Split` copy
+    /// nothing and take a moment. They run before `Room`, `Labels` and `Drain`, which can use every free place for an operator for hours.
+    pub const ALL: [Self; 12] = [
         Self::Repair,
         Self::Slow,
         Self::Full,
         Self::Split,
+        Self::Room,
         Self::Labels,
         Self::Drain,
         Self::Scatter,
@@ -59,6 +62,7 @@ impl Kind {
             Self::Slow => "evict-slow-store",
             Self::Full => "evict-full-store",
             Self::Split => "split",
+            Self::Room => "make-room",
             Self::Scatter => "scatter",
             Self::Hot => "hot",
             Self::Replicas => "balance-replicas",
@@ -76,7 +80,9 @@ impl Kind {
     pub fn priority(self) -> Priority {
         match self {
             Self::Repair => Priority::Repair,
-            Self::Labels | Self::Drain | Self::Slow | Self::Full | Self::Split | Self::Scatter => Priority::Wanted,
+            Self::Labels | Self::Drain | Self::Slow | Self::Full | Self::Room | Self::Split | Self::Scatter => {
+                Priority::Wanted
+            }
             Self::Hot | Self::Replicas | Self::Leaders => Priority::Balance,
             Self::Merge => Priority::Low,
         }
@@ -92,6 +98,7 @@ impl Kind {
             Self::Slow => slow::propose(&pass),
             Self::Full => full::propose(&pass),
             Self::Split => split::propose(&pass),
+            Self::Room => room::propose(&pass),
             Self::Scatter => scatter::propose(&pass),
             Self::Hot => hot::propose(&pass),
             Self::Replicas => replicas::propose(&pass),

@@ -271,7 +271,7 @@ pub const TABLE: &[Setting] = &[
     setting!("snapshots-sending-max", "peers that one store may send at a time", snapshots_sending_max as number, 1 to OPERATORS_MAX),
     setting!(
         "space-reserve",
-        "share of a store's capacity that must stay free when replicas move to it",
+        "share of a store's capacity that must stay free when replicas move to it; below half of it, replicas move away",
         space_reserve as number, 0.0 to 0.9
     ),
     setting!("split-bytes", "bytes from which a region is split", split_bytes as bytes, 1 to BYTES_MAX),

@@ -9,6 +9,7 @@ mod load;
 mod near;
 mod repair;
 mod rest;
+mod room;
 mod scripts;
 mod sim;
 

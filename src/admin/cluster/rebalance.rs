@@ -157,7 +157,10 @@ impl Balance {
 
     fn line(&self) -> String {
         if self.balanced {
-            return "balanced: nothing to move".to_owned();
+            return match self.stays.first() {
+                None => "balanced: nothing to move".to_owned(),
+                Some(first) => format!("balanced: nothing to move; left as it is: {first}"),
+            };
         }
         let waits = match &self.waits_for[..] {
             [] => String::new(),

@@ -21,7 +21,7 @@ pub struct StoreView {
     pub labels: BTreeMap<String, String>,
     pub version: String,
     pub seconds_since_heartbeat: u64,
-    /// Its share of replicas and leaders relative to other stores.
+    /// Its share of the data relative to other stores.
     pub weight: f64,
     /// Regions and leaders, as reported by the store itself.
     pub regions: u32,
@@ -29,6 +29,8 @@ pub struct StoreView {
     pub used_bytes: u64,
     pub available_bytes: u64,
     pub capacity_bytes: u64,
+    /// Free bytes of its disk, whatever its quota is.
+    pub disk_free_bytes: u64,
     /// Replicas on this store and their total size, as reported by the leaders of their regions.
     pub replicas: u32,
     pub replica_bytes: u64,
@@ -78,6 +80,7 @@ impl From<StoreState> for StoreView {
             used_bytes: stats.used_bytes,
             available_bytes: stats.available_bytes,
             capacity_bytes: stats.capacity_bytes,
+            disk_free_bytes: stats.disk_free_bytes,
             replicas: state.replicas,
             replica_bytes: state.bytes,
             leading: state.leaders,

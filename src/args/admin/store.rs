@@ -38,7 +38,7 @@ pub enum StoreCommand {
         /// Its name, or its id as shown by `store list`
         #[arg(value_name = "STORE")]
         store: WhichStore,
-        /// Every store starts with 1; a store with 2 holds twice as much as those
+        /// With 2 it holds twice as much as a store of median size; 1 restores the default, which follows from its disk or quota
         weight: f64,
     },
     /// Empties a store: first its leaders move away, then its replicas

@@ -69,8 +69,12 @@ pub struct StoreView {
     pub(super) joined: bool,
     /// Its labels, which determine its location.
     pub labels: BTreeMap<String, String>,
-    /// Its share of replicas and leaders relative to other stores; above 0.
+    /// Its share of leaders and load relative to other stores; above 0. It is 1 unless an administrator has set it.
     pub weight: f64,
+    /// Its share of the data relative to other stores; above 0. See `weights`.
+    pub data_weight: f64,
+    /// The capacity by which it was last weighed.
+    pub(super) weighed_bytes: u64,
     /// How many bytes it may hold, limited by its disk and its quota; 0 if it has not reported yet.
     pub capacity_bytes: u64,
     /// How many more bytes it may hold.
@@ -85,6 +89,12 @@ pub struct StoreView {
     pub slow: Option<Slowness>,
     /// It refuses puts, or is about to. Other stores then lead its regions, and it receives no more replicas.
     pub full: bool,
+    /// The most bytes that were still available when it became full. Filling it that far again would only move the replicas back.
+    pub full_at_bytes: u64,
+    /// Set while it is short of space: how many bytes of replicas it may keep.
+    pub bytes_limit: Option<u64>,
+    /// When a replica last left it.
+    pub replica_left_ms: Option<u64>,
     /// Set while it is being drained.
     pub draining: Option<Drain>,
     /// Regions with a peer on this store.
@@ -97,6 +107,8 @@ pub struct StoreView {
     pub planned: Sums,
     /// Peers that operators still have to copy to this store.
     pub receiving: usize,
+    /// Their size.
+    pub receiving_bytes: u64,
     /// Operators that copy a peer from this store.
     pub sending: usize,
     /// When the bytes recently moved to this store would have arrived at the allowed rate.
@@ -113,6 +125,8 @@ impl StoreView {
             joined: false,
             labels: BTreeMap::new(),
             weight: 1.0,
+            data_weight: 1.0,
+            weighed_bytes: 0,
             capacity_bytes: 0,
             available_bytes: 0,
             state: StoreState::Up,
@@ -120,12 +134,16 @@ impl StoreView {
             pace: StorePace::default(),
             slow: None,
             full: false,
+            full_at_bytes: 0,
+            bytes_limit: None,
+            replica_left_ms: None,
             draining: None,
             replicas: BTreeSet::new(),
             leaders: BTreeSet::new(),
             held: Sums::default(),
             planned: Sums::default(),
             receiving: 0,
+            receiving_bytes: 0,
             sending: 0,
             paced_until_ms: 0,
             location: Vec::new(),
@@ -181,9 +199,14 @@ impl StoreView {
         self.held.replicas.max(self.planned.replicas)
     }
 
-    /// Planned bytes per unit of weight.
+    /// Whether its share of the data follows from its capacity, because it has the default weight.
+    pub fn follows_capacity(&self) -> bool {
+        self.weight == 1.0
+    }
+
+    /// Planned bytes per unit of data weight.
     pub fn fill(&self) -> f64 {
-        self.planned.bytes as f64 / self.weight
+        self.planned.bytes as f64 / self.data_weight
     }
 
     /// Planned leaders per unit of weight.
@@ -194,9 +217,15 @@ impl StoreView {
     /// Whether the reserve stays free with this many more bytes, in addition to those of the operators in progress. A full store has no
     /// space. A store that has not reported its capacity is assumed to have enough.
     pub fn has_space(&self, bytes: u64, reserve: f64) -> bool {
-        let coming = self.planned.bytes.saturating_sub(self.held.bytes);
+        // A learner counts as held before its data has arrived.
+        let coming = self.planned.bytes.saturating_sub(self.held.bytes).max(self.receiving_bytes);
         let after = self.available_bytes as f64 - coming as f64 - bytes as f64;
         !self.full && (self.capacity_bytes == 0 || after >= self.capacity_bytes as f64 * reserve)
+    }
+
+    /// The same for a move that is not needed for safety. The reserve then begins where the store has become full before.
+    pub fn has_spare_space(&self, bytes: u64, reserve: f64) -> bool {
+        self.has_space(bytes + self.full_at_bytes, reserve)
     }
 }
 
@@ -211,7 +240,11 @@ impl RegionMap {
     /// Updates whether a store is full, according to its own report.
     pub fn set_full(&mut self, id: StoreId, stats: &StoreStats) {
         if let Some(store) = self.stores.get_mut(&id) {
-            store.full = stats.refuses_leaders || stats.full() != Full::NotFull;
+            let full = stats.refuses_leaders || stats.full() != Full::NotFull;
+            if full && !store.full {
+                store.full_at_bytes = store.full_at_bytes.max(stats.available_bytes);
+            }
+            store.full = full;
         }
     }
 }

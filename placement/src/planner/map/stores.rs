@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::StorePace;
+use braid_proto::pb::{Region, StorePace};
 
 use super::RegionMap;
 use super::store::{Drain, StoreState, StoreView};
@@ -74,14 +74,7 @@ impl RegionMap {
             let here: Vec<RegionId> = store.replicas.iter().copied().collect();
             here.into_iter().for_each(|region| self.change_region(region, |_| {}));
         }
-        self.prefer();
-    }
-
-    /// Updates what a store reports about its disk.
-    pub fn set_space(&mut self, id: StoreId, capacity_bytes: u64, available_bytes: u64) {
-        if let Some(store) = self.stores.get_mut(&id) {
-            (store.capacity_bytes, store.available_bytes) = (capacity_bytes, available_bytes);
-        }
+        self.weigh();
     }
 
     /// Updates what a store reports about its own speed.
@@ -109,7 +102,7 @@ impl RegionMap {
         let gone = (store.state == StoreState::Removed) != (state == StoreState::Removed);
         store.state = state;
         if gone {
-            self.prefer();
+            self.weigh();
         }
     }
 
@@ -128,14 +121,14 @@ impl RegionMap {
         }
         let (replicas, leaders) = (store.replicas.len(), store.leaders.len());
         store.draining = draining.then_some(Drain { since_ms: now_ms, replicas, leaders });
-        self.prefer();
+        self.weigh();
     }
 
     /// Sets the drain of a store that started before this map was created; `None` if the store is no longer being drained.
     pub fn put_drain(&mut self, id: StoreId, drain: Option<Drain>) {
         let Some(store) = self.stores.get_mut(&id).filter(|store| store.draining != drain) else { return };
         store.draining = drain;
-        self.prefer();
+        self.weigh();
     }
 
     /// Changes the labels that say where stores are. This updates all regions, but is rare.
@@ -159,11 +152,24 @@ impl RegionMap {
         regions.into_iter().for_each(|region| self.change_region(region, |_| {}));
     }
 
-    /// Sets how many copies each store is receiving and sending, according to the operators.
-    pub(in crate::planner) fn set_copies(&mut self, copies: &BTreeMap<StoreId, (usize, usize)>) {
+    /// Sets how many copies each store is receiving and sending, and the bytes of those that it receives, according to the operators.
+    pub(in crate::planner) fn set_copies(&mut self, copies: &BTreeMap<StoreId, (usize, usize, u64)>) {
         for store in self.stores.values_mut() {
-            (store.receiving, store.sending) = copies.get(&store.id).copied().unwrap_or_default();
+            (store.receiving, store.sending, store.receiving_bytes) =
+                copies.get(&store.id).copied().unwrap_or_default();
         }
+    }
+
+    /// Records which stores have lost a replica, when a region has changed from `before` to `after`.
+    pub(super) fn count_moves(&mut self, before: &Region, after: &Region, now_ms: u64) {
+        for peer in before.peers.iter().filter(|peer| after.peer_on(StoreId(peer.store_id)).is_none()) {
+            self.stores.entry(StoreId(peer.store_id)).and_modify(|store| store.replica_left_ms = Some(now_ms));
+        }
+    }
+
+    /// Sets how many bytes of replicas each store may keep.
+    pub(in crate::planner) fn limit_bytes(&mut self, limit: impl Fn(&StoreView) -> Option<u64>) {
+        self.stores.values_mut().for_each(|store| store.bytes_limit = limit(store));
     }
 
     /// Records that `bytes` are about to move to a store, which may receive `bytes_per_second`.
@@ -212,11 +218,5 @@ impl RegionMap {
             hasher.hash_one(&path)
         });
         places.collect()
-    }
-
-    fn prefer(&mut self) {
-        let lasts = |store: &&StoreView| store.draining.is_none() && store.state != StoreState::Removed;
-        let lasting = self.stores.values().filter(|store| store.joined).filter(lasts);
-        self.preference.set(lasting.map(|store| (store.id, store.weight)));
     }
 }

@@ -143,7 +143,7 @@ fn nothing_is_scattered_to_a_store_that_is_full_or_would_be() {
     let stats = StoreStats { full: Full::Disk.into(), ..StoreStats::default() };
     sim.planner.map_mut().set_full(StoreId(4), &stats);
     // It has space for five of the regions, above its reserve of a tenth.
-    sim.planner.map_mut().set_space(StoreId(5), 1_000 * MIB, 210 * MIB);
+    sim.planner.map_mut().set_space(StoreId(5), 1 << 40, (1 << 40) / 10 + 110 * MIB);
     let all: Vec<RegionId> = (1..=30).map(RegionId).collect();
     sim.planner.scatter(&all).expect("there are enough stores");
     sim.run_to_rest(200);

@@ -44,7 +44,7 @@ fn schedule_says_which_bytes_nothing_can_move() {
     let mut sim = lopsided(2, 8, 10);
     stays(&proposal(&sim, Kind::Leaders), "no region led by s1 has a replica that could lead");
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
-    sim.planner.map_mut().set_space(StoreId(2), 1_000 * MIB, 50 * MIB);
+    sim.planner.map_mut().set_space(StoreId(2), 1 << 40, 50 * MIB);
     stays(&proposal(&sim, Kind::Replicas), "8 without a target, as s2 has no space above its reserve of 10 %");
 }
 

@@ -113,3 +113,10 @@ fn gathering_yields_to_transfers_and_weights_of_an_administrator() {
     sim.planner.map_mut().put_store(StoreId(1), Default::default(), 0.1);
     assert!(led_at(&mut sim, 40)[0] <= 1);
 }
+
+#[test]
+fn leaders_gather_whatever_the_sizes_of_the_disks_are() {
+    let mut sim = cluster(1, &[200; 12]);
+    sim.planner.map_mut().set_space(StoreId(2), 4 << 40, 4 << 40);
+    assert_eq!([0, 40].map(|busy| led_at(&mut sim, busy)), [[4, 4, 4], [12, 0, 0]]);
+}

@@ -6,11 +6,13 @@ use braid_proto::pb::BalanceResponse;
 
 use super::texts;
 use crate::dispatch::Dispatch;
-use crate::planner::choose::mean;
-use crate::planner::{Kind, Operator, StoreView};
+use crate::planner::{Kind, Operator, StoreView, room};
 
 /// How many operators in progress are listed; the others are counted.
 const NAMED_MAX: usize = 5;
+
+/// How much a store has of something, and its weight for that.
+type Amount = fn(&StoreView) -> (u64, f64);
 
 /// What is still to be done. `defaults_paused`: the schedulers that are paused in new clusters. Their proposals do not count.
 pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceResponse {
@@ -45,17 +47,19 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
     let replicas_to_repair = replicas_to_repair(dispatch, now_ms);
     let count = operators.active().len();
     // If a scheduler does not propose anything, there is nothing to move for it.
-    let beyond = |kind, of: fn(&StoreView) -> u64, tolerance| match wanted.contains(&kind) {
+    let beyond = |kind, of: Amount, tolerance| match wanted.contains(&kind) {
         true => beyond(dispatch, of, tolerance),
         false => 0,
     };
-    let bytes_to_move = beyond(Kind::Replicas, |store| store.planned.bytes, config.balance_tolerance);
-    let leaders_to_move = beyond(Kind::Leaders, |store| store.planned.leaders, config.leader_tolerance);
+    let bytes_to_move =
+        beyond(Kind::Replicas, |store| (store.planned.bytes, store.data_weight), config.balance_tolerance);
+    let excess: u64 = map.in_service().filter(|_| wanted.contains(&Kind::Room)).map(room::excess).sum();
+    let leaders_to_move = beyond(Kind::Leaders, |store| (store.planned.leaders, store.weight), config.leader_tolerance);
     let rests = wanted.is_empty() && draining == 0 && map.wishes.is_empty() && replicas_to_repair == 0;
     BalanceResponse {
         header: None,
         balanced: dispatch.whole().is_ok() && count == 0 && rests,
-        bytes_to_move,
+        bytes_to_move: bytes_to_move.max(excess),
         leaders_to_move: leaders_to_move as u32,
         replicas_to_repair: replicas_to_repair as u32,
         operators: count as u32,
@@ -79,17 +83,18 @@ fn under_way(dispatch: &Dispatch) -> Vec<String> {
 }
 
 /// How much stores have above the mean, if they differ by more than the tolerance. Up to half the tolerance above the mean remains.
-fn beyond(dispatch: &Dispatch, of: fn(&StoreView) -> u64, tolerance: f64) -> u64 {
+fn beyond(dispatch: &Dispatch, of: Amount, tolerance: f64) -> u64 {
     let map = dispatch.planner().map();
-    let shares = || map.in_service().map(|store| of(store) as f64 / store.weight);
-    let mean = mean(map, of);
+    let shares = || map.in_service().map(of).map(|(amount, weight)| amount as f64 / weight);
+    let (sum, weights) = map.in_service().map(of).fold((0, 0.0), |all, one| (all.0 + one.0, all.1 + one.1));
+    let mean = sum as f64 / weights;
     let apart = shares().fold(0.0, f64::max) - shares().fold(f64::INFINITY, f64::min);
     // A difference of one leader cannot be avoided.
     if apart <= tolerance * mean || (apart <= 1.0 && mean > 0.0) {
         return 0;
     }
     let most = mean * (1.0 + tolerance / 2.0);
-    map.in_service().map(|store| ((of(store) as f64 / store.weight - most).max(0.0) * store.weight) as u64).sum()
+    map.in_service().map(of).map(|(amount, weight)| (amount as f64 - most * weight).max(0.0) as u64).sum()
 }
 
 /// The number of missing and surplus voters, of replicas on stores that are given up, and of regions with learners that no operator

@@ -49,7 +49,7 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
         stats: memory.presence.stats(id),
         state: if record.removed.is_some() { "removed" } else { memory.presence.state(id, now) }.to_owned(),
         seconds_since_heartbeat: memory.presence.silence_in_all(id, now).as_secs(),
-        weight: record.weight,
+        weight: seen.map_or(record.weight, |seen| seen.data_weight),
         drain,
         replicas: held.replicas as u32,
         leaders: held.leaders as u32,

@@ -1,0 +1,169 @@
+//! Moves replicas off stores that are short of space, whatever their weights are. Weights know nothing of other files on a disk.
+//!
+//! 1. A store is short when less than half of its reserve is available, or when it reports that it is full.
+//! 2. It gets a limit: the bytes of replicas with which the whole reserve would be free. The space of a replica comes back some time after
+//!    it has left, so the limit is kept for [`RECLAIM_MS`]. Otherwise the store would give away everything meanwhile.
+//! 3. Replicas move to stores that keep their whole reserve. The gap between the two thresholds keeps them from coming back. To relieve a
+//!    store that is already full, half of the reserve may be used.
+//! 4. If a store has space, but not for any whole region, the smallest region is split.
+//!
+//! The store that is furthest above its limit goes first. A new store can take only one replica of each region, and so all get a part of
+//! it. Replicas never move closer together: a full zone is not relieved at the cost of surviving the loss of another one.
+
+use std::cmp::Reverse;
+
+use super::map::{REGION_BYTES_MIN, RegionView, StoreView, around};
+use super::plan::Plan;
+use super::replicas::crowds;
+use super::scheduler::{Pass, Proposal};
+use super::step::SplitAt;
+use super::{Config, choose};
+
+/// How long a store may take to free the space of a replica that has left. If it takes longer, it gives away more than necessary.
+const RECLAIM_MS: u64 = 60_000;
+/// A full store gives away at least one part in this many of its capacity: it may report more than the reserve as available.
+const RELIEF_PARTS: u64 = 20;
+/// A region is split only if one part in this many of it fits somewhere.
+const PIECE_PARTS: u64 = 4;
+/// Regions of a store checked in one pass.
+const LOOKED_AT_MAX: usize = 48;
+
+/// How many bytes of replicas a store may keep; `None` if it is not short of space.
+pub(super) fn limit(store: &StoreView, config: &Config, now_ms: u64) -> Option<u64> {
+    let reserve = (store.capacity_bytes as f64 * config.space_reserve) as u64;
+    let lacks = reserve.saturating_sub(store.available_bytes);
+    let is_reclaiming = store.replica_left_ms.is_some_and(|left_ms| now_ms < left_ms + RECLAIM_MS);
+    if is_reclaiming && store.bytes_limit.is_some() && (store.full || lacks > 0) {
+        return store.bytes_limit;
+    }
+    let relief = if store.full { lacks.max(store.capacity_bytes / RELIEF_PARTS).max(1) } else { lacks };
+    (store.full || lacks > reserve / 2).then(|| store.held.bytes.saturating_sub(relief))
+}
+
+/// The bytes that a store still has to give away, in addition to those that are on their way.
+pub fn excess(store: &StoreView) -> u64 {
+    store.bytes_limit.map_or(0, |limit| store.planned.bytes.saturating_sub(limit))
+}
+
+pub(super) fn propose(pass: &Pass) -> Proposal {
+    let mut short: Vec<&StoreView> = pass.map.in_service().filter(|store| store.bytes_limit.is_some()).collect();
+    if short.is_empty() {
+        return Proposal::nothing("no store is short of space");
+    }
+    short.sort_by_key(|store| (!store.full, Reverse(excess(store)), store.id));
+    let mut idle = Vec::new();
+    for store in short {
+        let proposal = relieve(pass, store);
+        if !proposal.plans.is_empty() {
+            return proposal;
+        }
+        let message = format!("{} is short of space, {}", store.title(), proposal.message);
+        idle.push(Proposal { message, ..proposal });
+    }
+    idle.sort_by_key(|proposal| !proposal.waits);
+    let waits = idle[0].waits;
+    let message = choose::shortened(idle.into_iter().map(|proposal| proposal.message).collect());
+    if waits { Proposal::waits(message) } else { Proposal::stays(message) }
+}
+
+/// One plan that relieves `source`, or the second half of a sentence that says why there is none.
+fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
+    if source.replicas.is_empty() {
+        return Proposal::stays("although it holds no replicas");
+    }
+    let excess = excess(source);
+    if excess == 0 {
+        return Proposal::waits("until the replicas that it gives away are deleted");
+    }
+    let targets = Targets::of(pass, source);
+    let regions = around(&source.replicas, pass.seed()).filter_map(|id| pass.map.region(id));
+    let mut regions: Vec<&RegionView> = regions.take(LOOKED_AT_MAX).collect();
+    // The smallest region that is enough, or else the largest.
+    regions.sort_by_key(|region| (region.news.bytes < excess, region.news.bytes.abs_diff(excess)));
+    let mut waits = None;
+    for region in &regions {
+        for target in targets.taking(region, region.news.bytes) {
+            let Some(plan) = Plan::replace(region, source.id, target.id, None) else { continue };
+            match ready(pass, region, plan, format!("{} is short of space", source.id)) {
+                Ok(plan) => return Proposal::one(plan),
+                Err(why) => _ = waits.get_or_insert(why),
+            }
+        }
+    }
+    match waits.map(Err).or_else(|| split(&targets, &regions)) {
+        Some(Ok(plan)) => Proposal::one(plan),
+        Some(Err(why)) => Proposal::waits(format!("and waits: {why}")),
+        None => Proposal::stays(format!("and nothing can move, because {}: add a store", targets.why_none(&regions))),
+    }
+}
+
+/// Plans to split the smallest region of which a piece could move; `None` if there is no such region.
+fn split(targets: &Targets, regions: &[&RegionView]) -> Option<Result<Plan, String>> {
+    let pass = &targets.pass;
+    let helps = |region: &&&RegionView| {
+        let piece = region.news.bytes / PIECE_PARTS;
+        let has_failed = region.rest_from_cuts.left(pass.kind.priority(), pass.now_ms).is_some();
+        piece >= REGION_BYTES_MIN && !has_failed && targets.taking(region, piece).next().is_some()
+    };
+    let region = regions.iter().filter(helps).min_by_key(|region| region.news.bytes)?;
+    if pass.now_ms < region.range_since_ms + pass.config.load_settle_ms {
+        return Some(Err(format!("{} is still being measured", region.id())));
+    }
+    let why = format!("{} is short of space, and no store has room for the whole region", targets.source.id);
+    Some(ready(pass, region, Plan::split(region, SplitAt::Size), why))
+}
+
+/// Like [`Pass::ready`], and checks the region too. Not all replicas have to be healthy: that on a full disk may never catch up.
+fn ready(pass: &Pass, region: &RegionView, plan: Plan, why: String) -> Result<Plan, String> {
+    if let Some(why) = pass.held(region) {
+        return Err(why);
+    }
+    let has_surplus = region.peers().len() > region.voters().count().min(pass.config.replicas);
+    if has_surplus || region.voters_well(pass.map) < region.quorum() {
+        return Err(format!("{} has to be repaired first", region.id()));
+    }
+    pass.ready(plan, why)
+}
+
+/// The stores that have space for replicas of one store, the best first.
+struct Targets<'a> {
+    pass: Pass<'a>,
+    source: &'a StoreView,
+    /// The share of their capacity that has to stay free.
+    reserve: f64,
+    stores: Vec<&'a StoreView>,
+}
+
+impl<'a> Targets<'a> {
+    fn of(pass: &Pass<'a>, source: &'a StoreView) -> Self {
+        let reserve = pass.config.space_reserve / if source.full { 2.0 } else { 1.0 };
+        let is_open =
+            |store: &&StoreView| store.is_fresh() && store.bytes_limit.is_none() && store.has_spare_space(0, reserve);
+        let mut stores: Vec<&StoreView> = pass.map.in_service().filter(is_open).collect();
+        let is_last_resort = |store: &StoreView| store.slow.is_some() || !store.has_space(0, pass.config.space_reserve);
+        stores.sort_by(|a, b| is_last_resort(a).cmp(&is_last_resort(b)).then(a.fill().total_cmp(&b.fill())));
+        Self { pass: *pass, source, reserve, stores }
+    }
+
+    /// Those that could hold `bytes` of a region.
+    fn fitting(&self, region: &RegionView, bytes: u64) -> impl Iterator<Item = &'a StoreView> {
+        self.stores.iter().copied().filter(move |store| {
+            region.news.region.peer_on(store.id).is_none() && store.has_spare_space(bytes, self.reserve)
+        })
+    }
+
+    /// Those of them that labels allow.
+    fn taking(&self, region: &RegionView, bytes: u64) -> impl Iterator<Item = &'a StoreView> {
+        self.fitting(region, bytes).filter(move |store| !crowds(&self.pass, region, self.source.id, store.id))
+    }
+
+    fn why_none(&self, regions: &[&RegionView]) -> &'static str {
+        if regions.iter().any(|region| self.fitting(region, region.news.bytes).next().is_some()) {
+            "labels keep its replicas off the stores with room"
+        } else if self.stores.is_empty() || regions.iter().any(|region| self.fitting(region, 0).next().is_some()) {
+            "no other store has room"
+        } else {
+            "the stores with room have replicas of its regions already"
+        }
+    }
+}
