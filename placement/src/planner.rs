@@ -40,6 +40,7 @@ mod merge;
 mod near;
 pub mod operator;
 pub mod operators;
+pub mod places;
 pub mod plan;
 pub mod preference;
 mod repair;
@@ -226,6 +227,7 @@ impl Planner {
     pub fn tick(&mut self, now_ms: u64) -> Vec<Order> {
         self.judge_slow(now_ms);
         self.map.gathering = self.map.gathering.next(&self.map, &self.config, now_ms);
+        self.map.sample_space(now_ms);
         self.map.limit_bytes(|store| room::limit(store, &self.config, now_ms));
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
         for kind in Kind::ALL {

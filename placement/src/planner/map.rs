@@ -43,6 +43,7 @@ mod store;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod trend;
 mod turnover;
 mod weights;
 mod whole;
@@ -59,6 +60,7 @@ use removed::Removed;
 pub use rest::Rest;
 pub use store::{Drain, StoreState, StoreView, Sums};
 pub use stores::{LOCATION_LABELS_MAX, WEIGHT_MIN};
+pub use trend::{Forecast, Trend};
 pub use whole::{Gap, Gaps, Whole};
 
 use super::plan::Priority;
@@ -366,7 +368,7 @@ impl RegionMap {
         let region = match self.unlink(id) {
             Some(mut region) => {
                 self.removed.compare(&region.news.region, &news.region, now_ms);
-                self.count_moves(&region.news.region, &news.region, now_ms);
+                self.count_moves(&region.news.region, &news, now_ms);
                 // A replica without a leader may know more than the last report, but may itself be outdated.
                 let is_hint = source == Source::Replica && region.news.region != news.region;
                 region.source = if is_hint { source } else { region.source.max(source) };

@@ -1,13 +1,14 @@
 //! `braid admin store drain`: starts or stops draining a store, and can follow the drain.
 
 use anyhow::{Result, anyhow, bail};
+use braid_placement::planner::places;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{SchedulerListRequest, StoreSetRequest};
+use braid_proto::pb::{SchedulerListRequest, Setting, StoreSetRequest};
 
 use super::list::{self, StoreList};
 use super::view::{StoreShow, StoreView};
 use crate::admin::answer::print;
-use crate::admin::confirm::confirm;
+use crate::admin::confirm::{confirm, confirm_or_warn};
 use crate::admin::connection::Connection;
 use crate::admin::follow::{Look, follow};
 use crate::args::admin::{Wait, Yes};
@@ -27,8 +28,13 @@ pub async fn begin(
     }
     let ids: Vec<u64> = chosen.iter().map(|store| store.id).collect();
     let titles: Vec<String> = chosen.iter().map(|store| store.title()).collect();
-    if let Some(risk) = risk(stores, &ids, replicas(connection).await?) {
-        confirm(yes.yes, &format!("drain {}", titles.join(" and ")), &risk)?;
+    let settings = connection.ask(SchedulerListRequest {}).await?.settings;
+    let (replicas, command) = (setting(&settings, "replicas")?.parse()?, format!("drain {}", titles.join(" and ")));
+    if let Some(risk) = risk(stores, &ids, replicas) {
+        confirm(yes.yes, &command, &risk)?;
+    }
+    if let Some(risk) = risk_to_places(stores, &ids, replicas, setting(&settings, "location-labels")?) {
+        confirm_or_warn(yes.yes, &command, &risk)?;
     }
     // None of them may receive what another one gives away, so all begin before the first one is followed.
     let mut begun = Vec::new();
@@ -65,13 +71,21 @@ async fn set(connection: &mut Connection, id: u64, drain: bool) -> Result<()> {
     Ok(())
 }
 
-/// The configured number of replicas per region.
-async fn replicas(connection: &mut Connection) -> Result<usize> {
-    let settings = connection.ask(SchedulerListRequest {}).await?.settings;
-    let replicas = settings.iter().find(|setting| setting.name == "replicas");
-    replicas
-        .and_then(|setting| setting.value.parse().ok())
-        .ok_or_else(|| anyhow!("placement does not say how many replicas a region has"))
+fn setting<'a>(settings: &'a [Setting], name: &str) -> Result<&'a str> {
+    let found = settings.iter().find(|setting| setting.name == name);
+    found.map(|setting| setting.value.as_str()).ok_or_else(|| anyhow!("placement has no setting {name}"))
+}
+
+/// A warning if regions can survive the loss of a zone with the stores `ids`, but not without them.
+fn risk_to_places(stores: &StoreList, ids: &[u64], replicas: usize, location_labels: &str) -> Option<String> {
+    let serving = || stores.stores.iter().filter(|store| !store.is_removed() && store.drain.is_none());
+    let before: Vec<_> = serving().map(|store| &store.labels).collect();
+    let after: Vec<_> = serving().filter(|store| !ids.contains(&store.id)).map(|store| &store.labels).collect();
+    let location_labels: Vec<String> = location_labels.split(',').map(str::to_owned).collect();
+    let label = places::widest(&location_labels, &before)?;
+    let is_worse = places::can_spread(label, &before, replicas) && !places::can_spread(label, &after, replicas);
+    (is_worse && after.len() >= replicas)
+        .then(|| format!("Every region will have most of its replicas in one {label}, and stop if that is lost."))
 }
 
 /// A warning if too few of the remaining stores respond. If there are too few remaining stores at all, placement refuses the drain.
@@ -160,6 +174,20 @@ mod tests {
         assert!(matches!(all(drain(0), drain(0)), Look::Ended(Ok(stores)) if stores.len() == 2));
         let Look::Ended(Err(error)) = all(None, drain(2)) else { panic!("the first one is in use again") };
         assert_eq!(error.to_string(), "the drain of store-5 (s5) was stopped in the meantime");
+    }
+
+    #[test]
+    fn the_last_store_of_a_third_zone_is_worth_a_question() {
+        let asks = |zones: &str| {
+            let in_zone = |(id, zone): (u64, char)| StoreView {
+                labels: [("zone".to_owned(), zone.to_string())].into(),
+                ..store(id, "up", None)
+            };
+            let stores = (1..).zip(zones.chars()).map(in_zone).collect();
+            risk_to_places(&StoreList { stores, all: false }, &[1], 3, "zone,rack").is_some()
+        };
+        assert!(asks("caab"));
+        assert_eq!(["aabc", "abcd", "aabb", "aaaa", "abc"].map(asks), [false; 5]);
     }
 
     #[test]

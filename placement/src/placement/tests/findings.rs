@@ -6,10 +6,10 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::store_stats::Full;
-use braid_proto::pb::{ChangeMembersRequest, RaisedAlarm, StoreStats};
+use braid_proto::pb::{ChangeMembersRequest, RaisedAlarm, StoreSetRequest, StoreStats};
 
 use super::removal::silence;
-use super::scheduling::{World, paused};
+use super::scheduling::{World, lively, paused};
 use super::*;
 
 /// Ends a member that does not lead, and the store in its process. Returns their number.
@@ -156,5 +156,43 @@ async fn a_new_leader_that_is_ready_reports_an_error_while_no_store_leads_a_regi
     world.until_ready().await;
     let health = world.health().await;
     assert!(health.starts_with("error: "), "{health}");
+    world.group.stop_all().await;
+}
+
+async fn set_zone(world: &World, store_id: u64, zone: &str) {
+    let labels = [("zone".to_owned(), zone.to_owned())].into();
+    assert_eq!(world.set_store(StoreSetRequest { store_id, labels, ..Default::default() }).await, "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_zone_with_a_majority_is_reported_until_the_advice_is_followed() {
+    let mut world = World::start(1, 3, lively).await;
+    world.until_balanced().await;
+    for id in &world.ids {
+        set_zone(&world, *id, "a").await;
+    }
+    assert!(!world.health().await.contains("zone"), "nobody expects one zone to survive its loss");
+    set_zone(&world, world.ids[0], "b").await;
+    let health = world.health().await;
+    assert!(health.contains("warning: the loss of zone a would stop 12 regions"), "{health}");
+    assert!(health.contains("add a store in a zone that has none in service"), "{health}");
+    let new = world.join("n4").await;
+    set_zone(&world, new, "c").await;
+    let ends = async |world: &World| (!world.health().await.contains("zone")).then_some(());
+    world.until("the warning ends", ends).await;
+    world.group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_are_named_once_most_of_their_stores_are_full() {
+    let mut world = World::start(1, 3, paused).await;
+    world.until_ready().await;
+    for (id, is_majority) in world.ids.iter().zip([false, true]) {
+        let stats = Some(StoreStats { full: Full::Quota.into(), ..StoreStats::default() });
+        world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(*id) }).await;
+        let health = world.health().await;
+        assert!(health.contains("add a store, start it with a larger --quota-backend-bytes, or delete"), "{health}");
+        assert_eq!(health.contains("lack a majority of replicas with room"), is_majority, "{health}");
+    }
     world.group.stop_all().await;
 }

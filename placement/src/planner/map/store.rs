@@ -6,7 +6,7 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{StorePace, StoreStats};
 
-use super::RegionMap;
+use super::{RegionMap, Trend};
 use crate::planner::slow::Slowness;
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
@@ -79,6 +79,8 @@ pub struct StoreView {
     pub capacity_bytes: u64,
     /// How many more bytes it may hold.
     pub available_bytes: u64,
+    /// How fast that changes.
+    pub trend: Trend,
     /// Whether it responds.
     pub state: StoreState,
     /// How long it has been silent.
@@ -129,6 +131,7 @@ impl StoreView {
             weighed_bytes: 0,
             capacity_bytes: 0,
             available_bytes: 0,
+            trend: Trend::default(),
             state: StoreState::Up,
             silent_ms: 0,
             pace: StorePace::default(),

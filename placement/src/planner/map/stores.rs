@@ -6,8 +6,8 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Region, StorePace};
 
-use super::RegionMap;
 use super::store::{Drain, StoreState, StoreView};
+use super::{RegionMap, RegionNews};
 use crate::planner::preference::Preference;
 use crate::planner::slow::Slowness;
 
@@ -160,10 +160,24 @@ impl RegionMap {
         }
     }
 
-    /// Records which stores have lost a replica, when a region has changed from `before` to `after`.
-    pub(super) fn count_moves(&mut self, before: &Region, after: &Region, now_ms: u64) {
-        for peer in before.peers.iter().filter(|peer| after.peer_on(StoreId(peer.store_id)).is_none()) {
-            self.stores.entry(StoreId(peer.store_id)).and_modify(|store| store.replica_left_ms = Some(now_ms));
+    /// Records which stores have gained or lost a replica, when a region has changed from `before` to `after`.
+    pub(super) fn count_moves(&mut self, before: &Region, after: &RegionNews, now_ms: u64) {
+        let bytes = after.bytes as i64;
+        for id in before.peers.iter().chain(&after.region.peers).map(|peer| StoreId(peer.store_id)) {
+            let Some(store) = self.stores.get_mut(&id) else { continue };
+            if before.peer_on(id).is_none() {
+                store.trend.moved_in_bytes += bytes;
+            } else if after.region.peer_on(id).is_none() {
+                store.trend.moved_in_bytes -= bytes;
+                store.replica_left_ms = Some(now_ms);
+            }
+        }
+    }
+
+    /// Records the available space of the stores, for their trends.
+    pub(in crate::planner) fn sample_space(&mut self, now_ms: u64) {
+        for store in self.stores.values_mut().filter(|store| store.capacity_bytes > 0) {
+            store.trend.sample(store.available_bytes, now_ms);
         }
     }
 

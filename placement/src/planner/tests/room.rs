@@ -183,3 +183,17 @@ fn any_disks_come_to_rest_and_none_stays_full_while_another_could_help() {
         }
     }
 }
+
+#[test]
+fn replicas_that_arrive_are_no_growth_but_other_files_are() {
+    let mut cluster = Cluster::new(&[2_000; 4], 60, 20);
+    cluster.sim.planner.configure(Config { move_bytes_per_second: 2 * MIB, ..config() }).expect("it is sound");
+    for mib in 0..300 {
+        cluster.disks[0].other_files_mib = mib;
+        cluster.tick();
+    }
+    let stores = cluster.sim.planner.map().stores();
+    let fills: Vec<bool> = stores.map(|store| store.trend.forecast(store.available_bytes).is_some()).collect();
+    assert!(cluster.replicas()[3] > 20);
+    assert_eq!(fills, [true, false, false, false]);
+}

@@ -30,12 +30,13 @@ mod schedulers;
 mod sequencer;
 mod space;
 mod stores;
+mod zones;
 
 /// Adds the problems that it finds.
 type Look = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const LOOKS: [Look; 13] = [
+const LOOKS: [Look; 14] = [
     sequencer::look,
     alarms::look,
     members::look,
@@ -44,6 +45,7 @@ const LOOKS: [Look; 13] = [
     replicas::look,
     damage::look,
     space::look,
+    zones::look,
     links::look,
     processes::look,
     certificates::look,

@@ -1,67 +1,100 @@
-//! Stores with little or no space left, because of their quota or their disk, with the figures.
+//! Stores with little or no space left, because of their quota or their disk, and stores that will soon be like that.
+
+use std::collections::BTreeSet;
 
 use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
 
-use super::{Findings, Scene};
-use crate::planner::StoreState;
+use super::{Findings, Rank, Scene, zones};
+use crate::planner::map::Forecast;
+use crate::planner::{RegionView, StoreState};
+use crate::service::admin::texts::listed;
 
 /// Below this share of its disk or quota, a store is about to refuse puts.
 const NEARLY_FULL: f64 = 0.05;
 
-/// The severity, and the text about the store.
-#[derive(Debug, PartialEq)]
-enum Room {
-    /// Puts are refused, or soon will be.
-    Error(String),
-    /// Nothing is moved to it.
-    Warning(String),
-}
+/// Deleted keys keep their space until their revision is compacted.
+const DELETE: &str = "delete keys and compact (`etcdctl del PREFIX --prefix -w json`, then `etcdctl compaction` with the revision that it prints)";
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
-    let reserve = scene.settings().config.space_reserve;
+    let (reserve, label) = (scene.settings().config.space_reserve, zones::widest(scene));
+    let mut full = BTreeSet::new();
     for store in scene.map().stores().filter(|store| store.state != StoreState::Removed) {
-        let room = scene.memory.presence.stats(store.id).and_then(|stats| judge(&stats, reserve));
-        match room {
-            Some(Room::Error(what)) => found.error(format!("{} {what}", scene.name(store.id))),
-            Some(Room::Warning(what)) => found.warning(format!("{} {what}", scene.name(store.id))),
-            None => {}
-        }
+        let Some(stats) = scene.memory.presence.stats(store.id) else { continue };
+        full.extend((stats.full() != Full::NotFull).then_some(store.id));
+        let forecast = store.trend.forecast(stats.available_bytes).filter(|_| store.is_in_service());
+        let Some((rank, what)) = judge(&stats, reserve, forecast) else { continue };
+        // A store in another place may not be allowed to take its replicas.
+        let place = label.and_then(|label| Some(format!(" in {label} {} or a new one", store.labels.get(label)?)));
+        let enlarge = match limited_by(&stats) {
+            "quota" => "start it with a larger --quota-backend-bytes",
+            _ => "free some space on its disk",
+        };
+        let advice = match store.replicas.is_empty() {
+            true => enlarge.to_owned(),
+            false => format!("add a store{}, {enlarge}, or {DELETE}", place.unwrap_or_default()),
+        };
+        found.add(rank, format!("{} {what}: {advice}", scene.name(store.id)));
+    }
+    let refuses = |region: &&RegionView| {
+        region.voter_stores().iter().filter(|store| !full.contains(*store)).count() < region.quorum()
+    };
+    let refusing: Vec<_> = scene.map().regions().filter(refuses).map(RegionView::id).collect();
+    if !refusing.is_empty() {
+        found.error(format!(
+            "{} regions ({}) lack a majority of replicas with room for puts: `braid admin why` says whether replicas can move",
+            refusing.len(),
+            listed(refusing.iter())
+        ));
     }
 }
 
-fn judge(stats: &StoreStats, reserve: f64) -> Option<Room> {
+/// The severity, and the text about the store.
+fn judge(stats: &StoreStats, reserve: f64, forecast: Option<Forecast>) -> Option<(Rank, String)> {
     let &StoreStats { capacity_bytes: capacity, available_bytes: available, disk_free_bytes: disk_free, .. } = stats;
     let (of, left, used) = (bytes(capacity), bytes(available), bytes(stats.used_bytes));
     match stats.full() {
         Full::NotFull => {}
         Full::Quota => {
             let disk = if disk_free > 0 { format!("; its disk has {} free", bytes(disk_free)) } else { String::new() };
-            return Some(Room::Error(format!(
-                "refuses puts, because its quota is used up ({used} of {of}{disk}): delete keys and compact, add \
-                 stores, or start it with a larger --quota-backend-bytes"
-            )));
+            return Some((Rank::Error, format!("refuses puts, because its quota is used up ({used} of {of}{disk})")));
         }
         Full::Disk => {
             let left = bytes(if disk_free > 0 { disk_free } else { available });
-            return Some(Room::Error(format!(
-                "refuses puts, because its disk is full ({left} free): delete keys and compact, or free some space"
-            )));
+            return Some((Rank::Error, format!("refuses puts, because its disk is full ({left} free)")));
         }
     }
     // A store that has not reported its size counts as having space.
     let share = if capacity == 0 { 1.0 } else { available as f64 / capacity as f64 };
-    let what = match disk_free {
-        // A store of an older version reports only the smaller of the two remainders.
-        0 => "disk or quota",
-        free if free > available => "quota",
-        _ => "disk",
-    };
-    let has = format!("has {left} of {of} left ({:.1} % of its {what})", share * 100.0);
-    if share < NEARLY_FULL {
-        return Some(Room::Error(format!("{has} and is about to refuse puts: free some space, or add stores")));
+    let has = format!("has {left} of {of} left ({:.1} % of its {})", share * 100.0, limited_by(stats));
+    if share < NEARLY_FULL || stats.refuses_leaders {
+        return Some((Rank::Error, format!("{has} and is about to refuse puts")));
     }
-    (share < reserve).then(|| Room::Warning(format!("{has}: no replicas are moved there; add stores")))
+    if let Some(Forecast { minutes, bytes_per_hour }) = forecast {
+        let (rate, time) = (bytes(bytes_per_hour), time(minutes));
+        return Some((Rank::Warning, format!("{has}, grows by {rate} an hour, and is at this rate full in {time}")));
+    }
+    (share < reserve).then_some((Rank::Warning, has))
+}
+
+/// Which of its two limits a store reaches first.
+fn limited_by(stats: &StoreStats) -> &'static str {
+    let is_rest_of_quota = stats.available_bytes == stats.capacity_bytes.saturating_sub(stats.used_bytes);
+    match stats.full() {
+        Full::Quota => "quota",
+        Full::NotFull if is_rest_of_quota && stats.available_bytes != stats.disk_free_bytes => "quota",
+        Full::NotFull | Full::Disk => "disk",
+    }
+}
+
+/// A time in a readable unit, rounded down.
+fn time(minutes: u64) -> String {
+    match minutes {
+        0..2 => "a minute".to_owned(),
+        2..120 => format!("{minutes} minutes"),
+        120..2_880 => format!("{} hours", minutes / 60),
+        _ => format!("{} days", minutes / (24 * 60)),
+    }
 }
 
 /// A number of bytes in a readable unit.
@@ -87,11 +120,19 @@ mod tests {
             full: full.into(),
             ..StoreStats::default()
         };
-        match judge(&stats, 0.1) {
+        match judge(&stats, 0.1, None) {
             None => "has room".to_owned(),
-            Some(Room::Error(text)) => format!("error: {}", text.split(':').next().unwrap_or_default()),
-            Some(Room::Warning(text)) => format!("warning: {}", text.split(':').next().unwrap_or_default()),
+            Some((Rank::Warning, text)) => format!("warning: {text}"),
+            Some((_, text)) => format!("error: {text}"),
         }
+    }
+
+    #[test]
+    fn growth_is_reported_while_there_is_still_room() {
+        let stats = StoreStats { capacity_bytes: 200 * MIB, available_bytes: 80 * MIB, ..StoreStats::default() };
+        let forecast = Forecast { minutes: 80 * 60, bytes_per_hour: MIB };
+        let text = "has 80.0 MiB of 200.0 MiB left (40.0 % of its disk), grows by 1.0 MiB an hour, and is at this rate full in 3 days";
+        assert_eq!(judge(&stats, 0.1, Some(forecast)), Some((Rank::Warning, text.to_owned())));
     }
 
     #[test]
