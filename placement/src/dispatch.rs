@@ -256,6 +256,9 @@ impl Dispatch {
     pub fn sync(&mut self, state: &State, presence: &Presence, defaults: &Settings) {
         self.sync_settings(state, defaults);
         self.sync_stores(state, presence);
+        if self.planner.map().first_borders.is_empty() {
+            self.planner.map_mut().first_borders = state.first_regions().map(|region| region.start.clone()).collect();
+        }
         let now = Instant::now();
         let heard = |id| !presence.is_awaited(id, now);
         let mut there = state.stores().filter(|record| record.removed.is_none());

@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LonelyPeer, Region, StoreHeartbeatRequest, UnledReplica};
+use bytes::Bytes;
 
 mod copies;
 mod ended;
@@ -86,6 +87,8 @@ pub struct RegionMap {
     parts: Parts,
     /// The highest id of a region or peer that was ever reported.
     newest_id: u64,
+    /// The first keys of the regions that the cluster started with.
+    pub first_borders: BTreeSet<Bytes>,
     /// Regions that an administrator wants scattered.
     pub wishes: super::scatter::Wishes,
     /// Whether leaders gather beside the sequencer.
@@ -391,6 +394,7 @@ impl RegionMap {
         };
         (region.news.region.start, region.news.region.end) = (left.start, left.end);
         region.cut = true;
+        region.empty_since_ms = region.empty_since_ms.map(|_| now_ms);
         region.recut(now_ms);
         self.link(region);
         true

@@ -2,15 +2,18 @@
 //!
 //! Merged regions stay far below every limit from which regions are split, including the lower one for hot regions. A region whose range
 //! has changed recently is not merged.
+//!
+//! Two schedulers share this. `merge` takes all small regions, and starts out paused. `merge-empty` takes only regions that have had no
+//! keys during the whole rest, and keeps the borders that the cluster started with.
 
 use std::collections::BTreeSet;
 
 use braid_proto::id::RegionId;
 
 use super::hot;
-use super::map::{RegionView, StoreView};
+use super::map::{RegionView, StoreView, around};
 use super::plan::Plan;
-use super::scheduler::{Findings, Pass, Proposal};
+use super::scheduler::{Findings, Kind, Pass, Proposal};
 
 /// Small regions checked in one pass.
 const LOOKED_AT_MAX: usize = 256;
@@ -25,11 +28,8 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
             enough + 1
         ));
     }
-    let small = map.index().by_bytes.range(..=(config.merge_bytes, RegionId(u64::MAX)));
-    // There may be more small regions than one pass can check, so each round starts at another place.
-    let skip = (pass.seed() % 8) as usize * LOOKED_AT_MAX / 2;
-    let smallest: Vec<RegionId> =
-        small.clone().skip(skip).chain(small).take(LOOKED_AT_MAX).map(|(_, id)| *id).collect();
+    let only_empty = pass.kind == Kind::MergeEmpty;
+    let smallest = if only_empty { empty(pass) } else { small(pass) };
     let any_small = !smallest.is_empty();
     let (mut found, mut used) = (Findings::default(), BTreeSet::new());
     let at_once = config.plans_per_round.min(regions - enough);
@@ -48,22 +48,42 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
             continue;
         }
         used.extend([source.id(), target.id()]);
-        let why = format!("it is small, and so is its neighbour {}", target.id());
+        let why = match only_empty {
+            true => format!("it is empty, and its neighbour {} is small", target.id()),
+            false => format!("it is small, and so is its neighbour {}", target.id()),
+        };
         if found.take(pass.ready(Plan::merge(source, target), why), at_once) {
             break;
         }
     }
     found.proposal("region", || match any_small {
+        true if only_empty => {
+            "empty regions are among the first ones, have no small neighbour, or have changed recently".to_owned()
+        }
+        false if only_empty => "no region is empty".to_owned(),
         true => "small regions have no small neighbour, or their range has changed recently".to_owned(),
         false => format!("no region is smaller than {} bytes", config.merge_bytes),
     })
 }
 
+/// Some small regions. There may be more than one pass can check, so each round starts at another place.
+fn small(pass: &Pass) -> Vec<RegionId> {
+    let small = pass.map.index().by_bytes.range(..=(pass.config.merge_bytes, RegionId(u64::MAX)));
+    let skip = (pass.seed() % 8) as usize * LOOKED_AT_MAX / 2;
+    small.clone().skip(skip).chain(small).take(LOOKED_AT_MAX).map(|(_, id)| *id).collect()
+}
+
+/// Some regions without keys.
+fn empty(pass: &Pass) -> Vec<RegionId> {
+    around(&pass.map.index().empty, pass.seed()).take(LOOKED_AT_MAX).collect()
+}
+
 fn is_mergeable(pass: &Pass, region: &RegionView) -> bool {
     let (config, news) = (pass.config, &region.news);
+    let since_ms = region.empty_since_ms.filter(|_| pass.kind == Kind::MergeEmpty).unwrap_or(region.range_since_ms);
     news.bytes <= config.merge_bytes
         && news.keys <= config.merge_keys
-        && pass.now_ms.saturating_sub(region.range_since_ms) >= config.merge_rest_ms
+        && pass.now_ms.saturating_sub(since_ms) >= config.merge_rest_ms
         && pass.is_free(region)
         && region.is_calm()
         && region.voters_well(pass.map) == region.voters().count()
@@ -80,7 +100,10 @@ fn fits(pass: &Pass, source: &RegionView, target: &RegionView) -> bool {
         let has_it = source.news.region.peer_on(store.id).is_some();
         store.is_in_service() && (has_it || store.has_spare_space(source.news.bytes, config.space_reserve))
     };
-    target.stores().all(|id| pass.map.store(id).is_some_and(takes))
+    let border = (&source.news.region.start).max(&target.news.region.start);
+    let is_kept = pass.kind == Kind::MergeEmpty && pass.map.first_borders.contains(border);
+    !is_kept
+        && target.stores().all(|id| pass.map.store(id).is_some_and(takes))
         && is_mergeable(pass, target)
         && bytes <= config.split_bytes / 2
         && keys <= config.split_keys / 2

@@ -33,12 +33,14 @@ pub enum Kind {
     Merge,
     /// Moves replicas off stores that are short of space.
     Room,
+    /// Merges regions that have long been empty into small neighbours.
+    MergeEmpty,
 }
 
 impl Kind {
     /// All schedulers, in the order in which they run: those that protect data first, housekeeping last. `Slow`, `Full` and `Split` copy
     /// nothing and take a moment. They run before `Room`, `Labels` and `Drain`, which can use every free place for an operator for hours.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Repair,
         Self::Slow,
         Self::Full,
@@ -51,6 +53,7 @@ impl Kind {
         Self::Replicas,
         Self::Leaders,
         Self::Merge,
+        Self::MergeEmpty,
     ];
 
     /// Its name for administrators.
@@ -68,6 +71,7 @@ impl Kind {
             Self::Replicas => "balance-replicas",
             Self::Leaders => "balance-leaders",
             Self::Merge => "merge",
+            Self::MergeEmpty => "merge-empty",
         }
     }
 
@@ -84,7 +88,7 @@ impl Kind {
                 Priority::Wanted
             }
             Self::Hot | Self::Replicas | Self::Leaders => Priority::Balance,
-            Self::Merge => Priority::Low,
+            Self::Merge | Self::MergeEmpty => Priority::Low,
         }
     }
 
@@ -103,7 +107,7 @@ impl Kind {
             Self::Hot => hot::propose(&pass),
             Self::Replicas => replicas::propose(&pass),
             Self::Leaders => leaders::propose(&pass),
-            Self::Merge => merge::propose(&pass),
+            Self::Merge | Self::MergeEmpty => merge::propose(&pass),
         }
     }
 }

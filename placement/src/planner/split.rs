@@ -44,6 +44,15 @@ fn idle(pass: &Pass) -> String {
     let largest = index.by_bytes.last().map_or(0, |(bytes, _)| *bytes);
     let fullest = index.by_keys.last().map_or(0, |(keys, _)| *keys);
     let busiest = index.by_ops.last().map_or(0, |(ops, _)| *ops);
+    let uncut = index.by_bytes.range((config.split_bytes, RegionId::INVALID)..).rev().take(LOOKED_AT_MAX);
+    let mut uncut = uncut.filter_map(|(_, id)| pass.map.region(*id));
+    if let Some(region) = uncut.find(|region| region.rest_from_cuts.failures() > 0) {
+        return format!(
+            "{} is too large, but could not be split: `braid admin operator list --ended` says why; if it holds many versions of \
+             one key, compact",
+            region.id()
+        );
+    }
     if largest >= config.split_bytes || fullest >= config.split_keys || busiest >= config.split_ops {
         return "the regions that are too large were split recently, or operators are under way on them".to_owned();
     }

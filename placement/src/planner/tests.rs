@@ -1,6 +1,7 @@
 //! All schedulers together on simulated clusters, from many starting states, with lost orders and stores that die.
 
 mod drain;
+mod empty;
 mod flat;
 mod full;
 mod growth;

@@ -22,6 +22,8 @@ pub struct Index {
     pub by_bytes: BTreeSet<(u64, RegionId)>,
     /// By number of keys.
     pub by_keys: BTreeSet<(u64, RegionId)>,
+    /// Regions without keys.
+    pub empty: BTreeSet<RegionId>,
     /// By operations per second. Regions without any are left out.
     pub by_ops: BTreeSet<(u64, RegionId)>,
     /// By bytes written per second. Regions without any are left out.
@@ -56,6 +58,9 @@ impl Index {
         }
         self.by_bytes.insert((news.bytes, id));
         self.by_keys.insert((news.keys, id));
+        if news.keys == 0 {
+            self.empty.insert(id);
+        }
         if news.load.ops > 0 {
             self.by_ops.insert((news.load.ops, id));
         }
@@ -84,6 +89,7 @@ impl Index {
         }
         self.by_bytes.remove(&(news.bytes, id));
         self.by_keys.remove(&(news.keys, id));
+        self.empty.remove(&id);
         self.by_ops.remove(&(news.load.ops, id));
         self.by_written.remove(&(news.load.written, id));
         take(&mut self.by_voters, region.voters().count(), id);

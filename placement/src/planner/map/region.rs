@@ -41,6 +41,9 @@ pub struct RegionView {
     pub turnover: Turnover,
     /// Since when it has its current range.
     pub range_since_ms: u64,
+    /// Since when it has had no keys and was not split. A merge does not restart this, or a long row of empty regions would need a rest
+    /// for each halving.
+    pub empty_since_ms: Option<u64>,
     /// A newer region has taken some of its keys, and the rest has not been reported since.
     pub cut: bool,
     /// Where the operator in progress moves it. Only a more urgent operator may start meanwhile.
@@ -61,6 +64,7 @@ impl RegionView {
             down_since: since(&[], &news.down, now_ms),
             lagging_since: since(&[], &news.catching_up, now_ms),
             frozen_since_ms: news.is_frozen().then_some(now_ms),
+            empty_since_ms: (news.keys == 0).then_some(now_ms),
             news,
             source,
             turnover: Turnover::default(),
@@ -86,7 +90,10 @@ impl RegionView {
         if 0 < self.news.term && self.news.term < news.term {
             self.turnover.change(now_ms);
         }
-        if news.region.range() != self.news.region.range() {
+        let (range, before) = (news.region.range(), self.news.region.range());
+        let has_shrunk = range.intersect(&before) != before;
+        self.empty_since_ms = (news.keys == 0).then(|| self.empty_since_ms.filter(|_| !has_shrunk).unwrap_or(now_ms));
+        if range != before {
             self.recut(now_ms);
         }
         self.news = news;
