@@ -5,6 +5,9 @@ import * as actions from "./actions.js";
 import { bar, el, table, tag } from "./page.js";
 import { ago, bound, count, internal, keyBytes, size } from "./text.js";
 
+// Stores count the keys of regions up to this size, and estimate those of larger ones.
+const COUNTED_BYTES_MAX = 16 << 20;
+
 export const live = true;
 
 // Regions per page, because a cluster may have ten thousand.
@@ -88,8 +91,8 @@ function regionTable(listed, stores, redraw) {
     ["Region", (row) => `r${row.region.id}`],
     ["From", (row) => el("span", { class: "key" }, bound(row.region.start, "(first)")), "wide"],
     ["On", where],
-    ["Data", (row) => size(row.approximate_bytes), "number"],
-    ["Keys", (row) => count(row.approximate_keys), "number"],
+    ["Data", (row) => `~${size(row.approximate_bytes)}`, "number"],
+    ["Keys", (row) => (row.approximate_bytes > COUNTED_BYTES_MAX ? "~" : "") + count(row.approximate_keys), "number"],
     ["Operations/s", (row) => count(row.ops_per_second), "number"],
     ["", (row) => (row.operator ? tag(row.operator.why || "in progress", "warning") : buttons(row))],
   ], regions, "No regions have been reported yet.");

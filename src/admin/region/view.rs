@@ -9,6 +9,9 @@ use crate::admin::operator::view::OperatorView;
 use crate::admin::table::{Table, size};
 use crate::key_text::{escape, hex};
 
+/// Stores count the keys of regions up to this size, and estimate those of larger ones.
+const COUNTED_BYTES_MAX: u64 = 16 << 20;
+
 /// A region's epoch, keys and peers.
 #[derive(Debug, Serialize)]
 pub struct RegionShape {
@@ -176,8 +179,8 @@ impl RegionView {
         cells.extend([
             self.leader(),
             format!("t{}", self.term),
-            size(self.approximate_bytes),
-            self.approximate_keys.to_string(),
+            format!("~{}", size(self.approximate_bytes)),
+            self.keys("~"),
             self.ops_per_second.to_string(),
             self.operator.as_ref().map(OperatorView::step).unwrap_or_default(),
         ]);
@@ -196,8 +199,8 @@ impl RegionView {
             self.shape.start.shown.clone(),
             self.leader(),
             self.shape.peers.iter().map(PeerView::place).collect::<Vec<_>>().join(" "),
-            size(self.approximate_bytes),
-            self.approximate_keys.to_string(),
+            format!("~{}", size(self.approximate_bytes)),
+            self.keys("~"),
             self.ops_per_second.to_string(),
         ]);
     }
@@ -223,7 +226,7 @@ impl RegionView {
         sheet.say("term", format_args!("t{}", self.term));
         sheet.say_lines("peers", shape.peers.iter().map(PeerView::shown), "none");
         sheet.say("size", format_args!("about {}", size(self.approximate_bytes)));
-        sheet.say("keys", format_args!("about {}", self.approximate_keys));
+        sheet.say("keys", self.keys("about "));
         sheet.say("reads and writes", format_args!("{} per second", self.ops_per_second));
         sheet.say("written", format_args!("{} per second", size(self.written_per_second)));
         match &self.operator {
@@ -231,6 +234,12 @@ impl RegionView {
             Some(operator) => operator.on(&mut sheet),
         }
         sheet
+    }
+
+    /// The number of keys, after `mark` if it is an estimate.
+    fn keys(&self, mark: &str) -> String {
+        let mark = if self.approximate_bytes > COUNTED_BYTES_MAX { mark } else { "" };
+        format!("{mark}{}", self.approximate_keys)
     }
 
     fn leader(&self) -> String {
@@ -275,6 +284,18 @@ mod tests {
         assert_eq!(leader(0, &[1]), "none");
         assert_eq!(leader(0, &[1, 2]), "no quorum");
         assert_eq!(leader(0, &[1, 4]), "none", "a learner does not count");
+    }
+
+    #[test]
+    fn estimates_are_marked_for_people_only() {
+        for (mib, cells) in [(1, "~1.0 MiB  7"), (17, "~17.0 MiB  ~7")] {
+            let report = RegionReport { approximate_bytes: mib << 20, approximate_keys: 7, ..RegionReport::default() };
+            let view = RegionView::from(&RegionState { report: Some(report), ..RegionState::default() });
+            let mut table = RegionView::live_table();
+            view.live_row(&mut table);
+            assert!(table.to_string().contains(cells), "{table}");
+            assert_eq!(serde_json::to_value(&view).unwrap()["approximate_keys"], 7);
+        }
     }
 
     #[test]

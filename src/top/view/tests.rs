@@ -192,11 +192,11 @@ fn where_everything_is_fits_a_small_terminal() {
             "                                 s4",
             "",
             "Regions",
-            "REGION  FROM          LEADER  STORES    SIZE     KEYS  OPS/S",
-            "r1      (first)       s2      s1 s2 s3  5.0 MiB  900   0",
-            "r2      \"/key/00001\"  s2      s1 s2 s3  5.0 MiB  900   0",
-            "r3      \"/key/00002\"  s2      s1 s2 s3  5.0 MiB  900   0",
-            "r4      \"/key/00003\"  s2      s1 s2 s3  5.0 MiB  900   0",
+            "REGION  FROM          LEADER  STORES    SIZE      KEYS  OPS/S",
+            "r1      (first)       s2      s1 s2 s3  ~5.0 MiB  900   0",
+            "r2      \"/key/00001\"  s2      s1 s2 s3  ~5.0 MiB  900   0",
+            "r3      \"/key/00002\"  s2      s1 s2 s3  ~5.0 MiB  900   0",
+            "r4      \"/key/00003\"  s2      s1 s2 s3  ~5.0 MiB  900   0",
         ]
     );
 }
