@@ -8,6 +8,8 @@ use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, free_url, http_get, must_run, spec, stop, texts, turn, wait_for};
 use crate::kill::{prefixes, wait_whole};
 
+mod life;
+
 /// Less than the memtables of a store may take, and yet an empty store is not full.
 const QUOTA: &str = "16000000";
 /// Bytes of a value.
