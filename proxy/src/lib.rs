@@ -66,6 +66,7 @@ mod call_metrics;
 mod cluster;
 mod connection_executor;
 mod console;
+mod crowd;
 mod hash_kv;
 mod health_read;
 mod http;

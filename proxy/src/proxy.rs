@@ -84,6 +84,7 @@ impl Proxy {
             regions,
             lock_terms: LockTerms::default(),
             write_streak: Default::default(),
+            crowd: Default::default(),
             page_counts: Default::default(),
             placement: Arc::clone(&placement),
             auth: Auth::new(&config.auth),

@@ -12,6 +12,7 @@ use tonic::{Request, Status};
 
 use crate::auth::{Auth, Caller, Credentials, RightsAge, Shown};
 use crate::config::ProxyConfig;
+use crate::crowd::Crowd;
 use crate::in_flight::InFlight;
 use crate::kv::page_counts::PageCounts;
 use crate::maintenance::alarms;
@@ -41,6 +42,8 @@ pub struct Shared {
     pub lock_terms: LockTerms,
     /// Whether transactions over several regions usually write.
     pub(crate) write_streak: WriteStreak,
+    /// Whether there are many of them at once.
+    pub(crate) crowd: Crowd,
     /// Counts for the later pages of lists.
     pub page_counts: PageCounts,
     /// Placement's last response about proxies and itself.

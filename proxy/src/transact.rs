@@ -135,6 +135,7 @@ async fn attempts(
     patience: Patience,
 ) -> Result<region_response::Result, Status> {
     metrics::counter!("braid_proxy_spread_txns_total").increment(1);
+    let _entered = shared.crowd.enter();
     let mut attempt = 0;
     loop {
         let result = match request {

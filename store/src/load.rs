@@ -106,7 +106,9 @@ impl Load {
 /// such requests.
 fn is_clients(op: &Op) -> bool {
     let of_leases = matches!(op, Op::GrantLease(_) | Op::RevokeLease(_) | Op::KeepLease(_) | Op::LeaseState(_));
-    of_leases || matches!(op, Op::Read(_) | Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Lock(_))
+    // Reads that come together are counted one by one.
+    let is_read = matches!(op, Op::Read(read) if read.together.is_empty());
+    of_leases || is_read || matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Lock(_))
 }
 
 /// A key that the request touches. If there are several, they take turns.

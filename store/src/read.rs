@@ -39,7 +39,7 @@ pub mod cold;
 mod txn;
 
 pub use at_length::{Asker, at_length, in_time};
-pub use txn::{spans_of, txn};
+pub use txn::{spans_of, txn, txn_at};
 
 /// Serves one read, whose caller waits for `timeout`.
 pub async fn read(
@@ -48,7 +48,7 @@ pub async fn read(
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> RegionResponse {
-    let ReadRequest { range: Some(range), read_at, floor, unless_stuck } = request else {
+    let ReadRequest { range: Some(range), read_at, floor, unless_stuck, .. } = request else {
         return etcd_error(error::EMPTY_KEY);
     };
     let span = KeyRange::user(&range.key, &range.range_end);

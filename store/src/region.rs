@@ -85,8 +85,8 @@ pub struct RegionPeer {
     restless: Arc<Mark>,
     /// How many of the store's leases are counted for it. Written under the pipeline's lock.
     counted_leases: AtomicUsize,
-    /// How many of its requests are counted for the next round; 0: it does not wait for one. Written under the pipeline's lock.
-    counted_held: AtomicUsize,
+    /// Its requests that are counted for the next round. Written under the pipeline's lock.
+    counted_held: rounds::Counted,
     /// The terms that it has given up lately.
     given_up: GivenUp,
     /// The terms that it has handed over lately because its data is damaged.
@@ -121,7 +121,7 @@ impl RegionPeer {
             ticks: AtomicBool::new(false),
             restless: Mark::new(),
             counted_leases: AtomicUsize::new(0),
-            counted_held: AtomicUsize::new(0),
+            counted_held: rounds::Counted::default(),
             given_up: GivenUp::default(),
             handed_over: GivenUp::default(),
             peers: Arc::downgrade(peers),
@@ -210,11 +210,11 @@ impl RegionPeer {
         carry_out: impl FnMut(Effect<Reply, Waker>),
     ) -> T {
         let mut effects = Effects::new();
-        let (result, counted, held) = {
+        let (result, joins) = {
             let mut pipeline = self.pipeline.lock();
             pipeline.at(self.shared.now());
-            pipeline.set_held(true);
             pipeline.set_lacks_space(self.shared.space.shortage(&self.handle) == Shortage::Deletes);
+            pipeline.hold_back();
             let result = event(&mut pipeline, &mut effects);
             let heard = self.shared.numbers.heard().1;
             if let Err(damage) = pipeline.pump(&self.data, heard, &mut effects) {
@@ -227,12 +227,11 @@ impl RegionPeer {
                 // Before a number is requested, so that no later round can miss it.
                 self.shared.unrest.stir_locked(|| self.id(), &self.restless);
             }
-            let held = pipeline.held();
-            (result, self.counted_held.fetch_max(held, Ordering::Relaxed), held)
+            (result, self.counted_held.raise(pipeline.held()))
         };
         effects.into_iter().for_each(carry_out);
-        if held > counted {
-            rounds::join(&self.shared, (counted == 0).then(|| self.weak()), held - counted);
+        if let Some((is_new, requests)) = joins {
+            rounds::join(&self.shared, is_new.then(|| self.weak()), requests);
         }
         result
     }

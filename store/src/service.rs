@@ -2,6 +2,7 @@
 
 mod connection;
 mod outgoing;
+mod together;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -71,6 +72,9 @@ impl RegionService for LocalRegions {
             region.touched(op);
         }
         match request.op {
+            Some(region_request::Op::Read(read)) if !read.together.is_empty() => {
+                Box::pin(together::read(Arc::clone(&self.regions), read.together, read.read_at, timeout))
+            }
             Some(region_request::Op::Read(read)) => Box::pin(read::read(region, read, epoch, timeout)),
             Some(region_request::Op::Put(put)) => write(region, epoch, timeout, Request::Put(put)),
             Some(region_request::Op::DeleteRange(delete)) => {
@@ -218,8 +222,10 @@ fn lock_in_turn(
     region: Arc<RegionPeer>,
     epoch: RegionEpoch,
     timeout: Duration,
-    lock: LockRequest,
+    mut lock: LockRequest,
 ) -> BoxFuture<RegionResponse> {
+    // A leader that may have lost its quorum should not attract a decision, whose outcome would be unknown to the client.
+    lock.early = lock.early && region.handle().lease(region.handle().term());
     let key_ranges = lock.ranges.iter().map(|range| (&range.start, &range.end));
     let reads = lock.reads.iter().map(|read| (&read.start, &read.end));
     let range = region.handle().region().range();

@@ -77,6 +77,16 @@ const POINTS: &[Point] = &[
     Point { crash: Crash::Transfer, name: "s-some-locked", over: PARTICIPANT, step: Step::SomeLocked, then: Then::Dies, expect: Expect::Over },
     Point { crash: Crash::Transfer, name: "s-all-locked-on", over: PARTICIPANT, step: Step::AllLocked, then: Then::Decides, expect: Expect::Done },
     Point { crash: Crash::Transfer, name: "s-decided", over: PARTICIPANT, step: Step::DecidedNotCarried, then: Then::Dies, expect: Expect::Done },
+    // The primary's lock may be only in its leader's memory.
+    Point { crash: Crash::Coordinator, name: "early", over: PARTICIPANT, step: Step::AllLockedEarly, then: Then::Decides, expect: Expect::Done },
+    Point { crash: Crash::Coordinator, name: "early-dies", over: PARTICIPANT, step: Step::AllLockedEarly, then: Then::Dies, expect: Expect::Over },
+    Point { crash: Crash::Coordinator, name: "early-late-copies", over: PARTICIPANT, step: Step::AllLockedEarly, then: Then::DecidesAndRepeats, expect: Expect::Done },
+    Point { crash: Crash::QuietLeader, name: "p-early", over: PRIMARY, step: Step::AllLockedEarly, then: Then::Dies, expect: Expect::Over },
+    Point { crash: Crash::QuietLeader, name: "p-early-on", over: PRIMARY, step: Step::AllLockedEarly, then: Then::Decides, expect: Expect::AsTold },
+    Point { crash: Crash::QuietLeader, name: "s-early-on", over: PARTICIPANT, step: Step::AllLockedEarly, then: Then::Decides, expect: Expect::Done },
+    Point { crash: Crash::Isolation, name: "p-early-in-vain", over: PRIMARY, step: Step::AllLockedEarly, then: Then::DecidesInVain, expect: Expect::Over },
+    Point { crash: Crash::Transfer, name: "p-early-on", over: PRIMARY, step: Step::AllLockedEarly, then: Then::Decides, expect: Expect::Done },
+    Point { crash: Crash::Sequencer, name: "early", over: PARTICIPANT, step: Step::AllLockedEarly, then: Then::DecidesAgain, expect: Expect::AsTold },
     // A share is done, but the answer is lost.
     Point { crash: Crash::ShareAnswers, name: "answers", over: PARTICIPANT, step: Step::DecisionSent, then: Then::Dies, expect: Expect::Done },
     Point { crash: Crash::ShareAnswers, name: "answers-wipe", over: PARTICIPANT, step: Step::WipeSent, then: Then::Dies, expect: Expect::Done },

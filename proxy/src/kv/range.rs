@@ -326,7 +326,7 @@ pub(super) async fn ask_one(
     At { read_at, floor }: At,
     patience: Patience,
 ) -> Result<RangeResponse, (NoAnswer, RangeRequest)> {
-    let op = region_request::Op::Read(ReadRequest { range: Some(request), read_at, floor, unless_stuck: false });
+    let op = region_request::Op::Read(ReadRequest { range: Some(request), read_at, floor, ..ReadRequest::default() });
     let within = |range: &KeyRange| range.contains_range(span);
     let ask = Ask { anchor: &span.start, within, op: &op };
     let failed = match shared.regions.ask(ask, patience).await {

@@ -121,7 +121,7 @@ pub async fn run(
             Err(Status::internal("braid: a transaction puts a lease that it has not asked for").into())
         }
         Ok(Evaluation::TooMuch) => {
-            locks.give_up().await;
+            locks::end(shared, locks, patience).await?;
             Err(Failed::TooLarge)
         }
         // A missing lease may have been granted before the locks were taken.
@@ -179,7 +179,8 @@ async fn with_locks(
     let bound = async {
         match taken_before {
             Some(bound) => Ok(bound),
-            None => bound::take(&shared.numbers, patience).await,
+            None if plan.names_revisions => bound::take(&shared.numbers, patience).await,
+            None => Ok(Bound { revision: shared.numbers.heard().1, compacted: 0 }),
         }
     };
     let (locked, bound) = tokio::join!(locks::take(shared, parts, request.puts(), patience), bound);

@@ -31,6 +31,8 @@ pub async fn take(
     for part in parts {
         shared.regions.ready(&part.route, patience).await?;
     }
+    // Transactions that take turns at the same keys would wait for company that waits for them.
+    let patient = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
     let part = |part: &Part| locks::Part {
         region: part.route.region,
         ranges: part.ranges.clone(),
@@ -38,6 +40,8 @@ pub async fn take(
         puts,
         attaches: part.attaches.clone(),
         compares: part.compares.clone(),
+        early: true,
+        patient,
     };
     let parts: Vec<locks::Part> = parts.iter().map(part).collect();
     // A region that has just taken long to answer is only slow. It gets as long again, or no attempt would ever succeed.

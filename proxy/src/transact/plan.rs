@@ -23,6 +23,8 @@ pub struct Plan {
     pub looks: Vec<Look>,
     /// Ranges that are read separately ([`super::apart`]) and need no lock.
     pub apart: Vec<KeyRange>,
+    /// Whether a range names a revision, to read at or as a filter. Only then does the evaluation depend on the current revision.
+    pub names_revisions: bool,
 }
 
 /// A read under the locks.
@@ -130,6 +132,15 @@ impl Planner {
             self.touch(&compare.key, &compare.range_end, false, at);
         }
         for op in txn.success.iter().chain(&txn.failure) {
+            if let Some(request_op::Request::RequestRange(range)) = &op.request {
+                let filters = [
+                    range.min_mod_revision,
+                    range.max_mod_revision,
+                    range.min_create_revision,
+                    range.max_create_revision,
+                ];
+                self.plan.names_revisions |= range.revision != 0 || filters != [0; 4];
+            }
             match &op.request {
                 Some(request_op::Request::RequestRange(range)) if is_apart(range) => {
                     let span = KeyRange::user(&range.key, &range.range_end);

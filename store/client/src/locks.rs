@@ -67,6 +67,11 @@ pub struct Part {
     pub attaches: Vec<i64>,
     /// Compares that must hold, or the transaction changes nothing anywhere; inside the ranges.
     pub compares: Vec<Compare>,
+    /// If this is the primary, it may respond before its lock is in the log. What is read under the locks then counts only after
+    /// [`Locks::decide`] or [`Locks::stand`].
+    pub early: bool,
+    /// Whether the lock, and the decision, may wait a moment for a round that they share with others.
+    pub patient: bool,
 }
 
 /// A lock that was granted, with the data under it.
@@ -126,6 +131,8 @@ pub struct Locks {
     /// Before the first lock was requested.
     begun: Moment,
     primary: Bytes,
+    /// Whether the primary's lock may end with its leader, at any time.
+    early: bool,
     /// A key in each region where a lock may be held or waited for, and may be released from here.
     asked: Vec<Bytes>,
     /// The primary's lock, while it is unknown whether the primary has got the decision.
@@ -186,6 +193,7 @@ impl Locks {
             txn: TxnId { high: world::draw(), low: world::draw() },
             begun: Moment::now(),
             primary: parts[0].key().clone(),
+            early: parts[0].early,
             asked: Vec::new(),
             in_doubt: None,
             holding: None,
@@ -199,12 +207,12 @@ impl Locks {
 
     /// Whether the primary has not aborted the transaction, so that nothing under the locks has changed since they were granted. It does
     /// that if it gets no signs of life for some seconds, for example because this process was frozen. If less time has passed, it need
-    /// not be asked.
+    /// not be asked, unless its lock may not be in the log.
     ///
     /// # Errors
     /// The primary does not answer.
     pub async fn stand(&self, terms: &LockTerms, patience: Patience) -> Result<bool, Status> {
-        if terms.passed_since(self.begun).is_some_and(|passed| passed < LASTS_MIN) {
+        if !self.early && terms.passed_since(self.begun).is_some_and(|passed| passed < LASTS_MIN) {
             return Ok(true);
         }
         let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(self.txn), ..OutcomeRequest::default() });
@@ -299,6 +307,8 @@ impl Locks {
             attaches: part.attaches.clone(),
             compares: part.compares.clone(),
             decided,
+            early: part.early,
+            patient: part.patient,
         });
         let within = |range: &KeyRange| part.lies_in(range);
         let ask = Ask { anchor: part.key(), within, op: &op };

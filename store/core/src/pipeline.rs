@@ -21,7 +21,7 @@
 //! 4. When the entry is applied, its requests are answered, and its writes are removed from the overlay.
 //!
 //! Locks and shares of transactions over several regions go through the same queue (`multi`). They take no numbers here, except for
-//! decisions, and are proposed at once if nothing before them needs a number. Evaluations that meet a lock are parked until it is released
+//! decisions, and most of them share entries and rounds with others (`Urgency`). Evaluations that meet a lock are parked until it is released
 //! (rule M2). Leases are handled in the same way (`leases`): the lease records of this region are kept in a table, and a put with an
 //! unknown lease waits until the region with the lease's record has been asked.
 //!
@@ -46,6 +46,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{self, Peer, Refusal, Region, RegionEpoch, refusal};
 
 use crate::epoch;
+use crate::rounds::Requests;
 use crate::view::{BaseView, Damaged};
 
 mod answers;
@@ -85,6 +86,7 @@ use queue::Queued;
 use reign::Reign;
 pub use reign::ReignId;
 use terms::State;
+use unproposed::Urgency;
 
 /// The number of raft entries of one region that may be in flight. Requests that arrive meanwhile join the next entry, so entries grow with
 /// the load. A higher limit lowers the latency on slow disks, but raises the cost of each write.
@@ -127,6 +129,8 @@ struct Lasting<R> {
     is_held: bool,
     /// Whether wipes have to wait for disk space.
     lacks_space: bool,
+    /// Whether the round that lets it go on asks the sequencer.
+    round_asks: bool,
 }
 
 impl<R> Lasting<R> {
@@ -160,6 +164,7 @@ impl<R, W> Pipeline<R, W> {
             is_gone: |_| false,
             is_held: false,
             lacks_space: false,
+            round_asks: false,
         };
         Self { state: State::Following, lasting, newest_term: Term::default(), leader: None }
     }
@@ -188,10 +193,22 @@ impl<R, W> Pipeline<R, W> {
         (waiting, self.lasting.entries.len())
     }
 
-    /// The number of evaluated requests that only wait because they are [held](Self::set_held).
-    pub fn held(&self) -> usize {
-        let unproposed = self.state.reign().map(|reign| &reign.unproposed).filter(|items| !items.is_asking());
-        unproposed.map(|items| items.len()).filter(|items| self.lasting.entries.may_follow(*items)).unwrap_or(0)
+    /// The evaluated requests that need a round, and only wait because they are [held](Self::hold_back).
+    pub fn held(&self) -> Requests {
+        let Some(reign) = self.state.reign() else { return Requests::default() };
+        let (items, entries) = (&reign.unproposed, &self.lasting.entries);
+        if items.is_asking() || !entries.may_follow(items.len()) {
+            return Requests::default();
+        }
+        match reign.is_pressed(entries) {
+            true => Requests { urgent: items.len(), patient: 0 },
+            false => Requests { urgent: items.count(Urgency::Urgent), patient: items.count(Urgency::Patient) },
+        }
+    }
+
+    /// Whether one of them needs the sequencer.
+    pub fn needs_numbers(&self) -> bool {
+        self.state.reign().is_some_and(|reign| reign.unproposed.needs_numbers())
     }
 
     /// Whether it leads and nothing is in flight, locked or stopped. Until that changes, its frontier is whatever this process has heard
@@ -207,9 +224,14 @@ impl<R, W> Pipeline<R, W> {
         self.lasting.now = self.lasting.now.max(now);
     }
 
-    /// Sets whether evaluated work waits, instead of becoming a batch. The shell lets it go on with each [round](crate::rounds).
-    pub fn set_held(&mut self, is_held: bool) {
-        self.lasting.is_held = is_held;
+    /// From now on, evaluated work waits for a [round](crate::rounds), instead of becoming a batch.
+    pub fn hold_back(&mut self) {
+        self.lasting.is_held = true;
+    }
+
+    /// Lets it go on. `asks`: a region of this round [needs numbers](Self::needs_numbers).
+    pub fn begin_round(&mut self, asks: bool) {
+        (self.lasting.is_held, self.lasting.round_asks) = (false, asks);
     }
 
     /// Sets whether wipes wait for disk space. They try again with each tick.
@@ -242,8 +264,10 @@ impl<R, W> Pipeline<R, W> {
         effects: &mut Vec<Effect<R, W>>,
     ) -> Result<(), Damaged> {
         let (Some(reign), lasting) = (self.state.reign_mut(), &mut self.lasting) else { return Ok(()) };
-        let read = Evaluator { reign, lasting, base, heard, effects }.run();
-        if !lasting.is_held {
+        let mut evaluator = Evaluator { reign, lasting, base, heard, effects };
+        let read = evaluator.run();
+        if !evaluator.lasting.is_held {
+            evaluator.add_done_records();
             reign.start_batches(heard, lasting, effects);
         }
         let is_idle = reign.is_idle(&lasting.entries);

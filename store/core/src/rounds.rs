@@ -4,6 +4,9 @@
 //! and requests it has. So while a round is under way, the next one waits until it has as many requests. Then rounds grow with the load,
 //! and a lone request waits for nothing.
 //!
+//! Steps of transactions over several regions can be *patient*. They take part in the next round, but begin one themselves only when none
+//! is under way, and the first of them has waited for as long as the last round took.
+//!
 //! This decides only about time. Each region numbers, proposes and commits its entries by itself.
 
 use std::collections::VecDeque;
@@ -12,6 +15,21 @@ use std::collections::VecDeque;
 const UNDER_WAY_MAX: usize = 2;
 /// How many milliseconds a round keeps others waiting at most. Its regions may be far away, or have lost their quorum.
 pub const PATIENCE_MS: u64 = 20;
+
+/// The least and the most milliseconds that patient requests wait for company.
+const LINGER_MS_MIN: u64 = 1;
+const LINGER_MS_MAX: u64 = 5;
+/// So many patient requests are worth a round, and count as urgent.
+const PATIENT_MAX: usize = 32;
+
+/// Numbers of requests that wait for a round.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Requests {
+    /// Those that begin one as soon as possible.
+    pub urgent: usize,
+    /// Those that wait for company.
+    pub patient: usize,
+}
 
 /// Identifies a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +45,11 @@ struct UnderWay {
 pub struct Rounds<R> {
     waiting: Vec<R>,
     requests: usize,
+    patient: usize,
+    /// When the first patient request stops waiting for company.
+    patient_until_ms: u64,
+    /// How long the last round took.
+    took_ms: u64,
     /// Oldest first.
     under_way: VecDeque<UnderWay>,
     begun: u64,
@@ -35,7 +58,16 @@ pub struct Rounds<R> {
 
 impl<R> Default for Rounds<R> {
     fn default() -> Self {
-        Self { waiting: Vec::new(), requests: 0, under_way: VecDeque::new(), begun: 0, last_requests: 0 }
+        Self {
+            waiting: Vec::new(),
+            requests: 0,
+            patient: 0,
+            patient_until_ms: 0,
+            took_ms: 0,
+            under_way: VecDeque::new(),
+            begun: 0,
+            last_requests: 0,
+        }
     }
 }
 
@@ -46,6 +78,17 @@ impl<R> Rounds<R> {
         self.requests += requests;
     }
 
+    /// Adds patient requests of a region that has joined.
+    pub fn add_patient(&mut self, requests: usize, now_ms: u64) {
+        if self.patient == 0 {
+            self.patient_until_ms = now_ms + self.took_ms.clamp(LINGER_MS_MIN, LINGER_MS_MAX);
+        }
+        self.patient += requests;
+        if self.patient >= PATIENT_MAX {
+            self.requests += std::mem::take(&mut self.patient);
+        }
+    }
+
     /// Whether requests come one by one, so that it is useless to look for company.
     pub fn is_quiet(&self) -> bool {
         self.under_way.is_empty() && self.last_requests <= 1
@@ -53,6 +96,9 @@ impl<R> Rounds<R> {
 
     /// From when on the next round may begin; `None` if nobody waits.
     pub fn due(&self) -> Option<u64> {
+        if self.requests == 0 && !self.waiting.is_empty() {
+            return Some(self.under_way.back().map_or(0, |last| last.until_ms).max(self.patient_until_ms));
+        }
         let larger = self.under_way.back().filter(|last| last.requests > self.requests);
         let in_the_way = larger.or_else(|| self.under_way.iter().nth_back(UNDER_WAY_MAX - 1));
         (!self.waiting.is_empty()).then(|| in_the_way.map_or(0, |round| round.until_ms))
@@ -63,6 +109,7 @@ impl<R> Rounds<R> {
         self.due().filter(|due| *due <= now_ms)?;
         self.under_way.retain(|round| round.until_ms > now_ms);
         self.begun += 1;
+        self.patient = 0;
         self.last_requests = std::mem::take(&mut self.requests);
         let id = RoundId(self.begun);
         self.under_way.push_back(UnderWay { id, requests: self.last_requests, until_ms: now_ms + PATIENCE_MS });
@@ -70,7 +117,10 @@ impl<R> Rounds<R> {
     }
 
     /// A round keeps nobody waiting any more.
-    pub fn end(&mut self, id: RoundId) {
+    pub fn end(&mut self, id: RoundId, now_ms: u64) {
+        if let Some(round) = self.under_way.iter().find(|round| round.id == id) {
+            self.took_ms = (now_ms + PATIENCE_MS).saturating_sub(round.until_ms);
+        }
         self.under_way.retain(|round| round.id != id);
     }
 }
@@ -92,8 +142,28 @@ mod tests {
         assert_eq!(rounds.begin(1).unwrap().1, ['b', 'c']);
         rounds.join(Some('d'), 100);
         assert_eq!(rounds.due(), Some(PATIENCE_MS));
-        rounds.end(first);
+        rounds.end(first, 2);
         assert_eq!(rounds.begin(2).unwrap().1, ['d']);
+    }
+
+    #[test]
+    fn patient_requests_wait_for_company_but_delay_nobody() {
+        let mut rounds = Rounds::default();
+        let patient = |rounds: &mut Rounds<char>, region, requests, now_ms| {
+            rounds.join(Some(region), 0);
+            rounds.add_patient(requests, now_ms);
+            rounds.due()
+        };
+        assert_eq!(patient(&mut rounds, 'a', 1, 0), Some(LINGER_MS_MIN));
+        rounds.join(Some('b'), 1);
+        let (first, regions) = rounds.begin(0).unwrap();
+        assert_eq!(regions, ['a', 'b']);
+        rounds.end(first, 1_000);
+        assert_eq!(patient(&mut rounds, 'c', 1, 1_000), Some(1_000 + LINGER_MS_MAX));
+        assert_eq!(patient(&mut rounds, 'd', 1, 1_001), Some(1_000 + LINGER_MS_MAX), "later ones prolong nothing");
+        rounds.begin(1_100).unwrap();
+        assert_eq!(patient(&mut rounds, 'e', 1, 1_100), Some(1_100 + PATIENCE_MS), "a round is under way");
+        assert_eq!(patient(&mut rounds, 'f', PATIENT_MAX, 1_100), Some(0));
     }
 
     #[test]
@@ -106,7 +176,7 @@ mod tests {
         rounds.join(Some('c'), 1);
         assert!(rounds.begin(4 + PATIENCE_MS).is_none());
         let (round, _) = rounds.begin(5 + PATIENCE_MS).unwrap();
-        rounds.end(round);
+        rounds.end(round, 6 + PATIENCE_MS);
         assert!(rounds.is_quiet());
     }
 }

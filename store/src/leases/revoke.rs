@@ -422,7 +422,16 @@ fn parts(closed: &[Closed], wide: bool) -> Vec<Part> {
         let lock = |range: KeyRange| LockRange { start: range.start, end: range.end, exclusive: true };
         let ranges = ranges.into_iter().map(lock).collect();
         let (attaches, compares) = (Vec::new(), Vec::new());
-        parts.push(Part { region: piece.region, ranges, reads, puts: false, attaches, compares });
+        parts.push(Part {
+            region: piece.region,
+            ranges,
+            reads,
+            puts: false,
+            attaches,
+            compares,
+            early: false,
+            patient: false,
+        });
     }
     parts
 }

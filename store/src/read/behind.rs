@@ -83,7 +83,12 @@ async fn ask_leader(
     patience: Patience,
 ) -> Option<RegionResponse> {
     let range = RangeRequest { serializable: false, ..range.clone() };
-    let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: floor, floor: 0, unless_stuck: true });
+    let op = region_request::Op::Read(ReadRequest {
+        range: Some(range),
+        read_at: floor,
+        unless_stuck: true,
+        ..ReadRequest::default()
+    });
     let holds = |range: &KeyRange| range.contains_range(span);
     let ask = Ask { anchor: &span.start, within: holds, op: &op };
     let answer = region.shared().cluster.ask(ask, patience).await.ok()?;

@@ -25,13 +25,26 @@ pub async fn txn(region: Arc<RegionPeer>, txn: TxnRequest, epoch: RegionEpoch, t
     let keys = spans_of(&txn);
     let (txn, asked) = (Arc::new(Request::Txn(txn)), RequestScope { epoch, keys: &keys });
     loop {
-        match once(&region, &txn, asked, timeout).await {
+        match once(&region, &txn, asked, None, timeout).await {
             Ok(answer) => return answer,
             // A compaction has overtaken it (rule Q5).
             Err(Unanswered::Compacted) => {}
             Err(why) => return why.response(),
         }
     }
+}
+
+/// The same at `read_at`, a bound that the caller has taken.
+pub async fn txn_at(
+    region: Arc<RegionPeer>,
+    txn: TxnRequest,
+    epoch: RegionEpoch,
+    read_at: i64,
+    timeout: Duration,
+) -> RegionResponse {
+    let keys = spans_of(&txn);
+    let (txn, asked) = (Arc::new(Request::Txn(txn)), RequestScope { epoch, keys: &keys });
+    once(&region, &txn, asked, Some(read_at), timeout).await.unwrap_or_else(Unanswered::response)
 }
 
 /// The keys that `txn` touches in any branch.
@@ -48,11 +61,15 @@ async fn once(
     region: &Arc<RegionPeer>,
     txn: &Arc<Request>,
     asked: RequestScope<'_>,
+    read_at: Option<i64>,
     timeout: Duration,
 ) -> Result<RegionResponse, Unanswered> {
     region.admit(asked)?;
     let term = region.speaks_for(asked).map_err(refusal)?;
-    let Bound { revision, compacted } = waited(timeout, region.bound()).await??;
+    let Bound { revision, compacted } = match read_at {
+        Some(revision) => Bound { revision, compacted: region.data().boundary() },
+        None => waited(timeout, region.bound()).await??,
+    };
     let Some(gone) = waited(timeout, gone(region, txn, asked.keys, (revision, term))).await? else {
         return Err(region.refuse_not_leader().into());
     };

@@ -11,7 +11,6 @@
 //! | `Register`, `Revoke` | the same | `registered`, `lease_keys_gone`, `lease_keys_stay` |
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use braid_host::{Burst, Outcome, PROPOSAL_BYTES_MAX};
 use braid_placement_client::{Done, NumberError, holes};
@@ -58,8 +57,8 @@ impl RegionPeer {
     /// part of `burst`.
     pub(super) fn begin_batch(&self, round: &Arc<Round>, burst: &Arc<Mutex<Burst>>, requests: &mut Vec<(u32, Done)>) {
         let begin = |pipeline: &mut Pipeline<Reply, Waker>, _: &mut Effects| {
-            self.counted_held.store(0, Ordering::Relaxed);
-            pipeline.set_held(false);
+            self.counted_held.clear();
+            pipeline.begin_round(round.asks);
         };
         self.with_round(Some(round), begin, |effect| match effect {
             Effect::Number { batch, count } if self.may_number(count) => {

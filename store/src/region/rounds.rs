@@ -1,11 +1,11 @@
 //! The shell around [`braid_store_core::rounds`]. A lone request begins its round itself. Under load a task does, after the runtime has
 //! looked at its connections once more.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_store_core::rounds::{RoundId, Rounds};
+use braid_store_core::rounds::{Requests, RoundId, Rounds};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
@@ -37,11 +37,37 @@ impl StoreRounds {
     }
 }
 
+/// The requests of a region that are counted for the next round. Without any, the region does not wait for one.
+#[derive(Default)]
+pub struct Counted {
+    urgent: AtomicUsize,
+    patient: AtomicUsize,
+}
+
+impl Counted {
+    /// Counts `held`. If that is more than before, returns whether the region is new to the round, and the additional requests.
+    pub fn raise(&self, held: Requests) -> Option<(bool, Requests)> {
+        let urgent = self.urgent.fetch_max(held.urgent, Ordering::Relaxed);
+        let patient = self.patient.fetch_max(held.patient, Ordering::Relaxed);
+        let more =
+            Requests { urgent: held.urgent.saturating_sub(urgent), patient: held.patient.saturating_sub(patient) };
+        (more != Requests::default()).then_some((urgent + patient == 0, more))
+    }
+
+    /// Their round has begun.
+    pub fn clear(&self) {
+        self.urgent.store(0, Ordering::Relaxed);
+        self.patient.store(0, Ordering::Relaxed);
+    }
+}
+
 /// A round under way. It ends with the first of its entries, so that a slow region delays no others, or when it turns out to have none.
 pub struct Round {
     shared: Weak<Shared>,
     id: RoundId,
     has_ended: AtomicBool,
+    /// Whether one of its regions needs the sequencer.
+    pub asks: bool,
 }
 
 impl Round {
@@ -50,7 +76,7 @@ impl Round {
         if !self.has_ended.swap(true, Ordering::Relaxed)
             && let Some(shared) = self.shared.upgrade()
         {
-            shared.rounds.change(&mut shared.rounds.state.lock(), |rounds| rounds.end(self.id));
+            shared.rounds.change(&mut shared.rounds.state.lock(), |rounds| rounds.end(self.id, shared.now()));
         }
     }
 }
@@ -62,9 +88,14 @@ impl Drop for Round {
 }
 
 /// Adds requests to the next round, and their region unless it waits already. The caller holds no lock of a region.
-pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: usize) {
+pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: Requests) {
     let mut state = shared.rounds.state.lock();
-    shared.rounds.change(&mut state, |rounds| rounds.join(region, requests));
+    shared.rounds.change(&mut state, |rounds| {
+        rounds.join(region, requests.urgent);
+        if requests.patient > 0 {
+            rounds.add_patient(requests.patient, shared.now());
+        }
+    });
     if state.has_task {
         return;
     }
@@ -96,8 +127,9 @@ async fn begin_when_due(shared: Arc<Shared>) {
 
 /// Has each region make its batch, and asks the sequencer once for all of them.
 fn run(shared: &Arc<Shared>, (id, regions): (RoundId, Vec<Weak<RegionPeer>>)) {
-    let round = Arc::new(Round { shared: Arc::downgrade(shared), id, has_ended: AtomicBool::new(false) });
-    // Entries that need no numbers are proposed now, the others by callbacks. The last of these drops `later`.
+    let asks = regions.iter().filter_map(Weak::upgrade).any(|region| region.pipeline().needs_numbers());
+    let round = Arc::new(Round { shared: Arc::downgrade(shared), id, has_ended: AtomicBool::new(false), asks });
+    // Entries that wait for no numbers are proposed now, the others by callbacks. The last of these drops `later`.
     let (mut now, later) = (braid_host::Burst::default(), Arc::default());
     let mut requests = Vec::with_capacity(regions.len());
     for region in regions.iter().filter_map(Weak::upgrade) {

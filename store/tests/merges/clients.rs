@@ -235,7 +235,16 @@ async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i6
             }
             None => {
                 let (attaches, compares) = (Vec::new(), Vec::new());
-                parts.push(Part { region, ranges: vec![lock], reads: vec![read], puts: true, attaches, compares })
+                parts.push(Part {
+                    early: true,
+                    patient: true,
+                    region,
+                    ranges: vec![lock],
+                    reads: vec![read],
+                    puts: true,
+                    attaches,
+                    compares,
+                })
             }
         }
     }

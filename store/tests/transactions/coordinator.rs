@@ -81,6 +81,8 @@ pub struct Coordinator {
     taken: BTreeMap<usize, Taken>,
     /// The region and term in which the primary must be locked, if the others were locked first.
     beside: (u64, u64),
+    /// Whether the primary may respond before its lock is in the log, and every step may wait for company.
+    pub early: bool,
     /// The revisions at which its keys were put before.
     pub seeded: Vec<i64>,
     holding: Option<JoinHandle<()>>,
@@ -106,6 +108,7 @@ impl Coordinator {
             parts,
             taken: BTreeMap::new(),
             beside: (0, 0),
+            early: false,
             seeded,
             holding: None,
         }
@@ -310,7 +313,7 @@ impl Coordinator {
         let (txn, primary, puts) = (Some(self.txn), self.anchor(0), true);
         let lock =
             LockRequest { txn, primary, ranges, reads, wait, puts, primary_region, primary_term, ..Default::default() };
-        region_request::Op::Lock(lock)
+        region_request::Op::Lock(LockRequest { early: self.early, patient: self.early, ..lock })
     }
 
     /// Decides to do nothing but the wipes, as a large DeleteRange does. Returns the revision.

@@ -46,7 +46,16 @@ impl Process {
             let read = LockRead { start: start.clone(), end: end.clone(), count_only: false, ..LockRead::default() };
             let ranges = vec![LockRange { start, end, exclusive: true }];
             let (attaches, compares) = (Vec::new(), Vec::new());
-            Part { region: RegionId(region), ranges, reads: vec![read], puts: true, attaches, compares }
+            Part {
+                early: true,
+                patient: false,
+                region: RegionId(region),
+                ranges,
+                reads: vec![read],
+                puts: true,
+                attaches,
+                compares,
+            }
         };
         let parts: Vec<Part> = LETTERS.into_iter().zip(1..).map(part).collect();
         Locks::take(&self.way, &self.terms, &parts, Patience::within(PATIENCE)).await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op, response_op};
 use braid_proto::id::StoreId;
 use braid_proto::key::user_key;
-use braid_proto::pb::{FrontierRequest, ReadRequest, region_request, region_response};
+use braid_proto::pb::{FrontierRequest, ReadRequest, RegionRequest, region_request, region_response};
 use braid_store_client::deadline::Patience;
 use tokio::time::{Instant, timeout};
 
@@ -170,4 +170,48 @@ async fn a_transaction_that_only_reads_passes_a_large_delete_and_sees_its_past()
         }
     }
     panic!("the transaction was never answered before the end of the delete");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_reads_its_regions_together_and_leaves_the_others_to_the_caller() {
+    let cluster = Cluster::start().await;
+    cluster.arrange().await;
+    cluster.lead('n', 1).await;
+    let world = Arc::clone(&cluster.world);
+    let read = async |keys: &[&str], read_at| {
+        let mut together = Vec::new();
+        for key in keys {
+            let (route, _) = world.leader(&user_key(key.as_bytes())).await;
+            let get = RangeRequest { key: text(key), revision: read_at, ..Default::default() };
+            let success = vec![RequestOp { request: Some(request_op::Request::RequestRange(get)) }];
+            let op = Some(region_request::Op::Txn(TxnRequest { success, ..Default::default() }));
+            together.push(RegionRequest {
+                region_id: route.region.0,
+                epoch: Some(route.epoch),
+                op,
+                ..Default::default()
+            });
+        }
+        let op = region_request::Op::Read(ReadRequest { read_at, together, ..Default::default() });
+        let answer = world.send_to(1, &user_key(keys[0].as_bytes()), op, LIMIT).await;
+        let region_response::Result::Together(answer) = answer else { return Vec::new() };
+        let counts = answer.responses.into_iter().map(|part| {
+            let Some(region_response::Result::Txn(txn)) = part.result else { return None };
+            let Some(response_op::Response::ResponseRange(found)) = &txn.responses[0].response else {
+                panic!("{txn:?}")
+            };
+            Some(found.count)
+        });
+        counts.collect()
+    };
+    let first = put(&world, "a").await.expect("put");
+    put(&world, "n").await.expect("put");
+    assert_eq!(read(&["a", "n", "u"], first).await, [Some(1), Some(0), None]);
+    assert!(read(&["u", "a"], first).await.is_empty(), "the caller learns who leads the first");
+
+    let mut coordinator = Coordinator::seed(&world, "slow", 1, &[Part::of('a'), Part::of('n')]).await;
+    coordinator.lock_all().await;
+    world.faults.questions(false);
+    let above = put(&world, "u").await.expect("put");
+    assert_eq!(read(&["a", &absent('n', "slow")], above).await, [Some(1), None]);
 }

@@ -27,6 +27,8 @@ pub enum Crash {
     Coordinator,
     /// The process of a region's leader.
     Leader,
+    /// The same in a region where no other entries take a lock into the log.
+    QuietLeader,
     /// The leader's connections to its followers.
     Isolation,
     /// Nothing: leadership is handed over.
@@ -50,6 +52,8 @@ pub enum Step {
     SomeLocked,
     /// And all others.
     AllLocked,
+    /// The same, but the primary has responded before its lock was in the log.
+    AllLockedEarly,
     /// It has locked all at the same time, and the primary last.
     AllLockedAtOnce,
     /// It has begun like that, but the primary is not locked.
@@ -168,7 +172,7 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
     let faults = &world.faults;
     match crash {
         Crash::Coordinator | Crash::ShareAnswers => {}
-        Crash::Leader => {
+        Crash::Leader | Crash::QuietLeader => {
             cluster.kill(VICTIM).await;
             faults.carry(Carrying::Works);
         }
@@ -246,6 +250,7 @@ impl Run {
         let number = number + 1_000 * (point.crash as u64 + 1);
         let mut coordinator =
             Coordinator::seed(world, &format!("{:?}-{}", point.crash, point.name), number, &point.parts()).await;
+        coordinator.early = point.step == Step::AllLockedEarly;
         let witness = Witness::watch(&coordinator);
         match point.step {
             Step::OthersLocked => coordinator.lock_others().await,
@@ -262,7 +267,7 @@ impl Run {
             _ => coordinator.lock_all().await,
         }
         match point.step {
-            Step::PrimaryLocked | Step::SomeLocked | Step::AllLocked => {}
+            Step::PrimaryLocked | Step::SomeLocked | Step::AllLocked | Step::AllLockedEarly => {}
             Step::OthersLocked | Step::AllLockedAtOnce => {}
             Step::PrimaryReleased => coordinator.release(0).await,
             Step::ParticipantReleased => coordinator.release(1).await,
@@ -374,7 +379,7 @@ async fn a_coordinator_may_die_be_slow_or_repeat_itself_at_every_step() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_may_die_at_every_step() {
-    run(&[Crash::Leader, Crash::Transfer]).await;
+    run(&[Crash::Leader, Crash::QuietLeader, Crash::Transfer]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -81,6 +81,8 @@ pub enum Expect {
     Done,
     /// It does not.
     Over,
+    /// Either, as its coordinator is told.
+    AsTold,
 }
 
 /// See the module documentation.
@@ -149,7 +151,7 @@ impl Witness {
             }
         };
         match (expect, revision) {
-            (Expect::Done, Some(_)) | (Expect::Over, None) => {}
+            (Expect::Done, Some(_)) | (Expect::Over, None) | (Expect::AsTold, _) => {}
             _ => panic!("{name}: the result is not {expect:?}: {seen:?}"),
         }
         match decided {

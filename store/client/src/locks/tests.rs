@@ -149,7 +149,7 @@ fn part(region: u64, key: &'static str, leases: &[i64]) -> Part {
     let KeyRange { start, end } = KeyRange::single(key.into());
     let ranges = vec![LockRange { start, end, exclusive: true }];
     let (reads, attaches, compares) = (Vec::new(), leases.to_vec(), Vec::new());
-    Part { region: RegionId(region), ranges, reads, puts: true, attaches, compares }
+    Part { region: RegionId(region), ranges, reads, puts: true, attaches, compares, early: false, patient: false }
 }
 
 fn patience() -> Patience {
@@ -298,18 +298,19 @@ async fn who_would_change_nothing_gives_up_what_is_locked() {
 
 #[tokio::test]
 async fn the_primary_is_asked_about_locks_only_if_they_may_be_gone() {
-    for has_clocks in [false, true] {
+    for (has_clocks, early) in [(false, false), (true, false), (true, true)] {
         let world = World::new([]);
         if has_clocks {
             // The cycle counter is so quick that what it counts during the test takes no time.
             let look = |second: u64| world.terms.look(Moment { at: Now(second * 1_000_000_000), cycles: second << 50 });
             (0..9).for_each(look);
         }
-        let (locks, _) = world.take().await.expect("both are locked");
+        let (locks, _) =
+            world.take_parts(&[Part { early, ..part(1, "a", &[]) }, part(2, "n", &[])]).await.expect("both are locked");
         world.asked();
         let stand = locks.stand(&world.terms, patience()).await.expect("answered");
-        let expected: &[&str] = if has_clocks { &[] } else { &["r1 outcome"] };
-        assert_eq!(stand, has_clocks);
+        let expected: &[&str] = if has_clocks && !early { &[] } else { &["r1 outcome"] };
+        assert_eq!(stand, expected.is_empty());
         assert_eq!(world.asked(), expected);
     }
 }

@@ -27,6 +27,7 @@ pub fn fill(response: &mut region_response::Result, lookup: &dyn Fn(u64) -> i64,
         // Nothing in them depends on a number.
         region_response::Result::Refusal(_)
         | region_response::Result::Error(_)
+        | region_response::Result::Together(_)
         | region_response::Result::Release(_)
         | region_response::Result::Commit(_)
         | region_response::Result::Outcome(_)

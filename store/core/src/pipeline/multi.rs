@@ -3,7 +3,7 @@
 //!
 //! | Requested by | What | Effect here |
 //! |---|---|---|
-//! | coordinator | lock | writes a row through the log, and returns the data under the lock (`taking`) |
+//! | coordinator | lock | writes a row through the log, and returns the data under the lock; the primary at once (`taking`) |
 //! | coordinator | decide (primary) | takes a number, and writes the own share and a record of all others in one entry (`deciding`) |
 //! | coordinator | release | ends undecided locks: all of the transaction, or one |
 //! | primary | commit | writes a share and unlocks, in one entry |
@@ -252,12 +252,22 @@ impl<R, W> Evaluator<'_, R, W> {
         self.reign.waiters.wake_unlocked(&self.reign.locks, self.effects);
         Ok(())
     }
+
+    /// Deletes the records whose shares are done, if an entry is about to be written anyway.
+    pub fn add_done_records(&mut self) {
+        let items = &self.reign.unproposed;
+        if items.has_next_entry() && self.lasting.entries.may_follow(items.len()) {
+            self.end_locks(None, Lock::is_done);
+        }
+    }
 }
 
 /// Reactions to time, and to what is applied.
 impl<R, W> Reign<R, W> {
     /// One tick for locks.
     pub fn tick_locks(&mut self, effects: &mut Vec<Effect<R, W>>) {
+        // The lock of a slow transaction should outlive this leader.
+        self.unproposed.hurry();
         for lock in self.locks.iter_mut() {
             lock.age = lock.age.saturating_add(1);
             lock.silent = lock.silent.saturating_add(1);

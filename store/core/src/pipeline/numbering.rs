@@ -74,7 +74,7 @@ impl<R, W> Reign<R, W> {
     /// newest revision that this process has heard of.
     pub fn start_batches(&mut self, heard: i64, lasting: &mut Lasting<R>, effects: &mut Vec<Effect<R, W>>) {
         while lasting.entries.may_follow(self.unproposed.len())
-            && let Some(batch) = self.unproposed.next_batch()
+            && let Some(batch) = self.unproposed.next_batch(lasting.round_asks)
         {
             if batch.is_numberless {
                 self.propose(batch, 0, lasting, effects);

@@ -150,6 +150,13 @@ impl<R, W> Reign<R, W> {
         !self.unproposed.is_asking() && self.locks.is_empty() && self.barrier.is_none()
     }
 
+    /// Whether others may be waiting for the items that are not proposed. Then all of these count as urgent.
+    pub fn is_pressed(&self, entries: &Entries<R>) -> bool {
+        self.queue.len() > 0
+            || self.barrier.is_some()
+            || self.waiters.wait_beyond(entries.newest().unwrap_or(self.applied))
+    }
+
     /// Adds an evaluated item.
     pub fn push(&mut self, mut item: Item<R>) {
         item.applied_seq = self.applied;

@@ -23,6 +23,17 @@ pub enum Numbering {
     None,
 }
 
+/// How soon an item needs its entry. Items keep their order, so each takes those before it along.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// It begins a round.
+    Urgent,
+    /// It waits a moment for a round that it can share.
+    Patient,
+    /// It waits for the region's next entry, or until [`Unproposed::hurry`].
+    Idle,
+}
+
 /// Evaluated work.
 pub struct Item<R> {
     /// The recipient of the response, if there is one.
@@ -31,6 +42,8 @@ pub struct Item<R> {
     pub response: region_response::Result,
     /// How it gets its revision.
     pub numbering: Numbering,
+    /// How soon it needs its entry.
+    pub urgency: Urgency,
     /// Its changes of keys.
     pub changes: Vec<Change>,
     /// The sub-revisions of the changes. If empty, they are numbered in order.
@@ -60,6 +73,7 @@ impl<R> Item<R> {
             to,
             response,
             numbering: Numbering::None,
+            urgency: Urgency::Urgent,
             changes: Vec::new(),
             subs: Vec::new(),
             restored: Vec::new(),
@@ -84,7 +98,7 @@ pub struct Batch<R> {
     pub items: Vec<Item<R>>,
     /// The size of what they write in bytes.
     pub bytes: usize,
-    /// Whether none of them needs a number or a bound.
+    /// Whether it is proposed without asking the sequencer.
     pub is_numberless: bool,
 }
 
@@ -99,13 +113,15 @@ struct AwaitedBatch<R> {
 pub struct Unproposed<R> {
     ready: VecDeque<Item<R>>,
     ready_bytes: usize,
+    /// How many of `ready` have each urgency.
+    by_urgency: [usize; 3],
     asked: Option<AwaitedBatch<R>>,
 }
 
 impl<R> Unproposed<R> {
     /// No items.
     pub fn new() -> Self {
-        Self { ready: VecDeque::new(), ready_bytes: 0, asked: None }
+        Self { ready: VecDeque::new(), ready_bytes: 0, by_urgency: [0; 3], asked: None }
     }
 
     /// Adds an item at the end.
@@ -117,7 +133,30 @@ impl<R> Unproposed<R> {
         let loaded = item.loaded.as_ref().map_or(0, Message::encoded_len);
         item.bytes = changes + locks + restored + loaded + item.leases.iter().map(Message::encoded_len).sum::<usize>();
         self.ready_bytes += item.bytes;
+        self.by_urgency[item.urgency as usize] += 1;
         self.ready.push_back(item);
+    }
+
+    /// The number of items with this urgency that are in no batch.
+    pub fn count(&self, urgency: Urgency) -> usize {
+        self.by_urgency[urgency as usize]
+    }
+
+    /// Makes all items urgent.
+    pub fn hurry(&mut self) {
+        self.ready.iter_mut().for_each(|item| item.urgency = Urgency::Urgent);
+        self.by_urgency = [0; 3];
+        self.by_urgency[Urgency::Urgent as usize] = self.ready.len();
+    }
+
+    /// Whether the next batch can be taken out, and an item that is in no batch writes something.
+    pub fn has_next_entry(&self) -> bool {
+        !self.is_asking() && self.ready.iter().any(|item| item.seq > 0)
+    }
+
+    /// Whether an item that is in no batch needs a number or a bound.
+    pub fn needs_numbers(&self) -> bool {
+        !self.ready.iter().all(Item::is_numberless)
     }
 
     /// The number of items.
@@ -146,10 +185,12 @@ impl<R> Unproposed<R> {
         asked.map(|asked| asked.heard)
     }
 
-    /// Takes out the next batch, unless another one waits for its numbers.
-    pub fn next_batch(&mut self) -> Option<Batch<R>> {
-        // Items that need no number do not wait for one, unless they come after an item that does.
-        let is_numberless = self.ready.front().filter(|_| !self.is_asking())?.is_numberless();
+    /// Takes out the next batch, unless another one waits for its numbers. `round_asks`: its round asks the sequencer in any case.
+    pub fn next_batch(&mut self, round_asks: bool) -> Option<Batch<R>> {
+        // Urgent items that need no number do not wait for one, unless they come after an item that does. Others wait with their round,
+        // which would otherwise take two syncs.
+        let first = self.ready.front().filter(|_| !self.is_asking())?;
+        let is_numberless = first.is_numberless() && (first.urgency == Urgency::Urgent || !round_asks);
         let mut items = Vec::with_capacity(self.ready.len().min(BATCH_ITEMS_MAX));
         let mut bytes = 0;
         while let Some(item) = self.ready.front() {
@@ -158,6 +199,7 @@ impl<R> Unproposed<R> {
                 break;
             }
             bytes += item.bytes;
+            self.by_urgency[item.urgency as usize] -= 1;
             items.extend(self.ready.pop_front());
         }
         self.ready_bytes -= bytes;

@@ -25,6 +25,11 @@ impl<R, W> Waiters<R, W> {
         Self { answers: BTreeMap::new(), readers: BTreeMap::new(), at_locks: Vec::new() }
     }
 
+    /// Whether anything waits for a write after `seq`.
+    pub fn wait_beyond(&self, seq: u64) -> bool {
+        self.answers.keys().next_back().max(self.readers.keys().next_back()) > Some(&seq)
+    }
+
     /// Holds back `answer` until write `seq` is applied.
     pub fn hold(&mut self, seq: u64, to: R, answer: region_response::Result) {
         self.answers.entry(seq).or_default().push((to, answer));

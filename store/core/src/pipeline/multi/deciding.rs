@@ -13,7 +13,7 @@ use super::lock::Lock;
 use crate::eval::fill_changes;
 use crate::pipeline::answers::busy;
 use crate::pipeline::evaluate::Evaluator;
-use crate::pipeline::unproposed::{Item, Numbering};
+use crate::pipeline::unproposed::{Item, Numbering, Urgency};
 use crate::placeholder::OWN;
 
 /// The size of the keys, in bytes, after which an item that ends locks gets no more of them. A key can be longer than a megabyte, thousands
@@ -50,7 +50,7 @@ impl<R, W> Evaluator<'_, R, W> {
         };
         let seq = self.lasting.next_seq();
         let mut row = StoredLock { shares: shares.collect(), ..lock.row.clone() };
-        let (at_once, freed) = (own.wipes.is_empty(), lock.keys());
+        let (at_once, freed, urgency) = (own.wipes.is_empty(), lock.keys(), lock.urgency);
         let (changes, subs) = if at_once {
             row.ranges.clear();
             lock.ended = Some(seq);
@@ -66,7 +66,7 @@ impl<R, W> Evaluator<'_, R, W> {
         self.reign.overlay.push(seq, self.heard, &changes);
         let response = DecideResponse { over: false, revision: OWN };
         let item = Item::new(to, region_response::Result::Decide(response), seq);
-        self.reign.push(Item { numbering: Numbering::Own, changes, subs, locks: vec![written], ..item });
+        self.reign.push(Item { numbering: Numbering::Own, urgency, changes, subs, locks: vec![written], ..item });
         if at_once {
             self.reign.queue.unpark_at(freed);
         }
@@ -92,8 +92,9 @@ impl<R, W> Evaluator<'_, R, W> {
             lock.ended = Some(seq);
             let locks = vec![LockRow { key, token, lock: None }];
             self.reign.overlay.push_known(seq, revision, &changes);
-            let numbering = Numbering::Known(revision);
-            self.reign.push(Item { numbering, changes, subs, locks, ..Item::new(to, done, seq) });
+            // The client has its response already.
+            let (numbering, urgency) = (Numbering::Known(revision), Urgency::Patient);
+            self.reign.push(Item { numbering, urgency, changes, subs, locks, ..Item::new(to, done, seq) });
             return self.reign.queue.unpark_at(freed);
         }
         let row = StoredLock { revision, wipes, changes, subs, ..lock.row.clone() };

@@ -15,6 +15,7 @@ use braid_proto::world;
 use bytes::Bytes;
 
 use super::locks::{OVERDUE_TICKS, SILENT_TICKS_MAX};
+use crate::pipeline::unproposed::Urgency;
 
 /// The maximum number of ticks until a step is repeated that could not read the data.
 const PUT_OFF_TICKS_MAX: u32 = 120;
@@ -36,6 +37,8 @@ pub struct Lock {
     pub has_stepped: bool,
     /// The next step is not queued before `age` has reached this.
     pub step_at: u32,
+    /// How soon its decision needs an entry.
+    pub urgency: Urgency,
     /// The primary has said that its transaction is over.
     pub over: bool,
     /// The transaction's number is greater than this: the lock's floor, or a later answer of the primary (rule M7).
@@ -76,6 +79,7 @@ impl Lock {
             stepping: false,
             has_stepped: false,
             step_at: 0,
+            urgency: Urgency::Urgent,
             over: false,
             later_than,
             known,

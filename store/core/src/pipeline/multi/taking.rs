@@ -29,7 +29,7 @@ use crate::pipeline::answers::{busy, too_large};
 use crate::pipeline::barrier::Barrier;
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::queue::Parked;
-use crate::pipeline::unproposed::Item;
+use crate::pipeline::unproposed::{Item, Urgency};
 use crate::view::{Damaged, View};
 
 /// The maximum size of the data in a lock's response, in bytes. The coordinator reads the rest by itself.
@@ -167,11 +167,29 @@ impl<R, W> Evaluator<'_, R, W> {
             attaches: request.attaches,
             ..StoredLock::default()
         };
-        let lock = Lock::new(row.clone(), seq);
+        let mut lock = Lock::new(row.clone(), seq);
+        // Otherwise the response depends on writes in flight (rule O4), and others are likely to want these keys next.
+        let is_settled =
+            decided.is_empty() && wanted.iter().all(|(span, _)| self.reign.overlay.touches(span).is_none());
+        if request.patient && is_settled {
+            lock.urgency = Urgency::Patient;
+        }
+        let (is_early, urgency) = (request.early && is_settled && lock.is_record(), lock.urgency);
         let locks = vec![LockRow { key: lock.row_key(), token: Some(token), lock: Some(row) }];
         self.reign.locks.insert(lock);
         let response = LockResponse { token: Some(token), data, decided, returnable: true, ..LockResponse::default() };
-        self.reign.push(Item { locks, ..Item::new(to, region_response::Result::Lock(response), seq) });
+        let response = region_response::Result::Lock(response);
+        let item = if is_early {
+            // CRASH: answered, and not in the log. Safe: without this lock there is no decision, and the transaction is over (rule M3).
+            self.reply(to, response);
+            Item {
+                urgency: Urgency::Idle,
+                ..Item::new(None, region_response::Result::Lock(LockResponse::default()), seq)
+            }
+        } else {
+            Item { urgency, ..Item::new(to, response, seq) }
+        };
+        self.reign.push(Item { locks, ..item });
         Ok(())
     }
 

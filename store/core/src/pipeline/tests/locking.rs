@@ -17,6 +17,7 @@ mod barriers;
 mod bounds;
 mod ends;
 mod overdue;
+mod sharing;
 mod stalls;
 mod waiting;
 mod wipes;

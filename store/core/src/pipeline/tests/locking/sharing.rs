@@ -1,0 +1,147 @@
+//! Which steps of transactions share an entry or a round, and what is left of a lock that never reached the log.
+
+use super::*;
+
+/// Locks `k` as a proxy does, for a transaction whose primary is "a".
+fn early(txn: TxnId, k: &str, patient: bool) -> Work {
+    let Work::Lock(request) = lock(txn, "a", &[k], false) else { unreachable!() };
+    Work::Lock(LockRequest { early: true, patient, ..request })
+}
+
+fn decision(token: LockToken) -> Work {
+    let own = share(token, "a", vec![change("a", "new", 0)], vec![0]);
+    decide(vec![own, share(ELSEWHERE, "z", vec![change("z", "new", 0)], vec![1])])
+}
+
+impl Script {
+    fn in_rounds() -> Self {
+        let mut script = Self::leading(10);
+        script.pipeline.hold_back();
+        script
+    }
+
+    /// The urgent and the patient requests that want a round.
+    fn wants(&self) -> (usize, usize) {
+        let held = self.pipeline.held();
+        (held.urgent, held.patient)
+    }
+
+    fn begin_round(&mut self, asks: bool) {
+        self.pipeline.begin_round(asks);
+        self.pump();
+        self.pipeline.hold_back();
+    }
+
+    /// Runs a round, which has to write everything as one entry.
+    fn one_entry(&mut self) {
+        self.begin_round(self.pipeline.needs_numbers());
+        if !self.asks_nothing() {
+            let (batch, _) = self.asked();
+            self.numbered(batch, self.heard + 10);
+        }
+        let entry = self.proposed();
+        self.apply(entry);
+        assert_eq!(self.pipeline.depth(), (0, 0));
+    }
+
+    fn token_for(&mut self, id: u32) -> LockToken {
+        self.lock_answer(id).and_then(|answer| answer.token).expect("locked")
+    }
+}
+
+#[test]
+fn a_primary_locks_decides_and_deletes_earlier_records_in_one_entry() {
+    for (patient, wants) in [(false, (1, 0)), (true, (0, 1))] {
+        let mut script = Script::in_rounds();
+        for revision in [21, 31, 41] {
+            script.work(1, early(M, "a", patient));
+            let token = script.token_for(1);
+            assert_eq!(script.wants(), (0, 0));
+            script.work(2, decision(token));
+            assert_eq!(script.wants(), wants);
+            script.one_entry();
+            assert_eq!(script.rows().iter().map(|row| row.revision).collect::<Vec<_>>(), [revision]);
+            script.pipeline.carried(token, ELSEWHERE);
+        }
+    }
+}
+
+#[test]
+fn a_participant_answers_from_the_log_and_its_share_joins_the_next_entry() {
+    let mut script = Script::in_rounds();
+    script.work(1, early(M, "y", false));
+    assert!(script.lock_answer(1).is_none());
+    script.one_entry();
+    let token = script.token_for(1);
+    script.work(2, commit(15, share(token, "y", vec![change("y", "new", 0)], vec![0])));
+    assert_eq!(script.wants(), (0, 1));
+    script.pipeline.wait_applied(token.seq + 1, 9, &mut script.effects);
+    assert_eq!(script.wants(), (1, 0), "a reader does not wait for company");
+    script.work(3, early(OTHER, "z", false));
+    script.submit(4, put("b", "v"));
+    script.one_entry();
+    assert_eq!(script.value("y"), Some(("new".to_owned(), 15)));
+}
+
+#[test]
+fn only_patient_work_waits_for_the_numbers_of_other_regions() {
+    for patient in [false, true] {
+        let mut script = Script::in_rounds();
+        script.work(1, early(M, "z", patient));
+        script.begin_round(true);
+        assert_eq!(script.asks_nothing(), !patient);
+    }
+}
+
+/// O4.
+#[test]
+fn a_primary_does_not_show_writes_in_flight_early() {
+    let mut script = Script::in_rounds();
+    script.submit(1, put("a", "v"));
+    script.work(2, early(M, "a", true));
+    assert!(script.lock_answer(2).is_none());
+    assert_eq!(script.wants(), (2, 0));
+    script.one_entry();
+    assert_eq!(script.lock_answer(2).expect("locked").data[0].kvs[0].mod_revision, 21);
+}
+
+#[test]
+fn an_early_lock_is_written_after_a_tick_or_when_others_wait() {
+    let causes: [fn(&mut Script); 3] = [
+        Script::tick,
+        |script| _ = script.pipeline.begin_barrier(Until::Idle),
+        |script| script.submit(2, put("a", "waits")),
+    ];
+    for cause in causes {
+        let mut script = Script::in_rounds();
+        script.work(1, early(M, "a", true));
+        cause(&mut script);
+        assert_eq!(script.wants(), (1, 0));
+    }
+}
+
+/// M3.
+#[test]
+fn a_transaction_is_over_if_its_primarys_lock_never_reaches_the_log() {
+    let losses: [fn(&mut Script); 2] = [
+        |script| script.pipeline.on_leader(Term(6), Vec::new(), Vec::new(), &mut script.effects),
+        |script| {
+            script.begin_round(true);
+            let (batch, _) = script.asked();
+            script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
+        },
+    ];
+    for lose in losses {
+        let mut script = Script::in_rounds();
+        script.work(1, early(M, "a", false));
+        let token = script.token_for(1);
+        assert_eq!(script.pipeline.outcome(M), TxnOutcome::Later);
+        lose(&mut script);
+        assert_eq!(script.pipeline.outcome(M), TxnOutcome::Over);
+        script.work(2, decision(token));
+        script.begin_round(true);
+        script.number(20);
+        assert_eq!(script.answers(), ["2 judged Decide(DecideResponse { over: true, revision: 0 })"]);
+        assert_eq!((script.value("a"), script.rows().len()), (None, 0));
+    }
+}
