@@ -141,16 +141,24 @@ async fn a_walk_that_only_filters_by_its_revision_counts_again_only_after_a_writ
 }
 
 #[tokio::test]
-async fn the_gets_of_a_transaction_take_one_request_for_each_region() {
+async fn the_gets_of_a_transaction_take_one_request_for_each_store() {
     let (cluster, mut client) = cluster().await;
-    let gets = ["x", "a", "y", "absent", "e", "c", "a"].map(|key| range(key, ""));
+    let keys = ["x", "a", "y", "absent", "c", "a"].into_iter().cycle().take(127).chain(["e"]);
+    let gets: Vec<_> = keys.map(|key| range(key, "")).collect();
     let txn = TxnRequest { success: gets.iter().cloned().map(range_op).collect(), ..Default::default() };
     let answer = client.txn(txn.clone()).await.expect("served");
-    assert_eq!(cluster.world.take_calls(), ["s1 r1 txn", "s1 r4 txn", "s2 r2 read"]);
+    assert_eq!(cluster.world.take_calls(), ["s1 r1 read", "s2 r2 read"]);
     for (at, get) in gets.iter().enumerate() {
         let Some(response_op::Response::ResponseRange(found)) = &answer.responses[at].response else { panic!() };
         assert_eq!(found.kvs, cluster.world.oracle(get).kvs);
     }
+    // Version 0.1.0 reads only the first key.
+    let first = braid_proto::pb::region_response::Result::Range(cluster.world.oracle(&gets[1]));
+    cluster.world.script(1, crate::world::Script::Answer(first));
+    assert_eq!(client.txn(txn.clone()).await.expect("served").responses, answer.responses);
+    assert_eq!(cluster.world.take_calls(), ["s1 r1 read", "s1 r1 txn", "s1 r4 txn", "s2 r2 read"]);
+    cluster.world.lead(4, 3);
+    assert_eq!(client.txn(txn.clone()).await.expect("served").responses, answer.responses);
     cluster.world.split("b");
     assert_eq!(client.txn(txn).await.expect("served").responses, answer.responses);
 }

@@ -461,6 +461,11 @@ impl State {
             return refuse(Reason::NotLeader(NotLeader { leader }));
         }
         match request.op {
+            Some(region_request::Op::Read(read)) if !read.together.is_empty() => {
+                let serve = |part| RegionResponse { result: Some(self.serve(store, part)) };
+                let responses = read.together.into_iter().map(serve).collect();
+                region_response::Result::Together(braid_proto::pb::TogetherResponse { responses })
+            }
             Some(region_request::Op::Read(ReadRequest { range: Some(range), read_at, .. })) => {
                 self.read(&region, &range, read_at)
             }
