@@ -12,9 +12,10 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_placement_client::{Block, NumberError, Numbers};
+use braid_store_client::bound;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum age of the sequencer's last response.
 const FRESH: Duration = Duration::from_millis(20);
@@ -41,6 +42,13 @@ struct Question {
     asked: Option<Instant>,
     /// Whether the last request failed.
     failed: bool,
+}
+
+impl Question {
+    /// Whether the last request failed, or the current one is overdue.
+    fn is_unanswered(&self) -> bool {
+        self.failed || self.asked.is_some_and(|asked| asked.elapsed() >= PATIENCE)
+    }
 }
 
 impl Default for SeenRevision {
@@ -81,7 +89,7 @@ impl SeenRevision {
     }
 
     /// The lowest revision that a new serializable read must cover; 0 if none is known yet.
-    pub async fn floor(self: &Arc<Self>, numbers: &Numbers) -> i64 {
+    async fn floor(self: &Arc<Self>, numbers: &Numbers) -> i64 {
         if !self.is_fresh() {
             let answered = self.answered.notified();
             if let Some(until) = self.ask(numbers) {
@@ -90,6 +98,17 @@ impl SeenRevision {
             }
         }
         self.revision.load(Ordering::Acquire)
+    }
+
+    /// The same for a read that names a revision. Its client may have that from another proxy, so the sequencer is asked at once if it is
+    /// newer. The client's number itself is not believed (rule N7).
+    pub async fn floor_naming(self: &Arc<Self>, numbers: &Numbers, named: i64) -> i64 {
+        let asks = self.floor(numbers).await < named && !self.question.lock().is_unanswered();
+        // A request that is already on its way may be older than the revision (rule Q1).
+        if asks && let Ok(Ok(bound)) = timeout(PATIENCE, bound::request(numbers)).await {
+            self.note(bound.revision);
+        }
+        self.revision()
     }
 
     fn is_fresh(&self) -> bool {
@@ -174,6 +193,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_read_that_names_a_revision_from_another_proxy_covers_it_at_once() {
+        let (seen, counter, numbers) = start();
+        counter.newest.store(10, Ordering::SeqCst);
+        assert_eq!(seen.floor(&numbers).await, 10);
+        counter.newest.store(12, Ordering::SeqCst);
+        assert_eq!(seen.floor_naming(&numbers, 10).await, 10, "a known revision costs no request");
+        assert_eq!(seen.floor_naming(&numbers, 11).await, 12);
+        assert_eq!(seen.floor_naming(&numbers, i64::MAX).await, 12);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn without_a_sequencer_what_is_known_will_do() {
         let (seen, counter, numbers) = start();
         counter.leads.store(false, Ordering::SeqCst);
@@ -183,5 +213,16 @@ mod tests {
             assert_eq!(seen.floor(&numbers).await, 7);
         }
         assert!(begun.elapsed() < PATIENCE * 500, "a thousand reads that wait take longer");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_that_name_a_revision_do_not_wait_for_a_sequencer_that_is_overdue() {
+        let (seen, counter, numbers) = start();
+        counter.leads.store(false, Ordering::SeqCst);
+        seen.note(7);
+        seen.floor(&numbers).await;
+        let begun = Instant::now();
+        assert_eq!(seen.floor_naming(&numbers, 8).await, 7);
+        assert!(begun.elapsed() < PATIENCE);
     }
 }

@@ -33,7 +33,10 @@ const FANOUT: usize = 64;
 /// The same as etcd's; also "future" for a revision that the replicas have not reached yet.
 pub async fn range(shared: &Shared, request: &RangeRequest, patience: Patience) -> Result<RangeResponse, Status> {
     let named = if world::breaks("N7") { request.revision } else { 0 };
-    let floor = shared.seen.floor(&shared.numbers).await.max(named);
+    // A `revision` above the floor is left to the leaders. A filter would silently get older data.
+    let before_min = request.min_mod_revision.max(request.min_create_revision).saturating_sub(1);
+    let filter = request.max_mod_revision.max(request.max_create_revision).max(before_min);
+    let floor = shared.seen.floor_naming(&shared.numbers, filter).await.max(named);
     if is_compacted(request.revision, shared.seen.compacted()) {
         return Err(error::COMPACTED.into());
     }
