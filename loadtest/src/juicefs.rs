@@ -1,4 +1,4 @@
-//! Measures the metadata of a JuiceFS file system on three servers that are started for it, without JuiceFS itself.
+//! Measures the metadata of a JuiceFS file system on servers that are started for it, without JuiceFS itself.
 //!
 //! 1. The keys of all files are loaded (`tree`). braid starts with its regions, so that it need not split them meanwhile.
 //! 2. Clients look files up, list directories, create files and rename them, by JuiceFS's requests (`volume`).
@@ -35,6 +35,8 @@ const READY: Duration = Duration::from_secs(60);
 pub struct Plan {
     /// Files, which are rounded up to whole directories.
     pub files: u64,
+    /// Servers of the cluster.
+    pub servers: usize,
     /// Regions that braid starts with.
     pub regions: u64,
     /// Clients, each with one request in flight.
@@ -103,7 +105,8 @@ impl Plan {
     }
 
     fn setup(&self, system: System) -> Setup {
-        let mut setup = Setup { flags: vec![format!("--max-txn-ops={LOAD_PUTS}")], ..Setup::default() };
+        let mut setup =
+            Setup { members: self.servers, flags: vec![format!("--max-txn-ops={LOAD_PUTS}")], ..Setup::default() };
         if system == System::Braid {
             setup.quota_bytes = 0;
             setup.flags.push(format!("--block-cache-bytes={}", self.cache_bytes / 4 * 3));

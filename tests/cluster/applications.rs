@@ -21,8 +21,15 @@ fn braid() -> Binary {
 #[tokio::test]
 async fn the_walk_of_juicefs_sees_every_file_that_was_loaded_created_or_renamed() {
     let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
-    let plan =
-        juicefs::Plan { files: 500, regions: 4, clients: 2, operations: 20, cache_bytes: 64 << 20, flags: Vec::new() };
+    let plan = juicefs::Plan {
+        files: 500,
+        servers: 3,
+        regions: 4,
+        clients: 2,
+        operations: 20,
+        cache_bytes: 64 << 20,
+        flags: Vec::new(),
+    };
     let mut report = juicefs::run(&braid(), &plan, folder.path(), |_| ()).await.unwrap();
     assert_eq!(report.keys, 1 + 2 * 5 + 3 * 500 + 2 * 20);
     let counts: Vec<_> = report.steps.iter().map(|step| (step.name, step.latency.count)).collect();

@@ -19,6 +19,9 @@ pub struct Juicefs {
     /// Files on both etcd and braid; 0 leaves that out. etcd's walk takes four times as long for twice as many
     #[arg(long, value_name = "N", default_value_t = 50_000)]
     etcd_files: u32,
+    /// Servers of each cluster. One holds as much as each of three, and is loaded sooner on a small machine
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=7))]
+    servers: u8,
     /// Regions of braid, at both sizes [default: one for every 1.5 million keys of --files]
     #[arg(long, value_name = "N")]
     regions: Option<u64>,
@@ -61,7 +64,7 @@ impl Juicefs {
         };
         let mut reports = Vec::new();
         for (binary, plan) in &runs {
-            let mut title = format!("{}, {} files", binary.version()?, plan.files);
+            let mut title = format!("{} × {}, {} files", plan.servers, binary.version()?, plan.files);
             if binary.system == System::Braid {
                 title += &format!(", {} regions, caches of {} MiB", plan.regions, self.cache_mib);
             }
@@ -84,6 +87,7 @@ impl Juicefs {
     fn runs(&self) -> anyhow::Result<Vec<(Binary, Plan)>> {
         let plan = |files: u32| Plan {
             files: files.into(),
+            servers: self.servers.into(),
             regions: self.regions.unwrap_or_else(|| Plan::usual_regions(self.files.into())),
             clients: self.clients,
             operations: self.operations,
