@@ -5,8 +5,8 @@
 # make test-all the same with the slowest tests, the long forms of the others, and the documentation
 # make explore  random tests with new seeds, for MINUTES=60; from SEED=N on, or from a random one
 # make measure  builds target/measure/braid and loadtest: optimised less than a release, but soon ready again after a change
-# make compat   runs programs written for etcd against braid: clients in Go, Java and Node, Patroni, Kubernetes' own tests;
-#               and tries the Helm chart on an API server, and with RELEASED=PATH an upgrade from that braid
+# make compat   runs programs written for etcd against braid: clients in Go, Java and Node, Patroni, JuiceFS, SeaweedFS, Kubernetes'
+#               own tests; and tries the Helm chart on an API server, and with RELEASED=PATH an upgrade from that braid
 # make release  builds target/release/braid as fast as it can be: for use and for figures
 # make package  the same without any library of this machine, in packages: target/package
 # make package-test  installs them into a fresh Debian below the temporary folder, as root, and starts what is there

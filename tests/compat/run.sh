@@ -2,7 +2,7 @@
 # Runs programs that were written for etcd against braid, while its servers end and come back.
 #
 #   tests/compat/run.sh BRAID          all of them
-#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls patroni kubernetes apiserver chart upgrade
+#   tests/compat/run.sh BRAID go node  these, of: go java node python rust calls patroni juicefs seaweedfs kubernetes apiserver chart upgrade
 #   tests/compat/run.sh --tools        only looks whether everything is installed
 #
 # `upgrade` replaces the servers of a released braid, whose path is in RELEASED, by this one.
@@ -21,7 +21,7 @@ braid=$(realpath "$1")
 [ -z "${RELEASED:-}" ] || RELEASED=$(realpath "$RELEASED")
 shift
 cd "$(dirname "$0")"
-[ $# -gt 0 ] || set -- go java node python rust calls patroni kubernetes apiserver chart upgrade
+[ $# -gt 0 ] || set -- go java node python rust calls patroni juicefs seaweedfs kubernetes apiserver chart upgrade
 
 work=${BRAID_CACHE:-$HOME/.cache/braid}/compat
 mkdir -p "$work"
@@ -97,6 +97,19 @@ run_patroni() {
         "$work/drive" --braid "$braid" --restart python3 patroni/rounds.py
     else
         echo "Patroni: left out, because the packages patroni and postgresql are not installed"
+    fi
+}
+
+run_juicefs() {
+    sh files/juicefs.sh "$braid" "$work"
+}
+
+run_seaweedfs() {
+    if command -v weed >/dev/null; then
+        "$work/drive" --braid "$braid" --regions seaweedfs./rounds/1,seaweedfs./rounds/1/gone,seaweedfs./rounds/2,seaweedfs./rounds/5 \
+            --restart --reshape python3 files/rounds.py seaweedfs weed
+    else
+        echo "SeaweedFS: left out, because weed is not installed; conda-forge has it in the package seaweedfs"
     fi
 }
 
