@@ -65,6 +65,12 @@ impl Book {
             Request::DeleteRange(DeleteRangeRequest { key: PREFIX.into(), range_end: END.into(), prev_kv: false });
         if lease == 0 {
             self.one(channel, random, CLIENT, delete.clone()).await;
+            for number in 0..3 {
+                let (key, value) =
+                    (format!("{PREFIX}{:03}", random.below(KEYS.into())), format!("{CLIENT}.{number}.2"));
+                let put = PutRequest { key: key.into(), value: value.into(), prev_kv: true, ..PutRequest::default() };
+                self.one(channel, random, CLIENT, Request::Put(put)).await;
+            }
         } else {
             self.record.borrow_mut().revokes(lease, now());
             let mut leases = LeaseClient::new(channel.clone());
@@ -76,7 +82,7 @@ impl Book {
                 sleep(PAUSE).await;
             }
         }
-        // The answer comes before the rows are gone. This delete finds nothing, but waits for that.
+        // The answer comes before the rows are gone. Unlike the puts, this delete waits for that.
         while self.one(channel, random, CLIENT, delete.clone()).await.revision().is_none() {}
         self.bulk_work.replace(Some((range, computers::elapsed())));
         computers::elapsed() - begun
