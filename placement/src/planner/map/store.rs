@@ -11,6 +11,8 @@ use crate::planner::slow::Slowness;
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;
+/// No replica takes more than this many times its reported size.
+const COST_FACTOR_MAX: u64 = 8;
 
 /// Whether a store responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,6 +97,11 @@ pub struct StoreView {
     pub full_at_bytes: u64,
     /// Set while it is short of space: how many bytes of replicas it may keep.
     pub bytes_limit: Option<u64>,
+    /// How many times its size a replica is assumed to take here. A small store also needs room to rewrite it, and sizes are estimates.
+    /// This doubles whenever the store runs short after it has received replicas, so that they do not come and go for ever.
+    pub(super) cost_factor: u64,
+    /// Whether a replica has arrived since it was last short of space.
+    pub(super) has_received: bool,
     /// When a replica last left it.
     pub replica_left_ms: Option<u64>,
     /// Set while it is being drained.
@@ -139,6 +146,8 @@ impl StoreView {
             full: false,
             full_at_bytes: 0,
             bytes_limit: None,
+            cost_factor: 1,
+            has_received: false,
             replica_left_ms: None,
             draining: None,
             replicas: BTreeSet::new(),
@@ -220,15 +229,27 @@ impl StoreView {
     /// Whether the reserve stays free with this many more bytes, in addition to those of the operators in progress. A full store has no
     /// space. A store that has not reported its capacity is assumed to have enough.
     pub fn has_space(&self, bytes: u64, reserve: f64) -> bool {
-        // A learner counts as held before its data has arrived.
-        let coming = self.planned.bytes.saturating_sub(self.held.bytes).max(self.receiving_bytes);
-        let after = self.available_bytes as f64 - coming as f64 - bytes as f64;
+        let after = self.available_bytes as f64 - self.coming_bytes() as f64 - bytes as f64;
         !self.full && (self.capacity_bytes == 0 || after >= self.capacity_bytes as f64 * reserve)
     }
 
-    /// The same for a move that is not needed for safety. The reserve then begins where the store has become full before.
+    /// The same for a move that is not needed for safety. It allows for what the store has shown when it ran short before.
     pub fn has_spare_space(&self, bytes: u64, reserve: f64) -> bool {
-        self.has_space(bytes + self.full_at_bytes, reserve)
+        let overhead = (bytes + self.coming_bytes()) * (self.cost_factor - 1);
+        self.has_space(bytes + overhead + self.full_at_bytes, reserve)
+    }
+
+    /// Sets how many bytes of replicas it may keep.
+    pub(super) fn set_limit(&mut self, bytes_limit: Option<u64>) {
+        if bytes_limit.is_some() && std::mem::take(&mut self.has_received) {
+            self.cost_factor = COST_FACTOR_MAX.min(2 * self.cost_factor);
+        }
+        self.bytes_limit = bytes_limit;
+    }
+
+    fn coming_bytes(&self) -> u64 {
+        // A learner counts as held before its data has arrived.
+        self.planned.bytes.saturating_sub(self.held.bytes).max(self.receiving_bytes)
     }
 }
 

@@ -167,6 +167,7 @@ impl RegionMap {
             let Some(store) = self.stores.get_mut(&id) else { continue };
             if before.peer_on(id).is_none() {
                 store.trend.moved_in_bytes += bytes;
+                store.has_received = true;
             } else if after.region.peer_on(id).is_none() {
                 store.trend.moved_in_bytes -= bytes;
                 store.replica_left_ms = Some(now_ms);
@@ -183,7 +184,7 @@ impl RegionMap {
 
     /// Sets how many bytes of replicas each store may keep.
     pub(in crate::planner) fn limit_bytes(&mut self, limit: impl Fn(&StoreView) -> Option<u64>) {
-        self.stores.values_mut().for_each(|store| store.bytes_limit = limit(store));
+        self.stores.values_mut().for_each(|store| store.set_limit(limit(store)));
     }
 
     /// Records that `bytes` are about to move to a store, which may receive `bytes_per_second`.

@@ -21,7 +21,7 @@ impl RegionMap {
         let Some(store) = self.stores.get_mut(&id) else { return };
         (store.capacity_bytes, store.available_bytes) = (capacity_bytes, available_bytes);
         if capacity_bytes > 0 && capacity_bytes.abs_diff(store.weighed_bytes) > store.weighed_bytes / CHANGE_PARTS {
-            (store.weighed_bytes, store.full_at_bytes) = (capacity_bytes, 0);
+            (store.weighed_bytes, store.full_at_bytes, store.cost_factor) = (capacity_bytes, 0, 1);
             self.weigh();
         }
     }

@@ -19,6 +19,8 @@ struct Disk {
     other_files_mib: u64,
     /// The store reports that it is full if no more than this is available.
     full_at_mib: u64,
+    /// How many times its size a replica takes in addition.
+    overhead: u64,
     /// The size of each replica, and when it was last there.
     replicas: BTreeMap<RegionId, (u64, u64)>,
 }
@@ -48,7 +50,7 @@ impl Cluster {
         for (id, disk) in (1..).map(StoreId).zip(&mut self.disks) {
             for (region, news) in &self.sim.regions {
                 if news.region.peer_on(id).is_some_and(|peer| !news.catching_up.contains(&PeerId(peer.id))) {
-                    disk.replicas.insert(*region, (news.bytes, now_ms));
+                    disk.replicas.insert(*region, (news.bytes * (1 + disk.overhead), now_ms));
                 }
             }
             disk.replicas.retain(|_, (_, there_ms)| now_ms < *there_ms + KEPT_MS);
@@ -147,6 +149,17 @@ fn a_store_that_is_full_above_its_reserve_is_not_filled_again() {
     cluster.disks[3].full_at_mib = 600;
     cluster.settle();
     assert_eq!(cluster.full(), 0);
+}
+
+#[test]
+fn replicas_that_take_more_than_their_size_do_not_come_and_go_for_ever() {
+    for overhead in [1, 2] {
+        let mut cluster = Cluster::new(&[1_000; 4], 8, 100);
+        (cluster.disks[3].other_files_mib, cluster.disks[3].overhead) = (400, overhead);
+        cluster.settle();
+        assert_eq!(cluster.full(), 0);
+        assert!(cluster.replicas()[3] > 0 && cluster.sim.counts.copies < 20, "{:?}", cluster.sim.counts);
+    }
 }
 
 #[test]
