@@ -43,6 +43,7 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
         format!("error: n{down} is down. Start it again, and free some space on {name}: puts may fail until then.");
     assert!(health.starts_with(&begins), "{health}");
     assert!(health.contains(&format!("\nerror: {name} refuses puts, because its disk is full")), "{health}");
+    assert!(health.contains("lack a majority of replicas with room"), "{health}");
     world.group.stop_all().await;
 }
 

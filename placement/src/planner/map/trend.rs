@@ -52,7 +52,9 @@ impl Trend {
         let mut scales = SCALES.into_iter().filter(|(length, _)| PERIODS * length <= self.samples.len());
         scales.find_map(|(length, minutes_max)| {
             let highest = |period: usize| self.samples.range(period * length..(period + 1) * length).max().copied();
-            let levels: Vec<i64> = (0..PERIODS).filter_map(highest).collect();
+            let mut levels: Vec<i64> = (0..PERIODS).filter_map(highest).collect();
+            // Space that has just been freed ends the warning at once.
+            levels[0] = levels[0].max(self.moved_in_bytes.saturating_add_unsigned(available_bytes));
             let fall = levels.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).min()?;
             let bytes_per_hour = u64::try_from(fall).ok()?.saturating_mul(60) / length as u64;
             let minutes = available_bytes.saturating_mul(60).checked_div(bytes_per_hour)?;
@@ -82,6 +84,13 @@ mod tests {
         assert_eq!(left(60, |minute| 5 * DAY - minute), None);
         assert_eq!(left(DAY, |minute| 5 * DAY - minute), Some(4 * DAY));
         assert_eq!(left(2 * DAY, |minute| 30 * DAY - minute), None);
+    }
+
+    #[test]
+    fn freed_space_counts_before_the_next_sample() {
+        let mut trend = Trend::default();
+        (0..4).for_each(|minute| trend.sample(10 - minute, minute * SAMPLE_MS));
+        assert!(trend.forecast(7).is_some() && trend.forecast(20).is_none());
     }
 
     #[test]

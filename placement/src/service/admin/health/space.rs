@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use braid_proto::id::StoreId;
 use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
 
@@ -37,7 +38,10 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         found.add(rank, format!("{} {what}: {advice}", scene.name(store.id)));
     }
     let refuses = |region: &&RegionView| {
-        region.voter_stores().iter().filter(|store| !full.contains(*store)).count() < region.quorum()
+        let responding = region.voters().filter(|peer| region.responds(scene.map(), peer));
+        let with_room = responding.clone().filter(|peer| !full.contains(&StoreId(peer.store_id)));
+        // A region without any majority has a finding of its own.
+        responding.count() >= region.quorum() && with_room.count() < region.quorum()
     };
     let refusing: Vec<_> = scene.map().regions().filter(refuses).map(RegionView::id).collect();
     if !refusing.is_empty() {
