@@ -66,6 +66,7 @@ mod sync;
 mod test_store;
 mod watch;
 
+pub use reports::COUNTED_BYTES_MAX;
 pub use service::RegionStoreService;
 pub use space::SpaceLimits;
 pub use store::{Condition, OpenError, Registered, Store, StoreConfig, register};

@@ -30,7 +30,7 @@ const BYTES_SLACK: u64 = 256;
 /// A key takes at least this much. Files cannot tell the size of a region that is smaller than one of their blocks.
 const KEY_BYTES_MIN: u64 = 8;
 /// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
-const COUNTED_BYTES_MAX: u64 = 16 << 20;
+pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
 /// A size is measured again after this many bytes were written, or after this part of the size if that is more.
 const MEASURE_BYTES: u64 = 512 << 10;
 const MEASURE_SHARE: u64 = 64;

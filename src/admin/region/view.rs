@@ -3,14 +3,12 @@
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::{TAG_LEASE, TAG_USER};
 use braid_proto::pb::{Region, RegionState};
+use braid_store::COUNTED_BYTES_MAX;
 use serde::Serialize;
 
 use crate::admin::operator::view::OperatorView;
 use crate::admin::table::{Table, size};
 use crate::key_text::{escape, hex};
-
-/// Stores count the keys of regions up to this size, and estimate those of larger ones.
-const COUNTED_BYTES_MAX: u64 = 16 << 20;
 
 /// A region's epoch, keys and peers.
 #[derive(Debug, Serialize)]
@@ -296,6 +294,12 @@ mod tests {
             assert!(table.to_string().contains(cells), "{table}");
             assert_eq!(serde_json::to_value(&view).unwrap()["approximate_keys"], 7);
         }
+    }
+
+    #[test]
+    fn the_console_marks_the_same_counts() {
+        let line = format!("const COUNTED_BYTES_MAX = {} << 20;", COUNTED_BYTES_MAX >> 20);
+        assert!(include_str!("../../../proxy/console/regions.js").contains(&line));
     }
 
     #[test]
