@@ -165,6 +165,12 @@ impl Plan {
             return Ok(());
         }
         let urgent = self.priority >= Priority::Repair;
+        if !urgent && !region.can_send(map, region.news.bytes) {
+            let (leader, id) = (region.leader_store(), self.region);
+            return Err(format!(
+                "the disk of {leader} has no room to prepare a copy of {id}: free some space, or split {id}"
+            ));
+        }
         let receiving_max = config.snapshots_receiving_max;
         let receiving_max = if urgent { receiving_max } else { (receiving_max - 1).max(1) };
         let sender = map.store(region.leader_store());

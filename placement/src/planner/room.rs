@@ -5,7 +5,7 @@
 //!    it has left, so the limit is kept for [`RECLAIM_MS`]. Otherwise the store would give away everything meanwhile.
 //! 3. Replicas move to stores that keep their whole reserve. The gap between the two thresholds keeps them from coming back. To relieve a
 //!    store that is already full, half of the reserve may be used.
-//! 4. If a store has space, but not for any whole region, the smallest region is split.
+//! 4. If a store has space, but not for any whole region, the smallest region is split. So is one that its leader has no room to send.
 //!
 //! The store that is furthest above its limit goes first. A new store can take only one replica of each region, and so all get a part of
 //! it. Replicas never move closer together: a full zone is not relieved at the cost of surviving the loss of another one.
@@ -81,7 +81,7 @@ fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
     // The smallest region that is enough, or else the largest.
     regions.sort_by_key(|region| (region.news.bytes < excess, region.news.bytes.abs_diff(excess)));
     let mut waits = None;
-    for region in &regions {
+    for region in regions.iter().filter(|region| region.can_send(pass.map, region.news.bytes)) {
         for target in targets.taking(region, region.news.bytes) {
             let Some(plan) = Plan::replace(region, source.id, target.id, None) else { continue };
             match ready(pass, region, plan, format!("{} is short of space", source.id)) {
@@ -93,7 +93,7 @@ fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
     match waits.map(Err).or_else(|| split(&targets, &regions)) {
         Some(Ok(plan)) => Proposal::one(plan),
         Some(Err(why)) => Proposal::waits(format!("and waits: {why}")),
-        None => Proposal::stays(format!("and nothing can move, because {}: add a store", targets.why_none(&regions))),
+        None => Proposal::stays(format!("and nothing can move, because {}", targets.why_none(&regions))),
     }
 }
 
@@ -103,13 +103,14 @@ fn split(targets: &Targets, regions: &[&RegionView]) -> Option<Result<Plan, Stri
     let helps = |region: &&&RegionView| {
         let piece = region.news.bytes / PIECE_PARTS;
         let has_failed = region.rest_from_cuts.left(pass.kind.priority(), pass.now_ms).is_some();
-        piece >= REGION_BYTES_MIN && !has_failed && targets.taking(region, piece).next().is_some()
+        let can_send = region.can_send(pass.map, PIECE_PARTS * REGION_BYTES_MIN);
+        piece >= REGION_BYTES_MIN && can_send && !has_failed && targets.taking(region, piece).next().is_some()
     };
     let region = regions.iter().filter(helps).min_by_key(|region| region.news.bytes)?;
     if pass.now_ms < region.range_since_ms + pass.config.load_settle_ms {
         return Some(Err(format!("{} is still being measured", region.id())));
     }
-    let why = format!("{} is short of space, and no store has room for the whole region", targets.source.id);
+    let why = format!("{} is short of space, and the region is too large to move", targets.source.id);
     Some(ready(pass, region, Plan::split(region, SplitAt::Size), why))
 }
 
@@ -157,13 +158,16 @@ impl<'a> Targets<'a> {
         self.fitting(region, bytes).filter(move |store| !crowds(&self.pass, region, self.source.id, store.id))
     }
 
+    /// Why none of these regions can move, and what to do.
     fn why_none(&self, regions: &[&RegionView]) -> &'static str {
-        if regions.iter().any(|region| self.fitting(region, region.news.bytes).next().is_some()) {
-            "labels keep its replicas off the stores with room"
+        if regions.iter().any(|region| self.taking(region, region.news.bytes).next().is_some()) {
+            "the disks of its regions' leaders have no room to prepare a copy: free some space"
+        } else if regions.iter().any(|region| self.fitting(region, region.news.bytes).next().is_some()) {
+            "labels keep its replicas off the stores with room: add a store"
         } else if self.stores.is_empty() || regions.iter().any(|region| self.fitting(region, 0).next().is_some()) {
-            "no other store has room"
+            "no other store has room: add a store"
         } else {
-            "the stores with room have replicas of its regions already"
+            "the stores with room have replicas of its regions already: add a store"
         }
     }
 }

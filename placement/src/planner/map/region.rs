@@ -150,6 +150,11 @@ impl RegionView {
         leader.map_or(StoreId::INVALID, |peer| StoreId(peer.store_id))
     }
 
+    /// Whether its leader's disk has room to send a copy of this size. A tiny region is always worth a try.
+    pub fn can_send(&self, map: &RegionMap, bytes: u64) -> bool {
+        map.store(self.leader_store()).is_none_or(|leader| bytes <= leader.sendable_bytes.max(REGION_BYTES_MIN))
+    }
+
     /// Its size in sums of bytes.
     pub fn weight_bytes(&self) -> u64 {
         self.news.bytes.max(REGION_BYTES_MIN)

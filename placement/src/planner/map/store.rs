@@ -11,6 +11,8 @@ use crate::planner::slow::Slowness;
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;
+/// Free bytes that a store does not use for raft snapshots.
+const SENDER_KEEPS_BYTES: u64 = 48 << 20;
 /// No replica takes more than this many times its reported size.
 const COST_FACTOR_MAX: u64 = 8;
 
@@ -83,6 +85,8 @@ pub struct StoreView {
     pub available_bytes: u64,
     /// How fast that changes.
     pub trend: Trend,
+    /// The largest region that it can send as a leader: it writes a raft snapshot to its own disk first.
+    pub sendable_bytes: u64,
     /// Whether it responds.
     pub state: StoreState,
     /// How long it has been silent.
@@ -138,6 +142,7 @@ impl StoreView {
             weighed_bytes: 0,
             capacity_bytes: 0,
             available_bytes: 0,
+            sendable_bytes: u64::MAX,
             trend: Trend::default(),
             state: StoreState::Up,
             silent_ms: 0,
@@ -261,7 +266,7 @@ impl RegionMap {
         }
     }
 
-    /// Updates whether a store is full, according to its own report.
+    /// Updates whether a store is full and what it can send, according to its own report.
     pub fn set_full(&mut self, id: StoreId, stats: &StoreStats) {
         if let Some(store) = self.stores.get_mut(&id) {
             let full = stats.refuses_leaders || stats.full() != Full::NotFull;
@@ -269,6 +274,12 @@ impl RegionMap {
                 store.full_at_bytes = store.full_at_bytes.max(stats.available_bytes);
             }
             store.full = full;
+            store.sendable_bytes = match stats.disk_free_bytes {
+                // Unknown.
+                0 => u64::MAX,
+                // Sizes of regions are estimates.
+                free => free.saturating_sub(SENDER_KEEPS_BYTES) / 4 * 3,
+            };
         }
     }
 }

@@ -21,6 +21,8 @@ struct Disk {
     full_at_mib: u64,
     /// How many times its size a replica takes in addition.
     overhead: u64,
+    /// What the disk reports as free; 0: nothing is reported.
+    free_mib: u64,
     /// The size of each replica, and when it was last there.
     replicas: BTreeMap<RegionId, (u64, u64)>,
 }
@@ -57,9 +59,13 @@ impl Cluster {
             let used = disk.replicas.values().map(|(bytes, _)| bytes).sum::<u64>() + disk.other_files_mib * MIB;
             let available_bytes = (disk.mib * MIB).saturating_sub(used);
             let refuses_leaders = available_bytes <= disk.full_at_mib * MIB;
+            let disk_free_bytes = disk.free_mib * MIB;
             let map = self.sim.planner.map_mut();
             map.set_space(id, disk.mib * MIB, available_bytes);
-            map.set_full(id, &StoreStats { available_bytes, refuses_leaders, ..StoreStats::default() });
+            map.set_full(
+                id,
+                &StoreStats { available_bytes, refuses_leaders, disk_free_bytes, ..StoreStats::default() },
+            );
         }
         self.sim.tick();
     }
@@ -160,6 +166,20 @@ fn replicas_that_take_more_than_their_size_do_not_come_and_go_for_ever() {
         assert_eq!(cluster.full(), 0);
         assert!(cluster.replicas()[3] > 0 && cluster.sim.counts.copies < 20, "{:?}", cluster.sim.counts);
     }
+}
+
+#[test]
+fn a_region_that_its_leader_cannot_send_is_split_first() {
+    let mut cluster = Cluster::new(&[400, 400, 400, 4_000], 1, 400);
+    cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 40);
+    cluster.settle();
+    cluster.check_stays("no room to prepare a copy: free some space");
+    assert_eq!((cluster.sim.counts.copies, cluster.sim.counts.splits), (0, 0));
+    cluster.disks.iter_mut().for_each(|disk| disk.free_mib = 120);
+    cluster.settle();
+    assert_eq!(cluster.full(), 0);
+    let mut moved = cluster.sim.regions.values().filter(|news| news.region.peer_on(StoreId(4)).is_some());
+    assert!(moved.all(|news| news.bytes < 72 * MIB));
 }
 
 #[test]
