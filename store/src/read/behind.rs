@@ -91,7 +91,12 @@ async fn ask_leader(
     });
     let holds = |range: &KeyRange| range.contains_range(span);
     let ask = Ask { anchor: &span.start, within: holds, op: &op };
-    let answer = region.shared().cluster.ask(ask, patience).await.ok()?;
+    let cluster = &region.shared().cluster;
+    if cluster.router.known(&span.start).is_none() {
+        // Placement may be the party that is lost.
+        cluster.router.learn(vec![(*region.handle().region()).clone()]);
+    }
+    let answer = cluster.ask(ask, patience).await.ok()?;
     Some(RegionResponse { result: Some(answer) })
 }
 
@@ -116,4 +121,24 @@ pub async fn is_stuck(region: &Arc<RegionPeer>, range: &RangeRequest, floor: i64
 
 fn check_pause(checks: u32) -> Duration {
     retry::doubled(checks, CHECK_PAUSES.0, CHECK_PAUSES.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::id::{RegionId, StoreId};
+
+    use super::*;
+    use crate::service::LocalRegions;
+    use crate::test_store::TestStore;
+
+    #[tokio::test]
+    async fn a_replica_finds_its_leader_without_placement() {
+        let store = TestStore::open(1);
+        store.shared.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&store.regions))));
+        let region = store.regions.get(RegionId(1)).expect("created");
+        let (range, span) = (RangeRequest { key: "k".into(), ..RangeRequest::default() }, KeyRange::user(b"k", b""));
+        assert!(ask_leader(&region, &range, 1, &span, Patience::within(Duration::from_secs(60))).await.is_some());
+        store.shared.cluster.remove_local(StoreId(1));
+        store.close().await;
+    }
 }

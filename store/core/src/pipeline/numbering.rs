@@ -73,8 +73,10 @@ impl<R, W> Reign<R, W> {
     /// Requests numbers for evaluated items, and proposes those that need none, as long as more entries may be in flight. `heard` is the
     /// newest revision that this process has heard of.
     pub fn start_batches(&mut self, heard: i64, lasting: &mut Lasting<R>, effects: &mut Vec<Effect<R, W>>) {
+        // A serializable read of a share must not depend on the sequencer (rule Q4).
+        let with_round = lasting.round_asks && !self.is_read_waiting(&lasting.entries);
         while lasting.entries.may_follow(self.unproposed.len())
-            && let Some(batch) = self.unproposed.next_batch(lasting.round_asks)
+            && let Some(batch) = self.unproposed.next_batch(with_round)
         {
             if batch.is_numberless {
                 self.propose(batch, 0, lasting, effects);

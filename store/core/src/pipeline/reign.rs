@@ -55,6 +55,8 @@ pub struct Reign<R, W> {
     pub waiters: Waiters<R, W>,
     /// Locks and records of transactions over several regions.
     pub locks: LockTable,
+    /// The newest revision of a share here. The sequencer has assigned it, although this process may not have heard of it.
+    pub newest_share: i64,
     /// The leases whose records belong to this region.
     pub leases: LeaseTable,
     /// The leases that puts in this region may name.
@@ -114,6 +116,7 @@ impl<R, W> Reign<R, W> {
             attached: Attached::new(),
             until_gone: UntilGone::new(),
             turns: Turns::default(),
+            newest_share: 0,
             tidying: false,
             barrier: None,
             restored: 0,
@@ -152,9 +155,12 @@ impl<R, W> Reign<R, W> {
 
     /// Whether others may be waiting for the items that are not proposed. Then all of these count as urgent.
     pub fn is_pressed(&self, entries: &Entries<R>) -> bool {
-        self.queue.len() > 0
-            || self.barrier.is_some()
-            || self.waiters.wait_beyond(entries.newest().unwrap_or(self.applied))
+        self.queue.len() > 0 || self.barrier.is_some() || self.is_read_waiting(entries)
+    }
+
+    /// Whether a read or a response waits for one of them.
+    pub fn is_read_waiting(&self, entries: &Entries<R>) -> bool {
+        self.waiters.wait_beyond(entries.newest().unwrap_or(self.applied))
     }
 
     /// Adds an evaluated item.

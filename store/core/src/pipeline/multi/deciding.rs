@@ -86,6 +86,7 @@ impl<R, W> Evaluator<'_, R, W> {
         let seq = self.lasting.next_seq();
         let revision = request.revision + i64::from(world::breaks("R1"));
         lock.known = Some(revision);
+        self.reign.newest_share = self.reign.newest_share.max(request.revision);
         let (key, freed) = (lock.row_key(), lock.keys());
         let Share { changes, subs, wipes, token, .. } = share;
         if wipes.is_empty() {

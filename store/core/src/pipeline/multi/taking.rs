@@ -163,7 +163,7 @@ impl<R, W> Evaluator<'_, R, W> {
             token: Some(token),
             primary: request.primary,
             ranges: request.ranges,
-            floor: if world::breaks("M7") { self.heard + 100 } else { self.heard },
+            floor: if world::breaks("M7") { self.heard + 100 } else { self.heard.max(self.reign.newest_share) },
             attaches: request.attaches,
             ..StoredLock::default()
         };

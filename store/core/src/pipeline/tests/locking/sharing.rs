@@ -75,12 +75,26 @@ fn a_participant_answers_from_the_log_and_its_share_joins_the_next_entry() {
     let token = script.token_for(1);
     script.work(2, commit(15, share(token, "y", vec![change("y", "new", 0)], vec![0])));
     assert_eq!(script.wants(), (0, 1));
-    script.pipeline.wait_applied(token.seq + 1, 9, &mut script.effects);
-    assert_eq!(script.wants(), (1, 0), "a reader does not wait for company");
     script.work(3, early(OTHER, "z", false));
     script.submit(4, put("b", "v"));
     script.one_entry();
     assert_eq!(script.value("y"), Some(("new".to_owned(), 15)));
+}
+
+#[test]
+fn the_reader_of_a_share_waits_neither_for_company_nor_the_sequencer_nor_the_next_lock() {
+    let mut script = Script::in_rounds();
+    script.work(1, early(M, "y", false));
+    script.one_entry();
+    let token = script.token_for(1);
+    script.work(2, commit(15, share(token, "y", vec![change("y", "new", 0)], vec![0])));
+    script.pipeline.wait_applied(token.seq + 1, 9, &mut script.effects);
+    assert_eq!(script.wants(), (1, 0));
+    script.begin_round(true);
+    assert!(script.asks_nothing());
+    script.settle();
+    script.work(3, early(OTHER, "y", false));
+    assert_eq!((script.heard, script.blocker("y", 15)), (10, None));
 }
 
 #[test]
