@@ -175,9 +175,10 @@ fn rules_say_when_the_quota_is_used_up() {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (state >> 56) as u8
     };
-    loop {
+    // With one key, a rewrite could drop overwritten values and get below the quota again.
+    for key in 0_u32.. {
         let value = std::iter::repeat_with(&mut noise).take(500_000).collect::<Vec<u8>>().into();
-        let put = PutRequest { key: "k".into(), value, ..PutRequest::default() };
+        let put = PutRequest { key: key.to_string().into(), value, ..PutRequest::default() };
         match runtime.block_on(client.kv.clone().put(put)) {
             Ok(_) => {}
             Err(status) if status.message() == NO_SPACE.message => break,
