@@ -127,7 +127,7 @@ module() {
 }
 
 # Runs the tests of a folder of Kubernetes on etcd, then on braid. Many at a time, because those that wait for the cluster
-# count as running. As many must pass on both.
+# count as running. As many must pass on both. If `only` is set, it chooses the tests.
 same() {
     dir=$1 program=$2 skip=$3 regions=$4 before=''
     shift 4
@@ -135,7 +135,7 @@ same() {
         log=$work/$program-$(basename "$server").log
         if ! (cd "$dir" && "$work/drive" --braid "$braid" --server "$server" --regions "$regions" --tls --plain "$@" \
             --flags --watch-progress-notify-interval=1s \
-            "$work/$program" -test.v -test.timeout 30m -test.parallel 16 -test.skip "$skip") >"$log" 2>&1; then
+            "$work/$program" -test.v -test.timeout 30m -test.parallel 16 -test.run "${only:-}" -test.skip "$skip") >"$log" 2>&1; then
             grep -a -e '^ *--- FAIL' -e '^drive:' "$log" >&2
             echo "compat: $program failed on $(basename "$server"); see $log" >&2
             exit 1
@@ -153,21 +153,30 @@ same() {
 # Kubernetes' tests of its storage and of the cache before it, each of which gets the whole cluster, but not a new one.
 run_kubernetes() {
     etcd
-    module apiserver
+    # An older Go fetches the one that Kubernetes needs.
+    export GOTOOLCHAIN=auto
+    (cd kubernetes/testserver && module apiserver)
     storage=$work/apiserver/pkg/storage
     cp kubernetes/testserver/testserver.go "$storage/etcd3/testserver/test_server.go"
     (cd "$storage" && go test -c -o "$work/storage.test" ./etcd3 && go test -c -o "$work/cacher.test" ./cacher)
+    (cd "$storage" && go test -c -o "$work/delegator.test" ./cacher/delegator)
+    # The cache runs these tests with several settings.
+    cached=TestWatch/WatchCacheStallResume/WatchWithoutPrevKV
     # They count on the first revisions of a new cluster,
     skip='TestTooLargeResourceVersionErrorForWatchList|TestWatch/WatchSemantics/sendInitialEvents=false,_RV=1$'
-    skip="$skip|TestWatch/RangeStream/WatchSemantics/sendInitialEvents=false,_RV=1\$"
-    skip="$skip|TestLists/ListFromCacheSnapshot=false/List/write,_match=Exact"
+    skip="$skip|TestWatch/RangeStream/WatchSemantics/sendInitialEvents=false,_RV=1\$|$cached/WatchSemantics/sendInitialEvents=false,_RV=1\$"
+    skip="$skip|TestLists/ListFromCacheSnapshot=false/List/write,_match=Exact|TestCorrectness"
     # on a machine that has nothing else to do,
-    skip="$skip|TestCompact\$|TestWatch/WatchBookmarksWithCorrectResourceVersion"
+    skip="$skip|TestCompact\$|$cached/WatchBookmarksWithCorrectResourceVersion"
     # and on an event without its previous value, which braid still has at the compacted revision.
-    skip="$skip|TestWatch/WatchFromZero"
+    skip="$skip|TestWatch/WatchFromZero|$cached/WatchFromZero"
     regions=/pods/first,/pods/ns/pod-1,/registry/pods/second,/registry/pods/test-ns/f
     same "$storage/etcd3" storage.test "$skip" "$regions"
     same "$storage/cacher" cacher.test "$skip" "$regions"
+    same "$storage/cacher/delegator" delegator.test "$skip" "$regions"
+    # Its comparison with a model is worth a new cluster.
+    (only=TestCorrectness && same "$storage/etcd3" storage.test none "$regions")
+    (only=TestCorrectness/FromCache=true/StallResume=true && same "$storage/cacher/delegator" delegator.test none "$regions")
 }
 
 # A whole API server: Kubernetes' tests of custom resources, and many of them while servers end and regions change.

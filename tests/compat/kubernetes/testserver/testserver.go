@@ -8,7 +8,6 @@ import (
 	"os"
 	"strings"
 	"sync/atomic"
-	"testing"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/transport"
@@ -19,10 +18,12 @@ import (
 	storagetesting "k8s.io/apiserver/pkg/storage/testing"
 )
 
-// NewTestConfig is what tests change before they have a server started. The cluster already runs, with the shortest interval of
-// progress notifications that a test asks for.
-func NewTestConfig(testing.TB) *embed.Config {
-	return embed.NewConfig()
+// T is what is needed of a test.
+type T interface {
+	Cleanup(func())
+	Fatal(args ...any)
+	Helper()
+	Name() string
 }
 
 // The test that has the cluster; parts of it may ask for it again.
@@ -31,7 +32,7 @@ var (
 	owner atomic.Pointer[string]
 )
 
-func takeTurn(t testing.TB) {
+func takeTurn(t T) {
 	if owner := owner.Load(); owner != nil && strings.HasPrefix(t.Name()+"/", *owner+"/") {
 		return
 	}
@@ -44,8 +45,9 @@ func takeTurn(t testing.TB) {
 	})
 }
 
-// RunEtcd empties the cluster and connects to it. One test at a time has it, until its end.
-func RunEtcd(t testing.TB, _ *embed.Config) *kubernetes.Client {
+// RunEtcd empties the cluster and connects to it. One test at a time has it, until its end. Its settings are ignored: the cluster
+// already runs, with the shortest interval of progress notifications that a test asks for.
+func RunEtcd(t T, _ ...func(*embed.Config)) *kubernetes.Client {
 	t.Helper()
 	takeTurn(t)
 	config := clientv3.Config{
