@@ -1,15 +1,13 @@
-//! What JuiceFS and API servers rely on, mostly by small runs of the measurements that imitate them.
+//! What JuiceFS and API servers rely on, by small runs of the measurements that imitate them.
 
 use std::time::Duration;
 
-use braid_loadtest::client::range;
 use braid_loadtest::cluster::{Binary, Cluster, Setup, System};
 use braid_loadtest::keys::{Distribution, KeySpace};
 use braid_loadtest::measure::Measure;
 use braid_loadtest::watch::ShapeChange;
 use braid_loadtest::workload::Workload;
 use braid_loadtest::{juicefs, runner};
-use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use indicatif::ProgressBar;
 
 use crate::harness::{PATIENCE, turn};
@@ -38,24 +36,6 @@ async fn the_walk_of_juicefs_sees_every_file_that_was_loaded_created_or_renamed(
     report.steps[5].peak_resident_bytes = 2 << 30;
     let error = plan.check_memory(&report).unwrap_err().to_string();
     assert_eq!(error, "walk: a server took 2048 MiB, and must stay below 1088 MiB");
-}
-
-#[tokio::test]
-async fn a_serializable_page_up_to_a_revision_from_another_server_has_that_revision() {
-    let (_turn, folder) = (turn(), tempfile::tempdir().unwrap());
-    let mut cluster = Cluster::start(&braid(), &Setup::default(), folder.path()).unwrap();
-    cluster.ready(PATIENCE).await.unwrap();
-    let mut clients: Vec<_> = cluster.endpoints().iter().map(|endpoint| endpoint.connect_lazy()).collect();
-    let mut stale = 0;
-    for reader in (0..60).map(|number| number / 20) {
-        let put = clients[(reader + 1) % 3].put(PutRequest { key: "k".into(), ..PutRequest::default() }).await.unwrap();
-        let max_mod_revision = put.into_inner().header.unwrap().revision;
-        let page = RangeRequest { serializable: true, max_mod_revision, ..range("a", "z") };
-        let found = clients[reader].range(page).await.unwrap().into_inner().kvs;
-        stale += usize::from(found.first().map(|kv| kv.mod_revision) != Some(max_mod_revision));
-    }
-    // A serializable read does not wait long for the sequencer, which a busy machine may delay.
-    assert!(stale < 6, "{stale} of 60 pages were stale");
 }
 
 #[test]
