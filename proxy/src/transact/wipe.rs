@@ -24,8 +24,9 @@ use crate::kv::range::{overtaken, snapshot};
 use crate::shared::Shared;
 use crate::user_range::user_range;
 
-/// Up to this many keys, a delete lists the deleted ones, unless a region handles fewer at a time.
-const LISTED_KEYS_MAX: usize = 4_096;
+/// Up to this many keys, a delete lists the deleted ones, unless a region handles fewer at a time. Few, because their values may be
+/// large: a region copies all of them to its history at once, and can wait for disk space only between chunks.
+const LISTED_KEYS_MAX: usize = 16;
 
 /// Runs a DeleteRange.
 pub async fn delete(
