@@ -327,6 +327,7 @@ impl RegionMap {
     pub fn ended_well(&mut self, id: RegionId) {
         if let Some(region) = self.regions.get_mut(&id) {
             region.rest = Rest::default();
+            region.turnover.excuse_one();
         }
     }
 

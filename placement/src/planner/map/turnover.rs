@@ -23,6 +23,11 @@ impl Turnover {
         self.last_ms = now_ms;
     }
 
+    /// An operator has succeeded, which may have changed the leader on purpose.
+    pub fn excuse_one(&mut self) {
+        self.changes = self.changes.saturating_sub(1);
+    }
+
     /// Whether leaders do not last.
     pub fn is_constant(&self, now_ms: u64) -> bool {
         self.changes >= MANY && self.is_recent(now_ms)

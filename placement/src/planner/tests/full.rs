@@ -150,3 +150,18 @@ fn nothing_is_scattered_to_a_store_that_is_full_or_would_be() {
     let held = [4, 5].map(|id| sim.planner.map().store(StoreId(id)).expect("it is known").replicas.len());
     assert_eq!(held, [0, 5]);
 }
+
+#[test]
+fn leaders_that_schedulers_move_do_not_count_as_lost() {
+    let mut sim = even();
+    for term in 1..=8 {
+        let full = leader(&sim);
+        for id in (1..=3).map(StoreId) {
+            sim.planner.map_mut().set_full(id, &StoreStats { refuses_leaders: id == full, ..StoreStats::default() });
+        }
+        (0..4).for_each(|_| sim.tick());
+        assert_ne!(leader(&sim), full);
+        sim.change(RegionId(1), |news| news.term = term);
+    }
+    assert!(!sim.planner.map().region(RegionId(1)).expect("it is known").turnover.is_constant(sim.now_ms));
+}
