@@ -190,7 +190,10 @@ impl Following {
         match order.order.ok_or(BadOrder::Unknown)? {
             watch_order::Order::Follow(order) => follow(publisher, feed, order)?,
             watch_order::Order::Unfollow(order) => feed.unfollow(order.id),
-            watch_order::Order::Nudge(nudge) => wake(publisher, feed, nudge.revision),
+            watch_order::Order::Nudge(nudge) => {
+                publisher.numbers.hear(nudge.heard_epoch, nudge.heard_revision);
+                wake(publisher, feed, nudge.revision);
+            }
         }
         Ok(())
     }

@@ -216,6 +216,20 @@ async fn a_lock_holds_back_those_who_follow_its_keys_and_nobody_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_needs_no_sequencer_for_what_a_proxy_has_heard() {
+    let cluster = Cluster::start().await;
+    let world = &cluster.world;
+    let mut listener = Listener::new(cluster.watch(2));
+    let idle = listener.join(region(world, 'n').await, keys_of('n'), 1, false).await;
+    let elsewhere = put(world, "a1", text("numbered by another store")).await;
+    world.sequencer.stop();
+    listener.pass_on(elsewhere);
+    while listener.follows[&idle].frontier < elsewhere {
+        listener.listen().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_question_died_with_the_sequencer_asks_again() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;

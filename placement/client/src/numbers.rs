@@ -71,7 +71,7 @@ pub struct Numbers {
     local: Option<Arc<dyn NumberService>>,
     /// Whether the local sequencer led when it was last asked.
     local_leads: AtomicBool,
-    /// Written only by the driver, the epoch first.
+    /// Raised only by [`Self::raise_heard`], the epoch first.
     heard_epoch: AtomicU64,
     heard_revision: AtomicI64,
     /// Newest compacted revision in any answer.
@@ -189,6 +189,19 @@ impl Numbers {
         }
     }
 
+    /// Takes in the [`Self::heard`] of another process (rule N7). Numbers that are
+    /// requested from now on are greater; those requested before may be lower. Epoch 0 stands for nothing.
+    pub fn hear(&self, epoch: u64, revision: i64) {
+        if epoch > 0 {
+            self.raise_heard(epoch, revision);
+        }
+    }
+
+    fn raise_heard(&self, epoch: u64, revision: i64) {
+        self.heard_epoch.fetch_max(epoch, Ordering::AcqRel);
+        self.heard_revision.fetch_max(revision, Ordering::AcqRel);
+    }
+
     /// Newest compacted revision in any answer of a sequencer; 0: none. Never goes back.
     pub fn compacted(&self) -> i64 {
         self.compacted.load(Ordering::Acquire)
@@ -224,6 +237,8 @@ impl Numbers {
     /// What to do now. `None`: nothing, and there is no driver any more.
     fn next(&self) -> Option<Next<Done>> {
         let mut state = self.state.lock();
+        let (epoch, revision) = self.heard();
+        state.core.hear(epoch, revision);
         let next = match state.core.repeat() {
             Some(outstanding) => Next { expired: Vec::new(), request: Some(outstanding) },
             None => state.core.next(Instant::now()),
@@ -263,8 +278,7 @@ impl Numbers {
             if matches!(answered, Answered::Dealt(_)) {
                 state.answers += 1;
                 let (epoch, revision) = state.core.heard();
-                self.heard_epoch.store(epoch, Ordering::Release);
-                self.heard_revision.store(revision, Ordering::Release);
+                self.raise_heard(epoch, revision);
                 if self.compacted.fetch_max(answer.compacted, Ordering::AcqRel) < answer.compacted {
                     metrics::gauge!("braid_compacted_revision").set(answer.compacted as f64);
                 }

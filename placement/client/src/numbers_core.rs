@@ -160,6 +160,15 @@ impl<D> Core<D> {
         (self.heard_epoch, self.heard_revision)
     }
 
+    /// Takes in what other processes have heard, so that the next request reports it (rule N3). Does nothing while a request is
+    /// outstanding: its numbers may have been assigned earlier, and its answer must not be taken for that of a replaced sequencer.
+    pub fn hear(&mut self, epoch: u64, revision: i64) {
+        if self.outstanding.is_none() {
+            self.heard_epoch = self.heard_epoch.max(epoch);
+            self.heard_revision = self.heard_revision.max(revision);
+        }
+    }
+
     /// The `seq` of the outstanding request.
     pub fn outstanding(&self) -> Option<u64> {
         self.outstanding.as_ref().map(|outstanding| outstanding.seq)

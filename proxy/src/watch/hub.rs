@@ -198,9 +198,10 @@ impl Hub {
                 }
             }
         }
+        let (heard_epoch, heard_revision) = self.numbers.heard();
         for (store, revision) in nudges {
             // If the connection is gone, the follows that need this are placed again, and request a frontier when they have joined.
-            send_if_up(state, store, watch_order::Order::Nudge(Nudge { revision }));
+            send_if_up(state, store, watch_order::Order::Nudge(Nudge { revision, heard_epoch, heard_revision }));
         }
         if state.merge.hands_over() && !mem::replace(&mut state.hands_over, true) {
             self.hand_over();
@@ -398,7 +399,11 @@ impl Hub {
                     merge.left(store, left.id, trouble);
                 }
                 Some(watch_news::News::Events(events)) => merge.events(store, &events),
-                Some(watch_news::News::Frontier(frontier)) => merge.store_frontier(store, &frontier),
+                Some(watch_news::News::Frontier(frontier)) => {
+                    // Not the revisions of events: the sequencer may not have reached those of a restore.
+                    self.numbers.hear(frontier.heard_epoch, frontier.revision);
+                    merge.store_frontier(store, &frontier);
+                }
                 None => tracing::warn!(%store, "a store sent a message of an unknown type"),
             }
         }

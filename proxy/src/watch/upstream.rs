@@ -239,7 +239,7 @@ mod tests {
         let heard = Arc::new(Heard::default());
         let (say, orders) = mpsc::unbounded_channel();
         for revision in [7, 9] {
-            let order = Some(watch_order::Order::Nudge(braid_proto::pb::Nudge { revision }));
+            let order = Some(watch_order::Order::Nudge(braid_proto::pb::Nudge { revision, ..Default::default() }));
             say.send(WatchOrder { order, ..WatchOrder::default() }).expect("somebody listens");
         }
         drop(say);

@@ -71,13 +71,13 @@ impl FeedFrontier {
     }
 
     /// The frontier to send, and the revision up to which everything is covered.
-    pub fn finish(self, compacted: i64) -> (StoreFrontier, i64) {
+    pub fn finish(self, heard_epoch: u64, compacted: i64) -> (StoreFrontier, i64) {
         let Self { heard, mut lower, follows } = self;
         lower.sort_unstable_by_key(|region| region.region_id);
         let regions = lower.iter().map(|region| region.revision);
         let reached = regions.chain(follows.values().copied()).fold(heard, i64::min);
         let catching_up = follows.into_iter().map(|(id, revision)| FollowFrontier { id, revision }).collect();
-        (StoreFrontier { revision: heard, compacted, lower, catching_up }, reached)
+        (StoreFrontier { revision: heard, compacted, lower, catching_up, heard_epoch }, reached)
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
     type Lagging = Vec<(u64, i64)>;
 
     fn finished(next: FeedFrontier) -> (Lagging, Lagging, i64) {
-        let (frontier, reached) = next.finish(0);
+        let (frontier, reached) = next.finish(1, 0);
         let regions = frontier.lower.iter().map(|lower| (lower.region_id, lower.revision));
         let follows = frontier.catching_up.iter().map(|late| (late.id, late.revision));
         (regions.collect(), follows.collect(), reached)

@@ -1,6 +1,6 @@
 //! When to ask the sequencer for the newest revision, so that a frontier can reach what a proxy is waiting for. Pure.
 //!
-//! Unless it asks, a store does not hear of revisions that were assigned to others. So it asks again for as long as something above the
+//! A nudge usually brings the news with it. Otherwise the store has to ask, and it asks again for as long as something above the
 //! newest revision that it has heard is due: a question can be lost on the way, or because the sequencer has died.
 
 /// The most ticks between two questions.

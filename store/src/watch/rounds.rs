@@ -149,6 +149,8 @@ impl Publisher {
             return;
         }
         let heard = self.begin(rounds, all);
+        // Read after the revision, so it is no older than the epoch that assigned it.
+        let epoch = self.numbers.heard().0;
         let compacted = self.numbers.compacted();
         let mut found: FxHashMap<RegionId, Found> = FxHashMap::default();
         let mut look_into = Vec::new();
@@ -185,7 +187,7 @@ impl Publisher {
                 }
             }
             catching += follows.catching_up.len();
-            send_frontier(&feed, &mut follows, next, compacted);
+            send_frontier(&feed, &mut follows, next, epoch, compacted);
         }
         rounds.weight = found.len() + catching;
         rounds.take_in(found, all);
@@ -243,13 +245,13 @@ impl Publisher {
 }
 
 /// Completes `next` with the follows that are catching up, queues it if it is new, and sends all that the feed has queued.
-fn send_frontier(feed: &Arc<Feed>, follows: &mut Follows, mut next: FeedFrontier, compacted: i64) {
+fn send_frontier(feed: &Arc<Feed>, follows: &mut Follows, mut next: FeedFrontier, epoch: u64, compacted: i64) {
     follows.catching_up.retain(|id, follow| {
         let progress = follow.out.queued();
         next.past(*id, progress);
         progress < i64::MAX
     });
-    let (frontier, reached) = next.finish(compacted);
+    let (frontier, reached) = next.finish(epoch, compacted);
     if follows.last_frontier.as_ref() != Some(&frontier) {
         feed.push_frontier(frontier.clone());
         follows.last_frontier = Some(frontier);

@@ -80,7 +80,12 @@ impl Listener {
 
     /// Asks for a frontier that reaches `revision`.
     pub fn nudge(&self, revision: i64) {
-        self.order(watch_order::Order::Nudge(Nudge { revision }));
+        self.order(watch_order::Order::Nudge(Nudge { revision, ..Nudge::default() }));
+    }
+
+    /// The same, as a proxy that has heard of `revision`.
+    pub fn pass_on(&self, revision: i64) {
+        self.order(watch_order::Order::Nudge(Nudge { revision, heard_epoch: 1, heard_revision: revision }));
     }
 
     fn order(&self, order: watch_order::Order) {

@@ -236,3 +236,18 @@ fn more_than_one_answer_holds_is_asked_for_in_turns() {
     assert_eq!(script.dealt(answer(1, 1, 1, COUNT_MAX)).len(), 2);
     assert_eq!(script.sent(), Some((2, 1)));
 }
+
+#[test]
+fn what_others_have_heard_counts_from_the_next_request_on() {
+    let (mut core, now) = (Core::new(1, 1, Duration::from_secs(5)), Instant::now());
+    core.request(0, 1, (), now).expect("there is room");
+    let first = core.next(now).request.expect("a caller waits");
+    core.hear(2, 50);
+    let answer = NumberAnswer { seq: first.seq, epoch: 1, base: 10, count: 1, ..NumberAnswer::default() };
+    assert!(matches!(core.answer(&answer), Answered::Dealt(_)), "it was numbered before");
+    core.hear(2, 50);
+    core.request(0, 1, (), now).expect("there is room");
+    let second = core.next(now).request.expect("a caller waits");
+    assert_eq!((second.heard_epoch, second.heard_revision), (2, 50));
+    assert_eq!(core.answer(&NumberAnswer { seq: second.seq, base: 11, ..answer }), Answered::Ignored);
+}

@@ -116,12 +116,7 @@ impl FakeStore {
 }
 
 fn frontier(revision: i64) -> Result<WatchFeed, Status> {
-    news(watch_news::News::Frontier(StoreFrontier {
-        revision,
-        compacted: 0,
-        lower: Vec::new(),
-        catching_up: Vec::new(),
-    }))
+    news(watch_news::News::Frontier(StoreFrontier { revision, ..StoreFrontier::default() }))
 }
 
 fn left(id: u64, leader: u64) -> watch_news::News {

@@ -83,7 +83,7 @@ fn region_events(ids: &[u64], revision: i64, keys: &[(u32, &str)]) -> RegionEven
 
 fn frontier(revision: i64, lower: &[(u64, i64)]) -> StoreFrontier {
     let lower = lower.iter().map(|(region_id, revision)| RegionFrontier { region_id: *region_id, revision: *revision });
-    StoreFrontier { revision, compacted: 0, lower: lower.collect(), catching_up: Vec::new() }
+    StoreFrontier { revision, lower: lower.collect(), ..StoreFrontier::default() }
 }
 
 /// A merge and its effects so far.

@@ -316,8 +316,7 @@ impl World {
         let lags = |region: &&Region| followed.contains(&region.id.0) && reached(region) < self.newest;
         let lower = self.regions.iter().filter(lags);
         let lower = lower.map(|region| RegionFrontier { region_id: region.id.0, revision: reached(region) });
-        let frontier =
-            StoreFrontier { revision: self.newest, compacted: 0, lower: lower.collect(), catching_up: Vec::new() };
+        let frontier = StoreFrontier { revision: self.newest, lower: lower.collect(), ..StoreFrontier::default() };
         store.words.push_back(Word::Frontier(frontier));
     }
 
