@@ -46,7 +46,7 @@ impl Usage {
     pub fn read(servers: &[u32]) -> anyhow::Result<Self> {
         let mut groups = BTreeMap::new();
         for &pid in servers {
-            for (name, time) in thread_times(pid)? {
+            for (_, name, time) in thread_times(pid)? {
                 *groups.entry(thread_group(&name)).or_default() += time;
             }
         }
@@ -84,8 +84,8 @@ pub async fn until_quiet(servers: &[u32]) -> anyhow::Result<Usage> {
     anyhow::bail!("the servers are still busy {:?} after the last request", LOOK * LOOKS_MAX)
 }
 
-/// Name and CPU time of every thread of a process. Threads that end meanwhile are skipped.
-fn thread_times(pid: u32) -> anyhow::Result<Vec<(String, Duration)>> {
+/// Id, name and CPU time of every thread of a process. Threads that end meanwhile are skipped.
+pub(crate) fn thread_times(pid: u32) -> anyhow::Result<Vec<(u32, String, Duration)>> {
     let folder = format!("/proc/{pid}/task");
     let threads = fs::read_dir(&folder).with_context(|| format!("cannot read {folder}: is process {pid} alive?"))?;
     let tick = 1.0 / rustix::param::clock_ticks_per_second() as f64;
@@ -97,7 +97,7 @@ fn thread_times(pid: u32) -> anyhow::Result<Vec<(String, Duration)>> {
         let nanos = fs::read_to_string(thread.join("schedstat")).ok();
         let nanos = nanos.and_then(|text| text.split_ascii_whitespace().next()?.parse().ok());
         let ticks = || Some(Duration::from_secs_f64(cpu_ticks(&stat)? as f64 * tick));
-        Some((name, nanos.map(Duration::from_nanos).or_else(ticks)?))
+        Some((thread.file_name()?.to_str()?.parse().ok()?, name, nanos.map(Duration::from_nanos).or_else(ticks)?))
     });
     Ok(times.collect())
 }

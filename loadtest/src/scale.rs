@@ -7,7 +7,9 @@
 //! | run a steady load and measure any part of it | `foreground` |
 //! | measure how long puts in one region are interrupted | `probe` |
 //! | wait until a cluster is balanced, and count what moved | `balance` |
-//! | measure throughput with 3, 6, 9 stores | `growth` |
+//! | count what the processes do | `usage` (with TCP segments by `sockets`) |
+//! | load placement with stores that only report | `simulated` |
+//! | measure what more stores gain and cost | `growth` |
 //! | measure splits, leadership transfers, moves and a rebalance | `moves` |
 
 pub mod balance;
@@ -18,6 +20,9 @@ pub mod foreground;
 pub mod growth;
 pub mod moves;
 pub mod probe;
+mod simulated;
+mod sockets;
+pub mod usage;
 
 /// Ends early with an error if the user interrupts or the system asks to stop, so that everything is cleaned up.
 pub async fn unless_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

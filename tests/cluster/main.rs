@@ -5,6 +5,7 @@
 //! - `tour`: the guided tour of the README, word for word.
 //! - `etcdctl`: etcd's client on eight regions over three store processes.
 //! - `applications`: the measurements that imitate JuiceFS, and the cache of an API server.
+//! - `growth`: the benchmark of growth, at a tiny size.
 //! - `tls`: certificates on every port: good ones, bad ones, new ones.
 //! - `doors`: who is served on which port: every call, asked by programs and by web pages.
 //! - `web`: `/health`, `/version`, `/metrics`.
@@ -66,6 +67,7 @@ mod etcdctl;
 mod examples;
 mod full_disk;
 mod gateway;
+mod growth;
 mod harness;
 mod health;
 mod kill;

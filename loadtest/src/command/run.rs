@@ -133,7 +133,7 @@ pub struct Run {
 /// Measurements that need a cluster of their own, with a certain number of stores or certain flags.
 #[derive(Debug, Subcommand)]
 enum Case {
-    /// Measure throughput with a growing number of stores, each with an equal share of a CPU
+    /// Measure what more stores gain, and what they cost
     Growth(Growth),
     /// Measure splits, leadership transfers, replica moves and a rebalance, under a steady load
     Moves(Moves),

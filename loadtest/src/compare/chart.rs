@@ -46,7 +46,7 @@ const MOST: f64 = 1024.0;
 
 const LEGEND: &str = "Bars: CPU time, with the lowest and the highest round. Dots: speed.";
 
-const STYLE: &str = "\
+pub(crate) const STYLE: &str = "\
   .back { fill: #ffffff } .text { fill: #1f2328 } .dim { fill: #59636e } .line { stroke: #d1d9e0 }
   .one { stroke: #59636e } .good { fill: #2f81c7 } .bad { fill: #d1622b } .spread { stroke: #1f2328 }
   .speed { fill: #1f2328 } .goal { stroke: #d1622b }
@@ -201,12 +201,12 @@ fn plain(tick: f64) -> String {
     format!("{tick}")
 }
 
-fn text(out: &mut String, class: &str, anchor: &str, x: f64, y: f64, content: &str) {
+pub(crate) fn text(out: &mut String, class: &str, anchor: &str, x: f64, y: f64, content: &str) {
     let content = escaped(content);
     push(out, format_args!(r#"<text class="{class}" text-anchor="{anchor}" x="{x:.1}" y="{y:.1}">{content}</text>"#));
 }
 
-fn small(out: &mut String, y: f64, content: &str) {
+pub(crate) fn small(out: &mut String, y: f64, content: &str) {
     let content = escaped(content);
     push(out, format_args!(r#"<text class="dim" x="16" y="{y:.1}" style="font-size: 11px">{content}</text>"#));
 }
@@ -215,7 +215,7 @@ fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-fn push(out: &mut String, line: std::fmt::Arguments<'_>) {
+pub(crate) fn push(out: &mut String, line: std::fmt::Arguments<'_>) {
     writeln!(out, "{line}").expect("writing to a string never fails");
 }
 

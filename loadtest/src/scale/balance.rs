@@ -86,7 +86,18 @@ pub async fn wait(
         }
         sleep(LOOK).await;
     };
-    let after = Replicas::read(&mut admin).await?;
+    moved(&mut admin, before, counted, &balance, seconds).await
+}
+
+/// What has moved in the `seconds` between the state `before`, `counted` and the present `balance`.
+pub async fn moved(
+    admin: &mut Admin,
+    before: &Replicas,
+    counted: &BalanceResponse,
+    balance: &BalanceResponse,
+    seconds: f64,
+) -> anyhow::Result<Rebalanced> {
+    let after = Replicas::read(admin).await?;
     let stores = admin.stores().await?;
     let id = |state: &braid_proto::pb::StoreState| state.store.as_ref().map_or(0, |store| store.id);
     Ok(Rebalanced {

@@ -1,7 +1,6 @@
 //! A local cluster of separate processes: placement members, proxies, stores. Stores can be added while it runs, and each can be limited to
 //! a share of a CPU.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,12 +8,12 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use tokio::time::{Instant, sleep};
 
-use super::cgroup::{Group, Limiter, Throttled};
+use super::cgroup::{Group, Limiter};
 use crate::admin::Admin;
 use crate::client::Address;
 use crate::cluster::{Binary, Member, Role};
+use crate::metrics::Page;
 use crate::process::{Process, Spec, free_port};
-use crate::resources;
 
 /// How long the processes may take to start.
 const READY: Duration = Duration::from_secs(120);
@@ -59,23 +58,20 @@ struct Node {
     // Dropped in this order: a group can only be removed after its process has exited.
     process: Process,
     group: Option<Group>,
+    metrics: Address,
 }
 
-/// Resource usage of one process, in total or between two moments.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Used {
-    /// CPU time in seconds.
-    pub cpu_seconds: f64,
-    /// How often a limited store was throttled.
-    pub throttled: Option<Throttled>,
-}
-
-impl Used {
-    /// The difference between an earlier moment and this one.
-    pub fn since(&self, before: &Self) -> Self {
-        let throttled = self.throttled.map(|now| now.since(before.throttled.unwrap_or_default()));
-        Self { cpu_seconds: (self.cpu_seconds - before.cpu_seconds).max(0.0), throttled }
-    }
+/// What is needed to observe a process.
+#[derive(Debug)]
+pub struct Observable<'a> {
+    /// Its role, a dash and a number.
+    pub name: &'a str,
+    /// Its process id.
+    pub pid: u32,
+    /// Serves its metrics.
+    pub metrics: &'a Address,
+    /// Limits its CPU.
+    pub group: Option<&'a Group>,
 }
 
 impl Cluster {
@@ -140,19 +136,45 @@ impl Cluster {
         Ok(())
     }
 
-    /// The resource usage of every process up to now, by name.
-    pub fn used(&self) -> anyhow::Result<BTreeMap<String, Used>> {
+    /// All processes.
+    pub fn processes(&self) -> Vec<Observable<'_>> {
         let nodes = self.placements.iter().chain(&self.stores);
-        let nodes = nodes.map(|node| (&node.process, node.group.as_ref()));
-        let proxies = self.proxies.iter().map(|proxy| (&proxy.process, None));
-        let used = nodes.chain(proxies).map(|(process, group)| {
-            let used = Used {
-                cpu_seconds: resources::cpu_time(process.pid())?.as_secs_f64(),
-                throttled: group.map(Group::throttled).transpose()?,
-            };
-            Ok((process.spec().name.clone(), used))
-        });
-        used.collect()
+        let nodes = nodes.map(|node| (&node.process, &node.metrics, node.group.as_ref()));
+        let all = nodes.chain(self.proxies.iter().map(|proxy| (&proxy.process, &proxy.client, None)));
+        all.map(|(process, metrics, group)| Observable {
+            name: &process.spec().name,
+            pid: process.pid(),
+            metrics,
+            group,
+        })
+        .collect()
+    }
+
+    /// The addresses at which stores reach placement's members.
+    pub fn placement_endpoints(&self) -> anyhow::Result<Vec<Address>> {
+        self.placement_urls.iter().map(|url| address(url)).collect()
+    }
+
+    /// The process that leads placement.
+    pub async fn placement_leader(&mut self) -> anyhow::Result<&mut Process> {
+        for node in &mut self.placements {
+            if Page::read(&node.metrics).await?.sum("braid_placement_is_leader") > 0 {
+                return Ok(&mut node.process);
+            }
+        }
+        bail!("placement has no leader")
+    }
+
+    /// Waits until all members of placement serve their metrics.
+    pub async fn placements_ready(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + READY;
+        for Node { process, metrics, .. } in &self.placements {
+            while let Err(error) = Page::read(metrics).await {
+                ensure!(Instant::now() < deadline, "{} is not ready: {error:#}", process.spec().name);
+                sleep(LOOK).await;
+            }
+        }
+        Ok(())
     }
 
     async fn ready(&mut self) -> anyhow::Result<()> {
@@ -187,16 +209,18 @@ impl Cluster {
     fn add_placement(&mut self, number: usize) -> anyhow::Result<()> {
         let name = |number: usize| format!("placement-{}", number + 1);
         let all = self.placement_urls.iter().enumerate().map(|(number, url)| format!("{}={url}", name(number)));
+        let metrics = url()?;
         let (own, url) = (name(number), self.placement_urls[number].clone());
         let mut flags = vec![
             ("--listen-peer-urls", url.clone()),
             ("--initial-advertise-peer-urls", url),
             ("--initial-cluster", all.collect::<Vec<_>>().join(",")),
             ("--initial-cluster-token", self.folder.display().to_string()),
+            ("--listen-metrics-urls", metrics.clone()),
             ("--replicas", self.setup.replicas.to_string()),
         ];
         let (process, _) = self.spawn("placement", &own, &mut flags, &self.setup.placement_flags, true)?;
-        self.placements.push(Node { process, group: None });
+        self.placements.push(Node { process, group: None, metrics: address(&metrics)? });
         Ok(())
     }
 
@@ -208,7 +232,7 @@ impl Cluster {
             ("--advertise-client-urls", client.clone()),
         ];
         let (process, data_dir) = self.spawn("proxy", &name, &mut flags, &[], false)?;
-        let client = client.parse().map_err(anyhow::Error::msg)?;
+        let client = address(&client)?;
         self.proxies.push(Member { name, role: Role::Proxy, client, data_dir, process });
         Ok(())
     }
@@ -216,12 +240,16 @@ impl Cluster {
     fn spawn_stores(&mut self, count: usize) -> anyhow::Result<()> {
         for _ in 0..count {
             let name = format!("store-{}", self.stores.len() + 1);
-            let mut flags =
-                vec![("--placement-endpoints", self.placement_urls.join(",")), ("--listen-peer-urls", url()?)];
+            let metrics = url()?;
+            let mut flags = vec![
+                ("--placement-endpoints", self.placement_urls.join(",")),
+                ("--listen-peer-urls", url()?),
+                ("--listen-metrics-urls", metrics.clone()),
+            ];
             let (process, _) = self.spawn("store", &name, &mut flags, &self.setup.store_flags, true)?;
             let limit = |limiter: &Limiter| limiter.limit(&name, process.pid());
             let group = self.setup.limiter.as_ref().map(limit).transpose()?;
-            self.stores.push(Node { process, group });
+            self.stores.push(Node { process, group, metrics: address(&metrics)? });
         }
         Ok(())
     }
@@ -260,6 +288,10 @@ fn url() -> anyhow::Result<String> {
     Ok(format!("http://127.0.0.1:{}", free_port()?))
 }
 
+fn address(url: &str) -> anyhow::Result<Address> {
+    url.parse().map_err(anyhow::Error::msg)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -284,15 +316,5 @@ mod tests {
         let start = async |setup: Setup| Cluster::start(&binary, &setup, folder.path()).await.unwrap_err().to_string();
         assert!(start(Setup { stores: 2, ..setup() }).await.contains("2 stores cannot hold 3 replicas"));
         assert!(start(Setup { proxies: 0, ..setup() }).await.contains("at least one placement member"));
-    }
-
-    #[test]
-    fn what_was_used_in_between_is_a_difference() {
-        let throttled = |periods, throttled| Some(Throttled { periods, throttled });
-        let before = Used { cpu_seconds: 1.0, throttled: throttled(10, 1) };
-        let now = Used { cpu_seconds: 3.5, throttled: throttled(20, 6) };
-        let used = now.since(&before);
-        assert!((used.cpu_seconds - 2.5).abs() < 1e-9);
-        assert_eq!(used.throttled, throttled(10, 5));
     }
 }

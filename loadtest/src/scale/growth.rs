@@ -1,49 +1,77 @@
-//! Measures throughput as stores are added. Each store has an equal share of a CPU, so that the stores are the bottleneck.
-//!
-//! For each number of stores, this adds stores, waits until the cluster is balanced, and then runs uniform puts or uniform linearizable
-//! gets in a closed loop. The number of clients grows with the stores. With fewer clients for each store, batches would be smaller, and a
-//! put would cost more with more stores only because of that. Placement and proxies use as much CPU as they want.
+//! Measures what more stores gain, and what they cost. Each [`Part`] starts clusters of its own, and yields a [`Row`] for each number of
+//! stores: the figures that have goals, and the counts that explain them.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use braid_proto::key::user_key;
 use indicatif::ProgressBar;
 use serde::Serialize;
+use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::balance::{self, Rebalanced, Replicas};
 use super::cgroup::Limiter;
-use super::cluster::{Cluster, Setup, Used};
+use super::cluster::{Cluster, Setup};
+use super::usage::{Meter, Usage};
 use crate::cluster::Binary;
 use crate::keys::{Distribution, KeySpace};
 use crate::loader::Loader;
-use crate::measure::FILLERS;
 use crate::progress;
 use crate::report::Report;
 use crate::runner;
 use crate::workload::Workload;
 
-/// The parameters of the measurement.
+pub mod chart;
+mod cost;
+mod idle;
+mod placement;
+mod spreading;
+pub mod table;
+mod watch;
+
+/// Transactions in flight while the keys are written: few, so that limited stores answer each in time.
+const FILLERS: usize = 8;
+/// Regions for each store that are enough for an even balance.
+const REGIONS_MOVED: u64 = 8;
+
+/// One question about growth.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum Part {
+    /// Puts per second while a cluster grows by itself: 3,6,12 stores, from one region
+    Spreading,
+    /// CPU of all roles for an operation: 3,6,12,24 stores with 64 regions each
+    Cost,
+    /// Requests to the sequencer for a watched put: 3,12 stores with 4 regions each
+    Watch,
+    /// Messages of an idle store: 24,100 stores with 8 regions each
+    Idle,
+    /// Changes of placement's leader: 1000 simulated stores with 100 regions each
+    Placement,
+}
+
+/// The parameters of the measurement. Sizes that are not given depend on the part.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// Numbers of stores, in ascending order.
-    pub stores: Vec<usize>,
+    pub stores: Option<Vec<usize>>,
     /// The workloads: puts, gets.
-    pub workloads: Vec<Workload>,
-    /// Each store's share of a CPU; none: no limit.
+    pub workloads: Option<Vec<Workload>>,
+    /// Each store's share of a CPU while spreading; none: no limit.
     pub limiter: Option<Limiter>,
     /// Members of placement's group.
     pub placements: usize,
     /// Proxies.
     pub proxies: usize,
-    /// Number of regions that the keys are split into.
-    pub regions: u64,
+    /// Number of regions that a cluster starts with.
+    pub regions: Option<u64>,
     /// Keys.
     pub keys: KeySpace,
-    /// Clients for each store, each with one operation in flight.
-    pub clients_per_store: usize,
+    /// Clients for each store, each with one operation in flight. With a fixed number for all stores, batches would shrink as stores are
+    /// added, and a put would cost more only because of that.
+    pub clients_per_store: Option<usize>,
     /// Threads of the load generator.
     pub threads: usize,
     /// Warm-up time before each measurement, under the same load.
@@ -52,170 +80,280 @@ pub struct Plan {
     pub duration: Duration,
     /// How long a rebalance may take.
     pub patience: Duration,
+    /// How long a cluster under load must be balanced and unchanged to count as settled.
+    pub settled: Duration,
     /// Additional flags of each store.
     pub store_flags: Vec<String>,
     /// Makes keys and values repeatable.
     pub seed: u64,
 }
 
-/// The results of one workload with one number of stores.
-#[derive(Debug, Clone, Serialize)]
-pub struct Measured {
-    /// The results of the clients.
-    pub report: Report,
-    /// CPU usage of each process, in percent of one CPU.
-    pub cpu_percent: BTreeMap<String, f64>,
-    /// Percentage of the time in which each limited store had used up its share.
-    pub throttled_percent: BTreeMap<String, f64>,
-}
-
-/// The results for one number of stores.
+/// The results of one part with one number of stores.
 #[derive(Debug, Clone, Serialize)]
 pub struct Row {
+    /// The part.
+    pub part: Part,
     /// Number of stores.
     pub stores: usize,
     /// How the cluster was balanced.
     pub rebalanced: Rebalanced,
-    /// The results of each workload of the plan, in its order.
+    /// What a reader of the figures must know.
+    pub notes: Vec<String>,
+    /// The results of each load, beginning with the plan's workloads.
     pub measured: Vec<Measured>,
+    /// What the summary shows.
+    pub figures: Vec<Figure>,
+    /// Spreading: seconds since the new stores were started, and the puts per second just before.
+    pub timeline: Vec<(f64, f64)>,
+}
+
+/// The results of one load.
+#[derive(Debug, Clone, Serialize)]
+pub struct Measured {
+    /// The results of the clients.
+    pub report: Report,
+    /// The operations that `usage` has paid for, including those that ended after the report's window.
+    pub operations: f64,
+    /// What the cluster has done.
+    #[serde(flatten)]
+    pub usage: Usage,
+}
+
+/// A value for the summary.
+#[derive(Debug, Clone, Serialize)]
+pub struct Figure {
+    /// What it is, with its unit.
+    pub name: String,
+    /// Its value.
+    pub value: f64,
+    /// What matters is its ratio to the value with the fewest stores.
+    pub is_relative: bool,
+}
+
+/// What all parts work with.
+#[derive(Debug, Clone, Copy)]
+pub struct Bench<'a> {
+    /// The program.
+    pub binary: &'a Binary,
+    /// The parameters, which must have passed [`Plan::check`].
+    pub plan: &'a Plan,
+    /// Each cluster has a folder in this one while it runs.
+    pub folder: &'a Path,
+}
+
+impl Part {
+    fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
 }
 
 impl Plan {
-    fn check(&self) -> anyhow::Result<()> {
-        ensure!(!self.stores.is_empty(), "--stores: give at least one number");
-        ensure!(self.stores.is_sorted_by(|a, b| a < b), "--stores: the numbers must grow, as in 3,6,9");
-        ensure!(self.stores[0] >= 3, "--stores: there are 3 replicas, so begin with at least 3 stores");
-        ensure!(self.regions > 0 && self.regions <= self.keys.count, "--regions: from 1 to the number of keys");
+    /// Checks that these parts can be measured.
+    pub fn check(&self, parts: &[Part]) -> anyhow::Result<()> {
+        ensure!(!self.duration.is_zero(), "--seconds: must be above 0");
+        for &part in parts {
+            let stores = self.stores(part);
+            let most = *stores.last().context("--stores: give at least one number")?;
+            ensure!(stores.is_sorted_by(|a, b| a < b), "--stores: the numbers must grow, as in 3,6,9");
+            ensure!(stores[0] >= 3, "--stores: there are 3 replicas, so begin with at least 3 stores");
+            let regions = self.regions(part, most);
+            ensure!(
+                regions > 0 && (regions <= self.keys.count || part == Part::Placement),
+                "--regions: from 1 to the number of keys, but {} would have {regions}",
+                part.name()
+            );
+        }
         self.keys.check()
     }
+
+    fn stores(&self, part: Part) -> Vec<usize> {
+        self.stores.clone().unwrap_or_else(|| match part {
+            Part::Spreading => vec![3, 6, 12],
+            Part::Cost => vec![3, 6, 12, 24],
+            Part::Watch => vec![3, 12],
+            Part::Idle => vec![24, 100],
+            Part::Placement => vec![1_000],
+        })
+    }
+
+    fn regions(&self, part: Part, stores: usize) -> u64 {
+        let stores = stores as u64;
+        self.regions.unwrap_or(match part {
+            Part::Spreading => 1,
+            Part::Cost => 64 * stores,
+            Part::Watch => 4 * stores,
+            Part::Idle => 8 * stores,
+            Part::Placement => 100 * stores,
+        })
+    }
+
+    fn setup(&self, stores: usize, regions: u64) -> Setup {
+        Setup {
+            placements: self.placements,
+            proxies: self.proxies,
+            stores,
+            replicas: 3,
+            placement_flags: self.keys.split_flags(regions),
+            store_flags: self.store_flags.clone(),
+            limiter: None,
+        }
+    }
+
+    /// A closed loop on uniform keys.
+    fn load(&self, cluster: &Cluster, workload: Workload, clients: usize) -> runner::Plan {
+        runner::Plan {
+            workload,
+            endpoints: cluster.endpoints(),
+            clients,
+            connections: clients.div_ceil(32).next_multiple_of(self.proxies),
+            threads: self.threads,
+            warmup: Duration::ZERO,
+            duration: self.duration,
+            rate: None,
+            keys: self.keys.clone(),
+            distribution: Distribution::Uniform,
+            seed: self.seed,
+            servers: Vec::new(),
+            light: true,
+        }
+    }
+
+    async fn fill(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        let bar = progress::counting("filling", self.keys.count);
+        self.keys.fill_in_bulk(&Loader::spread(&cluster.endpoints(), FILLERS), self.seed, &bar).await?;
+        bar.finish_and_clear();
+        Ok(())
+    }
+
+    async fn measure(&self, cluster: &mut Cluster, load: runner::Plan) -> anyhow::Result<Measured> {
+        // A separate run, so that the cluster's work is counted from the end of the warm-up.
+        if !self.warmup.is_zero() {
+            generate(runner::Plan { duration: self.warmup, seed: !self.seed, ..load.clone() }).await?;
+        }
+        let meter = Meter::start(cluster).await?;
+        let report = generate(load).await;
+        let usage = meter.stop(cluster).await?;
+        Ok(Measured::new(report?, usage))
+    }
 }
 
-/// Starts a cluster in `folder`, adds stores and measures; `tell` receives each row as soon as it is complete.
-pub async fn run(
-    binary: &Binary,
-    plan: &Plan,
-    folder: &Path,
-    mut tell: impl FnMut(&Row, &Row),
-) -> anyhow::Result<Vec<Row>> {
-    plan.check()?;
-    let setup = Setup {
-        placements: plan.placements,
-        proxies: plan.proxies,
-        stores: plan.stores[0],
-        replicas: 3,
-        placement_flags: plan.keys.split_flags(plan.regions),
-        store_flags: plan.store_flags.clone(),
-        limiter: plan.limiter.clone(),
-    };
-    let mut cluster = Cluster::start(binary, &setup, folder).await?;
-    let loader = Loader::spread(&cluster.endpoints(), FILLERS);
-    let bar = progress::counting("filling", plan.keys.count);
-    plan.keys.fill(&loader, plan.seed, &bar).await?;
-    bar.finish_and_clear();
-    let mut rows: Vec<Row> = Vec::new();
-    for &stores in &plan.stores {
-        let row = row(&mut cluster, plan, stores).await.with_context(|| format!("with {stores} stores"))?;
-        tell(&row, rows.first().unwrap_or(&row));
-        rows.push(row);
+impl Row {
+    fn new(part: Part, stores: usize, rebalanced: Rebalanced) -> Self {
+        Self {
+            part,
+            stores,
+            rebalanced,
+            notes: Vec::new(),
+            measured: Vec::new(),
+            figures: Vec::new(),
+            timeline: Vec::new(),
+        }
     }
-    Ok(rows)
+
+    fn add_absolute(&mut self, name: &str, value: f64) {
+        self.figures.push(Figure { name: name.to_owned(), value, is_relative: false });
+    }
+
+    fn add_relative(&mut self, name: &str, value: f64) {
+        self.figures.push(Figure { name: name.to_owned(), value, is_relative: true });
+    }
 }
 
-async fn row(cluster: &mut Cluster, plan: &Plan, stores: usize) -> anyhow::Result<Row> {
-    let mut admin = cluster.admin().await?;
-    let (before, counted, since) = (Replicas::read(&mut admin).await?, admin.balance().await?, Instant::now());
-    cluster.grow_to(stores).await?;
-    let bar = progress::timing(&format!("balancing {stores} stores"), plan.patience);
-    let rebalanced = balance::wait(cluster, &before, &counted, since, plan.patience, &bar).await?;
-    bar.finish_and_clear();
-    let mut measured = Vec::with_capacity(plan.workloads.len());
-    for &workload in &plan.workloads {
-        measured.push(measure(cluster, plan, workload).await?);
+impl Measured {
+    fn new(report: Report, usage: Usage) -> Self {
+        let in_flight = if report.rate.is_none() { report.clients } else { 0 };
+        Self { operations: (report.operations + in_flight as u64).max(1) as f64, report, usage }
     }
-    Ok(Row { stores, rebalanced, measured })
+
+    fn named(mut self, name: &str) -> Self {
+        name.clone_into(&mut self.report.workload);
+        self
+    }
+
+    /// One of the usage's counts, for an operation.
+    fn each(&self, count: &str) -> Option<f64> {
+        self.usage.counts.get(count).map(|&count| count as f64 / self.operations)
+    }
+
+    /// Converts cores to microseconds for an operation.
+    fn micros(&self, cores: f64) -> f64 {
+        1e6 * cores * self.usage.seconds / self.operations
+    }
+
+    /// Operations that failed, or never got an answer.
+    fn lost(&self) -> u64 {
+        self.report.failed() + self.report.unfinished
+    }
 }
 
-async fn measure(cluster: &mut Cluster, plan: &Plan, workload: Workload) -> anyhow::Result<Measured> {
-    let clients = plan.clients_per_store * cluster.stores();
-    let run = |duration: Duration| runner::Plan {
-        workload,
-        endpoints: cluster.endpoints(),
-        clients,
-        connections: clients.div_ceil(16).max(2 * plan.proxies),
-        threads: plan.threads,
-        warmup: Duration::ZERO,
-        duration,
-        rate: None,
-        keys: plan.keys.clone(),
-        distribution: Distribution::Uniform,
-        seed: plan.seed,
-        servers: Vec::new(),
-        light: false,
-    };
-    // A separate run, so that CPU time is measured from the end of the warm-up.
-    if !plan.warmup.is_zero() {
-        blocking(run(plan.warmup), ProgressBar::hidden()).await?;
+impl Bench<'_> {
+    /// Measures the parts; `tell` receives each row as soon as it is complete. A part that fails does not stop the others, but makes this
+    /// fail in the end, as does a measurement with a failed operation.
+    pub async fn run(self, parts: &[Part], tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
+        let (mut failed, mut lost) = (Vec::new(), 0_u64);
+        let mut tell = |row: Row| {
+            lost += row.measured.iter().map(Measured::lost).sum::<u64>();
+            tell(row);
+        };
+        for &part in parts {
+            if let Err(error) = self.run_part(part, &mut tell).await {
+                eprintln!("{} has failed: {error:#}", part.name());
+                failed.push(part.name());
+            }
+        }
+        ensure!(failed.is_empty(), "these parts have failed: {}", failed.join(", "));
+        ensure!(lost == 0, "{lost} operations have failed during measurements");
+        Ok(())
     }
-    let bar = progress::timing(&format!("{workload}, {} stores", cluster.stores()), plan.duration);
-    let (before, begin) = (cluster.used()?, Instant::now());
-    let report = blocking(run(plan.duration), bar.clone()).await?;
-    let (after, seconds) = (cluster.used()?, begin.elapsed().as_secs_f64());
-    bar.finish_and_clear();
-    cluster.check()?;
-    ensure!(report.failed() == 0, "{workload}: {} operations failed: {:?}", report.failed(), report.errors);
-    ensure!(report.unfinished == 0, "{workload}: {} clients never got an answer", report.unfinished);
-    let used: BTreeMap<String, Used> = after
-        .iter()
-        .map(|(name, after)| (name.clone(), after.since(&before.get(name).copied().unwrap_or_default())))
-        .collect();
-    let throttled = used.iter().filter_map(|(name, used)| Some((name.clone(), used.throttled?.percent())));
-    Ok(Measured {
-        report,
-        cpu_percent: used.iter().map(|(name, used)| (name.clone(), 100.0 * used.cpu_seconds / seconds)).collect(),
-        throttled_percent: throttled.collect(),
-    })
+
+    async fn run_part(self, part: Part, tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
+        for stores in self.plan.stores(part) {
+            eprintln!("{}: starting {stores} stores", part.name());
+            let row = match part {
+                // One cluster goes through all the numbers.
+                Part::Spreading => return spreading::run(self, tell).await,
+                Part::Cost => cost::run(self, stores).await,
+                Part::Watch => watch::run(self, stores).await,
+                Part::Idle => idle::run(self, stores).await,
+                Part::Placement => placement::run(self, stores).await,
+            };
+            tell(row.with_context(|| format!("with {stores} stores"))?);
+        }
+        Ok(())
+    }
+
+    /// Bound in this order, the cluster is dropped before its folder.
+    async fn start(self, setup: &Setup) -> anyhow::Result<(TempDir, Cluster)> {
+        let folder = tempfile::tempdir_in(self.folder)?;
+        let cluster = Cluster::start(self.binary, setup, folder.path()).await?;
+        Ok((folder, cluster))
+    }
+
+    /// A balanced cluster whose regions stay as they are, and the beginning of its row.
+    async fn start_balanced(self, part: Part, stores: usize) -> anyhow::Result<(TempDir, Cluster, Row)> {
+        let plan = self.plan;
+        let regions = plan.regions(part, stores);
+        // The first regions are all on three stores. Moving thousands takes minutes, so fewer are moved, and split where they are then.
+        let moved = REGIONS_MOVED * stores as u64;
+        let pieces = if regions.is_multiple_of(moved) { regions / moved } else { 1 };
+        let (folder, mut cluster) = self.start(&plan.setup(stores, regions / pieces)).await?;
+        let mut admin = cluster.admin().await?;
+        let (before, counted) = (Replicas::read(&mut admin).await?, admin.balance().await?);
+        let bar = progress::timing(&format!("balancing {stores} stores"), plan.patience);
+        let rebalanced = balance::wait(&mut cluster, &before, &counted, Instant::now(), plan.patience, &bar).await?;
+        bar.finish_and_clear();
+        admin.pause_schedulers(true).await?;
+        for cut in (1..regions).filter(|cut| !cut.is_multiple_of(pieces)) {
+            admin.split(user_key(&plan.keys.key(plan.keys.count * cut / regions))).await?;
+        }
+        let mut row = Row::new(part, stores, rebalanced);
+        row.notes.extend((pieces > 1).then(|| format!("then split into {regions} regions")));
+        Ok((folder, cluster, row))
+    }
 }
 
 /// The runner has its own runtime for each thread, and blocks.
-async fn blocking(plan: runner::Plan, bar: ProgressBar) -> anyhow::Result<Report> {
-    tokio::task::spawn_blocking(move || runner::run(&plan, &bar)).await.context("the load generator panicked")?
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn plan(stores: &[usize], regions: u64) -> Plan {
-        Plan {
-            stores: stores.to_vec(),
-            limiter: None,
-            placements: 1,
-            proxies: 1,
-            regions,
-            keys: KeySpace { prefix: "k/".into(), count: 100, value_bytes: 8 },
-            workloads: vec![Workload::Put],
-            clients_per_store: 1,
-            threads: 1,
-            warmup: Duration::ZERO,
-            duration: Duration::from_secs(1),
-            patience: Duration::from_secs(1),
-            store_flags: Vec::new(),
-            seed: 1,
-        }
-    }
-
-    #[test]
-    fn numbers_of_stores_grow_from_three() {
-        assert!(plan(&[3, 6, 9], 48).check().is_ok());
-        for (stores, regions, want) in [
-            (&[][..], 1, "at least one number"),
-            (&[6, 3], 1, "must grow"),
-            (&[3, 3], 1, "must grow"),
-            (&[1, 3], 1, "at least 3 stores"),
-            (&[3], 101, "--regions"),
-        ] {
-            let error = plan(stores, regions).check().unwrap_err().to_string();
-            assert!(error.contains(want), "{error}");
-        }
-    }
+async fn generate(load: runner::Plan) -> anyhow::Result<Report> {
+    let run = move || runner::run(&load, &ProgressBar::hidden());
+    tokio::task::spawn_blocking(run).await.context("the load generator panicked")?
 }

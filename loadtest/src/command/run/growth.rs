@@ -1,28 +1,27 @@
-//! `loadtest run growth`: throughput with a growing number of stores, each with an equal share of a CPU.
+//! `loadtest run growth`: what more stores gain, and what they cost.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use clap::Args;
+use anyhow::{Context, ensure};
+use clap::{Args, ValueEnum};
 
 use super::started::{Started, seconds};
 use super::threads;
-use crate::command::{Output, mebibytes};
+use crate::command::Output;
 use crate::keys::KeySpace;
 use crate::scale::cgroup::{Limiter, ROOT};
-use crate::scale::growth::{Measured, Plan, Row, run};
+use crate::scale::growth::{Bench, Part, Plan, Row, chart, table};
 use crate::scale::unless_interrupted;
 use crate::workload::Workload;
 
 /// Shown by `run growth --help`.
-const AFTER: &str = "Each store runs in a control group of its own (version 1 or 2; this needs root). Placement, \
-proxies and this program use as
-much CPU as they want. The stores are the bottleneck if they are throttled most of \
-the time and the rest of the machine
-is not busy: look at `throttled` and at the CPU of the proxies.
+const AFTER: &str = "For spreading, each store runs in a control group of its own (version 1 or 2; this needs root).
+The stores are the bottleneck if they are throttled most of the time and the machine is not busy.
+TCP segments are counted with `ss`.
 
-Example:
-  \
-loadtest run growth --braid-bin target/release/braid --stores 3,6,9 --store-cpu-percent 8 --seconds 30";
+Examples:
+  loadtest run growth --chart growth.svg
+  loadtest run growth --parts cost,watch --stores 3,12 --rounds 3";
 
 /// Flags of `run growth`.
 #[derive(Debug, Args)]
@@ -30,43 +29,55 @@ loadtest run growth --braid-bin target/release/braid --stores 3,6,9 --store-cpu-
 pub struct Growth {
     #[command(flatten)]
     started: Started,
-    /// Numbers of stores, measured one after the other
-    #[arg(long, value_name = "N,..", value_delimiter = ',', default_value = "3,6,9")]
-    stores: Vec<usize>,
-    /// Share of one CPU for each store; 0: no limit
+    /// Parts to measure [default: all; with --stores or --regions: spreading]
+    #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
+    parts: Vec<Part>,
+    /// Numbers of stores, measured one after the other [default: see --parts]
+    #[arg(long, value_name = "N,..", value_delimiter = ',')]
+    stores: Option<Vec<usize>>,
+    /// How often everything is measured; the summary has the medians
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
+    /// Draw the puts per second of spreading's last round into this SVG file
+    #[arg(long, value_name = "FILE")]
+    chart: Option<PathBuf>,
+    /// Spreading: share of one CPU for each store; 0: no limit
     #[arg(long, value_name = "PERCENT", default_value_t = 8.0)]
     store_cpu_percent: f64,
-    /// Number of regions that the keys are split into
-    #[arg(long, value_name = "N", default_value_t = 48)]
-    regions: u64,
+    /// Number of regions that each cluster starts with [default: see --parts]
+    #[arg(long, value_name = "N")]
+    regions: Option<u64>,
     /// Keys
     #[arg(long, value_name = "N", default_value_t = 50_000)]
     keys: u64,
     /// Bytes of a value
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
-    /// Workloads to measure
-    #[arg(long, value_name = "NAME,..", value_delimiter = ',', default_value = "put,get")]
-    workloads: Vec<Measure>,
-    /// Clients for each store, each with one operation in flight: enough to make the stores the bottleneck
-    #[arg(long, value_name = "N", default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..))]
-    clients_per_store: u16,
+    /// Workloads to measure [default: put for spreading; put,get for cost]
+    #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
+    workloads: Option<Vec<Measure>>,
+    /// Clients for each store, each with one operation in flight [default: 128 for spreading, 64 for cost]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    clients_per_store: Option<u16>,
     /// Threads of the load generator [default: one for each CPU]
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
     /// Duration of each measurement
-    #[arg(long, value_name = "S", default_value_t = 20.0)]
+    #[arg(long, value_name = "S", default_value_t = 10.0)]
     seconds: f64,
     /// Warm-up time before each measurement, under the same load
-    #[arg(long, value_name = "S", default_value_t = 5.0)]
+    #[arg(long, value_name = "S", default_value_t = 2.0)]
     warmup_seconds: f64,
     /// How long a rebalance may take
-    #[arg(long, value_name = "S", default_value_t = 600.0)]
+    #[arg(long, value_name = "S", default_value_t = 300.0)]
     balance_seconds: f64,
+    /// Spreading: a cluster has settled when it has been balanced and unchanged for this long
+    #[arg(long, value_name = "S", default_value_t = 25.0)]
+    settled_seconds: f64,
 }
 
 /// A workload whose clients grow with the stores.
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, ValueEnum)]
 enum Measure {
     /// Uniform puts
     Put,
@@ -86,25 +97,39 @@ impl Measure {
 impl Growth {
     pub async fn run(self) -> anyhow::Result<()> {
         let (binary, folder, plan) = (self.started.binary()?, self.started.folder()?, self.plan()?);
-        let output = self.started.output;
-        if output == Output::Human {
-            println!(
-                "stores  workload      ops/s  ratio   p50 ms   p99 ms  CPU of stores  throttled  proxies  placement"
-            );
-        }
-        let tell = |row: &Row, first: &Row| {
-            if output == Output::Human {
-                print(row, first);
+        let (parts, output) = (self.parts(), self.started.output);
+        plan.check(&parts)?;
+        ensure!(self.chart.is_none() || parts.contains(&Part::Spreading), "--chart: add spreading to --parts");
+        let mut rows: Vec<Row> = Vec::new();
+        let mut tell = |row: Row| {
+            let text = table::row(&row, rows.last());
+            match output {
+                Output::Human => println!("{text}"),
+                Output::Json => eprintln!("{text}"),
             }
+            rows.push(row);
         };
-        let rows = unless_interrupted(run(&binary, &plan, folder.path(), tell)).await?;
-        output.print(&rows, |_| ())
+        let bench = Bench { binary: &binary, plan: &plan, folder: folder.path() };
+        let ended = unless_interrupted(bench.run(&parts.repeat(self.rounds.into()), &mut tell)).await;
+        output.print(&rows, |rows| println!("\n{}", table::summary(rows)))?;
+        if let Some((path, svg)) = self.chart.as_ref().zip(chart::svg(&rows, self.store_cpu_percent)) {
+            std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        ended
+    }
+
+    fn parts(&self) -> Vec<Part> {
+        match (self.parts.is_empty(), self.stores.is_some() || self.regions.is_some()) {
+            (false, _) => self.parts.clone(),
+            (true, true) => vec![Part::Spreading],
+            (true, false) => Part::value_variants().to_vec(),
+        }
     }
 
     fn plan(&self) -> anyhow::Result<Plan> {
         Ok(Plan {
             stores: self.stores.clone(),
-            limiter: match self.store_cpu_percent == 0.0 {
+            limiter: match self.store_cpu_percent == 0.0 || !self.parts().contains(&Part::Spreading) {
                 true => None,
                 false => Some(Limiter::new(Path::new(ROOT), self.store_cpu_percent)?),
             },
@@ -112,58 +137,16 @@ impl Growth {
             proxies: self.started.proxies(),
             regions: self.regions,
             keys: KeySpace { prefix: "bench/".to_owned(), count: self.keys, value_bytes: self.value_bytes },
-            workloads: self.workloads.iter().map(|measure| measure.workload()).collect(),
-            clients_per_store: usize::from(self.clients_per_store),
+            workloads: self.workloads.as_ref().map(|all| all.iter().map(|measure| measure.workload()).collect()),
+            clients_per_store: self.clients_per_store.map(usize::from),
             threads: self.threads.unwrap_or_else(threads),
             warmup: seconds("--warmup-seconds", self.warmup_seconds)?,
             duration: seconds("--seconds", self.seconds)?,
             patience: seconds("--balance-seconds", self.balance_seconds)?,
+            settled: seconds("--settled-seconds", self.settled_seconds)?,
             store_flags: self.started.store_flags.clone(),
             seed: self.started.seed,
         })
-    }
-}
-
-fn print(row: &Row, first: &Row) {
-    let moved = &row.rebalanced;
-    println!(
-        "{:>6}  balanced after {:.1} s: {} replicas moved, {:.1} MiB; replicas {:?}, leaders {:?}",
-        row.stores,
-        moved.seconds,
-        moved.replicas_moved,
-        mebibytes(moved.bytes_moved),
-        moved.replicas.values().collect::<Vec<_>>(),
-        moved.leaders.values().collect::<Vec<_>>()
-    );
-    for (now, first) in row.measured.iter().zip(&first.measured) {
-        let Measured { report, .. } = now;
-        let throttled: Vec<f64> = now.throttled_percent.values().copied().collect();
-        println!(
-            "{:>6}  {:<9} {:>9.0} {:>6.2} {:>8.2} {:>8.2}  {:>13} {:>10} {:>7.0}% {:>9.0}%",
-            row.stores,
-            report.workload,
-            report.operations_per_second,
-            report.operations_per_second / first.report.operations_per_second,
-            report.latency.p50_us / 1e3,
-            report.latency.p99_us / 1e3,
-            span(&of_role(now, "store-")),
-            span(&throttled),
-            of_role(now, "proxy-").iter().sum::<f64>(),
-            of_role(now, "placement-").iter().sum::<f64>(),
-        );
-    }
-}
-
-/// CPU usage of the processes with a role.
-fn of_role(measured: &Measured, role: &str) -> Vec<f64> {
-    measured.cpu_percent.iter().filter(|(name, _)| name.starts_with(role)).map(|(_, percent)| *percent).collect()
-}
-
-/// The lowest and the highest percentage.
-fn span(percents: &[f64]) -> String {
-    match percents.iter().copied().reduce(f64::min).zip(percents.iter().copied().reduce(f64::max)) {
-        Some((low, high)) => format!("{low:.1}..{high:.1}%"),
-        None => "-".to_owned(),
     }
 }
 
@@ -176,22 +159,32 @@ mod tests {
     use crate::command::{Cli, Command};
 
     #[test]
-    fn percentages_are_shown_by_their_span() {
-        assert_eq!(span(&[7.95, 8.0, 3.01]), "3.0..8.0%");
-        assert_eq!(span(&[]), "-");
+    fn sizes_without_parts_are_those_of_spreading() {
+        assert_eq!(parse(&[]).parts().len(), 5);
+        assert_eq!(parse(&["--stores=3,6"]).parts(), [Part::Spreading]);
+        assert_eq!(parse(&["--stores=3,6", "--parts=idle"]).parts(), [Part::Idle]);
+    }
+
+    fn parse(flags: &[&str]) -> Growth {
+        let cli = Cli::try_parse_from(["loadtest", "run", "growth"].iter().chain(flags)).unwrap();
+        let Command::Run(run) = cli.command else { panic!("another command") };
+        let Some(Case::Growth(growth)) = run.case else { panic!("another case") };
+        growth
     }
 
     fn plan(flags: &[&str]) -> anyhow::Result<Plan> {
-        let cli = Cli::try_parse_from(["loadtest", "run", "growth"].iter().chain(flags))?;
-        let Command::Run(run) = cli.command else { panic!("another command") };
-        let Some(Case::Growth(growth)) = run.case else { panic!("another case") };
-        growth.plan()
+        let growth = parse(flags);
+        let plan = growth.plan()?;
+        plan.check(&growth.parts()).map(|()| plan)
     }
 
     #[test]
     fn flags_make_a_plan() {
         let plan = plan(&["--store-cpu-percent", "0", "--stores", "3,5", "--placements", "3"]).unwrap();
-        assert_eq!((plan.limiter, plan.stores, plan.placements, plan.clients_per_store), (None, vec![3, 5], 3, 128));
+        assert_eq!(
+            (plan.limiter, plan.stores, plan.placements, plan.clients_per_store),
+            (None, Some(vec![3, 5]), 3, None)
+        );
     }
 
     #[test]
@@ -199,6 +192,12 @@ mod tests {
         for (flags, want) in [
             (&["--store-cpu-percent", "0.05"][..], "at least 0.1 %"),
             (&["--store-cpu-percent", "0", "--seconds=-1"], "--seconds"),
+            (&["--parts=cost", "--seconds=0"], "--seconds"),
+            (&["--parts=cost", "--stores=6,3"], "must grow"),
+            (&["--parts=cost", "--stores=3,3"], "must grow"),
+            (&["--parts=idle", "--stores=1,3"], "at least 3 stores"),
+            (&["--parts=cost", "--keys=100"], "--regions"),
+            (&["--parts=placement", "--regions=0"], "--regions"),
         ] {
             let error = format!("{:#}", plan(flags).unwrap_err());
             assert!(error.contains(want), "{error}");

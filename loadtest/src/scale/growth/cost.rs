@@ -1,0 +1,28 @@
+//! The CPU time of all roles for an operation, less what the idle cluster uses. Regions and clients grow with the stores.
+
+use tokio::time::sleep;
+
+use super::{Bench, Part, Row};
+use crate::scale::usage::Meter;
+use crate::workload::Workload;
+
+const CLIENTS_PER_STORE: usize = 64;
+
+pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
+    let plan = bench.plan;
+    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Cost, stores).await?;
+    // Before the keys are written, so that no work that they leave behind counts as idle.
+    sleep(plan.warmup).await;
+    let meter = Meter::start(&cluster).await?;
+    sleep(plan.duration / 3).await;
+    let idle = meter.stop(&mut cluster).await?.cores("");
+    row.notes.push(format!("idle: {idle:.2} cores"));
+    plan.fill(&cluster).await?;
+    for workload in plan.workloads.clone().unwrap_or_else(|| vec![Workload::Put, Workload::Get]) {
+        let load = plan.load(&cluster, workload, stores * plan.clients_per_store.unwrap_or(CLIENTS_PER_STORE));
+        let measured = plan.measure(&mut cluster, load).await?;
+        row.add_relative(&format!("µs of CPU for a {workload}"), measured.micros(measured.usage.cores("") - idle));
+        row.measured.push(measured);
+    }
+    Ok(row)
+}

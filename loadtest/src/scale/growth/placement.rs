@@ -1,0 +1,89 @@
+//! Placement with many simulated stores, beside three real ones that take a few puts. Its leader is left alone, then stopped, and then
+//! the next one is killed. Each is started again at once. The schedulers run, although simulated stores follow no orders.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use tokio::task::block_in_place;
+use tokio::time::{Instant, sleep};
+
+use super::{Bench, Measured, Part, Plan, Row, generate};
+use crate::runner;
+use crate::scale::balance::Rebalanced;
+use crate::scale::cluster::{Cluster, Setup};
+use crate::scale::simulated::{FIRST_KEY, Simulated};
+use crate::scale::usage::Meter;
+use crate::workload::Workload;
+
+/// Puts per second: so few that the sequencer adds little to placement's CPU time.
+const RATE: f64 = 50.0;
+const CLIENTS: usize = 256;
+/// Interval between two checks.
+const LOOK: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy)]
+enum Ending {
+    Stopped,
+    Killed,
+}
+
+pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
+    let (plan, regions) = (bench.plan, bench.plan.regions(Part::Placement, stores));
+    let placement_flags = vec![format!("--initial-split-keys={FIRST_KEY}")];
+    let setup = Setup { placements: plan.placements.max(3), placement_flags, ..plan.setup(3, 1) };
+    let (_folder, mut cluster) = bench.start(&setup).await?;
+    cluster.admin().await?.pause_schedulers(true).await?;
+    let mut simulated = Simulated::join(&cluster.placement_endpoints()?, stores, regions, plan.patience).await?;
+    until_known(&mut cluster, &mut simulated, plan.patience).await?;
+    cluster.admin().await?.pause_schedulers(false).await?;
+    sleep(plan.warmup).await;
+
+    let mut row = Row::new(Part::Placement, stores, Rebalanced::default());
+    row.notes.push(format!("simulated, with {regions} regions"));
+    simulated.take_largest_answer();
+    let load = puts(&cluster, plan);
+    let steady = plan.measure(&mut cluster, load).await?;
+    row.add_absolute("cores of all members", steady.usage.cores("placement"));
+    row.add_absolute("largest answer to a heartbeat, bytes", simulated.take_largest_answer() as f64);
+    row.measured.push(steady);
+    for (name, ending) in [("leader stopped", Ending::Stopped), ("leader killed", Ending::Killed)] {
+        let (load, meter) = (puts(&cluster, plan), Meter::start(&cluster).await?);
+        let load = tokio::spawn(generate(runner::Plan { duration: plan.duration * 2, ..load }));
+        sleep(plan.duration / 5).await;
+        let began = Instant::now();
+        let leader = cluster.placement_leader().await?;
+        match ending {
+            Ending::Stopped => block_in_place(|| leader.stop(plan.patience)).map(drop)?,
+            Ending::Killed => leader.kill()?,
+        }
+        leader.restart()?;
+        until_known(&mut cluster, &mut simulated, plan.patience).await?;
+        let known = began.elapsed();
+        cluster.placements_ready().await?;
+        let measured = Measured::new(load.await??, meter.stop(&mut cluster).await?).named(name);
+        row.add_absolute(&format!("{name}: longest put, ms"), measured.report.latency.max_us / 1e3);
+        row.add_absolute(&format!("{name}: all regions known after, s"), known.as_secs_f64());
+        row.add_absolute(&format!("{name}: largest answer, bytes"), simulated.take_largest_answer() as f64);
+        row.measured.push(measured);
+    }
+    Ok(row)
+}
+
+fn puts(cluster: &Cluster, plan: &Plan) -> runner::Plan {
+    runner::Plan { rate: Some(RATE), ..plan.load(cluster, Workload::Put, CLIENTS) }
+}
+
+/// Waits until placement's leader knows all simulated regions.
+async fn until_known(cluster: &mut Cluster, simulated: &mut Simulated, within: Duration) -> anyhow::Result<()> {
+    let (began, mut admin) = (Instant::now(), cluster.admin().await?);
+    loop {
+        cluster.check()?;
+        simulated.check()?;
+        let unknown = admin.stores().await.map(|stores| simulated.regions_missing_in(&stores));
+        if matches!(unknown, Ok(0)) {
+            return Ok(());
+        }
+        ensure!(began.elapsed() < within, "regions that placement does not know after {within:?}: {unknown:?}");
+        sleep(LOOK).await;
+    }
+}

@@ -1,0 +1,79 @@
+//! What a put costs under one watch over all regions. Each put waits for the event of the one before, so that they share no messages.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use braid_proto::etcd::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, timeout};
+use tonic::Streaming;
+
+use super::{Bench, Measured, Part, Plan, Row};
+use crate::admin::PATIENCE;
+use crate::client::{Address, Kv, prefix_end};
+use crate::histogram::Latencies;
+use crate::keys::{Distribution, Picker};
+use crate::report::Report;
+use crate::scale::usage::{Meter, SEQUENCER};
+
+pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> {
+    let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Watch, stores).await?;
+    let endpoint = cluster.endpoints().remove(0);
+    let mut client =
+        timeout(PATIENCE, Client::open(&endpoint, bench.plan)).await.context("the watch was not created")??;
+    client.put_for(bench.plan.warmup).await?;
+    let meter = Meter::start(&cluster).await?;
+    let latency = client.put_for(bench.plan.duration / 3).await?.summary();
+    let usage = meter.stop(&mut cluster).await?;
+    let (operations, seconds) = (latency.count, usage.seconds);
+    let report = Report {
+        operations,
+        seconds,
+        operations_per_second: operations as f64 / seconds,
+        latency,
+        ..Report::default()
+    };
+    let measured = Measured::new(report, usage).named("watched put");
+    row.add_absolute("requests to the sequencer for a put", measured.each(SEQUENCER).context("they were not counted")?);
+    row.measured.push(measured);
+    Ok(row)
+}
+
+struct Client {
+    kv: Kv,
+    events: Streaming<WatchResponse>,
+    picker: Picker,
+}
+
+impl Client {
+    async fn open(endpoint: &Address, plan: &Plan) -> anyhow::Result<Self> {
+        let key = Bytes::from(plan.keys.prefix.clone());
+        let create = WatchCreateRequest { range_end: prefix_end(&key), key, ..WatchCreateRequest::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let requests = stream::iter([create]).chain(stream::pending());
+        let mut events = WatchClient::new(endpoint.channel().await?).watch(requests).await?.into_inner();
+        ensure!(events.message().await?.is_some_and(|first| first.created && !first.canceled), "the watch was refused");
+        let picker = Picker::new(&plan.keys, Distribution::Uniform, plan.seed, 0, 1);
+        Ok(Self { kv: endpoint.connect().await?, events, picker })
+    }
+
+    /// Returns the times from each put to its event.
+    async fn put_for(&mut self, time: Duration) -> anyhow::Result<Latencies> {
+        let (began, mut latencies) = (Instant::now(), Latencies::new());
+        while latencies.count() == 0 || began.elapsed() < time {
+            let sent = Instant::now();
+            timeout(PATIENCE, self.put()).await.context("the event of a put has not arrived")??;
+            latencies.record(sent.elapsed());
+        }
+        Ok(latencies)
+    }
+
+    async fn put(&mut self) -> anyhow::Result<()> {
+        self.kv.put(PutRequest { key: self.picker.key(), value: self.picker.value(), ..PutRequest::default() }).await?;
+        while self.events.message().await?.context("the watch has ended")?.events.is_empty() {}
+        Ok(())
+    }
+}

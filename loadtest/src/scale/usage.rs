@@ -1,0 +1,163 @@
+//! What the processes of a cluster do between two moments: CPU time by role and thread, raft entries, syncs and messages.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use futures::future::try_join_all;
+use serde::Serialize;
+
+use super::cgroup::{Group, Throttled};
+use super::cluster::{Cluster, Observable};
+use super::sockets::Sockets;
+use crate::metrics::Page;
+use crate::resources;
+
+/// What is counted: its name here, the role that counts it, and the metric.
+pub const COUNTERS: [(&str, &str, &str); 4] = [
+    ("entries", "store", "braid_raft_proposals_total"),
+    ("syncs", "store", "etcd_disk_wal_fsync_duration_seconds_count"),
+    ("messages", "store", "braid_raft_messages_sent_total"),
+    (SEQUENCER, "placement", "braid_sequencer_requests_total"),
+];
+/// The count of requests to the sequencer.
+pub const SEQUENCER: &str = "sequencer";
+/// The count of TCP segments inside the cluster. It is missing without `ss`.
+pub const SEGMENTS: &str = "segments";
+
+/// What a cluster has done. A process that was restarted meanwhile counts from its new start.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Usage {
+    /// The time between both moments.
+    pub seconds: f64,
+    /// CPU usage of each process, in percent of one CPU.
+    pub cpu_percent: BTreeMap<String, f64>,
+    /// Percentage of the time in which each limited store had used up its share.
+    pub throttled_percent: BTreeMap<String, f64>,
+    /// For each role, the name of its busiest thread and its percentage of one CPU.
+    pub busiest_threads: BTreeMap<String, (String, f64)>,
+    /// [`COUNTERS`] and [`SEGMENTS`].
+    pub counts: BTreeMap<&'static str, u64>,
+}
+
+impl Usage {
+    /// Cores used by the processes whose names begin with `role`.
+    pub fn cores(&self, role: &str) -> f64 {
+        self.cpu_percent.iter().filter(|(name, _)| name.starts_with(role)).map(|(_, percent)| percent / 100.0).sum()
+    }
+
+    fn add_cpu(&mut self, process: &str, before: &Cpu, now: &Cpu) {
+        let seconds = self.seconds;
+        let percent = |now: Duration, before: Duration| 100.0 * now.saturating_sub(before).as_secs_f64() / seconds;
+        self.cpu_percent.insert(process.to_owned(), percent(now.total, before.total));
+        if let Some((now, before)) = now.throttled.zip(before.throttled) {
+            self.throttled_percent.insert(process.to_owned(), now.since(before).percent());
+        }
+        let role = process.split('-').next().unwrap_or(process);
+        let busiest = self.busiest_threads.entry(role.to_owned()).or_default();
+        for (id, (name, time)) in &now.threads {
+            let busy = percent(*time, before.threads.get(id).map_or(Duration::ZERO, |thread| thread.1));
+            if busy > busiest.1 {
+                *busiest = (name.clone(), busy);
+            }
+        }
+    }
+}
+
+/// The first of the two moments. Serving metrics takes CPU, so they are read before it and after the second one.
+#[derive(Debug)]
+pub struct Meter {
+    counters: Counters,
+    sockets: Option<Sockets>,
+    cpu: BTreeMap<u32, Cpu>,
+    began: Instant,
+}
+
+impl Meter {
+    /// Begins to count.
+    pub async fn start(cluster: &Cluster) -> anyhow::Result<Self> {
+        let all = cluster.processes();
+        Ok(Self {
+            counters: counters(&all).await?,
+            sockets: sockets(&all).await?,
+            cpu: cpu(&all)?,
+            began: Instant::now(),
+        })
+    }
+
+    /// What has happened since the start.
+    pub async fn stop(self, cluster: &mut Cluster) -> anyhow::Result<Usage> {
+        cluster.check()?;
+        let all = cluster.processes();
+        let now = cpu(&all)?;
+        let mut usage = Usage { seconds: self.began.elapsed().as_secs_f64(), ..Usage::default() };
+        for Observable { name, pid, .. } in &all {
+            usage.add_cpu(name, self.cpu.get(pid).unwrap_or(&Cpu::default()), &now[pid]);
+        }
+        if let Some((now, before)) = sockets(&all).await?.zip(self.sockets) {
+            usage.counts.insert(SEGMENTS, now.segments_since(&before));
+        }
+        for ((pid, name), now) in counters(&all).await? {
+            let before = self.counters.get(&(pid, name)).copied().unwrap_or(0);
+            *usage.counts.entry(name).or_default() += now.saturating_sub(before);
+        }
+        Ok(usage)
+    }
+}
+
+/// By process id and name.
+type Counters = BTreeMap<(u32, &'static str), u64>;
+
+/// The CPU time of one process since its start.
+#[derive(Debug, Default)]
+struct Cpu {
+    total: Duration,
+    threads: BTreeMap<u32, (String, Duration)>,
+    throttled: Option<Throttled>,
+}
+
+fn cpu(all: &[Observable<'_>]) -> anyhow::Result<BTreeMap<u32, Cpu>> {
+    let mut read = BTreeMap::new();
+    for &Observable { pid, group, .. } in all {
+        let threads = resources::thread_times(pid)?.into_iter().map(|(id, name, time)| (id, (name, time))).collect();
+        let throttled = group.map(Group::throttled).transpose()?;
+        read.insert(pid, Cpu { total: resources::cpu_time(pid)?, threads, throttled });
+    }
+    Ok(read)
+}
+
+async fn sockets(all: &[Observable<'_>]) -> anyhow::Result<Option<Sockets>> {
+    Sockets::among(&all.iter().map(|process| process.pid).collect()).await
+}
+
+async fn counters(all: &[Observable<'_>]) -> anyhow::Result<Counters> {
+    let pages = try_join_all(all.iter().map(|process| Page::read(process.metrics))).await;
+    let mut read = Counters::new();
+    for (process, page) in all.iter().zip(pages.context("cannot read metrics")?) {
+        let own = COUNTERS.into_iter().filter(|(_, role, _)| process.name.starts_with(*role));
+        read.extend(own.map(|(name, _, metric)| ((process.pid, name), page.sum(metric))));
+    }
+    Ok(read)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_busiest_thread_of_a_role_is_the_one_that_did_most_in_between() {
+        let read = |raft: u64, apply: u64| Cpu {
+            total: Duration::from_secs(raft + apply),
+            threads: BTreeMap::from([
+                (1, ("raft".to_owned(), Duration::from_secs(raft))),
+                (2, ("apply".to_owned(), Duration::from_secs(apply))),
+            ]),
+            throttled: None,
+        };
+        let mut usage = Usage { seconds: 8.0, ..Usage::default() };
+        usage.add_cpu("store-1", &read(90, 0), &read(92, 4));
+        usage.add_cpu("store-2", &read(0, 0), &read(1, 1));
+        assert_eq!(usage.busiest_threads["store"], ("apply".to_owned(), 50.0));
+        assert_eq!((usage.cores("store"), usage.cores("proxy")), (1.0, 0.0));
+    }
+}
