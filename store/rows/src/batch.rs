@@ -49,12 +49,18 @@ impl Change<'_> {
 pub struct WriteBatch {
     bytes: Scratch,
     pub(crate) deletes_ranges: bool,
+    pub(crate) lane: usize,
 }
 
 impl WriteBatch {
     /// Starts without changes.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// The same for one of several threads that write much, by its number ([`crate::DB::with_lanes`]). Only speed depends on that.
+    pub fn in_lane(lane: usize) -> Self {
+        Self { lane, ..Self::default() }
     }
 
     /// Puts a row.

@@ -42,7 +42,7 @@ pub struct BufferOptions {
 /// What the buffer holds of one column family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Buffered {
-    /// Different keys.
+    /// Different keys, counted in each lane.
     pub keys: u64,
     /// Puts and deletes.
     pub changes: u64,
@@ -56,11 +56,13 @@ pub(crate) struct Buffer {
     bytes: usize,
     /// The size in force, which may be less.
     limit: AtomicUsize,
+    lanes: usize,
+    /// Writers share this lock, so that a layer is sealed between their batches.
     layers: RwLock<Layers>,
     /// Held while the base is changed.
     spilling: Mutex<()>,
     /// An empty layer, with the memory of the one that was spilled last.
-    spare: Mutex<Layer>,
+    spare: Mutex<Option<Layer>>,
     kept_family: Option<usize>,
     kept: Kept,
     /// For each spill of that family, newest first: its rows, and the changes that led to them.
@@ -70,13 +72,13 @@ pub(crate) struct Buffer {
 
 #[derive(Default)]
 struct Layers {
-    open: Arc<RwLock<Layer>>,
+    open: Arc<Layer>,
     /// It is being spilled, or that has failed.
-    sealed: Option<Arc<RwLock<Layer>>>,
+    sealed: Option<Arc<Layer>>,
 }
 
 impl Layers {
-    fn newest_first(&self) -> impl Iterator<Item = &Arc<RwLock<Layer>>> {
+    fn newest_first(&self) -> impl Iterator<Item = &Arc<Layer>> {
         std::iter::once(&self.open).chain(&self.sealed)
     }
 }
@@ -91,18 +93,14 @@ impl Buffer {
         let limit = self.limit.load(Relaxed);
         loop {
             let layers = self.layers.read();
-            let mut open = layers.open.write();
-            let before = open.bytes();
-            if before < 2 * limit {
-                open.write(batch);
-                let is_filled = before < limit && open.bytes() >= limit;
-                drop(open);
+            if layers.open.bytes() < 2 * limit {
+                let (before, after) = layers.open.write(batch);
+                let is_filled = before < limit && after >= limit;
                 if let Some(on_full) = self.on_full.get().filter(|_| is_filled) {
                     on_full();
                 }
                 return Ok(());
             }
-            drop(open);
             drop(layers);
             self.bypass(base, [], || ())?;
         }
@@ -120,12 +118,11 @@ impl Buffer {
         }
         let _spilling = self.spilling.lock();
         self.spill_sealed(base)?;
-        let mut layers = self.layers.write();
-        if layers.open.read().writes > 0 {
-            let next = Arc::new(RwLock::new(std::mem::take(&mut *self.spare.lock())));
+        if self.layers.read().open.writes() > 0 {
+            let next = Arc::new(self.spare.lock().take().unwrap_or_else(|| Layer::new(self.lanes, self.bytes)));
+            let mut layers = self.layers.write();
             layers.sealed = Some(std::mem::replace(&mut layers.open, next));
         }
-        drop(layers);
         self.spill_sealed(base)?;
         if families.into_iter().any(|family| Some(family) == self.kept_family) {
             self.kept.clear();
@@ -135,25 +132,39 @@ impl Buffer {
 
     fn spill_sealed(&self, base: &Base) -> Result<(), Error> {
         let Some(sealed) = self.layers.read().sealed.clone() else { return Ok(()) };
-        let layer = sealed.read();
+        self.write_layer(base, &sealed)?;
+        self.layers.write().sealed = None;
+        // Unless a snapshot still reads it.
+        if let Some(mut layer) = Arc::into_inner(sealed) {
+            layer.clear();
+            *self.spare.lock() = Some(layer);
+        }
+        Ok(())
+    }
+
+    /// Writes all lanes as one batch. They are not merged: each has key ranges of its own, so that RocksDB would gain nothing.
+    fn write_layer(&self, base: &Base, layer: &Layer) -> Result<(), Error> {
+        let lanes: Vec<_> = layer.lanes.iter().map(|lane| lane.0.read()).collect();
+        let mut tables = Vec::new();
+        for (lane, families) in lanes.iter().enumerate() {
+            tables.extend(families.iter().enumerate().map(|(family, table)| (lane, family, table)));
+        }
         let changes = || {
-            layer.tables.iter().enumerate().flat_map(|(family, table)| {
+            tables.iter().flat_map(move |&(lane, family, table)| {
                 let sorted = table.sorted();
                 let rows = (0..sorted.len()).map(move |at| table.newest(sorted[at]));
+                let rows = rows.filter(move |(key, _)| layer.is_newest_in(lane, family, key));
                 rows.map(move |(key, value)| Change::Row { family, key, value })
             })
         };
         until_it_fits(|| base.write(changes(), layer.bytes(), false))?;
-        if let Some(table) = self.kept_family.and_then(|family| layer.tables.get(family)) {
-            self.kept.add(table);
-            self.note_spill(table.keys(), table.versions());
+        let (mut keys, mut versions) = (0, 0);
+        for &(lane, family, table) in tables.iter().filter(|(_, family, _)| Some(*family) == self.kept_family) {
+            self.kept.add(table, |key| layer.is_newest_in(lane, family, key));
+            (keys, versions) = (keys + table.keys(), versions + table.versions());
         }
-        drop(layer);
-        self.layers.write().sealed = None;
-        // Unless a snapshot still reads it.
-        if let Some(mut layer) = Arc::into_inner(sealed).map(RwLock::into_inner) {
-            layer.clear();
-            *self.spare.lock() = layer;
+        if keys > 0 {
+            self.note_spill(keys, versions);
         }
         Ok(())
     }
@@ -170,7 +181,7 @@ impl Buffer {
     /// The present value of a key. `None`: only the base knows it.
     pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Scratch>> {
         let layers = self.layers.read();
-        let buffered = layers.newest_first().find_map(|layer| layer.read().get(family, key, u32::MAX));
+        let buffered = layers.newest_first().find_map(|layer| layer.get(family, key, u32::MAX));
         buffered.or_else(|| (Some(family) == self.kept_family).then(|| self.kept.get(key))?.map(Some))
     }
 
@@ -179,7 +190,8 @@ impl Buffer {
     pub fn moment<T>(&self, of_base: impl FnOnce() -> T) -> (Vec<LayerView>, T) {
         let layers = self.layers.read();
         // The layers first: a write past the buffer that has ended before one of theirs is then in the base, too.
-        (layers.newest_first().filter_map(LayerView::of).collect(), of_base())
+        let views = layers.newest_first().enumerate().filter_map(|(age, layer)| LayerView::of(layer, age == 0));
+        (views.collect(), of_base())
     }
 }
 
@@ -198,6 +210,18 @@ impl DB {
             kept: Kept::new(options.kept.map_or(0, |(_, bytes)| bytes)),
             ..Buffer::default()
         };
+        self.with_lanes(1)
+    }
+
+    /// Lets so many threads write at once to the buffer that was just added ([`WriteBatch::in_lane`]).
+    ///
+    /// # Panics
+    /// If it has been written to.
+    #[must_use]
+    pub fn with_lanes(mut self, lanes: usize) -> Self {
+        assert_eq!(self.buffer.layers.get_mut().open.writes(), 0, "lanes are added before the first write");
+        self.buffer.lanes = lanes;
+        self.buffer.layers.get_mut().open = Arc::new(Layer::new(lanes, self.buffer.bytes));
         self
     }
 
@@ -213,7 +237,7 @@ impl DB {
 
     /// How much waits for the next spill: 1 if the buffer is full. At 2, writers have to wait.
     pub fn buffer_fill(&self) -> f64 {
-        self.buffer.layers.read().open.read().bytes() as f64 / self.buffer.limit.load(Relaxed).max(1) as f64
+        self.buffer.layers.read().open.bytes() as f64 / self.buffer.limit.load(Relaxed).max(1) as f64
     }
 
     /// Writes the buffer to the base. Everything that was written before then survives the end of the process.
@@ -227,8 +251,8 @@ impl DB {
     /// What is not spilled yet of a column family.
     pub fn buffered(&self, family: Family<'_>) -> Buffered {
         let mut sum = Buffered::default();
-        for layer in self.buffer.layers.read().newest_first() {
-            if let Some(table) = layer.read().tables.get(family.index()) {
+        for lane in self.buffer.layers.read().newest_first().flat_map(|layer| &layer.lanes) {
+            if let Some(table) = lane.0.read().get(family.index()) {
                 sum.keys += table.keys();
                 sum.changes += table.versions();
                 sum.bytes += table.bytes() as u64;

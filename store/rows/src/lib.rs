@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::{Base, Files};
 pub use batch::{WriteBatch, WriteOptions};
-use buffer::{Buffer, LayerView};
+use buffer::Buffer;
 pub use buffer::{BufferOptions, Buffered};
 use files::PASSING;
 pub use files::TableWriter;
@@ -253,9 +253,9 @@ impl DB {
             Some(snapshot) => (snapshot.layers.clone(), below()),
             None => self.buffer.moment(below),
         };
-        let cursor =
-            |layer: &LayerView| layer.cursor(family.index(), options.lower.as_deref(), options.upper.as_deref());
-        RawRows::new(below, layers.iter().filter_map(cursor).collect())
+        let (lower, upper) = (options.lower.as_deref(), options.upper.as_deref());
+        let cursors = layers.iter().flat_map(|layer| layer.cursors(family.index(), lower, upper)).collect();
+        RawRows::new(below, cursors)
     }
 
     /// Iterates over rows in order.

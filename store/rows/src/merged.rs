@@ -1,5 +1,7 @@
 //! Iterates over the rows of the write buffer and of the base together.
 
+use std::cmp::Reverse;
+
 use crate::base::BaseRows;
 use crate::buffer::Cursor;
 use crate::{Error, Row};
@@ -16,7 +18,7 @@ pub enum IteratorMode<'a> {
 /// Iterates over rows in order. Before the first seek, it is at no row.
 pub struct RawRows<'a> {
     base: BaseRows<'a>,
-    /// Newest first. No two of them and the base are at the current key.
+    /// One for each lane of each layer. No two of them and the base are at the current key.
     layers: Vec<Cursor>,
     at: At,
 }
@@ -52,11 +54,10 @@ impl<'a> RawRows<'a> {
         self.at = At::Nobody;
         let mut deleted: Option<Vec<u8>> = None;
         while self.base.status().is_ok() {
-            // Of equal keys this takes the last one, which is that of the newest layer.
-            let lasts = self.layers.iter().rev().filter_map(|layer| layer.last_before(deleted.as_deref()));
-            match lasts.max_by(|a, b| a.0.cmp(&b.0)).filter(|(key, _)| Some(&key[..]) >= self.base.key()) {
-                Some((key, true)) => return self.seek(key),
-                Some((key, false)) => {
+            let lasts = self.layers.iter().filter_map(|layer| layer.last_before(deleted.as_deref()));
+            match lasts.max().filter(|(key, ..)| Some(&key[..]) >= self.base.key()) {
+                Some((key, _, true)) => return self.seek(key),
+                Some((key, _, false)) => {
                     if self.base.key() == Some(&key) {
                         self.base.prev();
                     }
@@ -90,8 +91,12 @@ impl<'a> RawRows<'a> {
     /// Finds the lowest key that has a value, and moves past its older rows.
     fn settle(&mut self) -> At {
         loop {
-            let keys = self.layers.iter().enumerate().filter_map(|(number, layer)| Some((layer.key()?, number)));
-            let Some((key, number)) = keys.min() else { return At::Base };
+            let keys = self
+                .layers
+                .iter()
+                .enumerate()
+                .filter_map(|(number, layer)| Some((layer.key()?, Reverse(layer.rank()), number)));
+            let Some((key, _, number)) = keys.min() else { return At::Base };
             match self.base.key().map(|below| below.cmp(key)) {
                 Some(std::cmp::Ordering::Less) => return At::Base,
                 Some(std::cmp::Ordering::Equal) => self.base.next(),
@@ -99,8 +104,9 @@ impl<'a> RawRows<'a> {
                 None if self.base.status().is_err() => return At::Nobody,
                 _ => {}
             }
-            let (newest, older) = self.layers[number..].split_first_mut().expect("just seen");
-            older.iter_mut().filter(|older| older.key() == newest.key()).for_each(Cursor::next);
+            let (before, rest) = self.layers.split_at_mut(number);
+            let (newest, after) = rest.split_first_mut().expect("just seen");
+            before.iter_mut().chain(after).filter(|older| older.key() == newest.key()).for_each(Cursor::next);
             if newest.value().is_some() {
                 return At::Layer(number);
             }

@@ -37,10 +37,10 @@ impl Kept {
         self.tables.read().iter().find_map(|table| Some(table.newest(table.find(key)?).1))?.map(Scratch::from)
     }
 
-    /// Adds the newest rows of a table that was spilled.
-    pub fn add(&self, spilled: &Table) {
+    /// Adds the newest rows of a table that was spilled, for the keys that count.
+    pub fn add(&self, spilled: &Table, counts: impl Fn(&[u8]) -> bool) {
         let table_bytes = (self.bytes_max / TABLES_MIN).min(TABLE_BYTES_MAX);
-        let mut rows = spilled.ids(0).map(|id| spilled.newest(id)).peekable();
+        let mut rows = spilled.ids(0).map(|id| spilled.newest(id)).filter(|(key, _)| counts(key)).peekable();
         while table_bytes > 0 && rows.peek().is_some() {
             let mut tables = self.tables.write();
             for (key, value) in rows.by_ref().take(ROWS_AT_ONCE) {

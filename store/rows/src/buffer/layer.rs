@@ -1,81 +1,176 @@
 //! The writes between two spills, and how they are read as of one of them.
+//!
+//! Each batch goes into one *lane*, which has its own lock, so that several threads write at once. Any key can be in any lanes:
+//!
+//! 1. A writer marks its lane in a slot for each of its keys. A get looks only into the lanes that are marked for its key.
+//! 2. It locks the lane, and only then takes the layer's next number. So a reader that knows of a number finds all of that batch.
+//! 3. Of a key's rows in several lanes, the one with the highest number counts.
 
+use std::hash::BuildHasher as _;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
+use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize};
 
+use foldhash::fast::RandomState;
 use parking_lot::RwLock;
 
 use super::table::{KeyId, Run, Table};
 use crate::Scratch;
 use crate::batch::{Change, WriteBatch};
 
+/// A slot has one bit for each lane.
+const LANES_MAX: usize = u16::BITS as usize;
+/// There is a slot for every so many bytes of a full layer, which are several for each row.
+const BYTES_PER_SLOT: usize = 32;
+
 /// The writes between two spills.
 #[derive(Default)]
 pub struct Layer {
-    /// By column family.
-    pub tables: Vec<Table>,
-    /// How many batches it has.
-    pub writes: u32,
+    pub lanes: Vec<Lane>,
+    /// By the hash of a key, the lanes that may have it. A power of two; none if there is only one lane.
+    slots: Vec<AtomicU16>,
+    hasher: RandomState,
+    /// How many batches it has, including those that are being written.
+    writes: AtomicU32,
+    bytes: AtomicUsize,
 }
 
+/// A table for each column family. Aligned, so that the locks of two lanes share no line of the processor's cache.
+#[derive(Default)]
+#[repr(align(128))]
+pub struct Lane(pub RwLock<Vec<Table>>);
+
 impl Layer {
-    pub fn write(&mut self, batch: &WriteBatch) {
-        self.writes += 1;
-        for change in batch.changes() {
-            let Change::Row { family, key, value } = change else { unreachable!("deletes of ranges are not buffered") };
-            if self.tables.len() <= family {
-                self.tables.resize_with(family + 1, Table::default);
-            }
-            self.tables[family].add(key, value, self.writes);
+    /// An empty layer for about so many bytes.
+    pub fn new(lanes: usize, bytes: usize) -> Self {
+        let slots = if lanes > 1 { (bytes / BYTES_PER_SLOT).next_power_of_two() } else { 0 };
+        Self {
+            lanes: (0..lanes.clamp(1, LANES_MAX)).map(|_| Lane::default()).collect(),
+            slots: (0..slots).map(|_| AtomicU16::new(0)).collect(),
+            ..Self::default()
         }
+    }
+
+    /// Returns the layer's bytes without and with the batch.
+    pub fn write(&self, batch: &WriteBatch) -> (usize, usize) {
+        let rows = || {
+            batch.changes().map(|change| match change {
+                Change::Row { family, key, value } => (family, key, value),
+                Change::DeleteRange { .. } => unreachable!("deletes of ranges are not buffered"),
+            })
+        };
+        let lane = batch.lane % self.lanes.len();
+        for slot in rows().map_while(|(_, key, _)| self.slot(key)) {
+            slot.fetch_or(1 << lane, Relaxed);
+        }
+        let mut tables = self.lanes[lane].0.write();
+        let number = self.writes.fetch_add(1, AcqRel) + 1;
+        let mut added = 0;
+        for (family, key, value) in rows() {
+            if tables.len() <= family {
+                tables.resize_with(family + 1, Table::default);
+            }
+            let table = &mut tables[family];
+            let before = table.bytes();
+            table.add(key, value, number);
+            added += table.bytes() - before;
+        }
+        let before = self.bytes.fetch_add(added, Relaxed);
+        (before, before + added)
     }
 
     /// See [`Table::clear`].
     pub fn clear(&mut self) {
-        self.writes = 0;
-        self.tables.iter_mut().for_each(Table::clear);
+        (self.writes, self.bytes) = (AtomicU32::new(0), AtomicUsize::new(0));
+        self.slots.fill_with(AtomicU16::default);
+        self.lanes.iter_mut().flat_map(|lane| lane.0.get_mut().iter_mut()).for_each(Table::clear);
+    }
+
+    pub fn writes(&self) -> u32 {
+        self.writes.load(Acquire)
     }
 
     pub fn bytes(&self) -> usize {
-        self.tables.iter().map(Table::bytes).sum()
+        self.bytes.load(Relaxed)
     }
 
     /// What the first `writes` batches have done to a key. `None`: nothing. `Some(None)`: they have deleted it.
     pub fn get(&self, family: usize, key: &[u8], writes: u32) -> Option<Option<Scratch>> {
-        let table = self.tables.get(family)?;
-        Some(table.version(table.find(key)?, writes)?.map(Scratch::from))
+        let found = self.lanes_of(key).filter_map(|lane| {
+            let tables = self.lanes[lane].0.read();
+            let table = tables.get(family)?;
+            let (number, value) = table.version(table.find(key)?, writes)?;
+            Some((number, value.map(Scratch::from)))
+        });
+        found.max_by_key(|(number, _)| *number).map(|(_, value)| value)
+    }
+
+    /// Whether no other lane has a newer row of `key`. Only for a sealed layer, whose lanes can be locked again by their reader.
+    pub fn is_newest_in(&self, lane: usize, family: usize, key: &[u8]) -> bool {
+        let number = |lane: usize| {
+            let tables = self.lanes[lane].0.read();
+            let table = tables.get(family)?;
+            Some(table.version(table.find(key)?, u32::MAX)?.0)
+        };
+        let mut others = self.lanes_of(key).filter(|other| *other != lane).filter_map(number);
+        others.all(|other| Some(other) < number(lane))
+    }
+
+    fn lanes_of(&self, key: &[u8]) -> impl Iterator<Item = usize> + use<> {
+        let marked = self.slot(key).map_or(1, |slot| slot.load(Relaxed));
+        (0..self.lanes.len()).filter(move |lane| marked & (1 << *lane) != 0)
+    }
+
+    fn slot(&self, key: &[u8]) -> Option<&AtomicU16> {
+        let last = self.slots.len().checked_sub(1)?;
+        self.slots.get(self.hasher.hash_one(key) as usize & last)
     }
 }
+
+/// Orders the rows of one key, oldest first: whether the layer is the open one, and the number of the batch in it.
+pub type Rank = (bool, u32);
 
 /// A layer as it was at one moment.
 #[derive(Clone)]
 pub struct LayerView {
-    layer: Arc<RwLock<Layer>>,
+    layer: Arc<Layer>,
+    is_open: bool,
     writes: u32,
 }
 
 impl LayerView {
     /// The layer as it is now; `None` if it is empty.
-    pub fn of(layer: &Arc<RwLock<Layer>>) -> Option<Self> {
-        let writes = layer.read().writes;
-        (writes > 0).then(|| Self { layer: Arc::clone(layer), writes })
+    pub fn of(layer: &Arc<Layer>, is_open: bool) -> Option<Self> {
+        let writes = layer.writes();
+        (writes > 0).then(|| Self { layer: Arc::clone(layer), is_open, writes })
     }
 
     /// See [`Layer::get`].
     pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Scratch>> {
-        self.layer.read().get(family, key, self.writes)
+        self.layer.get(family, key, self.writes)
     }
 
-    /// A cursor over the rows of a column family in `[lower, upper)`; `None` if there are none.
-    pub fn cursor(&self, family: usize, lower: Option<&[u8]>, upper: Option<&[u8]>) -> Option<Cursor> {
-        let layer = self.layer.read();
-        let table = layer.tables.get(family)?;
-        let part = |run: Run| {
-            let start = lower.map_or(0, |lower| count_before(table, &run, lower));
-            let end = upper.map_or(run.len(), |upper| count_before(table, &run, upper));
-            (start < end).then_some(Part { run, start, next: end, end })
-        };
-        let parts: Vec<Part> = table.runs().into_iter().filter_map(part).collect();
-        (!parts.is_empty()).then(|| Cursor { view: self.clone(), family, parts, row: Vec::new(), at: None })
+    /// A cursor for each lane that has rows of a column family in `[lower, upper)`.
+    pub fn cursors(&self, family: usize, lower: Option<&[u8]>, upper: Option<&[u8]>) -> impl Iterator<Item = Cursor> {
+        (0..self.layer.lanes.len()).filter_map(move |lane| {
+            let tables = self.layer.lanes[lane].0.read();
+            let table = tables.get(family)?;
+            let part = |run: Run| {
+                let start = lower.map_or(0, |lower| count_before(table, &run, lower));
+                let end = upper.map_or(run.len(), |upper| count_before(table, &run, upper));
+                (start < end).then_some(Part { run, start, next: end, end })
+            };
+            let parts: Vec<Part> = table.runs().into_iter().filter_map(part).collect();
+            (!parts.is_empty()).then(|| Cursor {
+                view: self.clone(),
+                lane,
+                family,
+                parts,
+                row: Vec::new(),
+                at: None,
+                number: 0,
+            })
+        })
     }
 }
 
@@ -97,20 +192,27 @@ fn count_before(table: &Table, ids: &[KeyId], key: &[u8]) -> usize {
     ids.partition_point(|id| table.key(*id) < key)
 }
 
-/// Walks over a layer's rows in order, including deleted ones. It copies each, so that it holds no lock between two steps.
+/// Walks over a lane's rows in order, including deleted ones. It copies each, so that it holds no lock between two steps.
 pub struct Cursor {
     view: LayerView,
+    lane: usize,
     family: usize,
     parts: Vec<Part>,
     /// The current key, followed by its value.
     row: Vec<u8>,
     /// The length of that key, and whether it has a value.
     at: Option<(usize, bool)>,
+    /// The batch that has written it.
+    number: u32,
 }
 
 impl Cursor {
     pub fn key(&self) -> Option<&[u8]> {
         self.at.map(|(length, _)| &self.row[..length])
+    }
+
+    pub fn rank(&self) -> Rank {
+        (self.view.is_open, self.number)
     }
 
     /// `None` for a deleted row.
@@ -120,23 +222,24 @@ impl Cursor {
 
     /// Moves to the first row at or after `key`.
     pub fn seek(&mut self, key: &[u8]) {
-        let layer = self.view.layer.read();
+        let tables = self.view.layer.lanes[self.lane].0.read();
         for part in &mut self.parts {
-            part.next = part.start + count_before(&layer.tables[self.family], part.ids(), key);
+            part.next = part.start + count_before(&tables[self.family], part.ids(), key);
         }
-        drop(layer);
+        drop(tables);
         self.next();
     }
 
     pub fn next(&mut self) {
-        let layer = self.view.layer.read();
-        let table = &layer.tables[self.family];
+        let tables = self.view.layer.lanes[self.lane].0.read();
+        let table = &tables[self.family];
         self.at = loop {
             let left = self.parts.iter_mut().filter(|part| part.next < part.end);
             let Some(part) = left.min_by_key(|part| table.key(part.run[part.next])) else { break None };
             let id = part.run[part.next];
             part.next += 1;
-            if let Some(value) = table.version(id, self.view.writes) {
+            if let Some((number, value)) = table.version(id, self.view.writes) {
+                self.number = number;
                 self.row.clear();
                 self.row.extend_from_slice(table.key(id));
                 self.row.extend_from_slice(value.unwrap_or_default());
@@ -145,15 +248,35 @@ impl Cursor {
         };
     }
 
-    /// The last key before `end`, or the last of all, and whether it has a value. The cursor does not move.
-    pub fn last_before(&self, end: Option<&[u8]>) -> Option<(Vec<u8>, bool)> {
-        let layer = self.view.layer.read();
-        let table = &layer.tables[self.family];
+    /// The last key before `end`, or the last of all, its rank, and whether it has a value. The cursor does not move.
+    pub fn last_before(&self, end: Option<&[u8]>) -> Option<(Vec<u8>, Rank, bool)> {
+        let tables = self.view.layer.lanes[self.lane].0.read();
+        let table = &tables[self.family];
         let last = |part: &Part| {
             let ids = part.ids();
             let ids = end.map_or(ids, |end| &ids[..count_before(table, ids, end)]);
-            ids.iter().rev().find_map(|id| Some((table.key(*id), table.version(*id, self.view.writes)?.is_some())))
+            ids.iter().rev().find_map(|id| {
+                let (number, value) = table.version(*id, self.view.writes)?;
+                Some((table.key(*id), (self.view.is_open, number), value.is_some()))
+            })
         };
-        self.parts.iter().filter_map(last).max().map(|(key, has_value)| (key.to_vec(), has_value))
+        self.parts.iter().filter_map(last).max().map(|(key, rank, has_value)| (key.to_vec(), rank, has_value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{DB, memory};
+
+    #[test]
+    fn a_lane_is_written_and_read_while_another_one_is_locked() {
+        let db = DB::open_memory(&memory::Disk::default(), "memory");
+        let (layer, family) = (Arc::new(Layer::new(2, 1 << 10)), db.cf_handle("one").unwrap());
+        let _locked = layer.lanes[0].0.write();
+        let mut batch = WriteBatch::in_lane(1);
+        batch.put_cf(family, "key", "value");
+        layer.write(&batch);
+        assert!(LayerView::of(&layer, true).unwrap().get(family.index(), b"key").is_some());
     }
 }

@@ -112,15 +112,15 @@ impl Table {
         &key[KEY_HEAD..][..word(key, 4) as usize]
     }
 
-    /// A key's version after the write with this number. `None`: it had none yet. `Some(None)`: it has no value.
-    pub fn version(&self, id: KeyId, write: u32) -> Option<Option<&[u8]>> {
+    /// A key's version after the write with this number: the write that made it, and its value if it has one. `None`: it had none yet.
+    pub fn version(&self, id: KeyId, write: u32) -> Option<(u32, Option<&[u8]>)> {
         let mut position = word(&self.keys, id as usize);
         while position != NONE {
             let (chunk, at) = place(position);
             let version = &self.values[chunk][at..];
             if word(version, 4) <= write {
                 let length = word(version, 8);
-                return Some((length != NONE).then(|| &version[VALUE_HEAD..][..length as usize]));
+                return Some((word(version, 4), (length != NONE).then(|| &version[VALUE_HEAD..][..length as usize])));
             }
             position = word(version, 0);
         }
@@ -129,7 +129,7 @@ impl Table {
 
     /// A key with its newest value.
     pub fn newest(&self, id: KeyId) -> (&[u8], Option<&[u8]>) {
-        (self.key(id), self.version(id, u32::MAX).flatten())
+        (self.key(id), self.version(id, u32::MAX).and_then(|(_, value)| value))
     }
 
     /// The keys in the order in which they came, from the one at `from` on.
