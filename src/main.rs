@@ -68,9 +68,8 @@ fn start(cli: Cli) -> Result<ExitCode> {
             braid_store_core::eval::at_once(keys);
         }
     }
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(threads::for_requests(&cli.command, cores))
+        .worker_threads(threads::for_requests(&cli.command, threads::cores()))
         .enable_all()
         .build()
         .context("cannot start threads")?;

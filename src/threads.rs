@@ -1,16 +1,31 @@
-//! The number of threads that serve requests.
+//! The number of threads of each kind, and of connections to a store.
 //!
 //! Processes with data have other threads that are just as busy during writes: raft and its log, apply, RocksDB. With one request thread
 //! per core, they would compete, and each context switch costs. On two cores, a get takes a quarter to a third less CPU with one thread
 //! than with two (`docs/decisions/0012-request-threads.md`). So one core in four, and at least one, is left to the others.
 
 use crate::args::Command;
+use crate::args::groups::StorageArgs;
+
+/// The cores that the process may use.
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
+}
 
 /// The number of runtime threads for `command` on a machine with `cores` cores.
 pub fn for_requests(command: &Command, cores: usize) -> usize {
     let Some(process) = command.process() else { return 1 };
     let left = if matches!(command, Command::Proxy(_)) { 0 } else { cores.div_ceil(4) };
     process.worker_threads.map_or(cores.saturating_sub(left).max(1), usize::from)
+}
+
+/// The numbers of raft threads and apply threads for a store that has `cores` cores. There are fewer raft threads, because each sends
+/// frames and writes the log by itself.
+pub fn for_store(storage: &StorageArgs, cores: usize) -> (usize, usize) {
+    (
+        storage.raft_threads.map_or((cores / 8).clamp(1, 4), usize::from),
+        storage.apply_threads.map_or((cores / 4).clamp(1, 8), usize::from),
+    )
 }
 
 /// Whether the process should run at low priority. There may be servers on the machine, and a backup is not urgent.

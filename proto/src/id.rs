@@ -41,6 +41,15 @@ id!(
     StoreId(u64), "s{}"
 );
 
+impl RegionId {
+    /// Which of `count` threads or connections the region belongs to. Not the remainder: peers take their ids from the same counter, so
+    /// those of regions are often four apart.
+    pub fn spread_over(self, count: usize) -> usize {
+        let fraction = self.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        ((fraction * count as u64) >> 32) as usize
+    }
+}
+
 impl StoreId {
     /// `n3 (s1)`: first its name, which people have chosen and which need not have the same number. Without a name only `s1`.
     pub fn called(self, name: &str) -> String {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use braid_host::config::SNAPSHOT_BYTES_PER_SECOND;
+use braid_host::config::{SNAPSHOT_BYTES_PER_SECOND, THREADS_MAX};
 use braid_host::transport::TransportConfig;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
@@ -177,6 +177,14 @@ pub struct StorageArgs {
     /// its memory, 4MiB to 32MiB]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(1 << 20..=1 << 30))]
     pub memtable_bytes: Option<u64>,
+
+    /// Threads that run the raft groups of a store [default: one for every 8 cores, 1 to 4]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=THREADS_MAX as i64))]
+    pub raft_threads: Option<u16>,
+
+    /// Threads that apply committed writes to the data of a store [default: one for every 4 cores, 1 to 8]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=THREADS_MAX as i64))]
+    pub apply_threads: Option<u16>,
 
     /// Entries of its raft log that a region keeps for replicas that lag; one that needs more gets a snapshot
     #[arg(long, value_name = "COUNT", default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(1..))]

@@ -19,12 +19,10 @@ use crate::args::types::{Label, Url};
 use crate::cache_sizes::CacheSizes;
 use crate::folder::identity::{Claim, IDENTITY_FILE};
 use crate::folder::{Folder, STORE};
-use crate::open_files;
+use crate::{open_files, threads};
 
 /// Bytes of raft log, over all regions of a store, after which old files are purged.
 const LOG_PURGE_BYTES: u64 = 64 << 20;
-/// Raft workers of a store.
-const RAFT_WORKERS: usize = 1;
 
 /// The identity with which the store in `folder` continues; `None` at its first start, and if nothing is left of it. In the second case
 /// placement offers a new id if the store may have had replicas, and the folder refuses it. So a store that has forgotten its votes does
@@ -106,7 +104,14 @@ impl StorePart {
         deferred: &DeferredStore,
     ) -> Result<Self> {
         let config = config(dir, registered, storage, stores)?;
-        let StoreConfig { block_cache_bytes, record_cache_bytes, memtable_bytes, .. } = config;
+        let StoreConfig {
+            block_cache_bytes,
+            record_cache_bytes,
+            memtable_bytes,
+            workers: raft_threads,
+            appliers: apply_threads,
+            ..
+        } = config;
         let (placement, numbers) = (Arc::clone(&links.placement), Arc::clone(&links.numbers));
         let regions = Arc::clone(&links.regions);
         let store =
@@ -114,7 +119,7 @@ impl StorePart {
         fabric.registry.register(Domain::Store, store.store_id().0, store.inbound());
         deferred.set(&store);
         let cluster = format!("{:016x}", registered.cluster_id.0);
-        info!(store = %store.store_id(), cluster, block_cache_bytes, record_cache_bytes, memtable_bytes, "the store is open");
+        info!(store = %store.store_id(), cluster, block_cache_bytes, record_cache_bytes, memtable_bytes, raft_threads, apply_threads, "the store is open");
         Ok(Self { store, fabric: Arc::clone(fabric) })
     }
 
@@ -147,13 +152,15 @@ impl StorePart {
 }
 
 fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, stores: u32) -> Result<StoreConfig> {
+    let (workers, appliers) = threads::for_store(storage, threads::cores() / stores.max(1) as usize);
     let sizes = CacheSizes::here(stores);
     let bytes = |flag: &str, value: u64| usize::try_from(value).with_context(|| format!("--{flag} is too large"));
     Ok(StoreConfig {
         dir,
         cluster_id: registered.cluster_id,
         store_id: registered.store_id,
-        workers: RAFT_WORKERS,
+        workers,
+        appliers,
         block_cache_bytes: bytes("block-cache-bytes", storage.block_cache_bytes.unwrap_or(sizes.block_cache))?,
         record_cache_bytes: bytes("record-cache-bytes", storage.record_cache_bytes.unwrap_or(sizes.record_cache))?,
         memtable_bytes: bytes("memtable-bytes", storage.memtable_bytes.unwrap_or(sizes.memtable))?,

@@ -58,6 +58,8 @@ pub struct StoreConfig {
     pub store_id: StoreId,
     /// Raft workers; each region belongs to one.
     pub workers: usize,
+    /// Apply threads; each region belongs to one.
+    pub appliers: usize,
     /// RocksDB block cache in bytes.
     pub block_cache_bytes: usize,
     /// Memory for the newest records, in bytes; 0: none.
@@ -396,6 +398,7 @@ fn host_config(config: &StoreConfig) -> HostConfig {
         // If this only continued the count in the folder, a store and a copy of it would have the same incarnation.
         first_incarnation: world::unix_ms().max(1),
         workers: config.workers,
+        appliers: config.appliers,
         block_cache_bytes: config.block_cache_bytes,
         memtable_bytes: config.memtable_bytes,
         buffer: engine::buffer(config.memtable_bytes, config.record_cache_bytes),

@@ -107,7 +107,7 @@ impl TestStore {
         let regions = Arc::new(Regions::new(Arc::clone(&shared)));
         let machine = Arc::new(Machine::new(Arc::clone(&regions), engine));
         let config = HostConfig::new(dir.path().join("store"), Domain::Store, ClusterId(80), 1);
-        let config = HostConfig { buffer: buffer(engine.memtable_bytes, 1 << 20), ..config };
+        let config = HostConfig { workers: 2, appliers: 2, buffer: buffer(engine.memtable_bytes, 1 << 20), ..config };
         let host = Host::open(config, machine, Arc::new(Alone)).expect("a host");
         shared.space.attach(&host);
         host.create_regions(created).expect("created");

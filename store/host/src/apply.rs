@@ -1,4 +1,4 @@
-//! The apply thread: applies the committed entries of all regions of a host, for each region in index order.
+//! The apply threads: each applies the committed entries of its share of the host's regions (`shares`), for each region in index order.
 //!
 //! For each group of entries from a worker:
 //!
@@ -15,7 +15,6 @@
 //! them. Changes of peers and the steps of a merge are synced too. Truncations are not: the log is removed only after the next sync of the
 //! WAL (`garbage`).
 
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -45,10 +44,14 @@ use crate::{Done, Entry, Outcome, RegionMachine};
 
 mod later;
 mod merges;
+mod queues;
 mod results;
+mod shares;
 
 use later::Later;
+pub(crate) use queues::ApplyQueues;
 use results::Results;
+use shares::{Host, Shares};
 
 /// Work for the apply thread. The queue is unbounded, but workers pass on no more entries while those on their way exceed a limit in bytes.
 pub(crate) enum ApplyTask {
@@ -84,20 +87,13 @@ pub(crate) struct Delegate {
     pub state: ApplyState,
 }
 
-/// The regions of the host.
-#[derive(Default)]
-struct Host {
-    live: HashMap<u64, Delegate>,
-    /// Regions whose peer was destroyed and did not come back. Grows only with the number of regions that have left this host.
-    buried: HashSet<u64>,
-    results: Results,
-}
-
 /// Applies committed entries, task by task.
 pub(crate) struct Applier {
     core: Arc<Core>,
     tasks: Receiver<ApplyTask>,
-    host: Host,
+    thread: usize,
+    shares: Arc<Shares>,
+    results: Results,
     later: Later,
 }
 
@@ -111,8 +107,19 @@ pub(crate) enum Did {
 }
 
 impl Applier {
-    pub fn new(core: Arc<Core>, tasks: Receiver<ApplyTask>) -> Self {
-        Self { core, tasks, host: Host::default(), later: Later::default() }
+    /// An applier for each queue. The regions that the host has started with are registered on return: otherwise a merge that is applied
+    /// again could come before another thread knows the source.
+    pub fn all(core: &Arc<Core>, queues: Vec<Receiver<ApplyTask>>) -> Vec<Self> {
+        let shares = Arc::new(Shares::new(queues.len()));
+        let mut all = Vec::new();
+        for (thread, tasks) in queues.into_iter().enumerate() {
+            let (core, shares) = (Arc::clone(core), Arc::clone(&shares));
+            let mut applier =
+                Self { core, tasks, thread, shares, results: Results::default(), later: Later::default() };
+            while applier.step() == Did::Something {}
+            all.push(applier);
+        }
+        all
     }
 
     /// The main loop of the thread.
@@ -133,13 +140,13 @@ impl Applier {
 
     /// Handles one task, and some of the entries that have waited long enough.
     pub fn step(&mut self) -> Did {
-        let did = self.work();
-        self.host.results.report(&self.core);
+        let mut host = self.shares.enter(self.thread, &mut self.results);
+        let did = Self::work(&self.core, &mut host, &mut self.later, &self.tasks);
+        host.results.report(&self.core);
         did
     }
 
-    fn work(&mut self) -> Did {
-        let (core, host, later) = (&self.core, &mut self.host, &mut self.later);
+    fn work(core: &Arc<Core>, host: &mut Host<'_>, later: &mut Later, tasks: &Receiver<ApplyTask>) -> Did {
         let (now, mut did) = (Now::monotonic(), Did::Nothing);
         let mut bytes = 0;
         while bytes < results::BYTES_MAX
@@ -148,7 +155,7 @@ impl Applier {
             (bytes, did) = (bytes + committed.bytes, Did::Something);
             host.apply(core, committed);
         }
-        let Ok(task) = self.tasks.try_recv() else { return did };
+        let Ok(task) = tasks.try_recv() else { return did };
         match task {
             ApplyTask::Committed(round) => {
                 for committed in round {
@@ -170,7 +177,7 @@ impl Applier {
         while let Some(committed) = later.take_any() {
             host.apply(core, committed);
         }
-        host.results.report(core);
+        let _turn = host.take_turn(core);
         match task {
             ApplyTask::Committed(_) | ApplyTask::Wanted(_) => unreachable!("done above"),
             ApplyTask::Stop => return Did::Stopped,
@@ -178,20 +185,20 @@ impl Applier {
                 if delegate.handle.frozen().is_some() {
                     delegate.tell_frozen();
                 }
-                host.add(*delegate);
+                host.own.add(*delegate);
             }
             ApplyTask::Bury { region, own } => {
-                if destroy::bury(core, &mut host.live, region, own) {
-                    host.buried.insert(region);
+                if destroy::bury(core, &mut host.own.live, region, own) {
+                    host.own.buried.insert(region);
                 }
             }
             ApplyTask::Absorbed { region, own, rest } => {
-                let delegate = host.live.remove(&region);
-                host.buried.insert(region);
+                let delegate = host.own.live.remove(&region);
+                host.own.buried.insert(region);
                 put_to_rest(core, delegate, region, own, rest);
             }
             ApplyTask::Damaged { region, why } => {
-                let machine = host.live.get(&region).map(|delegate| &delegate.machine);
+                let machine = host.own.live.get(&region).map(|delegate| &delegate.machine);
                 if !machine.is_some_and(|machine| machine.on_damage(&why)) {
                     end_damaged(core.db.path(), &why);
                 }
@@ -201,46 +208,42 @@ impl Applier {
     }
 }
 
-impl Host {
-    fn add(&mut self, delegate: Delegate) {
-        self.buried.remove(&delegate.handle.id());
-        self.live.insert(delegate.handle.id(), delegate);
-    }
-
+impl Host<'_> {
     /// Whether a reader waits for entries of this region to be applied.
     fn is_awaited(&self, region: u64) -> bool {
-        self.live.get(&region).is_some_and(|delegate| delegate.handle.0.applied_index.is_awaited())
+        self.own.live.get(&region).is_some_and(|delegate| delegate.handle.0.applied_index.is_awaited())
     }
 
     fn apply(&mut self, core: &Arc<Core>, mut committed: Committed) {
-        core.apply_moved.store(true, Ordering::Relaxed);
         let region = committed.region;
         let ended = |delegate: &Delegate| delegate.handle.0.gone.load(Ordering::Acquire);
         if self.results.bytes + committed.bytes > results::BYTES_MAX {
             self.results.report(core);
         }
-        if let Some(delegate) = self.live.get_mut(&region).filter(|it| !ended(it) && it.is_plain(&committed)) {
+        if let Some(delegate) = self.own.live.get_mut(&region).filter(|it| !ended(it) && it.is_plain(&committed)) {
             self.results.since.get_or_insert_with(Now::monotonic);
             self.results.entries += committed.entries.len() as u64;
             delegate.apply_run(core, &mut committed.entries, &mut Vec::new());
             self.results.proposers.extend(committed.done.into_iter().map(|(_, done)| done));
-            return delegate.note_applied(core, committed.bytes, Applied::default(), &mut self.results);
+            return delegate.note_applied(core, committed.bytes, Applied::default(), self.results);
         }
         // Anything else has effects that must not overtake earlier results, or be overtaken.
         self.results.report(core);
-        if self.buried.contains(&region) || self.live.get(&region).is_some_and(ended) {
+        let needs_turn = self.own.live.get(&region).is_some_and(|delegate| delegate.needs_turn(&committed));
+        let _turn = needs_turn.then(|| self.take_turn(core));
+        if self.own.buried.contains(&region) || self.own.live.get(&region).is_some_and(ended) {
             // The worker passed these entries on before it knew that the peer has ended.
-            core.apply_bytes.fetch_sub(committed.bytes, Ordering::AcqRel);
+            core.apply.finished(region, committed.bytes);
             return committed.done.into_iter().for_each(|(_, done)| done(Outcome::Unknown));
         }
-        let Some(mut delegate) = self.live.remove(&region) else {
+        let Some(mut delegate) = self.own.live.remove(&region) else {
             fatal(format_args!("there are entries to apply to r{region}, which is not open"));
         };
         self.results.since = Some(Now::monotonic());
         if delegate.apply(core, committed, self) && delegate.bury(core) {
-            self.buried.insert(region);
+            self.own.buried.insert(region);
         } else {
-            self.live.insert(region, delegate);
+            self.own.live.insert(region, delegate);
         }
         self.results.report(core);
     }
@@ -258,7 +261,7 @@ struct Changed {
 
 impl Delegate {
     /// Returns whether the peer was removed. `host` has the other regions.
-    fn apply(&mut self, core: &Arc<Core>, committed: Committed, host: &mut Host) -> bool {
+    fn apply(&mut self, core: &Arc<Core>, committed: Committed, host: &mut Host<'_>) -> bool {
         let Committed { region, peer, entries, mut done, lead, bytes, .. } = committed;
         assert_eq!(peer, self.handle.peer().id, "r{region}: entries of another peer");
         let count = entries.len() as u64;
@@ -271,7 +274,7 @@ impl Delegate {
                     self.apply_run(core, &mut run, &mut done);
                     self.apply_admin(core, &entry, admin, &mut done, &mut changed, host);
                     if changed.removed || changed.absorbed {
-                        core.apply_bytes.fetch_sub(bytes, Ordering::AcqRel);
+                        core.apply.finished(self.handle.id(), bytes);
                         done.into_iter().for_each(|(_, done)| done(Outcome::Unknown));
                         return changed.removed;
                     }
@@ -289,7 +292,7 @@ impl Delegate {
         if let Some(term) = lead.filter(|term| self.handle.is_leader(Term(*term))) {
             self.machine.on_leader(Term(term));
         }
-        self.note_applied(core, bytes, changed.effect, &mut host.results);
+        self.note_applied(core, bytes, changed.effect, host.results);
         false
     }
 
@@ -304,8 +307,23 @@ impl Delegate {
             && committed.entries.iter().zip(self.state.applied_index + 1..).all(is_data)
     }
 
+    /// Whether these entries may change the region itself. Those that stand alone take turns too, because each may fill the disk.
+    fn needs_turn(&self, committed: &Committed) -> bool {
+        committed.entries.iter().any(|entry| match self.kind(entry) {
+            Some(admin) => !matches!(admin, Admin::Compact(_)),
+            None => self.machine.stands_alone(&entry.data),
+        })
+    }
+
+    /// A batch with the apply state.
+    fn begin_batch(&self, core: &Core) -> WriteBatch {
+        let mut batch = WriteBatch::in_lane(core.apply.thread_of(self.handle.id()));
+        self.put_state(core, &mut batch);
+        batch
+    }
+
     fn note_applied(&self, core: &Core, bytes: usize, effect: Applied, results: &mut Results) {
-        core.apply_bytes.fetch_sub(bytes, Ordering::AcqRel);
+        core.apply.finished(self.handle.id(), bytes);
         let (region, peer, index) = (self.handle.id(), self.handle.peer().id, self.state.applied_index);
         results.bytes += bytes;
         results.notes.push((region, Note::Applied { region, peer, index, bytes, effect }));
@@ -328,8 +346,7 @@ impl Delegate {
         let Some(last) = run.last() else { return };
         self.state.applied_index = last.index;
         self.state.applied_term = last.term;
-        let mut batch = WriteBatch::new();
-        self.put_state(core, &mut batch);
+        let batch = self.begin_batch(core);
         // Empty entries are raft's own: the first one of each term.
         let data = run.drain(..).filter(|entry| !entry.data.is_empty());
         let entries: Vec<Entry> =
@@ -372,7 +389,7 @@ impl Delegate {
         admin: Admin,
         done: &mut Vec<(u64, Done)>,
         changed: &mut Changed,
-        host: &mut Host,
+        host: &mut Host<'_>,
     ) {
         self.state.applied_index = entry.index;
         self.state.applied_term = entry.term;
@@ -392,7 +409,7 @@ impl Delegate {
                 changed.effect.reshaped = true;
                 match refuse_frozen(self.handle.frozen()).and_then(|()| halves(&self.handle.region(), &split)) {
                     Ok((parent, child)) => {
-                        host.add(self.split(core, parent, child));
+                        self.split(core, parent, child, host);
                         Outcome::Applied
                     }
                     Err(why) => {
@@ -484,13 +501,12 @@ impl Delegate {
     }
 
     fn write_state(&self, core: &Core) {
-        let mut batch = WriteBatch::new();
-        self.put_state(core, &mut batch);
+        let batch = self.begin_batch(core);
         core.write_host(batch, false);
         self.publish_applied();
     }
 
-    fn split(&mut self, core: &Arc<Core>, parent: Region, child: Region) -> Delegate {
+    fn split(&mut self, core: &Arc<Core>, parent: Region, child: Region, host: &mut Host<'_>) {
         let own = child.peer_on(StoreId(core.env.host_id)).copied();
         let Some(own) = own else { fatal(format_args!("r{} has no peer on this host", child.id)) };
         let buried_before = core.buried(child.id).is_some_and(|buried| buried >= own.id);
@@ -514,6 +530,9 @@ impl Delegate {
         metrics::counter!("braid_raft_splits_total").increment(1);
         let origin = if leads { Origin::SplitLeader } else { Origin::SplitFollower };
         let birth = Birth { handle: handle.clone(), machine: Arc::clone(&machine), apply: ApplyState::INITIAL, origin };
+        // Before its worker knows it, and passes entries on.
+        let delegate = Delegate { handle, machine, state: ApplyState::INITIAL };
+        host.change_share_of(core, child.id, |share| share.add(delegate));
         core.note(child.id, Note::Create(Box::new(birth)));
         if buried_before {
             // The child had an uninitialised peer here, which was removed before the split was applied here.
@@ -521,7 +540,6 @@ impl Delegate {
             core.note(child.id, note);
         }
         core.refresh_neighbours();
-        Delegate { handle, machine, state: ApplyState::INITIAL }
     }
 }
 

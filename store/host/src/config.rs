@@ -14,6 +14,9 @@ use crate::support::SupportConfig;
 /// Limit for raft snapshots in bytes per second, for writing and for sending separately: 64 MiB take two seconds.
 pub const SNAPSHOT_BYTES_PER_SECOND: u64 = 32 << 20;
 
+/// The most raft workers of a host, and the most apply threads.
+pub const THREADS_MAX: usize = 16;
+
 /// Length of one raft tick. Heartbeats and elections are counted in ticks.
 pub const TICK: Duration = Duration::from_millis(100);
 /// How long a store promises to support another one after it has received the request (rule O8). Leader leases are safe because this is the
@@ -45,6 +48,8 @@ pub struct HostConfig {
     pub first_incarnation: u64,
     /// Raft workers. Each region belongs to one.
     pub workers: usize,
+    /// Apply threads. Each region belongs to one. Nothing in the folder depends on either number.
+    pub appliers: usize,
     /// Bytes of the block cache for the host's own column family, at most 8 MiB. The machine's column families have their own options.
     pub block_cache_bytes: usize,
     /// Bytes of a RocksDB memtable, likewise. The write-ahead log is limited to twice as much.
@@ -74,6 +79,7 @@ impl HostConfig {
             host_id,
             first_incarnation: 1,
             workers: 1,
+            appliers: 1,
             block_cache_bytes: 64 << 20,
             memtable_bytes: 32 << 20,
             buffer: BufferOptions::default(),

@@ -3,7 +3,7 @@
 //! | A leader needs | Sign of life | The host is unfit after this long without one |
 //! |---|---|---|
 //! | its log | each raft worker ticks | 1.5 s |
-//! | its database | the apply thread takes a step, or has nothing to do | 3 s |
+//! | its database | each apply thread takes a step, or has nothing to do | 3 s |
 //! | the sequencer, if it is a store | an answer, or nothing to ask | 2 s |
 //!
 //! Hosts tell each other their fitness with every message about support. An unfit host hands its leaders to fit ones, and lets these
@@ -31,8 +31,8 @@ const PROBATION: Duration = Duration::from_millis(1_500);
 pub enum Part {
     /// The log, as written by the raft worker with this index.
     Log(usize),
-    /// The database.
-    Apply,
+    /// The database, as written by the apply thread with this index.
+    Apply(usize),
     /// Placement's sequencer.
     Sequencer,
 }
@@ -42,7 +42,7 @@ impl Part {
     pub fn complaint(self) -> &'static str {
         match self {
             Self::Log(_) => "this store cannot write its raft log: check its disk",
-            Self::Apply => "this store cannot write its database: check its disk",
+            Self::Apply(_) => "this store cannot write its database: check its disk",
             Self::Sequencer => {
                 "this store gets no revisions: check that placement is up, and that the store reaches it"
             }
@@ -52,7 +52,7 @@ impl Part {
     fn timeout(self) -> Duration {
         outlast(Duration::from_millis(match self {
             Self::Log(_) => 1_500,
-            Self::Apply => 3_000,
+            Self::Apply(_) => 3_000,
             Self::Sequencer => 2_000,
         }))
     }
@@ -132,10 +132,10 @@ mod tests {
     #[test]
     fn one_worker_that_hangs_is_enough_and_is_named_first() {
         let vitals = Vitals::default();
-        [Part::Apply, Part::Log(0), Part::Log(1)].into_iter().for_each(|part| vitals.note(part, at(0)));
+        [Part::Apply(0), Part::Log(0), Part::Log(1)].into_iter().for_each(|part| vitals.note(part, at(0)));
         vitals.note(Part::Log(0), at(4_000));
         assert_eq!(vitals.stalled(at(4_000)), Some(Part::Log(1)));
         vitals.note(Part::Log(1), at(4_000));
-        assert_eq!(vitals.stalled(at(4_000)), Some(Part::Apply));
+        assert_eq!(vitals.stalled(at(4_000)), Some(Part::Apply(0)));
     }
 }

@@ -11,7 +11,7 @@ use braid_proto::pb::{FailedSnapshot, Peer, Region, RegionEpoch, RegionReport};
 use bytes::Bytes;
 
 use crate::applied::AppliedIndex;
-use crate::apply::ApplyTask;
+use crate::apply::{ApplyQueues, ApplyTask};
 use crate::bell::Ringing;
 use crate::change::{Changed, PeerChange};
 use crate::config::Timing;
@@ -46,8 +46,8 @@ pub(crate) struct Post {
     pub mail: Arc<MailBox>,
     /// For the host's own threads. Each of them sends a bounded number of notes per region.
     pub notes: Ringing<Note>,
-    /// To the apply thread.
-    pub apply: Ringing<ApplyTask>,
+    /// To the apply threads.
+    pub apply: ApplyQueues,
     /// Bytes of proposals in `mail` boxes.
     pub posted_bytes: Arc<AtomicUsize>,
 }
@@ -156,7 +156,7 @@ impl PeerHandle {
         let bell = Arc::default();
         let mail = Arc::new(MailBox::new(1, Arc::clone(&bell)));
         let (notes, _) = crate::bell::queue(Arc::clone(&bell));
-        let (apply, _) = crate::bell::queue(bell);
+        let (apply, _) = ApplyQueues::new(&[bell]);
         let post = Post { mail, notes, apply, posted_bytes: Arc::default() };
         Self::new(region.clone(), region.peers.first().copied().unwrap_or_default(), None, post)
     }

@@ -2,8 +2,8 @@
 //!
 //! | thread          | work                                                                            |
 //! |-----------------|---------------------------------------------------------------------------------|
-//! | `raft-N`        | raft groups of the regions with id % workers = N, log writes                    |
-//! | `apply`         | committed entries of all regions                                                |
+//! | `raft-N`        | raft groups of its share of the regions, log writes                             |
+//! | `apply-N`       | committed entries of its share of the regions                                   |
 //! | `spill`         | writes the database's buffer to RocksDB                                         |
 //! | `raft-helper-N` | installs raft snapshots, deletes the data of destroyed peers                    |
 //! | `raft-snapshot` | creates one raft snapshot, with low priority                                    |
@@ -26,9 +26,9 @@ use parking_lot::{Condvar, Mutex};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::apply::{Applier, ApplyTask, Delegate};
+use crate::apply::{Applier, ApplyQueues, ApplyTask, Delegate};
 use crate::bell::{self, Bell, Ringing};
-use crate::config::{HostConfig, Timing};
+use crate::config::{HostConfig, THREADS_MAX, Timing};
 use crate::dice::Dice;
 use crate::error::{AbortOnPanic, OpenError};
 use crate::fitness::Vitals;
@@ -84,17 +84,15 @@ pub(crate) struct Core {
     pub snapshot_number: AtomicU64,
     pub snapshots_running: Arc<AtomicUsize>,
     pub snapshot_pace: Arc<Pace>,
-    /// Bytes of committed entries on their way to the apply thread.
-    pub apply_bytes: AtomicUsize,
-    /// Set whenever the apply thread takes up entries, and cleared by ticks.
-    pub apply_moved: AtomicBool,
+    pub apply: ApplyQueues,
+    /// A bit for each worker that has ticked since support was last considered.
+    ticked: AtomicU64,
     /// Disk space for data that other hosts replicate to this one.
     pub room: Arc<Room>,
     /// Before this time, peers from an earlier start neither vote nor campaign.
     pub still_until: Now,
     /// Hosts that share a region with this one.
     neighbours: ArcSwap<Vec<u64>>,
-    apply: Ringing<ApplyTask>,
     helpers: Ringing<HelperTask>,
     gc: Ringing<Truncated>,
     /// Locks the folder while it is in use.
@@ -103,7 +101,7 @@ pub(crate) struct Core {
 
 impl Core {
     pub fn worker_of(&self, region: u64) -> usize {
-        (region % self.posts.len() as u64) as usize
+        RegionId(region).spread_over(self.posts.len())
     }
 
     pub fn post(&self, region: u64) -> &Post {
@@ -116,12 +114,14 @@ impl Core {
     }
 
     pub fn apply_later(&self, task: ApplyTask) {
-        match &task {
-            ApplyTask::Committed(committed) if committed.iter().all(|committed| committed.can_wait) => {
-                self.apply.leave(task)
-            }
-            _ => self.apply.send(task),
-        }
+        self.apply.send(task);
+    }
+
+    /// Counts a tick of `worker`. Returns true whenever all workers have ticked.
+    pub fn count_tick(&self, worker: usize) -> bool {
+        let bit = 1_u64 << worker;
+        let is_last = (self.ticked.fetch_or(bit, Ordering::AcqRel) | bit).count_ones() as usize == self.posts.len();
+        is_last && self.ticked.swap(0, Ordering::AcqRel) != 0
     }
 
     pub fn help(&self, task: HelperTask) {
@@ -161,7 +161,9 @@ impl Core {
 
     /// Must be called after `table` has changed.
     pub fn refresh_neighbours(&self) {
-        let mut hosts: Vec<u64> = self.table.lock().neighbours(self.env.host_id).into_iter().collect();
+        // Locked to the end, so that an older list does not replace a newer one.
+        let table = self.table.lock();
+        let mut hosts: Vec<u64> = table.neighbours(self.env.host_id).into_iter().collect();
         hosts.sort_unstable();
         if **self.neighbours.load() != hosts {
             self.neighbours.store(Arc::new(hosts));
@@ -185,7 +187,7 @@ pub struct Host {
 enum Hands {
     Threads {
         workers: Vec<JoinHandle<()>>,
-        apply: JoinHandle<()>,
+        apply: Vec<JoinHandle<()>>,
         helpers: Vec<JoinHandle<()>>,
         gc: JoinHandle<()>,
         spill: (JoinHandle<()>, Arc<Bell>),
@@ -194,10 +196,10 @@ enum Hands {
     Task(Arc<Mutex<Steps>>, tokio::task::JoinHandle<()>),
 }
 
-/// The receiving ends of a host's queues, and the bell of the apply thread.
+/// The receiving ends of a host's queues, and the bells of the apply threads.
 struct Queues {
     notes: Boxes,
-    apply: (Receiver<ApplyTask>, Arc<Bell>),
+    apply: (Vec<Receiver<ApplyTask>>, Vec<Arc<Bell>>),
     helpers: Receiver<HelperTask>,
     gc: Receiver<Truncated>,
 }
@@ -220,20 +222,23 @@ impl Host {
         machine: Arc<dyn StateMachine>,
         transport: Arc<dyn Transport>,
     ) -> Result<Host, OpenError> {
-        if config.workers == 0 || config.host_id == 0 {
-            return Err(OpenError::Config("a raft host needs at least one worker and an id other than 0".to_owned()));
+        if [config.workers, config.appliers].iter().any(|count| !(1..=THREADS_MAX).contains(count))
+            || config.host_id == 0
+        {
+            let why = format!("a raft host needs 1 to {THREADS_MAX} threads of each kind, and an id other than 0");
+            return Err(OpenError::Config(why));
         }
         let Opened { lock, db, log, snap_dir, incarnation, regions, missed } = recover::open(&config, &*machine)?;
         // In a simulation one task does all the work, and all queues ring its bell.
         let one = world::is_simulated().then(|| Arc::new(Bell::of_task()));
         let bell = || one.clone().unwrap_or_default();
-        let apply_bell = bell();
-        let (apply, apply_tasks) = bell::queue(Arc::clone(&apply_bell));
+        let apply_bells: Vec<_> = (0..config.appliers).map(|_| bell()).collect();
+        let (apply, apply_tasks) = ApplyQueues::new(&apply_bells);
         let (notes, posts) = post_boxes(config.workers, &bell, &apply);
         // The helpers and the log-gc thread block on their queues. Their bells are needed only for that task.
         let (helpers, helper_tasks) = bell::queue(bell());
         let (gc, gc_tasks) = bell::queue(bell());
-        let queues = Queues { notes, apply: (apply_tasks, apply_bell), helpers: helper_tasks, gc: gc_tasks };
+        let queues = Queues { notes, apply: (apply_tasks, apply_bells), helpers: helper_tasks, gc: gc_tasks };
         let keep = Keep { entries: config.log_keep_entries, bytes: config.log_keep_bytes };
         let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
         let room = Arc::clone(support.room());
@@ -257,8 +262,7 @@ impl Host {
             snapshot_number: AtomicU64::new(0),
             snapshots_running: Arc::default(),
             snapshot_pace: Arc::clone(&snapshot_pace),
-            apply_bytes: AtomicUsize::new(0),
-            apply_moved: AtomicBool::new(false),
+            ticked: AtomicU64::new(0),
             room,
             still_until: Now::monotonic().plus(timing.quiet()),
             neighbours: ArcSwap::default(),
@@ -497,7 +501,7 @@ impl Host {
                 }
                 helpers.into_iter().for_each(join);
                 self.core.apply_later(ApplyTask::Stop);
-                join(apply);
+                apply.into_iter().for_each(join);
                 self.core.gc.send(Truncated::Stop);
                 join(gc);
                 spill_bell.ring();
@@ -562,13 +566,14 @@ fn overlap(regions: &[Region]) -> Option<(RegionId, RegionId)> {
 
 type Boxes = Vec<Receiver<Note>>;
 
-fn post_boxes(workers: usize, bell: &dyn Fn() -> Arc<Bell>, apply: &Ringing<ApplyTask>) -> (Boxes, Vec<Post>) {
+fn post_boxes(workers: usize, bell: &dyn Fn() -> Arc<Bell>, apply: &ApplyQueues) -> (Boxes, Vec<Post>) {
+    let posted_bytes = Arc::new(AtomicUsize::new(0));
     let post = |_| {
         let bell = bell();
         let room = if world::is_simulated() { MAIL_MAX_SIMULATED } else { MAIL_MAX };
         let mail = Arc::new(MailBox::new(room, Arc::clone(&bell)));
         let (notes, noted) = bell::queue(bell);
-        (noted, Post { mail, notes, apply: apply.clone(), posted_bytes: Arc::default() })
+        (noted, Post { mail, notes, apply: apply.clone(), posted_bytes: Arc::clone(&posted_bytes) })
     };
     (0..workers).map(post).unzip()
 }
@@ -646,23 +651,23 @@ fn start_task(core: &Arc<Core>, queues: Queues, bell: Arc<Bell>) -> Hands {
     let steps = Arc::new(Mutex::new(Steps {
         core: Arc::clone(core),
         workers: workers_of(core, queues.notes).collect(),
-        applier: Applier::new(Arc::clone(core), queues.apply.0),
+        appliers: Applier::all(core, queues.apply.0).into_iter().map(|applier| (applier, Now::default())).collect(),
         helpers: queues.helpers,
         garbage: Garbage::new(Arc::clone(core), queues.gc),
         spiller: Spiller::new(&core.db, &bell),
-        applies_until: Now::default(),
     }));
     Hands::Task(Arc::clone(&steps), tokio::spawn(steps::run(steps, bell)))
 }
 
 fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> std::io::Result<Hands> {
+    let mut apply = Vec::new();
+    for (index, (applier, bell)) in Applier::all(core, queues.apply.0).into_iter().zip(queues.apply.1).enumerate() {
+        apply.push(spawn(format!("apply-{index}"), "apply", move || applier.run(&bell))?);
+    }
     let mut workers = Vec::new();
     for (index, worker) in workers_of(core, queues.notes).enumerate() {
         workers.push(spawn(format!("raft-{index}"), "raft worker", move || worker.run())?);
     }
-    let (apply_tasks, apply_bell) = queues.apply;
-    let applier = Applier::new(Arc::clone(core), apply_tasks);
-    let apply = spawn("apply".to_owned(), "apply", move || applier.run(&apply_bell))?;
     let mut helpers = Vec::new();
     for index in 0..HELPERS {
         let (core, tasks) = (Arc::clone(core), queues.helpers.clone());

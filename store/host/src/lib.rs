@@ -202,6 +202,8 @@ pub struct Entry {
 }
 
 /// The state machine of one replica of a region. Called from the host's threads, so it must not block on anything but RocksDB.
+///
+/// A host can have several apply threads. Their calls for one region never overlap, but those for different regions do.
 pub trait RegionMachine: Send + Sync + 'static {
     /// Whether the entry with this data adds to what is stored. A host that runs short of space refuses such entries first.
     fn adds(&self, data: &Bytes) -> bool {

@@ -364,7 +364,7 @@ fn write_ident(config: &HostConfig) -> Result<(), OpenError> {
 /// Opens or creates the database in `dir`.
 pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> Result<DB, OpenError> {
     if let Some(disk) = MemoryDisk::at(&config.dir) {
-        return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer));
+        return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer).with_lanes(config.appliers));
     }
     // Otherwise each new file takes its full size from the disk at once, which no measurement of the free space foresees.
     let settings = format!("allow_fallocate=false;avoid_flush_during_recovery={}", lacks_room_to_flush(dir));
@@ -395,7 +395,7 @@ pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachin
     unused.set_write_buffer_size(64 << 10);
     families.push(ColumnFamilyDescriptor::new("default", unused));
     let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| OpenError::engine(dir, error))?;
-    Ok(db.with_buffer(config.buffer))
+    Ok(db.with_buffer(config.buffer).with_lanes(config.appliers))
 }
 
 /// Whether the write-ahead logs in `dir` would take most of the free space if they were written to files. They stay in memory then.

@@ -26,12 +26,11 @@ const DISK_MS_MAX: u64 = 4;
 pub(crate) struct Steps {
     pub core: Arc<Core>,
     pub workers: Vec<Worker>,
-    pub applier: Applier,
+    /// Each with the time until which it is busy with what it took last.
+    pub appliers: Vec<(Applier, Now)>,
     pub helpers: Receiver<HelperTask>,
     pub garbage: Garbage,
     pub spiller: Spiller,
-    /// Until then the applier is busy with what it took last.
-    pub applies_until: Now,
 }
 
 impl Steps {
@@ -43,7 +42,7 @@ impl Steps {
             rest = rest.min(match (first + part) % 4 {
                 0 if world::log_hangs() => world::STUCK,
                 0 => self.work(),
-                1 => self.apply(1 + world::draw() % APPLIED_MAX),
+                1 => self.apply(),
                 2 => self.help(),
                 _ => self.garbage.turn(None).unwrap_or(Duration::MAX).min(self.spiller.turn(Now::monotonic())),
             });
@@ -53,6 +52,7 @@ impl Steps {
 
     fn work(&mut self) -> Duration {
         let mut rest = Duration::MAX;
+        rotate(&mut self.workers);
         self.workers.retain_mut(|worker| match worker.turn() {
             Some(time) => {
                 rest = rest.min(time);
@@ -63,21 +63,28 @@ impl Steps {
         rest
     }
 
-    fn apply(&mut self, most: u64) -> Duration {
-        let busy = self.applies_until.since(Now::monotonic());
+    fn apply(&mut self) -> Duration {
+        rotate(&mut self.appliers);
+        let rests = self.appliers.iter_mut().map(|(applier, busy_until)| Self::apply_some(applier, busy_until));
+        rests.min().unwrap_or(Duration::MAX)
+    }
+
+    fn apply_some(applier: &mut Applier, busy_until: &mut Now) -> Duration {
+        let most = 1 + world::draw() % APPLIED_MAX;
+        let busy = busy_until.since(Now::monotonic());
         if !busy.is_zero() {
             return busy;
         }
         if world::is_stuck() {
             return world::STUCK;
         }
-        let done = (0..most).take_while(|_| self.applier.step() == Did::Something).count() as u64;
+        let done = (0..most).take_while(|_| applier.step() == Did::Something).count() as u64;
         if done > 0 {
-            self.applies_until = Now::monotonic().plus(world::delay());
+            *busy_until = Now::monotonic().plus(world::delay());
         }
         match done == most {
             true => Duration::ZERO,
-            false => self.applier.rest().unwrap_or(Duration::MAX),
+            false => applier.rest().unwrap_or(Duration::MAX),
         }
     }
 
@@ -96,7 +103,14 @@ impl Steps {
         while !self.workers.is_empty() {
             self.work();
         }
-        while self.help().is_zero() || self.applier.step() == Did::Something {}
+        while self.help().is_zero() || self.appliers.iter_mut().any(|(applier, _)| applier.step() == Did::Something) {}
+    }
+}
+
+/// Lets a random one of several threads go first.
+fn rotate<T>(threads: &mut [T]) {
+    if threads.len() > 1 {
+        threads.rotate_left(world::draw() as usize % threads.len());
     }
 }
 

@@ -20,3 +20,4 @@ mod shortage;
 mod sleep;
 mod snapshots;
 mod splits;
+mod threads;

@@ -133,7 +133,10 @@ impl Worker {
         self.drain();
         let now = Now::monotonic();
         if now >= self.next_tick {
-            self.core.env.support.tempo().ticked(now.since(self.next_tick), now);
+            // One worker stands for all, or a single pause would count several times.
+            if self.index == 0 {
+                self.core.env.support.tempo().ticked(now.since(self.next_tick), now);
+            }
             // After a stall there is one tick, not many: time that this worker has missed must not start elections.
             self.next_tick = now.plus(self.core.env.timing.tick);
             self.tick(now);
@@ -364,7 +367,7 @@ impl Worker {
             }
             let dirty = std::mem::take(&mut self.dirty);
             let mut effects = Effects::default();
-            let room = self.core.apply_bytes.load(Ordering::Acquire) < APPLY_BYTES_MAX;
+            let room = self.core.apply.bytes() < APPLY_BYTES_MAX;
             let mut taken: Vec<(u64, Ready)> = Vec::with_capacity(dirty.len());
             for region in dirty {
                 let Some(peer) = self.peers.get_mut(&region) else { continue };
@@ -415,15 +418,15 @@ impl Worker {
         metrics::histogram!("braid_raft_log_batch_entries").record(effects.appended as f64);
         let tempo = self.core.env.support.tempo();
         let start = Now::monotonic();
-        if effects.sync {
-            tempo.write_begins(start);
-        }
+        let is_measured = effects.sync && tempo.write_begins(start);
         if let Err(error) = self.core.log.write(log, effects.sync) {
             fatal(format_args!("the raft log cannot be written: {error}"));
         }
         let end = Now::monotonic();
-        if effects.sync {
+        if is_measured {
             tempo.write_ends(end);
+        }
+        if effects.sync {
             meters::synced(end.since(start));
         }
         metrics::histogram!("braid_raft_log_write_seconds").record(end.since(start).as_secs_f64());
@@ -435,7 +438,6 @@ impl Worker {
             let (now, all) = (Now::monotonic(), || effects.committed.iter());
             all().filter(|committed| committed.is_untold).for_each(|committed| self.untold.add(committed.region, now));
             meters::committed(all().map(|committed| committed.entries.len()).sum());
-            self.core.apply_bytes.fetch_add(all().map(|committed| committed.bytes).sum(), Ordering::AcqRel);
             self.core.apply_later(ApplyTask::Committed(effects.committed));
         }
         for install in effects.installs {

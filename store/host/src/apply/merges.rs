@@ -22,7 +22,7 @@ use crate::table::Holder;
 impl Delegate {
     /// Applies such an entry. The applied index is already that of the entry. Returns the outcome, or `None` if this peer has ended
     /// meanwhile.
-    pub(super) fn apply_merge(&mut self, core: &Arc<Core>, admin: &Admin, host: &mut Host) -> Option<Outcome> {
+    pub(super) fn apply_merge(&mut self, core: &Arc<Core>, admin: &Admin, host: &mut Host<'_>) -> Option<Outcome> {
         let (region, state) = (self.handle.region(), self.handle.frozen());
         let done = match admin {
             Admin::Freeze(freeze) => frozen(&region, state, freeze)
@@ -90,10 +90,12 @@ impl Delegate {
     }
 
     /// The region absorbs its neighbour, whose peer here ends.
-    fn merge(&mut self, core: &Arc<Core>, merge: &Merge, whole: Region, host: &mut Host) {
+    fn merge(&mut self, core: &Arc<Core>, merge: &Merge, whole: Region, host: &mut Host<'_>) {
         let source = merge.source.as_ref().expect("judged");
         let target = self.handle.region();
-        let ended = take_source(&mut host.live, &mut host.buried, target.id, merge.epoch.unwrap_or_default(), source);
+        let ended = host.change_share_of(core, source.id, |share| {
+            take_source(&mut share.live, &mut share.buried, target.id, merge.epoch.unwrap_or_default(), source)
+        });
         let own = ended.handle.0.peer;
         let absorbed = absorbed(self.handle.0.absorbed(), ended.handle.0.absorbed(), source.id);
 

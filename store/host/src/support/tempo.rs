@@ -50,12 +50,16 @@ struct State {
 }
 
 impl Tempo {
-    /// Called when a synced write of the log starts.
-    pub fn write_begins(&self, now: Now) {
-        self.0.lock().writing = Some(now);
+    /// Called when a synced write of the log starts. Returns whether it is measured. It is not while another one is: workers share their
+    /// syncs, and one hiccup must count once.
+    pub fn write_begins(&self, now: Now) -> bool {
+        let mut state = self.0.lock();
+        let is_first = state.writing.is_none();
+        state.writing.get_or_insert(now);
+        is_first
     }
 
-    /// Called when it has ended.
+    /// Called when a measured write has ended.
     pub fn write_ends(&self, now: Now) {
         let mut state = self.0.lock();
         if let Some(begun) = state.writing.take() {
@@ -206,7 +210,8 @@ mod tests {
     fn a_write_that_never_ends_is_as_slow_as_it_has_taken() {
         let tempo = Tempo::default();
         write(&tempo, 10_000, 15_000, |_| 2);
-        tempo.write_begins(at(15_000));
+        assert!(tempo.write_begins(at(15_000)));
+        assert!(!tempo.write_begins(at(16_500)), "another worker waits for the same disk");
         assert_eq!((sync_ms(&tempo, 17_000), sync_ms(&tempo, 19_000)), (2, 4_000));
         assert!(!tempo.wants_proof(at(19_000)));
     }

@@ -32,6 +32,8 @@ pub struct Cluster {
     pub keep_entries: u64,
     /// Bytes of raft snapshots per second, for hosts started from now on; 0 for no limit.
     pub snapshot_pace: u64,
+    /// Raft workers and apply threads, for hosts started from now on.
+    pub threads: (usize, usize),
     dir: TempDir,
 }
 
@@ -97,6 +99,7 @@ impl Cluster {
             timing: timing(),
             keep_entries: 10_000,
             snapshot_pace: 0,
+            threads: (2, 2),
             dir,
         };
         (1..=hosts).for_each(|host| cluster.start(host));
@@ -141,6 +144,8 @@ impl Cluster {
     pub fn config(&self, host: u64) -> HostConfig {
         HostConfig {
             buffer: braid_rows::BufferOptions { bytes: 16 << 10, kept: None },
+            workers: self.threads.0,
+            appliers: self.threads.1,
             log_purge_bytes: 8 << 20,
             log_keep_entries: self.keep_entries,
             snapshot_bytes_per_second: self.snapshot_pace,

@@ -207,8 +207,13 @@ impl Run {
         let folder = self.dir.path().join(host.to_string());
         // So small that there are spills between the synced writes.
         let buffer = braid_rows::BufferOptions { bytes: 128, kept: None };
-        let config =
-            HostConfig { buffer, log_keep_entries: 20, ..HostConfig::new(folder, Domain::Store, ClusterId(7), host) };
+        let config = HostConfig {
+            buffer,
+            workers: 2,
+            appliers: 2,
+            log_keep_entries: 20,
+            ..HostConfig::new(folder, Domain::Store, ClusterId(7), host)
+        };
         let open = |run: &mut Self| {
             let kv = Arc::new(Kv::default());
             let port = Arc::new(Port(Arc::clone(&run.wire)));

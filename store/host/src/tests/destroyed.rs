@@ -236,9 +236,9 @@ fn a_removed_peer_whose_data_a_raft_snapshot_is_about_to_replace_waits_for_that(
         || core.tombstone_state(2).filter(|grave| grave.replaced.is_none() && !core.table.lock().is_reserved(2));
     let grave = eventually("only its tombstone is left", cleared);
     assert_eq!(grave.region.as_ref(), Some(&right));
-    // A task that comes late changes nothing. The apply thread has done it when the put behind it is answered.
+    // A task that comes late changes nothing. The apply thread has done it when it stops.
     bury();
-    cluster.put(1, "a", "v");
+    cluster.nodes[&1].host.shutdown();
     assert_eq!(core.tombstone_state(2), Some(grave));
 }
 

@@ -458,3 +458,24 @@ fn entries_of_a_merge_reach_everybody_while_hosts_come_and_go() {
     }
     assert_eq!(cluster.net.snapshots_sent.load(Ordering::Acquire), sent);
 }
+
+#[test]
+fn a_host_that_has_missed_a_merge_applies_it_with_any_number_of_threads() {
+    for threads in [(1, 1), (1, 4), (3, 2)] {
+        let mut cluster = two();
+        let frozen = cluster.freeze(2, 1);
+        cluster.await_frozen(2, frozen, &[1, 2, 3]);
+        let source = cluster.leader(2).1.region();
+        cluster.stop(3);
+        eventually("the regions are merged", || {
+            let (_, handle, term) = cluster.leader(1);
+            (handle.region().end.is_empty() || merge(&handle, term, &source).is_ok()).then_some(())
+        });
+        cluster.put(1, "x", "merged");
+        cluster.threads = threads;
+        cluster.start(3);
+        cluster.await_value(3, "x", "merged");
+        assert!(cluster.handle(3, 2).is_none());
+        assert_indexed(&cluster.nodes[&3].host);
+    }
+}

@@ -31,7 +31,8 @@ impl Worker {
     /// Ticks all peers that are awake.
     pub(super) fn tick(&mut self, now: Now) {
         self.note_vitals(now);
-        if self.index == 0 && !self.is_choked(now) {
+        // A worker that hangs cannot hand its leaders over, so the whole host has to lose its support.
+        if !self.is_choked(now) && self.core.count_tick(self.index) {
             self.core.ask_support(now);
         }
         self.step_aside(now);

@@ -1,7 +1,5 @@
 //! What a worker does about the [fitness](crate::fitness) of its host.
 
-use std::sync::atomic::Ordering;
-
 use braid_proto::pb::Fitness;
 
 use super::{APPLY_BYTES_MAX, Now, Worker};
@@ -11,19 +9,19 @@ use crate::fitness::Part;
 const HANDOVERS_MAX: usize = 512;
 
 impl Worker {
-    /// Records that this worker runs, and whether the apply thread does.
+    /// Records that this worker runs, and which apply threads do.
     pub(super) fn note_vitals(&self, now: Now) {
         let (core, vitals) = (&self.core, self.core.env.support.vitals());
         vitals.note(Part::Log(self.index), now);
-        if core.apply_moved.swap(false, Ordering::Relaxed) || core.apply_bytes.load(Ordering::Acquire) == 0 {
-            vitals.note(Part::Apply, now);
+        for thread in core.apply.take_alive() {
+            vitals.note(Part::Apply(thread), now);
         }
     }
 
     /// Whether so much waits for a stalled apply thread that peers send nothing, and so cannot hand over. The host then lets its support
     /// lapse, which frees the others to elect new leaders.
     pub(super) fn is_choked(&self, now: Now) -> bool {
-        self.core.apply_bytes.load(Ordering::Acquire) >= APPLY_BYTES_MAX && self.can_be_relieved(now)
+        self.core.apply.bytes() >= APPLY_BYTES_MAX && self.can_be_relieved(now)
     }
 
     /// Has the leaders of an unfit host hand over, also those that sleep.
