@@ -5,7 +5,7 @@
 //! than with two (`docs/decisions/0012-request-threads.md`). So one core in four, and at least one, is left to the others.
 
 use crate::args::Command;
-use crate::args::groups::StorageArgs;
+use crate::args::groups::{ProcessArgs, StorageArgs};
 
 /// The cores that the process may use.
 pub fn cores() -> usize {
@@ -28,6 +28,11 @@ pub fn for_store(storage: &StorageArgs, cores: usize) -> (usize, usize) {
     )
 }
 
+/// The number of connections for requests to each store.
+pub fn store_streams(process: &ProcessArgs, cores: usize) -> usize {
+    process.store_streams.map_or((cores / 4).clamp(1, 4), usize::from)
+}
+
 /// Whether the process should run at low priority. There may be servers on the machine, and a backup is not urgent.
 pub fn can_wait(command: &Command) -> bool {
     matches!(command, Command::Backup(_))
@@ -48,6 +53,24 @@ mod tests {
             assert_eq!(threads("braid server", cores), expect, "{cores} cores");
         }
         assert_eq!(threads("braid proxy --placement-endpoints http://127.0.0.1:1", 8), 8);
+    }
+
+    #[test]
+    fn raft_threads_apply_threads_and_streams_follow_from_cores_or_flags() {
+        let numbers = |line: &str, cores| {
+            let Command::Server(args) = crate::args::parse(line.split(' ').map(Into::into)).ok()?.command else {
+                return None;
+            };
+            let (raft, apply) = for_store(&args.storage, cores);
+            Some([raft, apply, store_streams(&args.process, cores)])
+        };
+        for (cores, expect) in [(0, [1, 1, 1]), (7, [1, 1, 1]), (8, [1, 2, 2]), (16, [2, 4, 4]), (256, [4, 8, 4])] {
+            assert_eq!(numbers("braid server", cores), Some(expect), "{cores} cores");
+        }
+        assert_eq!(numbers("braid server --raft-threads 3 --apply-threads 16 --store-streams 5", 2), Some([3, 16, 5]));
+        for wrong in ["--raft-threads 0", "--apply-threads 17", "--store-streams 0"] {
+            assert_eq!(numbers(&format!("braid server {wrong}"), 2), None);
+        }
     }
 
     #[test]

@@ -58,6 +58,11 @@ pub struct ProcessArgs {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub worker_threads: Option<u16>,
 
+    /// Connections for requests to each store in another process; one can keep one core of that store busy [default: one for every 4
+    /// cores, 1 to 4]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
+    pub store_streams: Option<u16>,
+
     /// For tests of braid: reduces the number of keys that a region changes or reads at once
     #[arg(long, hide = true, value_name = "KEYS")]
     pub keys_at_once: Option<usize>,

@@ -8,6 +8,8 @@ use braid_proto::service::NumberService;
 use braid_store_client::RegionClient;
 
 use super::waiting::drawn_id;
+use crate::args::groups::ProcessArgs;
+use crate::threads;
 
 /// Shared by all parts of a process.
 pub struct Links {
@@ -21,10 +23,16 @@ pub struct Links {
 
 impl Links {
     /// Connects to `cluster_id`. `member` is the sequencer of this process's placement member, if it has one.
-    pub fn new(cluster_id: ClusterId, placement: Arc<PlacementClient>, member: Option<Arc<dyn NumberService>>) -> Self {
+    pub fn new(
+        cluster_id: ClusterId,
+        placement: Arc<PlacementClient>,
+        member: Option<Arc<dyn NumberService>>,
+        args: &ProcessArgs,
+    ) -> Self {
         placement.belong_to(cluster_id);
         let numbers = Numbers::start(NumbersConfig::new(drawn_id(), cluster_id.0), Arc::clone(&placement), member);
-        let regions = RegionClient::connect(cluster_id, Arc::clone(&placement));
+        let streams = threads::store_streams(args, threads::cores());
+        let regions = RegionClient::with_streams(cluster_id, Arc::clone(&placement), streams);
         Self { placement, numbers, regions }
     }
 }

@@ -34,7 +34,7 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         cluster_id = cluster_of(&placement) => cluster_id?,
         () = process.stop.wanted() => return Ok(()),
     };
-    let links = Links::new(cluster_id, placement, None);
+    let links = Links::new(cluster_id, placement, None, &args.process);
     let identity = ProxyIdentity {
         cluster_id,
         member_id: member_id(&args.name, &client_urls),

@@ -112,7 +112,12 @@ impl Server {
         neighbours::recall(self.folder.path(), &self.fabric.addresses);
         let remember = neighbours::remember(Arc::from(self.folder.path()), self.fabric.addresses.clone());
         let remembering = tokio::spawn(remember);
-        let links = Links::new(self.membership.cluster_id, Arc::clone(&placement), Some(member.number_service()));
+        let links = Links::new(
+            self.membership.cluster_id,
+            Arc::clone(&placement),
+            Some(member.number_service()),
+            &self.args.process,
+        );
         let unwanted = async {
             match known {
                 Some(known) => refused(&placement, request, known).await,

@@ -54,7 +54,7 @@ pub async fn run(args: StoreArgs) -> Result<()> {
     let fabric = Arc::new(Fabric::new(registered.cluster_id, args.storage.transport()));
     neighbours::recall(folder.path(), &fabric.addresses);
     let remembering = tokio::spawn(neighbours::remember(Arc::from(folder.path()), fabric.addresses.clone()));
-    let links = Links::new(registered.cluster_id, Arc::clone(&placement), None);
+    let links = Links::new(registered.cluster_id, Arc::clone(&placement), None, &args.process);
     let deferred = DeferredStore::default();
     let mut peers = fabric.serve(ports, deferred.add_to(fabric.routes()), &process);
     let dir = folder.part(STORE)?;

@@ -123,7 +123,10 @@ pub fn spec(dir: &Path, name: &str, args: Vec<String>) -> Spec {
         name: name.to_owned(),
         program: PathBuf::from(env!("CARGO_BIN_EXE_braid")),
         args,
-        env: Vec::new(),
+        // As on a large machine.
+        env: ["BRAID_RAFT_THREADS", "BRAID_APPLY_THREADS", "BRAID_STORE_STREAMS"]
+            .map(|name| (name.into(), "2".into()))
+            .into(),
         env_hidden_prefixes: texts(&["BRAID_", "ETCD_"]),
         log: dir.join(format!("{name}.log")),
     }

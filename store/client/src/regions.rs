@@ -108,9 +108,14 @@ struct Attempts<'a> {
 }
 
 impl RegionClient {
-    /// The regions of `cluster_id`, found through `placement`.
+    /// The regions of `cluster_id`, found through `placement`, with two streams to each store.
     pub fn connect(cluster_id: ClusterId, placement: Arc<PlacementClient>) -> Arc<Self> {
-        let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours())));
+        Self::with_streams(cluster_id, placement, 2)
+    }
+
+    /// The same with another number of streams.
+    pub fn with_streams(cluster_id: ClusterId, placement: Arc<PlacementClient>, streams: usize) -> Arc<Self> {
+        let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours()), streams));
         let router = Router::new(placement, Arc::clone(&stores));
         Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled: Semaphore::new(STALLED_MAX) })
     }

@@ -1,4 +1,4 @@
-//! Calls to the cluster's stores: directly if they run in this process, otherwise over one connection for each.
+//! Calls to the cluster's stores: directly if they run in this process, otherwise over a few connections for each.
 
 pub mod connection;
 pub mod outbox;
@@ -24,6 +24,8 @@ use remote::Remote;
 /// Every store that this process can reach.
 pub struct Stores {
     cluster_id: ClusterId,
+    /// Connections to each store in another process.
+    streams: usize,
     /// The ways around broken links.
     pub detours: Arc<Detours>,
     local: RwLock<HashMap<StoreId, Arc<dyn RegionService>>>,
@@ -34,9 +36,10 @@ pub struct Stores {
 
 impl Stores {
     /// Starts without stores. Those of this process are added, the others are learned from placement.
-    pub fn new(cluster_id: ClusterId, detours: Arc<Detours>) -> Self {
+    pub fn new(cluster_id: ClusterId, detours: Arc<Detours>, streams: usize) -> Self {
         Self {
             cluster_id,
+            streams,
             detours,
             local: RwLock::default(),
             remote: RwLock::default(),
@@ -116,8 +119,7 @@ impl Stores {
         for store in news {
             if is_news(&remotes, store) {
                 let id = StoreId(store.id);
-                let remote =
-                    Arc::new(Remote::new(self.cluster_id, id, store.peer_addr.clone(), Arc::clone(&self.detours)));
+                let remote = Arc::new(Remote::new(self.cluster_id, id, &store.peer_addr, &self.detours, self.streams));
                 tracing::debug!(store = %id, address = store.peer_addr, "learned where a store is");
                 remotes.insert(id, remote);
             }

@@ -17,6 +17,7 @@
 //! still comes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -87,8 +88,8 @@ impl SentRequest {
 #[derive(Default)]
 pub struct Outbox {
     state: Mutex<State>,
-    /// How long the store has answered nothing.
-    trouble: Trouble,
+    /// How long the store has answered nothing, on any connection.
+    trouble: Arc<Trouble>,
 }
 
 #[derive(Default)]
@@ -132,6 +133,11 @@ enum Gate {
 }
 
 impl Outbox {
+    /// The outbox of one of the connections to a store, which share `trouble`.
+    pub fn new(trouble: Arc<Trouble>) -> Self {
+        Self { state: Mutex::default(), trouble }
+    }
+
     /// Queues a request. Its answer arrives at the receiver. If that is dropped before the request is sent, it is not sent.
     pub fn push(&self, request: RegionRequest) -> oneshot::Receiver<Answer> {
         let (reply, answer) = oneshot::channel();

@@ -1,4 +1,5 @@
-//! A store in another process: one bidirectional stream for the requests to all of its regions.
+//! A store in another process: a few connections, each with one bidirectional stream for requests. A stream is served by one task on either
+//! side, so it can keep one core busy. Each works by itself:
 //!
 //! 1. The first request starts a task. It connects, and opens the stream with an empty frame. The store's answer to that proves that it is
 //!    the right store.
@@ -14,13 +15,14 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use braid_placement_client::Detours;
 use braid_proto::elections::reach;
-use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::id::{ClusterId, RegionId, StoreId};
+use braid_proto::pb::region_request::Op;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Unknown, refusal};
 use braid_proto::service::{BoxFuture, RegionService};
@@ -36,6 +38,7 @@ use super::outbox::{Answer, Next, Outbox};
 use super::pulse::{Finding, LOOK};
 use super::{lost, refusal_of};
 use crate::retry;
+use crate::trouble::Trouble;
 
 /// How long requests wait for an attempt to connect.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -45,9 +48,18 @@ const DRAIN: Duration = Duration::from_millis(200);
 const DRAIN_LOOK: Duration = Duration::from_millis(5);
 /// The longest pause between two attempts to leave a detour that works.
 const DRAIN_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// So many reads in a row take the same connection, so that they still share frames.
+const READS_IN_A_ROW: usize = 32;
 
-/// A store in another process. Dropping it closes the connection.
+/// A store in another process. Dropping it closes the connections.
 pub struct Remote {
+    /// At least one.
+    connections: Vec<Connection>,
+    trouble: Arc<Trouble>,
+    reads: AtomicUsize,
+}
+
+struct Connection {
     shared: Arc<Shared>,
     started: AtomicBool,
     /// Dropped with this, which stops the task.
@@ -63,27 +75,70 @@ struct Shared {
 }
 
 impl Remote {
-    /// The store `store_id` at `address` ("host:port"). Connects with the first request.
-    pub fn new(cluster_id: ClusterId, store_id: StoreId, address: String, detours: Arc<Detours>) -> Self {
-        let shared = Arc::new(Shared { cluster_id, store_id, address, outbox: Outbox::default(), detours });
-        Self { shared, started: AtomicBool::new(false), alive: watch::channel(()).0 }
+    /// The store `store_id` at `address` ("host:port"). Each of its `streams` connects with its first request.
+    pub fn new(
+        cluster_id: ClusterId,
+        store_id: StoreId,
+        address: &str,
+        detours: &Arc<Detours>,
+        streams: usize,
+    ) -> Self {
+        let trouble = Arc::new(Trouble::default());
+        let connection = |_| {
+            let (outbox, detours) = (Outbox::new(Arc::clone(&trouble)), Arc::clone(detours));
+            let shared = Arc::new(Shared { cluster_id, store_id, address: address.to_owned(), outbox, detours });
+            Connection { shared, started: AtomicBool::new(false), alive: watch::channel(()).0 }
+        };
+        let connections = (0..streams.max(1)).map(connection).collect();
+        Self { connections, trouble, reads: AtomicUsize::new(0) }
     }
 
     /// Its address.
     pub fn address(&self) -> &str {
-        &self.shared.address
+        &self.connections[0].shared.address
     }
 
     /// How long it has answered nothing, although it was asked.
     pub fn unanswered_for(&self) -> Option<Duration> {
-        self.shared.outbox.unanswered_for()
+        self.connections[0].shared.outbox.unanswered_for()
     }
 
     /// Whether it is silent or cannot be reached.
     pub fn is_silent(&self) -> bool {
-        self.shared.outbox.is_refusing()
+        self.refusing().is_some()
     }
 
+    /// Sends a request. Its answer arrives at the receiver.
+    pub fn ask(&self, request: RegionRequest) -> oneshot::Receiver<Answer> {
+        let connection = &self.connections[self.choose(&request)];
+        connection.start_once();
+        connection.shared.outbox.push(request)
+    }
+
+    /// Reads take turns, because a region serves many at once. Its other requests need its lock, and stay in order on one connection.
+    fn choose(&self, request: &RegionRequest) -> usize {
+        let count = self.connections.len();
+        if count == 1 {
+            return 0;
+        }
+        // What one connection has found holds for all: a write that is sent to a silent store cannot be tried elsewhere.
+        if self.trouble.any()
+            && let Some(refusing) = self.refusing()
+        {
+            return refusing;
+        }
+        match request.op {
+            Some(Op::Read(_)) => self.reads.fetch_add(1, Ordering::Relaxed) / READS_IN_A_ROW % count,
+            _ => RegionId(request.region_id).spread_over(count),
+        }
+    }
+
+    fn refusing(&self) -> Option<usize> {
+        self.connections.iter().position(|connection| connection.shared.outbox.is_refusing())
+    }
+}
+
+impl Connection {
     fn start_once(&self) {
         if self.started.load(Ordering::Relaxed) || self.started.swap(true, Ordering::Relaxed) {
             return;
@@ -99,14 +154,6 @@ impl Remote {
             }
             shared.outbox.close();
         });
-    }
-}
-
-impl Remote {
-    /// Sends a request. Its answer arrives at the receiver.
-    pub fn ask(&self, request: RegionRequest) -> oneshot::Receiver<Answer> {
-        self.start_once();
-        self.shared.outbox.push(request)
     }
 }
 
@@ -283,7 +330,28 @@ impl Stream for Frames {
 mod tests {
     use std::task::Waker;
 
+    use braid_proto::pb::ReadRequest;
+
     use super::*;
+
+    #[test]
+    fn requests_use_all_connections_until_one_finds_the_store_silent() {
+        let remote = Remote::new(ClusterId(1), StoreId(1), "", &Arc::default(), 2);
+        let of_region = |region_id| remote.choose(&RegionRequest { region_id, ..RegionRequest::default() });
+        assert_eq!([1, 2, 1, 2].map(of_region), [1, 0, 1, 0]);
+        let read =
+            RegionRequest { region_id: 1, op: Some(Op::Read(ReadRequest::default())), ..RegionRequest::default() };
+        assert_eq!((0..2 * READS_IN_A_ROW).filter(|_| remote.choose(&read) == 0).count(), READS_IN_A_ROW);
+
+        let outbox = &remote.connections[1].shared.outbox;
+        outbox.open();
+        let _answer = outbox.push(read);
+        assert!(outbox.poll_frame(0, &mut Context::from_waker(Waker::noop())).is_ready());
+        assert!((0..10).any(|_| outbox.look() == Finding::Silent));
+        assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (true, [1, 1]));
+        outbox.answer(Vec::new());
+        assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (false, [1, 0]));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_store_that_stays_silent_loses_its_connection() {

@@ -131,7 +131,7 @@ fn count(answer: RegionResponse) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_answer_comes_and_small_ones_pass_it() {
-    let remote = Arc::new(Remote::new(ClusterId(1), StoreId(1), port().await, Arc::default()));
+    let remote = Arc::new(Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1));
     assert_eq!(count(remote.call(values(0)).await), 0, "there is a connection");
     let (large, small) = (remote.call(values(200)), AtomicUsize::new(0));
     let passing = async {
@@ -151,7 +151,7 @@ async fn a_large_answer_comes_and_small_ones_pass_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
-    let remote = Remote::new(ClusterId(1), StoreId(1), port().await, Arc::default());
+    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1);
     for _ in 0..20 {
         // The small request follows the large one. Once it is answered, nobody waits for the large answer.
         let large = remote.call(values(100));
@@ -168,7 +168,7 @@ async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_ends_at_the_store_when_its_caller_leaves() {
     let (sender, mut begun) = mpsc::unbounded_channel();
-    let remote = Remote::new(ClusterId(1), StoreId(1), port_of(Arc::new(Blocked(sender))).await, Arc::default());
+    let remote = Remote::new(ClusterId(1), StoreId(1), &port_of(Arc::new(Blocked(sender))).await, &Arc::default(), 1);
     let request = || RegionRequest { timeout_ms: u32::MAX, ..values(1) };
     let (_stays, leaves) = (remote.call(request()), remote.call(request()));
     let (mut kept, left) = (begun.recv().await.expect("the first"), begun.recv().await.expect("the second"));
@@ -188,7 +188,7 @@ fn too_deep() -> RegionRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves() {
-    let remote = Remote::new(ClusterId(1), StoreId(1), port().await, Arc::default());
+    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1);
     let answer = timeout(LIMIT, remote.call(too_deep())).await.expect("the connection ends");
     assert!(matches!(answer.result, Some(region_response::Result::Refusal(_))), "{answer:?}");
     let served = async {
