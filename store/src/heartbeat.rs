@@ -155,7 +155,11 @@ impl Heartbeat {
             dropped_below: self.compaction.dropped_below(),
             lonely,
             leaderless,
-            pace: Some(StorePace { busy_percent: self.cpu.busy_percent(), ..self.host.pace() }),
+            pace: Some(StorePace {
+                busy_percent: self.cpu.busy_percent(),
+                machine_percent: self.cpu.machine_percent(),
+                ..self.host.pace()
+            }),
             broken_invariants: invariant::count(),
             certificate: certificate::first_to_end(),
             links: self.links(),

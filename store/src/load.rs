@@ -48,15 +48,24 @@ impl Load {
         }
     }
 
+    /// The region has another range. Its rates are measured again, or those of a left half would be too high for many seconds.
+    pub fn recut(&self, now: u64) {
+        let mut state = self.state.lock();
+        (state.rates, state.folded) = (Rates::default(), now);
+        self.ops.store(0, Ordering::Relaxed);
+        self.bytes.store(0, Ordering::Relaxed);
+    }
+
     /// Counts a client's request. False: nothing is counted here.
     pub fn request(&self, op: &Op, now: impl FnOnce() -> u64) -> bool {
         if !self.leads.load(Ordering::Relaxed) || !is_clients(op) {
             return false;
         }
-        let count = self.ops.fetch_add(1, Ordering::Relaxed);
-        let stride = self.stride.load(Ordering::Relaxed);
+        let ops = if let Op::KeepLease(keep) = op { keep.ids.len().max(1) as u64 } else { 1 };
+        let count = self.ops.fetch_add(ops, Ordering::Relaxed);
+        let stride = self.stride.load(Ordering::Relaxed) / ops;
         let taken = stride <= 1 || count.wrapping_mul(SCATTER) < u64::MAX / stride;
-        if taken && let Some(key) = key_of(op, count) {
+        if taken && let Some(key) = key_of(op, count.wrapping_mul(SCATTER) >> 24) {
             let now = now();
             self.state.lock().sample.touch(&key, now);
         }
@@ -145,7 +154,7 @@ fn key_of_op(op: &braid_proto::etcd::etcdserverpb::RequestOp) -> Option<&Bytes> 
 #[cfg(test)]
 mod tests {
     use braid_proto::etcd::etcdserverpb::PutRequest;
-    use braid_proto::pb::FrontierRequest;
+    use braid_proto::pb::{FrontierRequest, KeepLeaseRequest};
 
     use super::*;
 
@@ -155,6 +164,19 @@ mod tests {
 
     fn all() -> KeyRange {
         KeyRange { start: Bytes::new(), end: Bytes::new() }
+    }
+
+    #[test]
+    fn each_lease_of_a_batch_counts_and_a_new_range_is_measured_again() {
+        let load = Load::default();
+        load.lead(true, 0);
+        let batch = Op::KeepLease(KeepLeaseRequest { ids: (1..=100).collect(), ..KeepLeaseRequest::default() });
+        (0..50).for_each(|_| assert!(load.request(&batch, || 0)));
+        assert_eq!(load.fold(1_000).ops(), 5_000);
+        assert!((lease_key(30)..lease_key(70)).contains(&load.middle(&all(), 1_000).expect("a lease")));
+        load.recut(1_000);
+        load.request(&batch, || 1_000);
+        assert_eq!(load.fold(2_000).ops(), 100);
     }
 
     #[test]

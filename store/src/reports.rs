@@ -2,7 +2,7 @@
 //!
 //! A heartbeat looks at the regions on the list of those with news (`region::Busy`), at those that were busy or unhealthy last time, and at
 //! a few of the others in turn. The last are needed because some changes are known only to raft, such as a follower that went silent, and
-//! put no region on the list. Rates are coarse and sizes may be off by a few per cent, so that a region is not reported again as long as it
+//! put no region on the list. Rates and sizes may be off by a few per cent, so that a region is not reported again as long as it
 //! stays about the same ([`braid_store_core::load`]).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -134,10 +134,15 @@ impl Reports {
             return None;
         };
         let now = shared.now();
+        if self.reported.get(&id).is_some_and(|known| known.has_other_range(&report)) {
+            region.load().recut(now);
+        }
         let rates = region.load().fold(now);
         let written = region.load().written();
         let known = self.reported.remove(&id);
-        let exact_keys = region.data().exact_keys();
+        // A lease counts as a key.
+        let leases = region.with(|pipeline, _| pipeline.leases().len()) as u64;
+        let exact_keys = region.data().exact_keys().map(|keys| keys + leases);
         let mut next = match known {
             Some(known) if !known.is_outdated(&report, written, now) => known,
             _ => {
@@ -154,7 +159,7 @@ impl Reports {
             Some(keys) if next.bytes <= COUNTED_BYTES_MAX => keys,
             Some(keys) => about(last.approximate_keys, keys, 0),
             // Placement takes 0 for an empty region.
-            None => about(last.approximate_keys, next.keys.max(u64::from(next.bytes > 0)), 0),
+            None => about(last.approximate_keys, (next.keys + leases).max(u64::from(next.bytes > 0)), 0),
         };
         report.is_uncounted = !rates.is_counted();
         report.ops_per_second = steady(last.ops_per_second, rates.ops(), OPS_LEAST);
@@ -180,10 +185,13 @@ impl Reports {
 impl LastReport {
     /// Whether the size must be measured again.
     fn is_outdated(&self, report: &RegionReport, written: u64, now: u64) -> bool {
-        let range = |region: &Option<Region>| region.as_ref().map(Region::range);
         written.wrapping_sub(self.written) > MEASURE_BYTES.max(self.bytes / MEASURE_SHARE)
             || now.saturating_sub(self.measured) > if written == self.written { MEASURE_MS } else { MEASURE_WRITTEN_MS }
-            || range(&report.region) != range(&self.report.region)
+            || self.has_other_range(report)
+    }
+
+    fn has_other_range(&self, report: &RegionReport) -> bool {
+        report.region.as_ref().map(Region::range) != self.report.region.as_ref().map(Region::range)
     }
 }
 

@@ -1,7 +1,7 @@
 //! How busy a region is, and which keys are: decaying rates, and a small sample of recently used keys.
 //!
 //! The shell counts operations and samples some of their keys ([`Rates::stride`], [`Sample`]) while it serves them. About once a second
-//! it adds the counts to [`Rates`]. Reported rates are rounded on purpose ([`steady`]), so that a region whose load has not changed has
+//! it adds the counts to [`Rates`]. Reported rates lag on purpose ([`steady`]), so that a region whose load has not changed has
 //! nothing to report.
 
 use std::collections::VecDeque;
@@ -74,20 +74,13 @@ impl Rates {
 }
 
 /// The rate to report if it is now `now`, and `reported` was the last report. Rates below `least` count as zero. The result is `reported`
-/// as long as that is roughly right; otherwise `now`, rounded to two significant bits.
+/// as long as that is right within a sixteenth, or within the noise of a low rate. Stores cannot be balanced more evenly than that.
 pub fn steady(reported: u64, now: u64, least: u64) -> u64 {
-    let (low, high) = match reported {
-        0 => (0, least),
-        reported => ((reported - reported / 3).max(least / 2), reported + reported / 2),
-    };
+    let slack = (reported / 16).max(reported.saturating_mul(least).isqrt() / 2);
     match now {
-        now if low <= now && now < high => reported,
+        now if reported.abs_diff(now) <= slack => reported,
         now if now < least => 0,
-        now => {
-            // Rounds to the nearest number with two significant bits.
-            let step = 1 << (now.ilog2().max(1) - 1);
-            now.saturating_add(step / 2) / step * step
-        }
+        now => now,
     }
 }
 

@@ -17,7 +17,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_proto::key::{KeyRange, TAG_USER};
+use braid_proto::key::{KeyRange, TAG_USER, lease_key};
 use braid_rows::DB;
 use braid_store_core::view::Damaged;
 use bytes::Bytes;
@@ -185,12 +185,17 @@ impl RegionData {
 
     /// The first key of the right half, if the region were split into two of about the same size: a key of user data strictly inside the
     /// region. If the region is small, or largely in memtables, this takes a walk over its data.
+    /// With more leases than keys, the cut is between two leases.
     ///
     /// # Errors
     /// See [`NoHalf`].
     pub fn half(&self) -> Result<Bytes, NoHalf> {
         self.sound()?;
         let range = self.inner.read().published.range.clone();
+        let (leases, keys) = (self.leases_in(&range)?, self.approximate_size().1 as usize);
+        if leases.len() > keys.max(1) {
+            return Ok(lease_key(leases[leases.len().midpoint(keys)].0));
+        }
         let user = KeyRange { start: Bytes::from_static(&[TAG_USER]), end: Bytes::from_static(&[TAG_USER + 1]) };
         let range = range.intersect(&user);
         if range.is_empty() {

@@ -1,4 +1,5 @@
-//! How much of its CPU the store's process uses. Placement gathers leaders only on a store that has some to spare.
+//! How much of its CPU the store's process uses. Placement gathers leaders on a store that has some to spare, and spreads the
+//! load of one that has none.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,6 +19,9 @@ type Times = BTreeMap<OsString, u64>;
 pub struct CpuMeter {
     last: Option<(Instant, Times)>,
     percent: u32,
+    /// The busy time and the whole time of the machine's cores at the last measurement.
+    machine_times: (u64, u64),
+    machine_percent: u32,
 }
 
 impl CpuMeter {
@@ -30,10 +34,30 @@ impl CpuMeter {
         let times = times(Path::new("/proc/self"));
         if let Some((at, before)) = &self.last {
             self.percent = percent(before, &times, (now - *at).as_secs_f64(), braid_proto::machine::cores());
+        } else {
+            self.percent = u32::from(!times.is_empty());
+        }
+        if let Some((busy, all)) = std::fs::read_to_string("/proc/stat").ok().as_deref().and_then(parse_machine) {
+            let (busy_before, all_before) = std::mem::replace(&mut self.machine_times, (busy, all));
+            self.machine_percent =
+                (100 * busy.saturating_sub(busy_before) / all.saturating_sub(all_before).max(1)).min(100) as u32;
         }
         self.last = Some((now, times));
         self.percent
     }
+
+    /// See `StorePace::machine_percent`. It is measured by [`Self::busy_percent`].
+    pub fn machine_percent(&self) -> u32 {
+        self.machine_percent
+    }
+}
+
+/// The busy time and the whole time of all cores in `/proc/stat`. Waiting for a disk counts as idle.
+fn parse_machine(stat: &str) -> Option<(u64, u64)> {
+    let fields = stat.strip_prefix("cpu ")?.split_whitespace().take(8);
+    let times: Vec<u64> = fields.map_while(|field| field.parse().ok()).collect();
+    let all: u64 = times.iter().sum();
+    Some((all - times.get(3)? - times.get(4)?, all))
 }
 
 /// The times of the threads that work more at a leader, and under the empty name that of the whole process.
@@ -43,7 +67,7 @@ fn times(process: &Path) -> Times {
     let leading = threads.filter_map(|thread| {
         let (name, time) = read(&thread.path())?;
         let is_raft = name.strip_prefix("raft-").is_some_and(|number| number.parse::<u32>().is_ok());
-        (is_raft || name == "apply" || name.starts_with("tokio")).then(|| (thread.file_name(), time))
+        (is_raft || name.starts_with("apply") || name.starts_with("tokio")).then(|| (thread.file_name(), time))
     });
     leading.chain(read(process).map(|(_, time)| (OsString::new(), time))).collect()
 }
@@ -73,6 +97,7 @@ mod tests {
         let of = |after, cores| percent(&times(0, 0), &after, 2.0, cores);
         assert_eq!([of(times(200, 140), 8.0), of(times(90, 20), 0.5), of(times(0, 0), 2.0)], [70, 90, 1]);
         assert_eq!(of(Times::new(), 2.0), 0);
+        assert_eq!(parse_machine("cpu  50 1 9 30 5 0 2 3 7 0\ncpu0 1"), Some((65, 100)));
         assert_eq!(parse("7 (a) b) S 1 7 7 0 -1 64 9 0 0 0 30 12 0 0 20"), Some(("a) b".to_owned(), 42)));
     }
 }

@@ -38,8 +38,7 @@ fn a_steady_load_is_reported_once_however_it_trembles() {
     let mut reported = 0;
     let mut words = Vec::new();
     for turn in 0..1_000_u64 {
-        // Between 90 % and 110 % of a load at which rounding changes.
-        let now = 1_280 * (90 + turn * 7 % 21) / 100;
+        let now = 1_280 * (97 + turn * 5 % 7) / 100;
         let next = steady(reported, now, 4);
         if next != reported {
             words.push(next);
@@ -61,6 +60,7 @@ fn what_is_reported_of_a_rate_is_never_far_off() {
             }
         }
     }
+    assert_eq!(steady(1_000, 1_100, 4), 1_100);
     assert_eq!(steady(6, 0, 4), 0, "a load that has ended is reported as zero");
 }
 

@@ -104,7 +104,7 @@ impl Tempo {
             sync_ms: millis(hangs.max(median(&state.writes.closed))),
             late_ms: millis(median(&state.ticks.closed)),
             round_trip_ms: millis(half.copied()),
-            busy_percent: 0,
+            ..StorePace::default()
         }
     }
 }

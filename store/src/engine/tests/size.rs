@@ -163,3 +163,15 @@ fn a_region_without_two_keys_has_no_half() {
     let tail = Region { id: 9, start: user_key(b"second"), ..region() };
     assert!(matches!(RegionData::open(db, &tail, Arc::default()).half(), Err(NoHalf::TooSmall)));
 }
+
+#[test]
+fn a_region_with_more_leases_than_keys_is_halved_between_leases() {
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let boundary = Arc::new(Boundary::default());
+    let data = RegionData::open(open_large(&dir, &boundary), &named(7, b"", b""), boundary);
+    let row = |id| pb::LeaseRow { id, lease: Some(pb::StoredLease { ttl: 60, ..Default::default() }) };
+    data.apply(&[], &[], &(1..=100).map(row).collect::<Vec<_>>(), WriteBatch::default()).expect("applied");
+    fill(&data, &mut 1, (0..20).map(|n| format!("a{n:04}")), 10);
+    data.build_counts().expect("readable");
+    assert_eq!(data.half().expect("a half"), braid_proto::key::lease_key(61));
+}
