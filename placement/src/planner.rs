@@ -51,7 +51,9 @@ pub mod scheduler;
 pub mod settings;
 pub mod slow;
 mod split;
+mod spread;
 pub mod step;
+pub mod strain;
 #[cfg(test)]
 mod tests;
 
@@ -226,6 +228,7 @@ impl Planner {
     /// Does the periodic work. Call it about once a second.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Order> {
         self.judge_slow(now_ms);
+        strain::judge(&mut self.map, &self.config, now_ms);
         self.map.gathering = self.map.gathering.next(&self.map, &self.config, now_ms);
         self.map.sample_space(now_ms);
         self.map.limit_bytes(|store| room::limit(store, &self.config, now_ms));

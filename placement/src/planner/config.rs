@@ -45,6 +45,8 @@ pub struct Config {
     pub leader_tolerance: f64,
     /// Operations per second in the cluster from which leaders gather beside the sequencer; 0: never. Below, rounds have few requests anyway.
     pub gather_ops: u64,
+    /// Per cent of its CPU or disk from which a store's load is spread; 0: never. Moving regions needs some of both, too.
+    pub spread_percent: u32,
     /// Stores' loads may differ by this share of the mean before hot regions move. Load fluctuates.
     pub hot_tolerance: f64,
     /// Operations per second below which no region is hot.
@@ -95,6 +97,7 @@ impl Default for Config {
             balance_tolerance: 0.05,
             leader_tolerance: 0.05,
             gather_ops: 1_000,
+            spread_percent: 70,
             hot_tolerance: 0.2,
             hot_ops_min: 200,
             hot_bytes_min: MIB,

@@ -50,7 +50,7 @@ impl Gathering {
             store.may_lead() && store.pace.busy_percent > 0 && has_most && !is_spared
         };
         let is_wanted = config.gather_ops > 0 && (self.resumes_ms..self.loaded_until_ms).contains(&now_ms);
-        let near = map.beside_leader().filter(suits).filter(|_| is_wanted);
+        let near = map.beside_leader().filter(suits).filter(|_| is_wanted && map.spreads_until_ms.is_none());
         let strained = near.filter(|store| store.pace.busy_percent >= STRAINED_PERCENT);
         self.strained_since_ms = strained.map(|_| self.strained_since_ms.unwrap_or(now_ms));
         self.at = near.map(|store| store.id);

@@ -9,6 +9,8 @@
 //! 3. Bytes written count at every replica. To balance them, only followers move, which does not affect operations. None moves to a
 //!    slow store.
 //!
+//! While stores are near their limit, `spread` replaces these steps.
+//!
 //! The other balancing schedulers leave hot regions alone. This one moves only hot regions, and only if that brings two stores clearly
 //! closer together, so nothing moves back and forth.
 
@@ -20,6 +22,7 @@ use super::map::{RegionMap, RegionView, StoreView};
 use super::plan::Plan;
 use super::replicas::crowds;
 use super::scheduler::{Pass, Proposal};
+use super::spread;
 use super::step::SplitAt;
 
 /// Hot regions checked in one pass.
@@ -30,10 +33,12 @@ const SOURCES_MAX: usize = 4;
 const MARGIN: f64 = 1.2;
 
 /// Whether a region is hot, by operations or by bytes written: its load reaches the configured minimum and a multiple of the average.
+/// Under strain, so is every region with a noticeable part of a store's work.
 pub fn is_hot(map: &RegionMap, config: &Config, region: &RegionView) -> bool {
     let load = region.news.load;
     is_above(map, config, load.ops, config.hot_ops_min, map.index().ops)
         || is_above(map, config, load.written, config.hot_bytes_min, map.index().written)
+        || spread::owns(map, region)
 }
 
 fn is_above(map: &RegionMap, config: &Config, amount: u64, least: u64, all: u64) -> bool {
@@ -43,6 +48,9 @@ fn is_above(map: &RegionMap, config: &Config, amount: u64, least: u64, all: u64)
 pub(super) fn propose(pass: &Pass) -> Proposal {
     if pass.map.in_service().count() < 2 {
         return Proposal::nothing("there is only one store in service");
+    }
+    if pass.map.spreads_until_ms.is_some() {
+        return spread::propose(pass);
     }
     match operations(pass) {
         Ok(plan) => Proposal::one(plan),
@@ -125,11 +133,13 @@ fn operations(pass: &Pass) -> Result<Plan, Idle> {
     for source in stores.iter().filter(|store| (measure.of)(store) > measure.mean).take(SOURCES_MAX) {
         for region in hot().filter(|region| region.leader_store() == source.id && !map.gathering.is_at(source.id)) {
             let ops = region.news.load.ops;
-            if !is_above(map, config, ops, config.hot_ops_min, map.index().ops) || !is_movable(pass, region) {
+            // One of a few equally busy regions is never hot. It may still have to be split, and the balance of leaders moves it.
+            let moves = is_above(map, config, ops, config.hot_ops_min, map.index().ops);
+            if !(moves || map.is_wide(config.replicas)) || !is_movable(pass, region) {
                 continue;
             }
             let cooler: Vec<&StoreView> =
-                stores.iter().rev().filter(|to| measure.evens(ops, source, to)).copied().collect();
+                stores.iter().rev().filter(|to| moves && measure.evens(ops, source, to)).copied().collect();
             let follower = cooler.iter().find(|to| to.is_fresh() && region.can_lead(map, to.id));
             let other = || cooler.iter().find(|to| takes(pass, region, source.id, to));
             let plan = match (follower, other()) {
@@ -184,15 +194,19 @@ fn written(pass: &Pass) -> Result<Plan, Idle> {
 /// Whether it may move, and its load has been measured for long enough.
 fn is_movable(pass: &Pass, region: &RegionView) -> bool {
     let settled = pass.now_ms.saturating_sub(region.range_since_ms) >= pass.config.load_settle_ms;
-    settled
-        && !pass.map.gathering.pins(region)
+    settled && is_ready(pass, region)
+}
+
+/// Whether it is healthy, and nothing keeps it where it is.
+pub(super) fn is_ready(pass: &Pass, region: &RegionView) -> bool {
+    !pass.map.gathering.pins(region)
         && pass.is_free(region)
         && region.is_calm()
         && region.voters_well(pass.map) == region.voters().count()
 }
 
 /// Whether a store can take over the replica on `from`.
-fn takes(pass: &Pass, region: &RegionView, from: StoreId, to: &StoreView) -> bool {
+pub(super) fn takes(pass: &Pass, region: &RegionView, from: StoreId, to: &StoreView) -> bool {
     region.news.region.peer_on(to.id).is_none()
         && choose::accepts_for_balance(to, region.news.bytes, pass.config).is_ok()
         && !crowds(pass, region, from, to.id)

@@ -93,6 +93,10 @@ pub struct RegionMap {
     pub wishes: super::scatter::Wishes,
     /// Whether leaders gather beside the sequencer.
     pub(super) gathering: super::gather::Gathering,
+    /// Set while load is spread because of strain: until when, if there is no more of it.
+    pub(super) spreads_until_ms: Option<u64>,
+    /// The mean level of the stores at the last tick.
+    pub(super) mean_work: f64,
     /// How often a region was looked up. This should grow with the work to do, not with the number of regions.
     #[cfg(test)]
     pub looked_at: std::sync::atomic::AtomicU64,

@@ -277,6 +277,11 @@ pub const TABLE: &[Setting] = &[
     setting!("split-bytes", "bytes from which a region is split", split_bytes as bytes, 1 to BYTES_MAX),
     setting!("split-keys", "keys from which a region is split", split_keys as number, 1 to COUNT_MAX),
     setting!("split-ops", "operations per second from which a region is split by load", split_ops as number, 1 to COUNT_MAX),
+    setting!(
+        "spread-percent",
+        "per cent of its CPU or disk from which a store's busy regions are split and spread over all stores; 0: never",
+        spread_percent as number, 0 to 95
+    ),
     setting!("step-seconds-max", "time limit for a step of an operator that copies nothing", step_ms_max as seconds, 0 to TIME_MS_MAX),
     setting!(
         "store-down-seconds-max",

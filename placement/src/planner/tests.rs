@@ -13,5 +13,6 @@ mod rest;
 mod room;
 mod scripts;
 mod sim;
+mod spread;
 
 use sim::Sim;

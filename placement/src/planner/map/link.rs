@@ -61,7 +61,9 @@ impl RegionMap {
             add(&mut sums.replicas, 1);
             add(&mut sums.bytes, region.weight_bytes());
             add(&mut sums.written, region.news.load.written);
+            add(&mut sums.work, region.news.load.replica_work());
             if leads {
+                add(&mut sums.work, region.news.load.leader_work());
                 add(&mut sums.leaders, 1);
                 add(&mut sums.ops, region.news.load.ops);
             }

@@ -12,6 +12,18 @@ pub struct Load {
     pub written: u64,
 }
 
+impl Load {
+    /// The work that only the leader has, in the unit of [`Self::replica_work`].
+    pub fn leader_work(self) -> u64 {
+        3 * self.ops
+    }
+
+    /// The work of each replica: 2 for a write, and 1 for every 2 KiB. The number of writes is estimated from their bytes.
+    pub fn replica_work(self) -> u64 {
+        2 * self.ops.min(self.written / 128) + self.written / 2_048
+    }
+}
+
 /// Where this leader of placement knows a region from, the best source last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {

@@ -41,6 +41,8 @@ pub struct RegionView {
     pub turnover: Turnover,
     /// Since when it has its current range.
     pub range_since_ms: u64,
+    /// Since when it has its current leader.
+    pub led_since_ms: u64,
     /// Since when it has had no keys and was not split. A merge does not restart this, or a long row of empty regions would need a rest
     /// for each halving.
     pub empty_since_ms: Option<u64>,
@@ -69,6 +71,7 @@ impl RegionView {
             source,
             turnover: Turnover::default(),
             range_since_ms: now_ms,
+            led_since_ms: now_ms,
             cut: false,
             goal: None,
             rest: Rest::default(),
@@ -89,6 +92,9 @@ impl RegionView {
         self.frozen_since_ms = news.is_frozen().then(|| self.frozen_since_ms.unwrap_or(now_ms));
         if 0 < self.news.term && self.news.term < news.term {
             self.turnover.change(now_ms);
+        }
+        if news.leader != self.news.leader {
+            self.led_since_ms = now_ms;
         }
         let (range, before) = (news.region.range(), self.news.region.range());
         let has_shrunk = range.intersect(&before) != before;

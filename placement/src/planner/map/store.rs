@@ -8,6 +8,7 @@ use braid_proto::pb::{StorePace, StoreStats};
 
 use super::{RegionMap, Trend};
 use crate::planner::slow::Slowness;
+use crate::planner::strain::Strain;
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;
@@ -60,6 +61,8 @@ pub struct Sums {
     pub ops: u64,
     /// Bytes written per second to all replicas.
     pub written: u64,
+    /// The work of its leaders and replicas, see `Load`.
+    pub work: u64,
 }
 
 /// What schedulers know about a store. Replicas, leaders and sums are counted from the regions.
@@ -93,6 +96,8 @@ pub struct StoreView {
     pub silent_ms: u64,
     /// How fast it does its own work.
     pub pace: StorePace,
+    /// How near it is to the limit of what it can bear.
+    pub strain: Strain,
     /// Set while it counts as slow. Other stores then lead its regions.
     pub slow: Option<Slowness>,
     /// It refuses puts, or is about to. Other stores then lead its regions, and it receives no more replicas.
@@ -147,6 +152,7 @@ impl StoreView {
             state: StoreState::Up,
             silent_ms: 0,
             pace: StorePace::default(),
+            strain: Strain::default(),
             slow: None,
             full: false,
             full_at_bytes: 0,
@@ -226,6 +232,16 @@ impl StoreView {
         self.planned.bytes as f64 / self.data_weight
     }
 
+    /// Its share of the work relative to other stores.
+    pub fn power(&self) -> f64 {
+        self.weight * self.strain.strength
+    }
+
+    /// Planned work per unit of power.
+    pub fn level(&self) -> f64 {
+        self.planned.work as f64 / self.power()
+    }
+
     /// Planned leaders per unit of weight.
     pub fn led(&self) -> f64 {
         self.planned.leaders as f64 / self.weight
@@ -259,6 +275,16 @@ impl StoreView {
 }
 
 impl RegionMap {
+    /// Whether there are more stores than replicas of a region. Stores that are down count.
+    pub fn is_wide(&self, replicas: usize) -> bool {
+        self.stores().filter(|store| store.state != StoreState::Removed).nth(replicas).is_some()
+    }
+
+    /// All stores that have joined, for changes on which no sum or index depends.
+    pub(in crate::planner) fn stores_mut(&mut self) -> impl Iterator<Item = &mut StoreView> {
+        self.stores.values_mut().filter(|store| store.joined)
+    }
+
     /// Sets the name of a store.
     pub fn set_name(&mut self, id: StoreId, name: &str) {
         if let Some(store) = self.stores.get_mut(&id).filter(|store| store.name != name) {

@@ -55,6 +55,8 @@ pub struct Sim {
     pub copy_ms_per_mib: u64,
     /// The load of each region is on a single key, so it cannot be split by load.
     pub one_key_each: bool,
+    /// By up to how many per cent the bytes of a half differ from an exact half.
+    pub uneven_percent: usize,
     /// No store takes over leadership when it is asked to.
     pub refuses_transfers: bool,
     /// What the planner has ordered, if somebody wants to know.
@@ -104,6 +106,7 @@ impl Sim {
             ids: DRIVER_IDS,
             copy_ms_per_mib: 1,
             one_key_each: false,
+            uneven_percent: 0,
             refuses_transfers: false,
             orders: None,
         }
@@ -362,11 +365,15 @@ impl Sim {
         right.leader = PeerId(right.region.peer_on(StoreId(leader)).expect("both halves are on the same stores").id);
         (right.catching_up, right.down) = (Vec::new(), Vec::new());
         halve(&mut right, false);
+        let uneven = if self.uneven_percent > 0 { self.dice.roll(self.uneven_percent) as u64 } else { 0 };
+        let shifted = right.bytes * uneven / 100;
+        right.bytes -= shifted;
         version_changed(&mut right, 1);
         self.elect(&mut right);
         self.change(id, |left| {
             left.region.end = key;
             halve(left, true);
+            left.bytes += shifted;
             version_changed(left, 1);
         });
         self.regions.insert(child, right.clone());
