@@ -35,7 +35,9 @@ pub fn neighbour(shared: &Shared, map: &RegionMap) -> Option<StoreId> {
 /// old one. The store that was heard last is the one that runs, whichever folder that is.
 fn at(addr: &str, stores: &[Store], map: &RegionMap) -> Option<StoreId> {
     let there = stores.iter().filter(|store| store.peer_addr == addr).map(|store| StoreId(store.id));
-    there.min_by_key(|id| (map.store(*id).map_or(u64::MAX, |known| known.silent_ms), Reverse(*id)))
+    // Of several stores in one process, it is always the same one, or leaders would gather on each in turn.
+    let silence = |known: &StoreView| if known.is_fresh() { 0 } else { known.silent_ms };
+    there.min_by_key(|id| (map.store(*id).map_or(u64::MAX, silence), Reverse(*id)))
 }
 
 /// The member that should lead instead of `own`, if the store of `own` is slow. `beside` returns the store beside each member.

@@ -9,6 +9,7 @@ use super::Config;
 use super::map::{Goal, RegionMap};
 use super::operator::{Operator, OperatorId, Order, Progress};
 use super::plan::{By, Plan, Priority, receivers};
+use super::scheduler::Kind;
 
 mod tally;
 #[cfg(test)]
@@ -306,7 +307,7 @@ impl Operators {
             map.set_goal(target, None);
         }
         self.tally.count(&operator, &outcome);
-        if let (OperatorOutcome::Done, By::Admin, Some(leader)) =
+        if let (OperatorOutcome::Done, By::Admin | By::Scheduler(Kind::Scatter), Some(leader)) =
             (&outcome, operator.plan.by, operator.plan.goal.leader)
         {
             map.choose_leader(region, leader);

@@ -191,7 +191,7 @@ pub const TABLE: &[Setting] = &[
     ),
     setting!(
         "gather-ops",
-        "operations per second in the cluster from which leaders gather beside placement's, while that store has CPU to spare; 0: never",
+        "operations per second from which leaders gather beside placement's, while it has CPU to spare; small clusters need none; 0: never",
         gather_ops as number, 0 to COUNT_MAX
     ),
     setting!("history-max", "ended operators that are remembered", history_max as number, 0 to HISTORY_MAX),

@@ -93,10 +93,22 @@ fn leaders_gather_while_there_is_cpu_to_spare_and_do_not_return_at_once_after_a_
 }
 
 #[test]
-fn hot_leaders_gather_too_but_not_idle_ones_or_those_of_a_cluster_with_little_load() {
+fn in_a_small_cluster_all_leaders_gather_whatever_their_load_is() {
     let mut sim = cluster(1, &[5_000, 5_000, 300, 0, 0, 0]);
-    assert_eq!((led_at(&mut sim, 40), sim.counts.transfers), ([4, 1, 1], 2));
-    assert_eq!(led_at(&mut cluster(1, &[50; 12]), 10), [4, 4, 4]);
+    assert_eq!((led_at(&mut sim, 40), sim.counts.transfers), ([6, 0, 0], 4));
+    assert_eq!(led_at(&mut cluster(1, &[0; 12]), 1), [12, 0, 0]);
+    sim = cluster(1, &[0; 12]);
+    sim.add_stores(4..=4);
+    assert_eq!(led_at(&mut sim, 1), [3, 3, 3]);
+}
+
+#[test]
+fn of_many_regions_only_busy_ones_gather_and_only_under_load() {
+    let mut ops = [0; 300];
+    ops[..3].fill(50);
+    assert_eq!(led_at(&mut cluster(1, &ops), 10), [100; 3]);
+    ops[..3].fill(5_000);
+    assert_eq!(led_at(&mut cluster(1, &ops), 40), [102, 99, 99]);
 }
 
 #[test]
