@@ -200,7 +200,7 @@ impl LocalSequencer {
             match given.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(()) => {
                     *this.offers.lock() = Offers::default();
-                    tracing::info!("the store beside placement's leader is slow: another member has taken over");
+                    tracing::info!("a member that is faster or preferred has taken over as placement's leader");
                 }
                 Err(why) => tracing::debug!(why, "placement's leadership was not handed over"),
             }

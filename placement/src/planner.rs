@@ -56,6 +56,7 @@ pub mod step;
 pub mod strain;
 #[cfg(test)]
 mod tests;
+pub mod zones;
 
 pub use answer::Answer;
 pub use config::Config;
@@ -228,6 +229,7 @@ impl Planner {
     /// Does the periodic work. Call it about once a second.
     pub fn tick(&mut self, now_ms: u64) -> Vec<Order> {
         self.judge_slow(now_ms);
+        zones::judge(&mut self.map, &self.config, self.paused.contains(&Kind::Zones));
         strain::judge(&mut self.map, &self.config, now_ms);
         self.map.gathering = self.map.gathering.next(&self.map, &self.config, now_ms);
         self.map.sample_space(now_ms);

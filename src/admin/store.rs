@@ -14,6 +14,7 @@ use crate::args::admin::store::{LabelChange, StoreCommand};
 use crate::args::types::Output;
 
 mod drain;
+mod evict;
 pub mod list;
 pub mod view;
 
@@ -37,6 +38,14 @@ pub async fn run(connection: &mut Connection, output: Output, command: StoreComm
             let request = StoreSetRequest { store_id, weight: Some(weight), ..Default::default() };
             connection.order(request, format_args!("weight {}", StoreId(store_id))).await?;
             store_id
+        }
+        StoreCommand::EvictLeaders { store, stop, wait } => {
+            let store = stores.which(&store)?;
+            match stop {
+                true => evict::stop(connection, store).await?,
+                false => evict::begin(connection, output, store, wait).await?,
+            }
+            store.id
         }
         StoreCommand::Drain { store, stop: true, .. } => {
             return drain::stop(connection, output, stores.which(&store)?.id).await;

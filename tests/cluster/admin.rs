@@ -6,6 +6,7 @@ use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, wait_for};
 
 mod commands;
+mod leaders;
 mod stores;
 
 fn regions(cluster: &Cluster) -> Vec<Value> {

@@ -1,6 +1,8 @@
 //! Moves placement's leadership away from a slow server: the leader writes to the same disk, and uses the same network, as the store in its
 //! process. If that store counts as slow, another member whose store is healthy takes over. Members without a store in their process never
 //! take over like this, because nothing is known about their speed.
+//!
+//! Leadership also moves to a member of the setting `leader-members`, or else to one whose store is where leaders are wanted (`zones`).
 
 use std::cmp::Reverse;
 
@@ -8,18 +10,24 @@ use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{Peer, Store};
 
 use crate::leader::Shared;
-use crate::planner::{RegionMap, StoreView};
+use crate::planner::{Kind, RegionMap, StoreView};
 
-/// Hands over if the store beside this leader is slow. Must be called repeatedly: a failed handover is repeated after a pause.
+/// Hands over if another member is in a better position. Must be called repeatedly: a failed handover is repeated after a pause.
 pub fn look(shared: &Shared, term: Term) {
     let Some(handle) = shared.replica.handle() else { return };
-    let region = handle.region();
+    let Some(report) = handle.report() else { return };
+    let mut peers = handle.region().peers.clone();
+    peers.retain(|peer| !report.down_peers.contains(&peer.id) && !report.catching_up.contains(&peer.id));
+    let members = shared.members();
     let stores = shared.stores();
     let heir = {
         let memory = shared.memory(term);
         let map = memory.map();
         let beside = |member| map.store(at(&shared.addr_of(member), &stores, map)?);
-        heir(&region.peers, shared.member, beside).map(|peer| peer.id)
+        let planner = memory.dispatch.planner();
+        let named = members.iter().filter(|member| planner.config().leader_members.contains(&member.name));
+        let named: Vec<u64> = named.filter(|_| !planner.is_paused(Kind::Zones)).map(|member| member.id).collect();
+        heir(&peers, shared.member, &named, beside).map(|peer| peer.id)
     };
     if let Some(heir) = heir {
         shared.sequencer.offer(term, PeerId(heir));
@@ -40,11 +48,28 @@ fn at(addr: &str, stores: &[Store], map: &RegionMap) -> Option<StoreId> {
     there.min_by_key(|id| (map.store(*id).map_or(u64::MAX, silence), Reverse(*id)))
 }
 
-/// The member that should lead instead of `own`, if the store of `own` is slow. `beside` returns the store beside each member.
-fn heir<'a>(peers: &[Peer], own: u64, beside: impl Fn(u64) -> Option<&'a StoreView>) -> Option<&Peer> {
-    beside(own)?.slow?;
-    let well = |peer: &&Peer| beside(peer.store_id).is_some_and(|store| store.may_lead() && store.is_fresh());
-    peers.iter().filter(|peer| !peer.learner && peer.store_id != own).find(well)
+/// The member that should lead instead of `own`. `named`: the preferred members. `beside` returns the store beside each member.
+fn heir<'a, 'p>(
+    peers: &'p [Peer],
+    own: u64,
+    named: &[u64],
+    beside: impl Fn(u64) -> Option<&'a StoreView>,
+) -> Option<&'p Peer> {
+    let drawbacks = |member: u64| {
+        let store = beside(member);
+        (
+            store.is_some_and(|store| store.slow.is_some()),
+            !named.contains(&member),
+            store.and_then(|store| store.aversion),
+        )
+    };
+    let is_well = |member: u64| {
+        beside(member).map_or(named.contains(&member), |store| store.is_fit_to_lead() && store.is_fresh())
+    };
+    let better = peers
+        .iter()
+        .filter(|peer| !peer.learner && is_well(peer.store_id) && drawbacks(peer.store_id) < drawbacks(own));
+    better.min_by_key(|peer| drawbacks(peer.store_id))
 }
 
 #[cfg(test)]
@@ -77,8 +102,9 @@ mod tests {
         (1..=3).for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
         // Each member's id is that of its store plus ten.
         let peers: Vec<Peer> = (1..=3).map(|id| Peer::voter(id, 10 + id)).collect();
-        let heir =
-            |map: &RegionMap, own: u64| heir(&peers, own, |member| map.store(StoreId(member - 10))).map(|peer| peer.id);
+        let heir = |map: &RegionMap, own: u64| {
+            heir(&peers, own, &[], |member| map.store(StoreId(member - 10))).map(|peer| peer.id)
+        };
         assert_eq!(heir(&map, 11), None);
         map.set_pace(StoreId(1), StorePace { sync_ms: 300, ..StorePace::default() });
         let mut judge = Judge::default();

@@ -127,9 +127,11 @@ pub fn next_leader(map: &RegionMap, region: &RegionView, not: StoreId) -> Option
 }
 
 /// The store that would lead the fewest regions, of those in `among`. Never one that is slow, full, silent or being drained.
+/// One that an administrator does not want to lead is the last resort.
 pub fn least_leader(map: &RegionMap, among: impl Iterator<Item = StoreId>) -> Option<StoreId> {
-    let open = among.filter_map(|id| map.store(id)).filter(|store| store.may_lead() && store.is_fresh());
-    open.min_by(|a, b| a.led().total_cmp(&b.led()).then(a.id.cmp(&b.id))).map(|store| store.id)
+    let open = among.filter_map(|id| map.store(id)).filter(|store| store.is_fit_to_lead() && store.is_fresh());
+    open.min_by(|a, b| a.aversion.cmp(&b.aversion).then(a.led().total_cmp(&b.led())).then(a.id.cmp(&b.id)))
+        .map(|store| store.id)
 }
 
 /// The first few reasons, as one text.

@@ -43,6 +43,10 @@ pub struct Config {
     pub balance_tolerance: f64,
     /// Stores' leaders may differ by this share of the mean before leaders move.
     pub leader_tolerance: f64,
+    /// Zones in which leaders are kept while a store there can lead; empty: all.
+    pub leader_zones: Vec<String>,
+    /// Names of the members that should lead placement. For members without a store in their process, whose zones are unknown.
+    pub leader_members: Vec<String>,
     /// Operations per second in the cluster from which leaders gather beside the sequencer; 0: never. Below, rounds have few requests anyway.
     pub gather_ops: u64,
     /// Per cent of its CPU or disk from which a store's load is spread; 0: never. Moving regions needs some of both, too.
@@ -96,6 +100,8 @@ impl Default for Config {
             history_max: 256,
             balance_tolerance: 0.05,
             leader_tolerance: 0.05,
+            leader_zones: Vec::new(),
+            leader_members: Vec::new(),
             gather_ops: 1_000,
             spread_percent: 70,
             hot_tolerance: 0.2,

@@ -46,7 +46,9 @@ fn balance(pass: &Pass) -> Proposal {
         return Proposal::nothing("no store in service has room and is not slow");
     };
     if most.id == least.id {
-        return Proposal::nothing("there is only one store in service that has room and is not slow");
+        return Proposal::nothing(
+            "there is only one store in service that has room and is not slow, of those that should lead",
+        );
     }
     let mean = choose::mean_over(map.leading(), |store| store.planned.leaders);
     let tolerance = pass.config.leader_tolerance;
@@ -106,7 +108,7 @@ fn best<'a>(pass: &Pass<'a>, source: &'a StoreView, tolerated: f64) -> Option<(&
         regions.filter(|region| pass.is_free(region) && region.is_calm() && !hot::is_hot(map, pass.config, region));
     let with_target = free.filter(|region| !map.gathering.pins(region)).filter_map(|region| {
         let target = map.store(choose::next_leader(map, region, source.id)?)?;
-        is_less(source, target, tolerated).then_some((region, target))
+        (target.may_lead() && is_less(source, target, tolerated)).then_some((region, target))
     });
     with_target.min_by(|(_, a), (_, b)| a.led().total_cmp(&b.led()))
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::map::{RegionMap, RegionView};
 use super::plan::{By, Plan, Priority};
-use super::{Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split};
+use super::{Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split, zones};
 
 /// The schedulers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -15,6 +15,8 @@ pub enum Kind {
     Slow,
     /// Moves leaders off stores that refuse puts for lack of space, or are about to.
     Full,
+    /// Moves leaders into the preferred zones, and off stores that should have none.
+    Zones,
     /// Splits regions that have become large or busy.
     Split,
     /// Keeps the replicas of a region in different zones, racks and hosts.
@@ -38,12 +40,13 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All schedulers, in the order in which they run: those that protect data first, housekeeping last. `Slow`, `Full` and `Split` copy
+    /// All schedulers, in the order in which they run: those that protect data first, housekeeping last. Those from `Slow` to `Split` copy
     /// nothing and take a moment. They run before `Room`, `Labels` and `Drain`, which can use every free place for an operator for hours.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Repair,
         Self::Slow,
         Self::Full,
+        Self::Zones,
         Self::Split,
         Self::Room,
         Self::Labels,
@@ -64,6 +67,7 @@ impl Kind {
             Self::Drain => "drain",
             Self::Slow => "evict-slow-store",
             Self::Full => "evict-full-store",
+            Self::Zones => "place-leaders",
             Self::Split => "split",
             Self::Room => "make-room",
             Self::Scatter => "scatter",
@@ -84,9 +88,14 @@ impl Kind {
     pub fn priority(self) -> Priority {
         match self {
             Self::Repair => Priority::Repair,
-            Self::Labels | Self::Drain | Self::Slow | Self::Full | Self::Room | Self::Split | Self::Scatter => {
-                Priority::Wanted
-            }
+            Self::Labels
+            | Self::Drain
+            | Self::Slow
+            | Self::Full
+            | Self::Zones
+            | Self::Room
+            | Self::Split
+            | Self::Scatter => Priority::Wanted,
             Self::Hot | Self::Replicas | Self::Leaders => Priority::Balance,
             Self::Merge | Self::MergeEmpty => Priority::Low,
         }
@@ -101,6 +110,7 @@ impl Kind {
             Self::Drain => drain::propose(&pass),
             Self::Slow => slow::propose(&pass),
             Self::Full => full::propose(&pass),
+            Self::Zones => zones::propose(&pass),
             Self::Split => split::propose(&pass),
             Self::Room => room::propose(&pass),
             Self::Scatter => scatter::propose(&pass),

@@ -207,11 +207,27 @@ pub const TABLE: &[Setting] = &[
         "stores' loads may differ by this share of the mean before hot regions move",
         hot_tolerance as number, TOLERANCE_MIN to 1.0
     ),
+    Setting {
+        name: "leader-members",
+        about: "members that lead placement while one of them is up, for those that run without a store; empty: any",
+        print: |settings| settings.config.leader_members.join(","),
+        parse: |settings, text| names(text).map(|names| settings.config.leader_members = names),
+        range: String::new,
+        limit: |_| {},
+    },
     setting!(
         "leader-tolerance",
         "stores' leaders may differ by this share of the mean before leaders move",
         leader_tolerance as number, TOLERANCE_MIN to 1.0
     ),
+    Setting {
+        name: "leader-zones",
+        about: "zones in which leaders are kept while a store there is up, also placement's; empty: any",
+        print: |settings| settings.config.leader_zones.join(","),
+        parse: |settings, text| names(text).map(|names| settings.config.leader_zones = names),
+        range: String::new,
+        limit: |_| {},
+    },
     setting!(
         "load-settle-seconds",
         "how long load is measured before it counts, after a region was split, merged or first reported",
@@ -350,6 +366,14 @@ mod seconds {
 /// Whether a location label can have this name. Characters that separate labels somewhere, or could be mistaken for that, are not possible.
 fn is_label_name(name: &str) -> bool {
     !name.is_empty() && !name.contains(['=', ',', ';', '|', '\n'])
+}
+
+fn names(text: &str) -> Result<Vec<String>, String> {
+    let names: Vec<String> = text.split(',').filter(|_| !text.is_empty()).map(|name| name.trim().to_owned()).collect();
+    match names.iter().any(String::is_empty) {
+        true => Err("names with commas between them are wanted, like a,b".to_owned()),
+        false => Ok(names),
+    }
 }
 
 fn location_labels(text: &str) -> Result<Vec<String>, String> {

@@ -14,5 +14,6 @@ mod room;
 mod scripts;
 mod sim;
 mod spread;
+mod zones;
 
 use sim::Sim;

@@ -41,6 +41,18 @@ pub enum StoreCommand {
         /// With 2 it holds twice as much as a store of median size; 1 restores the default, which follows from its disk or quota
         weight: f64,
     },
+    /// Moves the leaders off a store and keeps them away; its data stays
+    EvictLeaders {
+        /// Its name, or its id as shown by `store list`
+        #[arg(value_name = "STORE")]
+        store: WhichStore,
+        /// Let it lead again
+        #[arg(long, conflicts_with = "wait")]
+        stop: bool,
+        /// Whether to wait until it leads no region.
+        #[command(flatten)]
+        wait: Wait,
+    },
     /// Empties a store: first its leaders move away, then its replicas
     Drain {
         /// Its name, or its id as shown by `store list`

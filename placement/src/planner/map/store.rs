@@ -9,6 +9,7 @@ use braid_proto::pb::{StorePace, StoreStats};
 use super::{RegionMap, Trend};
 use crate::planner::slow::Slowness;
 use crate::planner::strain::Strain;
+use crate::planner::zones::Aversion;
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;
@@ -100,6 +101,8 @@ pub struct StoreView {
     pub strain: Strain,
     /// Set while it counts as slow. Other stores then lead its regions.
     pub slow: Option<Slowness>,
+    /// Set while an administrator wants leaders elsewhere.
+    pub aversion: Option<Aversion>,
     /// It refuses puts, or is about to. Other stores then lead its regions, and it receives no more replicas.
     pub full: bool,
     /// The most bytes that were still available when it became full. Filling it that far again would only move the replicas back.
@@ -154,6 +157,7 @@ impl StoreView {
             pace: StorePace::default(),
             strain: Strain::default(),
             slow: None,
+            aversion: None,
             full: false,
             full_at_bytes: 0,
             bytes_limit: None,
@@ -195,6 +199,11 @@ impl StoreView {
 
     /// Whether it may receive leaders, apart from limits.
     pub fn may_lead(&self) -> bool {
+        self.is_fit_to_lead() && self.aversion.is_none()
+    }
+
+    /// Whether it could lead well, wherever an administrator wants leaders.
+    pub fn is_fit_to_lead(&self) -> bool {
         self.is_in_service() && self.slow.is_none() && !self.full
     }
 

@@ -10,7 +10,7 @@ use braid_proto::pb::{
 
 use super::{Failed, not_committed, texts};
 use crate::leader::Shared;
-use crate::planner::{Kind, Planner, settings};
+use crate::planner::{Kind, Planner, Settings, settings, zones};
 
 /// The name that stands for all schedulers.
 const ALL: &str = "all";
@@ -76,6 +76,7 @@ pub async fn set(shared: &Shared, term: Term, request: SchedulerSetRequest) -> R
         }
     }
     let then = shared.setup.defaults.with(settings.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
+    check_leaders(shared, term, &request, &then)?;
     let is_repair = |names: &[String]| names.iter().any(|name| name == Kind::Repair.name());
     check_replicas(&Replicas {
         now,
@@ -91,6 +92,33 @@ pub async fn set(shared: &Shared, term: Term, request: SchedulerSetRequest) -> R
     let change = SetScheduling { pause, resume, settings };
     shared.commit_in_turn(turn, term, Op::SetScheduling(change)).await.map_err(not_committed)?;
     shared.resync(term);
+    Ok(())
+}
+
+/// Refuses to prefer a zone or a member that does not exist. A mistyped name would have no effect, and nobody would notice.
+fn check_leaders(shared: &Shared, term: Term, request: &SchedulerSetRequest, then: &Settings) -> Result<(), Failed> {
+    let members: Vec<String> = shared.members().into_iter().map(|member| member.name).collect();
+    let memory = shared.memory(term);
+    let zones: Vec<String> =
+        memory.map().stores().filter_map(|store| zones::zone_of(store, &then.location_labels)).cloned().collect();
+    for (setting, wanted, known, hint) in [
+        (
+            "leader-zones",
+            &then.config.leader_zones,
+            zones,
+            "no store is in that zone; `braid admin store list` shows the labels",
+        ),
+        (
+            "leader-members",
+            &then.config.leader_members,
+            members,
+            "no member has that name; `braid admin member list` shows them",
+        ),
+    ] {
+        if let Some(name) = wanted.iter().find(|name| request.settings.contains_key(setting) && !known.contains(name)) {
+            return Err(format!("{setting} cannot have {name:?}: {hint}"));
+        }
+    }
     Ok(())
 }
 

@@ -41,6 +41,10 @@ impl Wish for LedBy {
         if let Some(next) = led_by(map, known, self.to) {
             return Ok(next);
         }
+        let aversion = |store| map.store(store)?.aversion;
+        if let Some(reason) = aversion(self.to).filter(|reason| Some(*reason) > aversion(known.leader_store())) {
+            return Err(format!("{} {}, so the leader would move back at once", self.to, reason.text()));
+        }
         let unknown = || Next::Wait(format!("no leader of {id} is known"));
         Ok(map.region(id).map_or_else(unknown, |known| Next::Begin(Plan::transfer(known, self.to))))
     }
