@@ -30,6 +30,7 @@ pub mod answer;
 pub mod choose;
 mod config;
 pub mod drain;
+mod estimate;
 mod full;
 mod gather;
 pub mod hot;

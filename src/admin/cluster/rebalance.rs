@@ -16,7 +16,7 @@ use serde::Serialize;
 use crate::admin::answer::{Answer, print};
 use crate::admin::connection::Connection;
 use crate::admin::follow::{Look, follow};
-use crate::admin::table::{Table, count, size};
+use crate::admin::table::{Table, count, size, span};
 use crate::args::types::Output;
 
 /// Number of checks in a row that must find the cluster balanced.
@@ -40,6 +40,8 @@ pub struct Balance {
     waits_for: Vec<String>,
     /// What is not as it should be, but cannot be fixed at the moment.
     stays: Vec<String>,
+    /// About how long the rest will take, if something is moving.
+    seconds_left: Option<u64>,
 }
 
 impl From<BalanceResponse> for Balance {
@@ -54,6 +56,7 @@ impl From<BalanceResponse> for Balance {
             bytes_moved: answer.bytes_moved,
             waits_for: answer.waits_for,
             stays: answer.stays,
+            seconds_left: Some(answer.seconds_left).filter(|seconds| *seconds > 0),
         }
     }
 }
@@ -167,7 +170,8 @@ impl Balance {
             [first, ..] if self.operators > 0 => format!("; waiting: {first}"),
             _ => format!("; waiting: {}", self.reason()),
         };
-        format!("{}{waits}", self.to_do())
+        let time = self.seconds_left.map(|seconds| format!("; about {} to go", span(seconds))).unwrap_or_default();
+        format!("{}{time}{waits}", self.to_do())
     }
 
     fn to_do(&self) -> String {
@@ -209,6 +213,9 @@ impl Answer for Balance {
         );
         sheet.say("to repair", count(self.replicas_to_repair.into(), "replica"));
         sheet.say("under way", count(self.operators.into(), "operator"));
+        if let Some(seconds) = self.seconds_left {
+            sheet.say("time to go", format_args!("about {}", span(seconds)));
+        }
         let done = count(self.operators_done, "operator");
         sheet.say("done so far", format_args!("{done}, {} moved", size(self.bytes_moved)));
         sheet.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
@@ -288,6 +295,7 @@ mod tests {
         );
         let begun = Balance { waits_for: vec!["o7 on r5".to_owned(), "o8 on r6".to_owned()], ..to_go(0, 0, 2) };
         assert!(begun.line().ends_with("2 operators under way, 0 done; waiting: o7 on r5"), "{}", begun.line());
+        assert!(Balance { seconds_left: Some(9), ..to_go(1, 0, 1) }.line().ends_with("0 done; about 9 s to go"));
         let json = serde_json::to_value(&waits).unwrap();
         assert_eq!((json["bytes_to_move"].as_u64(), json["waits_for"][1].as_str()), (Some(1536), Some("b")));
     }

@@ -60,6 +60,8 @@ pub struct DrainView {
     pub leaders_left: u32,
     /// Why nothing is moving; empty if something is.
     pub waits_for: String,
+    /// About how long the rest will take, if something is moving.
+    pub seconds_left: Option<u64>,
 }
 
 impl From<StoreState> for StoreView {
@@ -103,6 +105,7 @@ impl From<DrainProgress> for DrainView {
             replicas_left: drain.replicas_left,
             leaders_left: drain.leaders_left,
             waits_for: drain.waits_for,
+            seconds_left: Some(drain.seconds_left).filter(|seconds| *seconds > 0),
         }
     }
 }
@@ -126,7 +129,8 @@ impl DrainView {
         }
         let waits = if self.waits_for.is_empty() { String::new() } else { format!("; waiting: {}", self.waits_for) };
         let leaders = count(self.leaders_left.into(), "leader");
-        format!("{} of {} replicas left, {leaders}{waits}", self.replicas_left, self.replicas_at_start)
+        let time = self.seconds_left.map(|seconds| format!("; about {} to go", span(seconds))).unwrap_or_default();
+        format!("{} of {} replicas left, {leaders}{time}{waits}", self.replicas_left, self.replicas_at_start)
     }
 }
 

@@ -48,3 +48,20 @@ fn a_large_region_is_split_while_a_drain_uses_every_place() {
     assert!(!drained.replicas.is_empty(), "the drain is still in progress");
     assert_eq!(sim.counts.splits, 1, "{}", sim.status(Kind::Split));
 }
+
+#[test]
+fn the_rest_of_a_drain_takes_about_as_long_as_estimated() {
+    let mut sim = Sim::new(Config::default(), 1);
+    sim.copy_ms_per_mib = 400;
+    sim.add_stores(1..=4);
+    sim.add_regions(60, |_, _| (vec![1, 2, 3], 50 << 20, Load::default()));
+    sim.planner.map_mut().set_draining(StoreId(1), true, sim.now_ms);
+    (0..100).for_each(|_| sim.tick());
+    let left = |sim: &Sim| sim.planner.map().store(StoreId(1)).unwrap().held.bytes;
+    let (estimated, mut took) = (sim.planner.seconds_for(left(&sim), 0, sim.now_ms), 0);
+    while left(&sim) > 0 && took < 2_000 {
+        sim.tick();
+        took += 1;
+    }
+    assert!(took > 100 && estimated.abs_diff(took) < took / 4, "{estimated} s instead of {took}");
+}

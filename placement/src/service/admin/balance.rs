@@ -20,6 +20,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
     let (map, config, operators) = (planner.map(), planner.config(), planner.operators());
     let (mut waits_for, mut stays) = (Vec::from_iter(dispatch.whole().err()), Vec::new());
     let mut wanted = BTreeSet::new();
+    let mut moves = operators.active().len() > 0 || map.stores().any(|store| store.paced_until_ms > now_ms);
     for kind in Kind::ALL {
         let proposal = planner.propose(kind, now_ms);
         if proposal.stays {
@@ -41,6 +42,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
             waits_for.push(format!("{kind}: {}, waits: {why}", proposal.message));
         }
         wanted.insert(kind);
+        moves |= !planner.is_paused(kind) && !proposal.plans.is_empty();
     }
     waits_for.extend(under_way(dispatch));
     let draining = map.stores().filter(|store| store.draining.is_some() && !store.replicas.is_empty()).count();
@@ -55,6 +57,12 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
         beyond(Kind::Replicas, |store| (store.planned.bytes, store.data_weight), config.balance_tolerance);
     let excess: u64 = map.in_service().filter(|_| wanted.contains(&Kind::Room)).map(room::excess).sum();
     let leaders_to_move = beyond(Kind::Leaders, |store| (store.planned.leaders, store.weight), config.leader_tolerance);
+    let leaving = map.stores().filter(|store| store.draining.is_some() || config.gives_up(store, now_ms));
+    let leaving: u64 = leaving.map(|store| store.planned.bytes).sum();
+    let bytes_left =
+        bytes_to_move.max(excess).max(leaving) + map.stores().map(|store| store.receiving_bytes).sum::<u64>();
+    let misplaced = map.stores().filter(|store| store.aversion.is_some() && wanted.contains(&Kind::Zones));
+    let leaders_to_move = leaders_to_move.max(misplaced.map(|store| store.planned.leaders).sum());
     let rests = wanted.is_empty() && draining == 0 && map.wishes.is_empty() && replicas_to_repair == 0;
     BalanceResponse {
         header: None,
@@ -67,6 +75,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
         bytes_moved: operators.tally().copied_bytes,
         waits_for,
         stays,
+        seconds_left: if moves { planner.seconds_for(bytes_left, leaders_to_move, now_ms) } else { 0 },
     }
 }
 

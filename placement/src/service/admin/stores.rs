@@ -11,8 +11,8 @@ use super::texts::{self, drain_waits};
 use super::{Failed, not_committed};
 use crate::dispatch::Needed;
 use crate::leader::{Memory, Shared};
-use crate::planner::StoreView;
 use crate::planner::map::WEIGHT_MIN;
+use crate::planner::{Kind, StoreView};
 use crate::roll;
 use crate::state::StoreRecord;
 
@@ -37,12 +37,17 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
     let seen = memory.map().store(id);
     let held = seen.map(|seen| seen.held).unwrap_or_default();
     let left = seen.map_or(0, StoreView::counted_on) as u32;
+    let planner = memory.dispatch.planner();
+    let is_paced = || memory.map().stores().any(|store| store.paced_until_ms > now_ms);
+    let moves = || is_paced() || !planner.propose(Kind::Drain, now_ms).plans.is_empty();
+    let goes_on = || seen.is_some_and(|seen| seen.planned != seen.held) || (!planner.is_paused(Kind::Drain) && moves());
     let drain = record.drain.filter(|_| record.removed.is_none()).map(|drain| DrainProgress {
         seconds: now_ms.saturating_sub(drain.since_ms) / 1_000,
         replicas_at_start: drain.replicas as u32,
         replicas_left: left.max((!unknown.is_empty()).into()),
         leaders_left: held.leaders as u32,
         waits_for: drain_waits(&memory.dispatch, id),
+        seconds_left: if goes_on() { planner.seconds_for(held.bytes, held.leaders, now_ms) } else { 0 },
     });
     StoreState {
         store: Some(record.as_seen()),
