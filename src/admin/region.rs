@@ -37,6 +37,9 @@ pub async fn run(connection: &mut Connection, output: Output, command: RegionCom
             print(output, &check)?;
             check.verdict()
         }
+        RegionCommand::Split(args) if args.at.len() + args.key.len() > 1 || args.keys_from.is_some() => {
+            print(output, &split::at_all(connection, args).await?)
+        }
         RegionCommand::Split(args) => print(output, &split::run(connection, args).await?),
         RegionCommand::Merge { id: Id(region_id), into: Id(target_id), wait } => {
             let what = format!("merge {} into {}", RegionId(region_id), RegionId(target_id));
@@ -79,12 +82,12 @@ async fn store_id(connection: &mut Connection, which: &WhichStore) -> Result<u64
 
 /// Replaces the store's name in `flags` by its id.
 async fn known(connection: &mut Connection, flags: ListFlags) -> Result<ListArgs> {
-    let ListFlags { start, end, store, limit } = flags;
+    let ListFlags { start, end, store, sort, limit } = flags;
     let store = match store {
         Some(which) => Some(Id(store_id(connection, &which).await?)),
         None => None,
     };
-    Ok(ListArgs { start, end, store, limit })
+    Ok(ListArgs { start, end, store, sort, limit })
 }
 
 /// What a region keeps without its replica on a store.

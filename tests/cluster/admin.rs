@@ -126,3 +126,18 @@ fn a_leader_moves_where_asked() {
         assert!(said.starts_with("braid: ") && said.contains(expect), "{said}");
     }
 }
+
+#[test]
+fn many_splits_can_be_repeated_and_regions_are_sorted() {
+    let cluster = Cluster::dev(&[]);
+    assert_eq!(cluster.admin(&["region", "split", "m", "d", "m"])["created"].as_array().unwrap().len(), 2);
+    let file = cluster.path("keys");
+    std::fs::write(&file, "d\n\nt\n").unwrap();
+    assert_eq!(cluster.admin(&["region", "split", "--keys-from", &file])["skipped"], 1);
+    assert_eq!(regions(&cluster).iter().map(start_key).collect::<Vec<_>>(), ["", "d", "m", "t"]);
+    Etcdctl::of(&cluster).put("n", &"x".repeat(10_000));
+    wait_for("the largest region to be listed alone", || {
+        let listed = cluster.admin(&["region", "list", "--sort", "size", "--limit", "1"]);
+        listed["regions"].as_array().unwrap().iter().map(start_key).eq(["m"]).then_some(())
+    });
+}

@@ -1,18 +1,20 @@
 //! `braid admin region list`.
 
+use std::cmp::Reverse;
+
 use anyhow::{Result, bail};
 use braid_proto::key::user_key;
-use braid_proto::pb::RegionListRequest;
+use braid_proto::pb::{RegionListRequest, RegionReport};
 use bytes::Bytes;
 use serde::Serialize;
 
 use super::view::RegionView;
 use crate::admin::answer::Answer;
 use crate::admin::connection::Connection;
-use crate::args::admin::region::ListArgs;
+use crate::args::admin::region::{ListArgs, Sort};
 use crate::args::types::Key;
 
-/// Regions in key order.
+/// Regions in the requested order.
 #[derive(Serialize)]
 pub struct RegionList {
     regions: Vec<RegionView>,
@@ -33,9 +35,28 @@ pub fn bounds(start: Option<&Key>, end: Option<&Key>) -> Result<(Bytes, Bytes)> 
 pub async fn run(connection: &mut Connection, args: ListArgs) -> Result<RegionList> {
     let (start, end) = bounds(args.start.as_ref(), args.end.as_ref())?;
     let store_id = args.store.map_or(0, |store| store.0);
-    let request = RegionListRequest { start, end, store_id, region_id: 0, limit: args.limit.unwrap_or(0) };
-    let answer = connection.ask(request).await?;
+    let request = RegionListRequest {
+        start,
+        end,
+        store_id,
+        region_id: 0,
+        limit: args.limit.filter(|_| args.sort.is_none()).unwrap_or(0),
+    };
+    let mut answer = connection.ask(request).await?;
+    if let Some(sort) = args.sort {
+        answer.regions.sort_by_key(|region| Reverse(region.report.as_ref().map(|report| amount(report, sort))));
+        answer.regions.truncate(args.limit.map_or(usize::MAX, |limit| limit as usize));
+    }
     Ok(RegionList { regions: answer.regions.iter().map(RegionView::from).collect() })
+}
+
+fn amount(report: &RegionReport, sort: Sort) -> u64 {
+    match sort {
+        Sort::Size => report.approximate_bytes,
+        Sort::Keys => report.approximate_keys,
+        Sort::Load => report.ops_per_second,
+        Sort::Written => report.written_per_second,
+    }
 }
 
 impl Answer for RegionList {

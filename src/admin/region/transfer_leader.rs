@@ -50,7 +50,7 @@ mod tests {
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [Url::of_address(hangs.local_addr().unwrap().to_string())];
         let connection = || Connection::open(&urls, Dial::plain(), Duration::from_millis(300)).unwrap();
-        let args = SplitArgs { at: Some(Key("k".into())), key: None, region: None, by: None };
+        let args = SplitArgs { at: vec![Key("k".into())], key: Vec::new(), keys_from: None, region: None, by: None };
         let (mut one, mut other) = (connection().answered(), connection().answered());
         let first = async {
             tokio::select! {

@@ -1,5 +1,7 @@
 //! The flags of `braid admin region`.
 
+use std::path::PathBuf;
+
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 use super::store::WhichStore;
@@ -9,7 +11,7 @@ use crate::args::types::{Id, Key};
 /// `braid admin region`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum RegionCommand {
-    /// Lists the regions in key order
+    /// Lists the regions, in key order or by size or load
     List(ListFlags),
     /// Shows a region: its keys, peers, load, and what is in progress
     Show {
@@ -27,7 +29,7 @@ pub enum RegionCommand {
         #[arg(long, value_name = "ID")]
         region: Option<Id<'r'>>,
     },
-    /// Splits a region at a key, with which the right half starts, or in the middle by size or load
+    /// Splits at one or more keys, with which new regions start, or a region in the middle by size or load
     Split(SplitArgs),
     /// Merges a region into its neighbour
     Merge {
@@ -103,6 +105,9 @@ pub struct ListFlags {
     /// Only regions with a replica on this store, by name or id
     #[arg(long, value_name = "ID")]
     pub store: Option<WhichStore>,
+    /// List the regions with the most of this first; --limit then keeps the top ones
+    #[arg(long, value_enum, value_name = "BY")]
+    pub sort: Option<Sort>,
     /// Most regions to list
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub limit: Option<u32>,
@@ -117,20 +122,38 @@ pub struct ListArgs {
     pub end: Option<Key>,
     /// Only regions with a replica on this store.
     pub store: Option<Id<'s'>>,
+    /// The order, if not by key.
+    pub sort: Option<Sort>,
     /// Most regions to list.
     pub limit: Option<u32>,
 }
 
+/// What to sort regions by.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Sort {
+    /// Bytes.
+    Size,
+    /// Keys and leases.
+    Keys,
+    /// Reads and writes per second.
+    Load,
+    /// Bytes written per second.
+    Written,
+}
+
 /// `braid admin region split`.
 #[derive(Args, Clone, Debug)]
-#[command(group = ArgGroup::new("where").required(true).args(["at", "key", "region"]))]
+#[command(group = ArgGroup::new("where").required(true).args(["at", "key", "keys_from", "region"]))]
 pub struct SplitArgs {
-    /// The key to split at; \xNN for bytes that cannot be typed
+    /// The keys to split at; \xNN for bytes that cannot be typed
     #[arg(value_name = "KEY")]
-    pub at: Option<Key>,
+    pub at: Vec<Key>,
     /// The same as KEY
     #[arg(long, value_name = "KEY")]
-    pub key: Option<Key>,
+    pub key: Vec<Key>,
+    /// A file with one key to split at in each line; - for standard input
+    #[arg(long, value_name = "FILE")]
+    pub keys_from: Option<PathBuf>,
     /// The region to split in the middle, by size or load
     #[arg(long, value_name = "ID", requires = "by")]
     pub region: Option<Id<'r'>>,
