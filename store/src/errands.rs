@@ -87,6 +87,12 @@ impl Errands for RegionPeer {
         self.shared().runtime.spawn(leases::revoke(self.weak(), lease, ranges));
     }
 
+    fn tell_numbered(&self) {
+        if self.live().any() {
+            self.shared().errands.publisher.numbered();
+        }
+    }
+
     fn tell_frontier(&self) {
         if self.live().any() {
             self.shared().errands.publisher.applied();

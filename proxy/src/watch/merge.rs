@@ -370,7 +370,7 @@ impl Merge {
                     group.waits.insert((id, revision));
                 }
                 self.heat(name);
-                self.nudge(name, revision, None);
+                self.nudge(name, revision, None, Stream::want_now);
             }
             None => return true,
         }
@@ -556,7 +556,7 @@ impl Merge {
             if self.tell_late(name) {
                 continue;
             }
-            self.nudge(name, txn.revision, Some(store));
+            self.nudge(name, txn.revision, Some(store), Stream::want);
             let subs = || txn.events.iter().map(|event| event.sub);
             self.held.push((name, txn.revision, subs().min().unwrap_or(0)..=subs().max().unwrap_or(0)));
             self.shed(name);
@@ -704,10 +704,10 @@ impl Merge {
     }
 
     /// Asks the stores of a group for frontiers that reach `revision`, except the one that will send one anyway.
-    fn nudge(&mut self, name: u64, revision: i64, except: Option<StoreId>) {
+    fn nudge(&mut self, name: u64, revision: i64, except: Option<StoreId>, want: fn(&mut Stream, i64) -> Option<i64>) {
         let Some(group) = self.groups.get(&name) else { return };
         for store in group.tiling.stores().filter(|store| Some(*store) != except) {
-            if let Some(revision) = self.streams.entry(store).or_default().want(revision) {
+            if let Some(revision) = want(self.streams.entry(store).or_default(), revision) {
                 self.effects.push(Effect::Nudge { store, revision });
             }
         }

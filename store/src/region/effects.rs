@@ -50,6 +50,9 @@ pub trait Errands {
 
     /// Sends the region's new frontier to its followers. Called when an entry has ended and the pipeline knows of it.
     fn tell_frontier(&self);
+
+    /// The same when a batch has got its numbers, or none, and the pipeline knows of it.
+    fn tell_numbered(&self);
 }
 
 impl RegionPeer {
@@ -162,6 +165,7 @@ impl RegionPeer {
                 Err(error) => error.to_string(),
             };
             region.with(|pipeline, effects| pipeline.not_numbered(batch, &why, effects));
+            region.tell_numbered();
         });
         self.shared.numbers.request(0, done);
     }
@@ -190,6 +194,7 @@ impl RegionPeer {
                 Err(error) => pipeline.not_numbered(batch, &error.to_string(), effects),
             };
             region.with_round(round, event, |effect| region.carry_out(effect));
+            region.tell_numbered();
         })
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A round sends one number for the whole store, and a lower one for each region that lags. First it samples what this process has heard.
 //! Then it looks at the regions: at each one's pipeline, and then at its lease. It queues the frontier after the events that it covers,
-//! because those were queued before the pipeline learned of them. There is a round after events, when a proxy asks, and at every tick.
+//! because those were queued before the pipeline learned of them. There is a round after events, when a proxy asks, when writes get
+//! their numbers while a proxy waits, and at every tick.
 //! Events are only sent with the round that follows them, so that a proxy gets them together with the frontier that releases them.
 //!
 //! Rounds only look at regions that may hold a frontier back. [`super::promises`] says which these are, and what the others are promised. A
@@ -34,7 +35,7 @@ use crate::region::RegionPeer;
 
 /// Time between two frontiers if nothing else causes one.
 const TICK: Duration = Duration::from_millis(100);
-/// After a round, pause for this many times as long as it took.
+/// After a round that is too heavy to be made promptly, pause for this many times as long as it took.
 const REST: u32 = 8;
 /// The longest pause. If a store owes a proxy an answer and sends nothing for most of a second, the proxy considers it silent.
 const REST_MAX: Duration = Duration::from_millis(300);
@@ -118,14 +119,17 @@ pub async fn run(publisher: Arc<Publisher>, mut stop: watch::Receiver<bool>) {
             _ = ticks.tick() => true,
             () = publisher.kicked.notified() => false,
         };
-        let begun = Instant::now();
-        publisher.round(&mut publisher.rounds.lock(), ticked);
-        let took = begun.elapsed();
-        if took > SHORT {
+        let pause = {
+            let mut rounds = publisher.rounds.lock();
+            let begun = Instant::now();
+            publisher.round(&mut rounds, ticked);
+            rest(rounds.weight, begun.elapsed())
+        };
+        if !pause.is_zero() {
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,
-                () = sleep(rest(took)) => {}
+                () = sleep(pause) => {}
             }
         }
     }
@@ -138,6 +142,14 @@ impl Publisher {
         match self.rounds.try_lock() {
             Some(mut rounds) if rounds.weight <= PROMPT_WEIGHT_MAX => self.round(&mut rounds, false),
             _ => self.kick(),
+        }
+    }
+
+    /// Writes no longer hold their region's frontier at their floor, because the sequencer has answered. A proxy that waits need not
+    /// wait until they are applied. The task makes the round, once for all regions that share the answer, and after they have proposed.
+    pub fn numbered(&self) {
+        if self.feeds.lock().values().any(|feed| feed.dues.any()) {
+            self.kick();
         }
     }
 
@@ -260,9 +272,10 @@ fn send_frontier(feed: &Arc<Feed>, follows: &mut Follows, mut next: FeedFrontier
     feed.flush();
 }
 
-/// How long to pause after a round that `took` this long.
-fn rest(took: Duration) -> Duration {
-    (took * REST).min(REST_MAX)
+/// How long to pause after a round that `took` this long. If a light one took long, its thread was interrupted, and a pause would only
+/// multiply that delay.
+fn rest(weight: usize, took: Duration) -> Duration {
+    if weight <= PROMPT_WEIGHT_MAX || took <= SHORT { Duration::ZERO } else { (took * REST).min(REST_MAX) }
 }
 
 /// The followed regions that the round has to look at.
@@ -359,7 +372,8 @@ mod tests {
 
     #[test]
     fn a_long_round_leaves_no_proxy_without_an_answer_for_long() {
-        assert_eq!(rest(Duration::from_millis(2)), Duration::from_millis(16));
-        assert!(rest(Duration::from_millis(200)) < Duration::from_millis(400));
+        assert_eq!(rest(24, Duration::from_millis(2)), Duration::ZERO);
+        assert_eq!(rest(1_000, Duration::from_millis(2)), Duration::from_millis(16));
+        assert!(rest(1_000, Duration::from_millis(200)) < Duration::from_millis(400));
     }
 }

@@ -19,6 +19,8 @@ pub struct Stream {
     pub hot: FxHashSet<u64>,
     /// Regions that are followed here, with the number of pieces.
     followed: FxHashMap<RegionId, usize>,
+    /// The lowest value in the last frontier.
+    least: i64,
     /// The highest revision that is needed.
     wanted: i64,
     /// The highest revision that the store was asked for.
@@ -43,6 +45,7 @@ impl Stream {
         self.lower.extend(lower.filter(|(region, _)| self.followed.contains_key(region)));
         self.late.clear();
         self.late.extend(frontier.catching_up.iter().map(|late| (late.id, late.revision)));
+        self.least = self.lower.values().chain(self.late.values()).copied().fold(self.frontier, i64::min);
         self.outstanding = false;
         self.ask()
     }
@@ -51,6 +54,11 @@ impl Stream {
     pub fn want(&mut self, revision: i64) -> Option<i64> {
         self.wanted = self.wanted.max(revision);
         self.ask()
+    }
+
+    /// The same for a client that waits for a progress report. It does not wait for the answer to an earlier request first.
+    pub fn want_now(&mut self, revision: i64) -> Option<i64> {
+        self.lacks(revision).then(|| self.want_anew(revision))
     }
 
     /// Whether the store owes a frontier.
@@ -102,11 +110,42 @@ impl Stream {
         *self = Self { hot, ..Self::default() };
     }
 
+    /// Whether the store has to be asked for `revision`. Unless it is asked, it may report only at its next tick that a lagging region has
+    /// got there.
+    fn lacks(&self, revision: i64) -> bool {
+        revision > self.nudged && revision > self.least
+    }
+
     fn ask(&mut self) -> Option<i64> {
-        if self.outstanding || self.wanted <= self.nudged || self.wanted <= self.frontier {
+        if self.outstanding || !self.lacks(self.wanted) {
             return None;
         }
         (self.nudged, self.outstanding) = (self.wanted, true);
         Some(self.wanted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::pb::RegionFrontier;
+
+    use super::*;
+
+    #[test]
+    fn a_store_is_asked_for_what_only_a_region_lacks() {
+        let mut stream = Stream::default();
+        stream.join(RegionId(7));
+        let lower = vec![RegionFrontier { region_id: 7, revision: 10 }];
+        let frontier = StoreFrontier { revision: 20, lower, ..StoreFrontier::default() };
+        assert_eq!(stream.take(&frontier), None);
+        assert_eq!((stream.want(10), stream.want(15)), (None, Some(15)));
+        assert_eq!(stream.take(&frontier), None, "the store remembers it");
+    }
+
+    #[test]
+    fn a_report_waits_for_no_earlier_nudge() {
+        let mut stream = Stream::default();
+        assert_eq!((stream.want(10), stream.want(11)), (Some(10), None));
+        assert_eq!((stream.want_now(12), stream.want_now(12)), (Some(12), None));
     }
 }
