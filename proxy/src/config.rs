@@ -83,6 +83,8 @@ pub struct ProxyConfig {
     pub request_timeout: Duration,
     /// Interval of progress notifications for idle watches that request them. Up to a tenth is added at random.
     pub watch_progress_interval: Duration,
+    /// Number of independent parts among which watches are divided.
+    pub watch_shards: usize,
     /// The member list of this process's placement member, used until placement's leader answers. Empty if there is none.
     pub members: Vec<ProxyMember>,
     /// Returns the state of the stores in this process. `None` if it has none; then placement's figures for all stores are used.
@@ -126,6 +128,7 @@ impl ProxyConfig {
             beside_from: BESIDE_FROM,
             request_timeout: request_timeout(),
             watch_progress_interval: WATCH_PROGRESS_INTERVAL,
+            watch_shards: 1,
             members: Vec::new(),
             database: None,
             member: None,

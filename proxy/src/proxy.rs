@@ -48,8 +48,8 @@ use crate::serve::arrivals::Arrivals;
 use crate::serve::{converse, serve};
 use crate::shared::Shared;
 use crate::watch::Source;
-use crate::watch::hub::Hub;
 use crate::watch::service::WatchService;
+use crate::watch::shards::Shards;
 use crate::watch::starts::WatchStarts;
 use braid_store_client::RegionClient;
 use braid_store_client::locks::LockTerms;
@@ -61,7 +61,7 @@ pub const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 /// A running proxy. It serves clients wherever [`Proxy::serve`] is called.
 pub struct Proxy {
     shared: Arc<Shared>,
-    hub: Arc<Hub>,
+    watches: Arc<Shards>,
     front: Front,
     stop: watch::Sender<bool>,
     heartbeat: JoinHandle<()>,
@@ -99,18 +99,18 @@ impl Proxy {
             config,
         });
         let (stop, stopped) = watch::channel(false);
-        let (regions, numbers) = (Arc::clone(&shared.regions), Arc::clone(&shared.numbers));
-        let hub = Hub::start(regions, numbers, shared.config.cluster_id);
-        let source = Arc::clone(&hub);
+        let watches =
+            Shards::start(shared.config.watch_shards, &shared.regions, &shared.numbers, shared.config.cluster_id);
+        let source = Arc::clone(&watches);
         shared.presence.set_held_back(move || source.held_back());
-        let watch = WatchService::of(&shared, Arc::clone(&hub) as Arc<dyn Source>, stopped.clone());
-        let recipes = Recipes::new(Arc::clone(&shared), Arc::clone(&hub) as Arc<dyn Source>, stopped.clone());
+        let watch = WatchService::of(&shared, Arc::clone(&watches) as Arc<dyn Source>, stopped.clone());
+        let recipes = Recipes::new(Arc::clone(&shared), Arc::clone(&watches) as Arc<dyn Source>, stopped.clone());
         let front = front(&shared, placement, watch, recipes, stopped.clone());
         let beating = Arc::clone(&shared);
         let heartbeat = tokio::spawn(async move { beating.presence.run(stopped).await });
         let (auth, placement) = (Arc::clone(&shared.auth), Arc::clone(&shared.placement));
         let following = tokio::spawn(auth.follow(placement, shared.config.cluster_id, shared.config.member_id));
-        Self { shared, hub, front, stop, heartbeat, following }
+        Self { shared, watches, front, stop, heartbeat, following }
     }
 
     /// Serves all connections to a port until [`Proxy::stop`]. May be called for several ports. When it stops, running requests have
@@ -154,7 +154,7 @@ impl Proxy {
     /// Stops the heartbeat and everything that [`Proxy::serve`] has started. Wait for that to return.
     pub fn stop(&self) {
         self.stop.send_replace(true);
-        self.hub.stop();
+        self.watches.stop();
         self.heartbeat.abort();
         self.following.abort();
     }
@@ -162,7 +162,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.hub.stop();
+        self.watches.stop();
         self.heartbeat.abort();
         self.following.abort();
     }

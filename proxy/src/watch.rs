@@ -9,6 +9,7 @@ pub mod hub;
 pub mod merge;
 pub mod service;
 pub mod session;
+pub mod shards;
 pub mod starts;
 mod upstream;
 pub mod wire;

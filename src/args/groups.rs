@@ -105,6 +105,10 @@ pub struct ClientArgs {
     )]
     pub watch_progress_notify_interval: NoticeInterval,
 
+    /// Parts among which watches are divided, each of which can use a core; the default is one for every four cores, at most 8
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub watch_shards: Option<u16>,
+
     /// Refuse to add or remove members if too few running ones would remain; regions keep their majority either way
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub strict_reconfig_check: bool,

@@ -105,6 +105,7 @@ impl ProxyPart {
             max_request_bytes: client.max_request_bytes as usize,
             max_txn_ops: client.max_txn_ops as usize,
             watch_progress_interval: client.watch_progress_notify_interval.0,
+            watch_shards: watch_shards(client, std::thread::available_parallelism().map_or(1, usize::from)),
             members,
             spool: folder,
             database: has_stores.then(|| Arc::new(look) as Arc<dyn Fn() -> Database + Send + Sync>),
@@ -146,6 +147,11 @@ impl ProxyPart {
     }
 }
 
+/// The number of shards for watches on a machine with `cores` cores. Each has its own stream to every store, so more are not free.
+fn watch_shards(client: &ClientArgs, cores: usize) -> usize {
+    client.watch_shards.map_or((cores / 4).clamp(1, 8), usize::from)
+}
+
 /// The settings for clients' connections.
 fn terms(client: &ClientArgs) -> Terms {
     Terms {
@@ -182,6 +188,12 @@ mod tests {
             Ok(Command::Server(args)) => args.client,
             other => panic!("{flags}: {other:?}"),
         }
+    }
+
+    #[test]
+    fn shards_for_watches_follow_from_the_cores_or_the_flag() {
+        assert_eq!([1, 2, 8, 16, 128].map(|cores| watch_shards(&client(""), cores)), [1, 1, 2, 4, 8]);
+        assert_eq!(watch_shards(&client("--watch-shards 3"), 2), 3);
     }
 
     #[test]

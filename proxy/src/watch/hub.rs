@@ -32,7 +32,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::merge::{Effect, Limits, Merge, Tile, Trouble};
+use super::merge::{Counts, Effect, Limits, Merge, Tile, Trouble};
 use super::upstream::{self, Link, Listener, Way};
 use super::{HeldBack, Receiver, Source, SubscriptionId, Wanted};
 
@@ -42,14 +42,12 @@ const PLACING_MAX: usize = 1_024;
 const PATIENT: u32 = 3;
 /// How long an attempt to place a piece may wait for placement.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval for checking which regions delay watches.
-const LOOK: Duration = Duration::from_secs(1);
 /// Interval for checking whether followed stores still respond, if there are newer events.
 const PROBE: Duration = Duration::from_millis(250);
 /// Pause between two parts of delayed events.
 const PART: Duration = Duration::from_millis(5);
 
-/// Provides the events for watches.
+/// Provides the events for the watches of one [shard](super::shards).
 pub struct Hub {
     /// For the tasks that it starts.
     this: Weak<Hub>,
@@ -67,6 +65,8 @@ pub struct Hub {
 
 struct State {
     merge: Merge,
+    /// This hub's part of the gauges.
+    reported: Counts,
     /// Whether a task is delivering delayed events.
     hands_over: bool,
     links: FxHashMap<StoreId, Link>,
@@ -86,15 +86,37 @@ struct Gauges {
     watches: [metrics::Gauge; 2],
     waiting_events: [metrics::Gauge; 2],
     refollows: metrics::Counter,
-    held_back: metrics::Gauge,
+}
+
+impl Gauges {
+    /// Adds the difference, because all hubs of a proxy share the gauges.
+    fn change(&self, before: Counts, now: Counts) {
+        let add = |gauge: &metrics::Gauge, before: usize, now: usize| {
+            if before != now {
+                gauge.increment(now as f64 - before as f64);
+            }
+        };
+        add(&self.groups, before.groups, now.groups);
+        self.watches.iter().for_each(|gauge| add(gauge, before.watches, now.watches));
+        self.waiting_events.iter().for_each(|gauge| add(gauge, before.waiting_events, now.waiting_events));
+        if now.refollows > before.refollows {
+            self.refollows.increment(now.refollows - before.refollows);
+        }
+    }
 }
 
 impl Hub {
     /// Starts a hub that follows nothing. Must be called inside a tokio runtime.
-    pub fn start(regions: Arc<RegionClient>, numbers: Arc<Numbers>, cluster_id: ClusterId) -> Arc<Self> {
+    pub fn start(
+        regions: Arc<RegionClient>,
+        numbers: Arc<Numbers>,
+        cluster_id: ClusterId,
+        limits: Limits,
+    ) -> Arc<Self> {
         let (errands, line) = mpsc::unbounded_channel();
         let state = State {
-            merge: Merge::new(Limits::default()),
+            merge: Merge::new(limits),
+            reported: Counts::default(),
             hands_over: false,
             links: FxHashMap::default(),
             pauses: FxHashMap::default(),
@@ -108,7 +130,6 @@ impl Hub {
                 metrics::gauge!("etcd_debugging_mvcc_pending_events_total"),
             ],
             refollows: metrics::counter!("braid_proxy_watch_refollows_total"),
-            held_back: metrics::gauge!("braid_proxy_watch_held_back_seconds"),
         };
         let stop = watch::Sender::new(false);
         let state = Mutex::new(state);
@@ -128,7 +149,6 @@ impl Hub {
             tokio::select! {
                 biased;
                 () = placer.run_errands(line) => {}
-                () = placer.look() => {}
                 () = placer.probe() => {}
                 // The sender lives as long as the hub, which this task references.
                 _ = stopped.wait_for(|stopped| *stopped) => {}
@@ -207,12 +227,7 @@ impl Hub {
             self.hand_over();
         }
         let counts = state.merge.counts();
-        #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; counts this large do not occur")]
-        let float = |count: usize| count as f64;
-        self.gauges.groups.set(float(counts.groups));
-        self.gauges.watches.iter().for_each(|gauge| gauge.set(float(counts.watches)));
-        self.gauges.waiting_events.iter().for_each(|gauge| gauge.set(float(counts.waiting_events)));
-        self.gauges.refollows.absolute(counts.refollows);
+        self.gauges.change(mem::replace(&mut state.reported, counts), counts);
     }
 
     /// Delivers delayed events, part by part, until there are none left.
@@ -236,20 +251,11 @@ impl Hub {
         });
     }
 
-    /// Checks for ever which regions delay watches.
-    async fn look(&self) {
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            looks.tick().await;
-            let heard = self.newest();
-            self.forget_waits();
-            let held_back = self.with(|merge| {
-                merge.look(heard);
-                merge.held_back()
-            });
-            self.gauges.held_back.set(held_back.map_or(0.0, |held_back| held_back.held.as_secs_f64()));
-        }
+    /// Checks which regions delay watches. Call this once a second.
+    pub fn look(&self) {
+        let heard = self.newest();
+        self.forget_waits();
+        self.with(|merge| merge.look(heard));
     }
 
     /// Makes sure, for ever, that every followed store owes a response, because only then does its silence mean anything.

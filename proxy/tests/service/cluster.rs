@@ -105,7 +105,7 @@ impl Cluster {
         before(&mut placement_process);
         let client = Arc::new(PlacementClient::new(vec![placement_process.address.to_string()]));
         let numbers = Numbers::start(NumbersConfig::new(1, CLUSTER.0), Arc::clone(&client), None);
-        let mut config = ProxyConfig::new(CLUSTER, MEMBER, "p1");
+        let mut config = ProxyConfig { watch_shards: 2, ..ProxyConfig::new(CLUSTER, MEMBER, "p1") };
         config.client_urls = vec!["http://127.0.0.1:2379".to_owned()];
         config.peer_urls = vec!["http://127.0.0.1:2380".to_owned()];
         configure(&mut config);

@@ -177,7 +177,7 @@ impl Machine {
 
         // With `beside_from: 1`, a few clients take the paths that otherwise need many.
         let auth = AuthConfig { bcrypt_cost: BCRYPT_COST, ..AuthConfig::default() };
-        let config = ProxyConfig { beside_from: 1, auth, ..ProxyConfig::new(CLUSTER, own, name(own)) };
+        let config = ProxyConfig { beside_from: 1, watch_shards: 2, auth, ..ProxyConfig::new(CLUSTER, own, name(own)) };
         let proxy = self.has_proxy().then(|| Proxy::start(config, client, Arc::clone(&numbers), regions));
         let serving = async {
             let Some(proxy) = &proxy else { return pending().await };

@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Hub;
 use crate::watch::batch::Batch;
+use crate::watch::shards::Shards;
 use crate::watch::{Receiver, Source, SubscriptionId, Wanted};
 
 const CLUSTER: ClusterId = ClusterId(7);
@@ -179,7 +180,7 @@ impl Receiver for Client {
 
 struct Cluster {
     truth: Arc<Mutex<Truth>>,
-    hub: Arc<Hub>,
+    shards: Arc<Shards>,
     numbers: Arc<Numbers>,
 }
 
@@ -216,8 +217,8 @@ impl Cluster {
             regions.learn_stores(&[Store { id, peer_addr, ..Store::default() }]);
         }
         let numbers = Numbers::start(NumbersConfig::new(1, CLUSTER.0), placement, None);
-        let hub = Hub::start(regions, Arc::clone(&numbers), CLUSTER);
-        Self { truth, hub, numbers }
+        let shards = Shards::start(2, &regions, &numbers, CLUSTER);
+        Self { truth, shards, numbers }
     }
 
     /// Puts a key.
@@ -239,6 +240,10 @@ impl Cluster {
         truth.peers[usize::try_from(old - 1).expect("small")].resign(region, leader);
     }
 
+    fn hub_of(&self, id: u64) -> Arc<Hub> {
+        Arc::clone(self.shards.hub_of(SubscriptionId(id)).expect("it is subscribed"))
+    }
+
     fn store(&self, id: usize) -> Arc<FakeStore> {
         Arc::clone(&self.truth.lock().peers[id - 1])
     }
@@ -246,14 +251,14 @@ impl Cluster {
     fn watch(&self, id: u64, range: KeyRange, start: i64) -> Arc<Client> {
         let client = Arc::new(Client::default());
         let receiver: Arc<dyn Receiver> = client.clone();
-        self.hub.subscribe(SubscriptionId(id), Wanted { range, start, prev_kv: false }, receiver);
+        self.shards.subscribe(SubscriptionId(id), Wanted { range, start, prev_kv: false }, receiver);
         client
     }
 
     async fn reach(&self, id: u64) {
         let newest = self.truth.lock().newest;
-        let reached = timeout(PATIENCE, self.hub.reach(SubscriptionId(id), newest)).await;
-        assert!(reached.is_ok(), "at {:?} of {newest}", self.hub.frontier(SubscriptionId(id)));
+        let reached = timeout(PATIENCE, self.shards.reach(SubscriptionId(id), newest)).await;
+        assert!(reached.is_ok(), "at {:?} of {newest}", self.shards.frontier(SubscriptionId(id)));
     }
 
     fn expected(&self, from: i64) -> Vec<(i64, String)> {
@@ -262,7 +267,7 @@ impl Cluster {
     }
 
     fn stop(self) {
-        self.hub.stop();
+        self.shards.stop();
         self.numbers.stop();
     }
 }
@@ -287,7 +292,7 @@ async fn lost_connections_lose_nothing_and_repeat_nothing() {
     }
     cluster.reach(1).await;
     assert_eq!(*client.heard.lock(), cluster.expected(1));
-    let counts = cluster.hub.state.lock().merge.counts();
+    let counts = cluster.hub_of(1).state.lock().merge.counts();
     assert!(counts.refollows > 0 && counts.waiting_events == 0, "{counts:?}");
     cluster.stop();
 }
@@ -322,18 +327,41 @@ async fn a_watch_from_the_past_and_one_that_was_full_hear_the_same_as_others() {
     let past = cluster.watch(3, everything(), 20);
     cluster.reach(3).await;
     *slow.full.lock() = false;
-    cluster.hub.resume(SubscriptionId(2));
+    cluster.shards.resume(SubscriptionId(2));
     cluster.reach(2).await;
     assert_eq!(*first.heard.lock(), cluster.expected(1));
     assert_eq!(*slow.heard.lock(), cluster.expected(1));
     assert_eq!(*past.heard.lock(), cluster.expected(20));
-    let counts = cluster.hub.state.lock().merge.counts();
+    let hub = cluster.hub_of(1);
+    let counts = hub.state.lock().merge.counts();
     assert_eq!((counts.groups, counts.watches), (1, 3), "they share one group again");
     for id in 1..=3 {
-        cluster.hub.unsubscribe(SubscriptionId(id));
+        cluster.shards.unsubscribe(SubscriptionId(id));
     }
-    assert_eq!(cluster.hub.frontier(SubscriptionId(1)), None);
+    assert_eq!(cluster.shards.frontier(SubscriptionId(1)), None);
     cluster.put("b");
-    assert_eq!(cluster.hub.state.lock().merge.counts().groups, 0);
+    assert_eq!(hub.state.lock().merge.counts().groups, 0);
+    cluster.stop();
+}
+
+#[tokio::test]
+async fn watches_of_different_ranges_do_not_share_one_lock() {
+    let cluster = Cluster::start().await;
+    let watch = |id: u64| cluster.watch(id, KeyRange::user(id.to_string().as_bytes(), b"\0"), 1);
+    let clients: Vec<_> = (1..=16).map(watch).collect();
+    cluster.put("a");
+    cluster.put("z");
+    for (id, client) in (1..).zip(&clients) {
+        cluster.reach(id).await;
+        assert_eq!(*client.heard.lock(), cluster.expected(1));
+    }
+    let first = cluster.hub_of(1);
+    let other = (2..=16).find(|id| !Arc::ptr_eq(&first, &cluster.hub_of(*id))).map(SubscriptionId);
+    let other = other.expect("both hubs are used");
+    let locked = first.state.lock();
+    assert_eq!(cluster.shards.frontier(other), Some(2));
+    cluster.shards.unsubscribe(other);
+    assert!(cluster.shards.hub_of(other).is_none(), "nothing of it is kept");
+    drop(locked);
     cluster.stop();
 }

@@ -1,0 +1,164 @@
+//! Divides a proxy's watches among several hubs, so that they can use several cores. Each hub has its own lock and its own streams to stores.
+//!
+//! The hash of the watched range chooses the hub. So watches of the same range still share one group, and a store sends their events once.
+//! Choosing by client would spread one popular range, too, but every hub would follow it.
+
+use std::hash::{Hash as _, Hasher as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_placement_client::Numbers;
+use braid_proto::id::ClusterId;
+use braid_store_client::RegionClient;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use rustc_hash::{FxHashMap, FxHasher};
+use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::batch::Batch;
+use super::hub::Hub;
+use super::merge::Limits;
+use super::{HeldBack, Receiver, Source, SubscriptionId, Wanted};
+
+/// Interval for checking which regions delay watches.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// All hubs of a proxy.
+pub struct Shards {
+    /// At least one.
+    hubs: Vec<Arc<Hub>>,
+    /// Divided by subscription id, so that no lock is shared by all. Unused with one hub.
+    homes: Vec<Homes>,
+    looking: JoinHandle<()>,
+}
+
+/// The positions of subscriptions' hubs. No hub is called while this is locked.
+type Homes = Arc<Mutex<FxHashMap<SubscriptionId, usize>>>;
+
+impl Shards {
+    /// Starts `count` hubs, at least one, which divide the proxy's memory limits. Must be called inside a tokio runtime.
+    pub fn start(
+        count: usize,
+        regions: &Arc<RegionClient>,
+        numbers: &Arc<Numbers>,
+        cluster_id: ClusterId,
+    ) -> Arc<Self> {
+        let (count, whole) = (count.max(1), Limits::default());
+        let limits =
+            Limits { total_bytes: whole.total_bytes / count, backlogs_bytes: whole.backlogs_bytes / count, ..whole };
+        let start = |_| Hub::start(Arc::clone(regions), Arc::clone(numbers), cluster_id, limits);
+        let hubs: Vec<Arc<Hub>> = (0..count).map(start).collect();
+        let looking = tokio::spawn(look(hubs.clone()));
+        Arc::new(Self { hubs, homes: (0..count).map(|_| Homes::default()).collect(), looking })
+    }
+
+    /// Ends all connections and waits. Subscriptions receive nothing more.
+    pub fn stop(&self) {
+        self.looking.abort();
+        self.hubs.iter().for_each(|hub| hub.stop());
+    }
+
+    /// The hub that has `id`, if any does.
+    pub(super) fn hub_of(&self, id: SubscriptionId) -> Option<&Arc<Hub>> {
+        self.position_of(id).map(|position| &self.hubs[position])
+    }
+
+    fn position_of(&self, id: SubscriptionId) -> Option<usize> {
+        if self.hubs.len() == 1 { Some(0) } else { self.homes_of(id).lock().get(&id).copied() }
+    }
+
+    fn homes_of(&self, id: SubscriptionId) -> &Homes {
+        &self.homes[id.0 as usize % self.homes.len()]
+    }
+}
+
+impl Source for Shards {
+    fn subscribe(&self, id: SubscriptionId, wanted: Wanted, receiver: Arc<dyn Receiver>) {
+        if let [only] = &self.hubs[..] {
+            return only.subscribe(id, wanted, receiver);
+        }
+        let mut hasher = FxHasher::default();
+        wanted.range.hash(&mut hasher);
+        let (position, homes) = (hasher.finish() as usize % self.hubs.len(), Arc::clone(self.homes_of(id)));
+        homes.lock().insert(id, position);
+        self.hubs[position].subscribe(id, wanted, Arc::new(Resident { id, homes, receiver }));
+    }
+
+    fn unsubscribe(&self, id: SubscriptionId) {
+        if let Some(hub) = self.hub_of(id) {
+            hub.unsubscribe(id);
+        }
+    }
+
+    fn resume(&self, id: SubscriptionId) {
+        if let Some(hub) = self.hub_of(id) {
+            hub.resume(id);
+        }
+    }
+
+    fn frontier(&self, id: SubscriptionId) -> Option<i64> {
+        self.hub_of(id)?.frontier(id)
+    }
+
+    fn reach(&self, id: SubscriptionId, revision: i64) -> BoxFuture<'static, ()> {
+        match self.hub_of(id) {
+            Some(hub) => hub.reach(id, revision),
+            None => Box::pin(std::future::ready(())),
+        }
+    }
+
+    fn leaderless(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
+        let mut divided: Vec<Vec<SubscriptionId>> = vec![Vec::new(); self.hubs.len()];
+        for id in ids {
+            if let Some(position) = self.position_of(*id) {
+                divided[position].push(*id);
+            }
+        }
+        let concerned = self.hubs.iter().zip(divided).filter(|(_, ids)| !ids.is_empty());
+        concerned.flat_map(|(hub, ids)| hub.leaderless(&ids)).collect()
+    }
+
+    fn held_back(&self) -> Option<HeldBack> {
+        longest_held(&self.hubs)
+    }
+}
+
+/// A receiver that is listed in [`Homes`] until its hub drops it. A subscription that a compaction ends is never unsubscribed.
+struct Resident {
+    id: SubscriptionId,
+    homes: Homes,
+    receiver: Arc<dyn Receiver>,
+}
+
+impl Receiver for Resident {
+    fn take(&self, id: SubscriptionId, batch: &Batch, from: usize) -> usize {
+        self.receiver.take(id, batch, from)
+    }
+
+    fn end(&self, id: SubscriptionId, begin: i64) -> bool {
+        self.receiver.end(id, begin)
+    }
+}
+
+impl Drop for Resident {
+    fn drop(&mut self) {
+        self.homes.lock().remove(&self.id);
+    }
+}
+
+/// Checks for ever which regions delay watches.
+async fn look(hubs: Vec<Arc<Hub>>) {
+    let gauge = metrics::gauge!("braid_proxy_watch_held_back_seconds");
+    let mut looks = interval(LOOK);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        looks.tick().await;
+        hubs.iter().for_each(|hub| hub.look());
+        gauge.set(longest_held(&hubs).map_or(0.0, |held_back| held_back.held.as_secs_f64()));
+    }
+}
+
+fn longest_held(hubs: &[Arc<Hub>]) -> Option<HeldBack> {
+    hubs.iter().filter_map(|hub| hub.held_back()).max_by_key(|held_back| held_back.held)
+}
