@@ -69,7 +69,7 @@ pub async fn check(
 async fn learn(shared: &Shared, span: &KeyRange, patience: Patience) -> Result<(), Status> {
     let mut key = span.start.clone();
     loop {
-        let request = RouteRequest { key: key.clone(), limit: ROUTES_PAGE };
+        let request = RouteRequest { key: key.clone(), limit: ROUTES_PAGE, stores_version: 0 };
         let answer = shared.placement.get_routes(request, patience.deadline).await.map_err(refusal)?;
         shared.regions.learn_stores(&answer.stores);
         let regions: Vec<Region> = answer.routes.into_iter().filter_map(|route| route.region).collect();

@@ -88,6 +88,8 @@ pub struct Heartbeat {
     pub unled: Unled,
     /// What placement's leader has said about other stores. It is repeated to the next leader.
     pub times: Times,
+    /// Identifies the stores' addresses that placement has sent so far; 0: none.
+    pub stores_version: u64,
     /// How busy the process is.
     pub cpu: CpuMeter,
 }
@@ -166,6 +168,7 @@ impl Heartbeat {
             unled,
             absorbed,
             times: self.times.say(Instant::now()),
+            stores_version: self.stores_version,
             unused: !self.reports.is_used(),
             ..Default::default()
         };
@@ -193,6 +196,7 @@ impl Heartbeat {
         self.unled.doubted = answer.doubted;
         self.placement.know(&answer.placement);
         self.learn(&answer.stores);
+        self.stores_version = answer.stores_version;
         self.destroy(&answer.gone);
         force::obey(&self.host, &answer.forced);
         self.look(answer.compacted, answer.drop_below);

@@ -228,6 +228,7 @@ impl Store {
             beats: 0,
             unled: Unled::default(),
             times: Times::default(),
+            stores_version: 0,
             cpu: CpuMeter::default(),
         };
         let counts = tokio::spawn(counts::keep(Arc::clone(&host), Arc::clone(&regions), stopped.clone()));

@@ -222,7 +222,7 @@ impl Placement {
     }
 
     async fn routes(&self, key: &[u8]) -> RouteResponse {
-        let request = RouteRequest { key: Bytes::copy_from_slice(key), limit: 100 };
+        let request = RouteRequest { key: Bytes::copy_from_slice(key), limit: 100, stores_version: 0 };
         self.service().get_routes(Request::new(request)).await.expect("answered").into_inner()
     }
 

@@ -207,7 +207,7 @@ impl Placement for FakePlacement {
         let store =
             |(id, peer_addr): (&u64, &String)| Store { id: *id, peer_addr: peer_addr.clone(), ..Default::default() };
         let stores = self.remote.iter().map(store).collect();
-        Ok(Response::new(RouteResponse { header: self.header(), routes, stores, not_ready }))
+        Ok(Response::new(RouteResponse { header: self.header(), routes, stores, not_ready, stores_version: 0 }))
     }
 
     async fn proxy_heartbeat(

@@ -46,6 +46,8 @@ pub struct Router {
     table: RwLock<RouteTable>,
     /// How many questions placement has answered.
     answered: AtomicU64,
+    /// Identifies the stores' addresses that placement has sent so far. Used only while `asking` is held.
+    stores_version: AtomicU64,
     /// Locked while placement is asked. Contains the range that the last answer covered.
     asking: Mutex<KeyRange>,
 }
@@ -53,7 +55,14 @@ pub struct Router {
 impl Router {
     /// Starts with an empty table.
     pub fn new(placement: Arc<PlacementClient>, stores: Arc<Stores>) -> Self {
-        Self { placement, stores, table: RwLock::default(), answered: AtomicU64::new(0), asking: Mutex::default() }
+        Self {
+            placement,
+            stores,
+            table: RwLock::default(),
+            stores_version: AtomicU64::new(0),
+            answered: AtomicU64::new(0),
+            asking: Mutex::default(),
+        }
     }
 
     /// The region that holds `key`, an internal key.
@@ -135,13 +144,15 @@ impl Router {
         if self.answered() != seen && covered.contains(key) {
             return Ok(());
         }
-        let request = RouteRequest { key: Bytes::copy_from_slice(key), limit: ROUTES_PAGE };
+        let stores_version = self.stores_version.load(Ordering::Relaxed);
+        let request = RouteRequest { key: Bytes::copy_from_slice(key), limit: ROUTES_PAGE, stores_version };
         let answer = self.placement.get_routes(request, deadline).await?;
         metrics::counter!("braid_proxy_route_refreshes_total").increment(1);
         if !answer.not_ready.is_empty() {
             return Err(NoRoute::NotReady(answer.not_ready));
         }
         self.stores.learn(&answer.stores);
+        self.stores_version.store(answer.stores_version, Ordering::Relaxed);
         let mut regions = answer.routes.iter().filter_map(|route| route.region.as_ref());
         let first = regions.next().ok_or(NoRoute::Gap)?;
         let last = regions.next_back().unwrap_or(first);

@@ -89,6 +89,7 @@ async fn heartbeat(test_store: &TestStore) -> Heartbeat {
         beats: 0,
         unled: Unled::default(),
         times: Times::default(),
+        stores_version: 0,
     }
 }
 
