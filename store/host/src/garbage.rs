@@ -17,6 +17,7 @@ use crate::error::fatal;
 use crate::host::Core;
 use crate::log::LogError;
 use crate::mail::Note;
+use crate::room::Allowance;
 use crate::support::Now;
 
 /// How often the marks of the log's syncs are saved. After a power failure they may be this old.
@@ -30,6 +31,11 @@ const GROWTH_MAX: u64 = 2;
 const SHORT_LOG: u64 = 8;
 /// Number of purges in which raft-engine reports a region that pins files; in the next one it writes the region's entries to new files.
 const ENGINE_ASKS: usize = 9;
+/// Bytes of log for each region below which no files are purged. A purge copies the entries that are left in the older 70 % of the files,
+/// and reads a whole round of all regions for each. So the other 30 % should hold what regions write between two truncations.
+const REGION_BYTES: u64 = 256 << 10;
+/// The limit for that, in multiples of the log's usual size. A start reads all of the log.
+const DEFERRED_MAX: u64 = 8;
 
 /// An applied entry has truncated a region's log. The bytes can be deleted once the database is durable.
 pub(crate) enum Truncated {
@@ -128,6 +134,12 @@ impl Garbage {
     /// Deletes old files, and has regions truncate their logs if old entries pin more files.
     fn purge(&mut self) -> Result<(), LogError> {
         let core = &self.core;
+        let (used, regions) = (core.log.used_bytes(), core.table.lock().handles().count() as u64);
+        if defers_purge(used, core.log.purge_bytes(), regions, core.room.allowance()) {
+            self.left = used;
+            self.pinned.clear();
+            return Ok(());
+        }
         let mut pinned = core.log.purge()?;
         if pinned.iter().any(|region| self.pinned.contains(region)) {
             // They were asked to truncate at the last purge. What they still have is kept for followers.
@@ -166,9 +178,25 @@ fn goes(Size { used, usual, left }: Size, before_purge: bool, is_due: bool) -> b
     used >= left.max(usual) + usual * GROWTH_MAX || before_purge && (used >= usual || is_due)
 }
 
+/// Whether a log of `used` bytes is left to grow beyond its `usual` size, because it has many regions and the disk has room.
+fn defers_purge(used: u64, usual: u64, regions: u64, room: Allowance) -> bool {
+    let until = (regions * REGION_BYTES).min(usual * DEFERRED_MAX).min(room.log_bytes / 2);
+    room.keeps_log && (usual..until).contains(&used)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_log_of_many_regions_is_purged_later_if_the_disk_has_room() {
+        let purged_at_mib =
+            |regions, room| (64..2_000).find(|mib: &u64| !defers_purge(mib << 20, 64 << 20, regions, room));
+        let roomy = Allowance { log_bytes: 5 << 30, ..Allowance::default() };
+        assert_eq!([1, 256, 1_000, 50_000].map(|regions| purged_at_mib(regions, roomy)), [64, 64, 250, 512].map(Some));
+        assert_eq!(purged_at_mib(1_000, Allowance { log_bytes: 200 << 20, ..roomy }), Some(100));
+        assert_eq!(purged_at_mib(1_000, Allowance { keeps_log: false, ..roomy }), Some(64));
+    }
 
     #[test]
     fn a_log_goes_when_that_gives_files_back_or_at_last() {
