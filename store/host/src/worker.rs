@@ -46,6 +46,7 @@ mod untold;
 use births::EarlyVotes;
 use patience::Patience;
 pub(crate) use rounds::PATROL_TICKS;
+use rounds::keep_awake;
 use untold::Untold;
 
 /// How many notes, and how many pieces of mail, are taken before raft processes them.
@@ -233,15 +234,20 @@ impl Worker {
             return;
         }
         let region = letter.region;
-        if self.is_removed(&letter) || letter.gone {
-            return;
-        }
-        if !self.peers.contains_key(&region) && !self.conceive(&letter) {
-            return self.keep_early(letter, incarnation);
-        }
-        let Some(peer) = self.peers.get_mut(&region).filter(|peer| peer.peer_id() == letter.to.id) else { return };
+        let peer = match self.peers.get_mut(&region) {
+            Some(peer) if peer.peer_id() == letter.to.id && !letter.gone => peer,
+            Some(_) => return self.condemn_if_removed(&letter),
+            None if letter.gone => return,
+            None => {
+                if !self.conceive(&letter) {
+                    return self.keep_early(letter, incarnation);
+                }
+                self.peers.get_mut(&region).expect("just created")
+            }
+        };
         peer.step((letter.from, letter.conf_ver()), incarnation, letter.message, now, &self.core.env);
-        self.touch(region);
+        keep_awake(&mut self.awake, region, peer);
+        self.dirty.insert(region);
     }
 
     fn on_snapshot(&mut self, parcel: Parcel, now: Now) {
@@ -349,11 +355,10 @@ impl Worker {
 
     /// The peer, if it is still the one that the note is about.
     fn live(&mut self, region: u64, peer: u64) -> Option<&mut Peer> {
-        if self.peers.get(&region)?.peer_id() != peer {
-            return None;
-        }
-        self.touch(region);
-        self.peers.get_mut(&region).map(Box::as_mut)
+        let live = self.peers.get_mut(&region).filter(|live| live.peer_id() == peer)?.as_mut();
+        keep_awake(&mut self.awake, region, live);
+        self.dirty.insert(region);
+        Some(live)
     }
 
     /// Does what raft wants until nothing is left or a tick is due. Under constant load there is always something left, but support must be

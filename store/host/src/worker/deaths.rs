@@ -9,29 +9,21 @@ use crate::log::LogWrite;
 use crate::meta::RegionState;
 
 impl Worker {
-    /// Checks whether `letter` shows that the peer here was removed: either it says so, or it is addressed to a later peer of the region.
-    /// Returns whether the peer is now being destroyed; the letter then needs no further handling.
-    pub(super) fn is_removed(&mut self, letter: &Letter) -> bool {
-        let Some(peer) = self.peers.get(&letter.region) else { return false };
-        let own = peer.peer_id();
+    /// Condemns the peer here if `letter` shows that it was removed: either it says so, or it is addressed to a later peer of the region.
+    pub(super) fn condemn_if_removed(&mut self, letter: &Letter) {
+        let Some(own) = self.peers.get(&letter.region).map(|peer| peer.peer_id()) else { return };
         if (letter.gone && letter.to.id == own) || letter.to.id > own {
-            return self.condemn(letter.region, own, letter.conf_ver());
+            self.condemn(letter.region, own, letter.conf_ver());
         }
-        false
     }
 
-    /// Condemns the peer if its configuration is older than `conf_ver`. Returns whether it did.
-    pub(super) fn condemn(&mut self, region: u64, peer: u64, conf_ver: u64) -> bool {
-        let Some(live) = self.peers.get_mut(&region).filter(|live| live.peer_id() == peer) else { return false };
-        if self.core.is_kept(&live.handle) {
-            return false;
-        }
-        let condemned = live.condemn(conf_ver);
-        if condemned {
+    /// Condemns the peer if its configuration is older than `conf_ver`.
+    pub(super) fn condemn(&mut self, region: u64, peer: u64, conf_ver: u64) {
+        let Some(live) = self.peers.get_mut(&region).filter(|live| live.peer_id() == peer) else { return };
+        if !self.core.is_kept(&live.handle) && live.condemn(conf_ver) {
             let own = live.handle.0.peer;
             self.core.apply_later(ApplyTask::Bury { region, own });
         }
-        condemned
     }
 
     pub(super) fn condemn_by_placement(&mut self, region: u64, peer: u64, conf_ver: u64) {

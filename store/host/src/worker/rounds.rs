@@ -3,9 +3,9 @@
 //! All loops cover only peers that are awake. A peer is woken by everything that happens to it (`Worker::touch`), by a change between this
 //! store and another one that it depends on (`look_around`), and by the patrol.
 
-use std::collections::btree_map::Entry;
+use std::collections::BTreeSet;
 
-use super::{Effects, Now, Worker};
+use super::{Effects, Now, Peer, Worker};
 use crate::gc::Need;
 use crate::support::Standing;
 
@@ -19,12 +19,8 @@ impl Worker {
     /// been quiet for a while.
     pub(super) fn touch(&mut self, region: u64) {
         self.dirty.insert(region);
-        if let Entry::Occupied(mut peer) = self.peers.entry(region) {
-            let peer = peer.get_mut();
-            if self.awake.insert(region) {
-                peer.wake(Now::monotonic());
-            }
-            peer.stir();
+        if let Some(peer) = self.peers.get_mut(&region) {
+            keep_awake(&mut self.awake, region, peer);
         }
     }
 
@@ -126,6 +122,14 @@ impl Worker {
             self.patrolled = Some(*region);
         }
     }
+}
+
+/// Has `peer` ticked until it has been quiet for a while.
+pub(super) fn keep_awake(awake: &mut BTreeSet<u64>, region: u64, peer: &mut Peer) {
+    if awake.insert(region) {
+        peer.wake(Now::monotonic());
+    }
+    peer.stir();
 }
 
 /// Whether the support held has changed, and whether a promise given has ended.
