@@ -19,6 +19,7 @@ use braid_store::Registered;
 use thiserror::Error;
 use tracing::info;
 
+pub mod contacts;
 pub mod founded;
 pub mod identity;
 pub mod members;

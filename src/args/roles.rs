@@ -61,12 +61,13 @@ pub struct StoreArgs {
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
 
-    /// The --listen-peer-urls of the placement members
+    /// The --listen-peer-urls of one or more servers or placement members
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub placement_endpoints: Vec<Url>,
 
-    /// Addresses for other processes of the cluster
-    #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://localhost:2380")]
+    /// Addresses for other processes of the cluster; the default is this machine's address towards placement, with the
+    /// first free port of 2380, 2390, ...
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub listen_peer_urls: Vec<Url>,
 
     /// Address at which other processes of the cluster reach this one; the default is --listen-peer-urls
@@ -95,7 +96,7 @@ pub struct ProxyArgs {
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub name: String,
 
-    /// The --listen-peer-urls of the placement members
+    /// The --listen-peer-urls of one or more servers or placement members
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     pub placement_endpoints: Vec<Url>,
 

@@ -105,7 +105,7 @@ impl ProxyPart {
             max_request_bytes: client.max_request_bytes as usize,
             max_txn_ops: client.max_txn_ops as usize,
             watch_progress_interval: client.watch_progress_notify_interval.0,
-            watch_shards: watch_shards(client, std::thread::available_parallelism().map_or(1, usize::from)),
+            watch_shards: watch_shards(client, crate::threads::cores()),
             members,
             spool: folder,
             database: has_stores.then(|| Arc::new(look) as Arc<dyn Fn() -> Database + Send + Sync>),

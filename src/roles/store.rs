@@ -1,5 +1,7 @@
 //! `braid store`: serves regions.
 
+mod address;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -13,6 +15,7 @@ use super::store_part::{self, StorePart, registration};
 use super::waiting::{cluster_of, placement_client, refused};
 use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
+use crate::folder::contacts::{self, Contacts};
 use crate::folder::identity::{Claim, Role};
 use crate::folder::neighbours;
 use crate::folder::{Folder, STORE};
@@ -20,20 +23,40 @@ use crate::listen::Ports;
 use crate::security::Security;
 
 /// Runs until a signal or a failure.
-pub async fn run(args: StoreArgs) -> Result<()> {
+pub async fn run(mut args: StoreArgs) -> Result<()> {
     let placement = Arc::new(placement_client(&args.placement_endpoints)?);
-    let peer = advertised(&args)?;
     let path = args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.braid", args.name)));
+    let recalled = Contacts::recall(&path);
+    let saved = recalled.as_ref().cloned().unwrap_or_default();
+    placement.know(&saved.members);
+    let chooses_address = args.listen_peer_urls.is_empty() && args.advertise_peer_urls.is_empty();
+    if chooses_address {
+        let addr = format!("{}:{}", address::host_towards(&placement.endpoints()).await?, address::PORT);
+        args.listen_peer_urls = vec![Url { addr, scheme: args.placement_endpoints[0].scheme }];
+    } else if args.listen_peer_urls.is_empty() {
+        // Something else forwards the advertised address.
+        args.listen_peer_urls = vec![Url::of_address(format!("localhost:{}", address::PORT))];
+    }
+    let mut peer = advertised(&args)?;
     let urls = args.placement_endpoints.iter().chain(&args.listen_peer_urls).chain([&peer]);
     let security = Security::default().with_peers(&args.tls, &args.process.protocol, urls, true)?;
     let security = security.announced_at(&[], std::slice::from_ref(&peer));
 
     let process = Process::begin(&args.process, &security)?;
-    let ports = Ports::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?;
+    let (ports, chosen_port) = if chooses_address {
+        let (ports, port) = address::bind_free(&mut peer, saved.port, &security).await?;
+        tracing::info!(url = %peer, "this store has chosen its address; --listen-peer-urls sets another one");
+        (ports, Some(port))
+    } else {
+        (Ports::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?, None)
+    };
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = Folder::open(&path)?;
     // A new folder is only written to after placement has admitted the store.
     folder.admit(claim(&args, None))?;
+    if let Err(error) = recalled {
+        tracing::warn!(%error, "cannot read the file `contacts`; only the flags say where placement is");
+    }
 
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
     let known = store_part::known(&folder);
@@ -54,6 +77,7 @@ pub async fn run(args: StoreArgs) -> Result<()> {
     let fabric = Arc::new(Fabric::new(registered.cluster_id, args.storage.transport()));
     neighbours::recall(folder.path(), &fabric.addresses);
     let remembering = tokio::spawn(neighbours::remember(Arc::from(folder.path()), fabric.addresses.clone()));
+    let saving = tokio::spawn(contacts::remember(Arc::from(folder.path()), chosen_port, Arc::clone(&placement)));
     let links = Links::new(registered.cluster_id, Arc::clone(&placement), None, &args.process);
     let deferred = DeferredStore::default();
     let mut peers = fabric.serve(ports, deferred.add_to(fabric.routes()), &process);
@@ -69,6 +93,7 @@ pub async fn run(args: StoreArgs) -> Result<()> {
     store.shutdown().await;
     links.numbers.stop();
     remembering.abort();
+    saving.abort();
     peers.stop().await;
     result
 }

@@ -143,6 +143,9 @@ pub fn must_run(process: &mut Process) {
 /// nothing.
 const QUOTA: &str = "1073741824";
 
+/// Watches are divided as on a large machine.
+const TWO_SHARDS: &str = "--watch-shards=2";
+
 /// Asks a process to stop and waits until it has.
 pub fn stop(process: &mut Process) -> ExitStatus {
     process.terminate().expect("it can be signalled");
@@ -208,7 +211,7 @@ impl Cluster {
         let client = free_url();
         let mut args = texts(&["server", "--name", name]);
         args.extend(texts(&["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]));
-        args.extend(texts(&["--listen-client-urls", &client, "--advertise-client-urls", &client]));
+        args.extend(texts(&["--listen-client-urls", &client, "--advertise-client-urls", &client, TWO_SHARDS]));
         args.extend(["--data-dir".to_owned(), self.path(name)]);
         args.extend(texts(&["--quota-backend-bytes", QUOTA]));
         args.extend(texts(flags));
@@ -242,7 +245,7 @@ impl Cluster {
         for i in 1..=proxies {
             let (name, client) = (format!("proxy-{i}"), free_url());
             let mut args = texts(&["proxy", "--name", &name, "--placement-endpoints", &peers.join(",")]);
-            args.extend(texts(&["--listen-client-urls", &client]));
+            args.extend(texts(&["--listen-client-urls", &client, TWO_SHARDS]));
             cluster.spawn(&name, args);
             cluster.endpoints.push(client);
         }
@@ -253,7 +256,7 @@ impl Cluster {
 
     /// Waits until `count` stores have reported their figures, which they do only after their ids are saved. Proxies can
     /// be healthy before that, and a store is listed as soon as it is offered an id.
-    fn wait_stores(&mut self, count: usize) {
+    pub fn wait_stores(&mut self, count: usize) {
         wait_for(&format!("{count} stores to report"), || {
             self.processes.iter_mut().for_each(must_run);
             let listed = self.admin_output(&["store", "list", "--output", "json"]);
@@ -263,7 +266,8 @@ impl Cluster {
         });
     }
 
-    fn spawn(&mut self, name: &str, args: Vec<String>) {
+    /// Starts `braid ARGS` as one of its processes.
+    pub fn spawn(&mut self, name: &str, args: Vec<String>) {
         let process = Process::start(spec(self.dir.path(), name, args)).expect("the program starts");
         self.processes.push(process);
     }

@@ -32,6 +32,7 @@
 //! - `leases`: leases, locks and elections; stores are killed and paused under them.
 //! - `discovery`: members of a new cluster meet in a running etcd.
 //! - `members`: a cluster grows and shrinks by `etcdctl member add` and `remove`, under load.
+//! - `joining`: stores and proxies join three servers with one command each.
 //! - `lost_region`: a server with the only replicas of its regions is lost, and the others go on.
 //! - `recover`: a majority is lost for good, and what is left is brought back.
 //! - `reads`: answers of any size at every server; serializable reads that miss nothing, and need no quorum.
@@ -70,6 +71,7 @@ mod gateway;
 mod growth;
 mod harness;
 mod health;
+mod joining;
 mod kill;
 mod leases;
 mod limits;

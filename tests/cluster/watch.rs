@@ -1,5 +1,6 @@
 //! Watches over many regions on real processes: every event once, in order of revisions, whatever happens to the regions.
 
+mod cost;
 mod lost;
 mod mirror;
 mod now;

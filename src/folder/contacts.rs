@@ -1,0 +1,92 @@
+//! What a `braid store` has found out by itself: the addresses of placement's members, and the port that it has chosen. So the command that
+//! added it still starts it when the server that it names is gone, and it never takes the port of a process that starts later.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_placement_client::PlacementClient;
+
+use super::write_retry::WriteRetry;
+
+/// Lines of `port NUMBER` and `member HOST:PORT`.
+const FILE: &str = "contacts";
+const TEMPORARY_FILE: &str = "contacts.new";
+/// Interval for checking whether the members have changed.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// The contents of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Contacts {
+    /// The store's own port, unless a flag has named it.
+    pub port: Option<u16>,
+    /// The addresses of placement's members.
+    pub members: Vec<String>,
+}
+
+impl Contacts {
+    /// Reads what is saved in `folder`. Damaged lines are skipped.
+    pub fn recall(folder: &Path) -> io::Result<Self> {
+        match fs::read_to_string(folder.join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            read => read.map(|text| Self::parse(&text)),
+        }
+    }
+
+    fn parse(text: &str) -> Self {
+        let members = text.lines().filter_map(|line| line.strip_prefix("member "));
+        Self {
+            port: text.lines().find_map(|line| line.strip_prefix("port ")?.parse().ok()).filter(|port| *port != 0),
+            members: members.filter(|address| address.contains(':')).map(str::to_owned).collect(),
+        }
+    }
+
+    fn write(&self, folder: &Path) -> io::Result<()> {
+        let temporary = folder.join(TEMPORARY_FILE);
+        let mut file = fs::File::create(&temporary)?;
+        if let Some(port) = self.port {
+            writeln!(file, "port {port}")?;
+        }
+        for member in &self.members {
+            writeln!(file, "member {member}")?;
+        }
+        file.sync_all()?;
+        fs::rename(temporary, folder.join(FILE))
+    }
+}
+
+/// Saves `port`, and the members that `placement` knows whenever they change. Retries if that fails.
+pub async fn remember(folder: Arc<Path>, port: Option<u16>, placement: Arc<PlacementClient>) {
+    let (mut saved, mut retry) = (Contacts::default(), WriteRetry::default());
+    loop {
+        let now = Contacts { port, members: placement.endpoints() };
+        if now == saved {
+            tokio::time::sleep(LOOK).await;
+            continue;
+        }
+        let (to, contacts) = (Arc::clone(&folder), now.clone());
+        if retry.is_written(FILE, tokio::task::spawn_blocking(move || contacts.write(&to)).await) {
+            saved = now;
+        } else {
+            retry.due().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_saved_is_recalled_and_damage_is_skipped() {
+        let folder = tempfile::tempdir().expect("a folder");
+        assert_eq!(Contacts::recall(folder.path()).expect("readable"), Contacts::default());
+        let contacts = Contacts { port: Some(2390), members: vec!["a:1".to_owned(), "[::1]:2".to_owned()] };
+        contacts.write(folder.path()).expect("written");
+        assert_eq!(Contacts::recall(folder.path()).expect("readable"), contacts);
+        fs::write(folder.path().join(FILE), "port many\nmember a\nwhat").expect("written");
+        assert_eq!(Contacts::recall(folder.path()).expect("readable"), Contacts::default());
+    }
+}

@@ -1,0 +1,47 @@
+//! Stores and proxies join three servers with one command each.
+
+use crate::harness::{Cluster, free_url, stop, texts, wait_for};
+use crate::kill::wait_whole;
+
+fn stores(cluster: &Cluster) -> Vec<serde_json::Value> {
+    let listed = cluster.admin_output(&["store", "list", "--output", "json"]);
+    let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap_or_default();
+    listed["stores"].as_array().cloned().unwrap_or_default()
+}
+
+#[test]
+fn a_store_needs_a_name_a_folder_and_the_address_of_any_server() {
+    let mut cluster = Cluster::servers(&["--initial-regions", "12"]);
+    wait_whole(&cluster, 12);
+    let servers = ["n1", "n2", "n3"].map(|name| cluster.metrics_of(name));
+    // At least one of them names a server that does not lead placement.
+    for (name, server) in [("disk4", &servers[0]), ("disk5", &servers[1])] {
+        let folder = cluster.path(name);
+        cluster.spawn(name, texts(&["store", "--name", name, "--data-dir", &folder, "--placement-endpoints", server]));
+    }
+    let client = free_url();
+    cluster.spawn(
+        "x1",
+        texts(&["proxy", "--name", "x1", "--placement-endpoints", &servers[0], "--listen-client-urls", &client]),
+    );
+    cluster.endpoints = vec![client];
+    cluster.wait_healthy();
+    cluster.wait_stores(5);
+    let contacts = cluster.path("disk4/contacts");
+    wait_for("the store to know all servers", || {
+        (std::fs::read_to_string(&contacts).ok()?.matches("member ").count() == 3).then_some(())
+    });
+    let disk4 = |cluster: &Cluster| stores(cluster).into_iter().find(|store| store["name"] == "disk4");
+    let before = wait_for("the store to be listed", || disk4(&cluster));
+    assert!(before["peer_addr"].is_string(), "{before}");
+
+    // Neither the store nor the proxy depends on the server that it was given. The new capacity shows that a report is new.
+    let mut again = cluster.process("disk4").spec().args.clone();
+    again.extend(texts(&["--quota-backend-bytes", "1073741824"]));
+    stop(cluster.process("disk4"));
+    stop(cluster.process("n1"));
+    cluster.spawn("disk4-again", again);
+    let after = wait_for("a new report", || disk4(&cluster).filter(|store| store["capacity_bytes"] == 1_073_741_824));
+    assert_eq!((&after["id"], &after["peer_addr"]), (&before["id"], &before["peer_addr"]));
+    wait_for("replicas on the new store", || disk4(&cluster).filter(|store| store["regions"].as_u64() > Some(0)));
+}
