@@ -124,7 +124,7 @@ pub fn spec(dir: &Path, name: &str, args: Vec<String>) -> Spec {
         program: PathBuf::from(env!("CARGO_BIN_EXE_braid")),
         args,
         // As on a large machine.
-        env: ["BRAID_RAFT_THREADS", "BRAID_APPLY_THREADS", "BRAID_STORE_STREAMS"]
+        env: ["BRAID_RAFT_THREADS", "BRAID_APPLY_THREADS", "BRAID_STORE_STREAMS", "BRAID_WATCH_SHARDS"]
             .map(|name| (name.into(), "2".into()))
             .into(),
         env_hidden_prefixes: texts(&["BRAID_", "ETCD_"]),
@@ -142,9 +142,6 @@ pub fn must_run(process: &mut Process) {
 /// Bytes that each store of a test may hold. Placement counts with them, so that how full this machine's disk is decides
 /// nothing.
 const QUOTA: &str = "1073741824";
-
-/// Watches are divided as on a large machine.
-const TWO_SHARDS: &str = "--watch-shards=2";
 
 /// Asks a process to stop and waits until it has.
 pub fn stop(process: &mut Process) -> ExitStatus {
@@ -211,7 +208,7 @@ impl Cluster {
         let client = free_url();
         let mut args = texts(&["server", "--name", name]);
         args.extend(texts(&["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]));
-        args.extend(texts(&["--listen-client-urls", &client, "--advertise-client-urls", &client, TWO_SHARDS]));
+        args.extend(texts(&["--listen-client-urls", &client, "--advertise-client-urls", &client]));
         args.extend(["--data-dir".to_owned(), self.path(name)]);
         args.extend(texts(&["--quota-backend-bytes", QUOTA]));
         args.extend(texts(flags));
@@ -245,7 +242,7 @@ impl Cluster {
         for i in 1..=proxies {
             let (name, client) = (format!("proxy-{i}"), free_url());
             let mut args = texts(&["proxy", "--name", &name, "--placement-endpoints", &peers.join(",")]);
-            args.extend(texts(&["--listen-client-urls", &client, TWO_SHARDS]));
+            args.extend(texts(&["--listen-client-urls", &client]));
             cluster.spawn(&name, args);
             cluster.endpoints.push(client);
         }
