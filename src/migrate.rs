@@ -10,14 +10,10 @@
 //!  cut-over  after that: new side refuses writes ─► the last revisions ─► both sides compared ─► old side opens
 //! ```
 //!
-//! At most one of the two sides accepts writes. The other is blocked by a [`fence`], which survives restarts and contains the number of the
-//! move, so the fence of the new side also shows which move it belongs to. The progress is saved in the [`notes`]. They may lag behind,
-//! because the new side skips what it already has.
-
-use std::time::Duration;
+//! A move has a [`claim`] on each side. At most one of the two accepts writes; the other is blocked by a [`fence`], which survives
+//! restarts. The progress is saved in the [`notes`]. They may lag behind, because the new side skips what it already has.
 
 use anyhow::{Context as _, Result};
-use tokio::time::timeout;
 
 use crate::args::migrate::{MigrateArgs, MigrateCommand};
 
@@ -25,6 +21,7 @@ mod alive;
 mod back;
 mod base;
 mod change_log;
+mod claim;
 mod compare;
 mod cut_over;
 mod distance;
@@ -36,6 +33,7 @@ mod gate;
 mod leases;
 mod notes;
 mod replay;
+mod seen;
 mod servers;
 mod sides;
 mod take_over;
@@ -45,9 +43,6 @@ mod users;
 use notes::{Notes, Stage};
 use sides::Sides;
 use undo::GivenUp;
-
-/// How long a command that has ended waits for the new side to remove its fence.
-const WITHDRAW_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Runs one command.
 pub async fn run(args: MigrateArgs) -> Result<()> {
@@ -64,16 +59,11 @@ pub async fn run(args: MigrateArgs) -> Result<()> {
             undo::run(&sides, &mut notes, given_up).await
         }
     };
-    match (ended, withdraw_early_fence(&sides, &notes).await) {
+    // Another move may have won the new side, and this one's fence would block it.
+    let Some(said) = notes.begun().filter(|said| said.stage == Stage::Begun) else { return ended };
+    let withdrawn = claim::withdraw(&sides, said).await;
+    match (ended, withdrawn.context("this move may still have its claims: run braid migrate undo")) {
         (Err(why), Err(left)) => Err(why.context(format!("{left:#}"))),
         (ended, withdrawn) => ended.and(withdrawn),
     }
-}
-
-/// Removes the fence of a move that has copied nothing, however the command has ended. Another move may have filled the new side meanwhile,
-/// and the fence would block its clients.
-async fn withdraw_early_fence(sides: &Sides, notes: &Notes) -> Result<()> {
-    let Some(said) = notes.begun().filter(|said| said.stage == Stage::Begun) else { return Ok(()) };
-    let withdrawn = timeout(WITHDRAW_PATIENCE, fence::withdraw(&sides.new, said.to, said.id)).await;
-    withdrawn.unwrap_or_else(|late| Err(late.into())).context("the new side may still refuse writes: run this again")
 }

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use braid_auth::{Book, Name};
 use braid_placement_client::ClientError;
+use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::etcd::etcdserverpb::SnapshotResponse;
 use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{FollowUsersRequest, VersionPlace, VersionsRequest, region_request, region_response};
@@ -88,10 +89,16 @@ pub fn serve(shared: Arc<Shared>) -> Answers {
     ReceiverStream::new(sent).boxed()
 }
 
-/// Fails while a backup is being restored, or if that was not completed: another backup would have only a part of the keys. And `braid
+/// Fails during a restore or a move from etcd, or if that was not completed: a backup would have only a part of the keys. And `braid
 /// backup follow` would watch the regions, which then refuse the rest of the restore.
 async fn must_be_whole(shared: &Shared) -> Result<(), Status> {
-    if shared.presence.news().await.restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
+    let status = shared.presence.news().await;
+    if status.alarms.contains(&UNFINISHED_MOVE) {
+        return Err(Status::unavailable(
+            "braid: this cluster is being filled by braid migrate, and was not opened yet",
+        ));
+    }
+    if status.restoring { Err(alarms::RESTORING.into()) } else { Ok(()) }
 }
 
 async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, Status>>) -> Result<(), Status> {

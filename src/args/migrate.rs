@@ -44,6 +44,10 @@ pub struct SidesArgs {
     #[arg(long, value_name = "FILE", global = true, requires = "from_cert")]
     pub from_key: Option<PathBuf>,
 
+    /// No client of etcd has a certificate with the common name root. With --from-cert, etcd is kept in sync only if you confirm this
+    #[arg(long, global = true)]
+    pub no_root_certificate: bool,
+
     /// Authorities that sign the certificates of --to; the default is the machine's own list
     #[arg(long, value_name = "FILE", global = true)]
     pub to_cacert: Option<PathBuf>,
@@ -113,7 +117,7 @@ pub enum MigrateCommand {
         #[arg(long)]
         old_side_is_gone: bool,
     },
-    /// Closes the new cluster, and lets etcd continue as before the cut-over
+    /// Closes the new cluster, and lets etcd continue as before the cut-over. Before a cut-over, it leaves etcd to another move
     Undo {
         /// The folder for notes.
         #[command(flatten)]

@@ -56,7 +56,7 @@ pub async fn renew_all(old: &Reach) -> Result<()> {
 /// Removes the fence of the old side. If it is up, all leases are renewed first, because etcd can end those that have run out as soon as it
 /// accepts writes.
 pub async fn lower_fence(old: &Reach, id: u64) -> Result<()> {
-    if fence::raised(old).await.context(OLD)?.contains(&id) {
+    if fence::is_up(old, id).await.context(OLD)? {
         renew_all(old).await?;
     }
     fence::lower(old, id).await.context(OLD)

@@ -7,25 +7,23 @@
 //!    that only the move uses.
 //! 4. Leases are granted when a put needs them, the others from time to time. They are kept [`alive`].
 //! 5. What the new side compacts is compacted on the old one, too.
+//! 6. If anything else writes to the old side, it is fenced again, and stays so.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use braid_proto::error;
-use braid_proto::etcd::etcdserverpb::CompactionRequest;
-use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_proto::pb::RestoredTxn;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::compare::Same;
+use super::compare::{Differ, Same};
 use super::distance::Distance;
 use super::events::{ChangeBatch, Events};
 use super::follow::{Broken, Goal, patiently, through};
-use super::notes::{Notes, Stage};
-use super::replay::{replay, void};
+use super::notes::{MoveState, Notes, Stage};
+use super::replay::{Diverged, compact, must_be_at, replay, void};
 use super::sides::{self, NEW, OLD, Sides};
-use super::{alive, compare, fence, gate, leases, servers, undo};
+use super::{alive, claim, compare, fence, gate, leases, servers, undo};
 use crate::backup::{history, say};
 use crate::reach::{Door, Reach};
 use crate::stop::Stop;
@@ -42,28 +40,22 @@ const MOMENT: Duration = Duration::from_millis(500);
 const NEAR: i64 = 200;
 /// TTL in seconds of a lease that has already ended on the new side. Its keys are about to be deleted.
 const ENDED_TTL: i64 = 60;
+/// What follows once something else has written to the old side.
+const DIVERGED: &str = "the old side can no longer be kept in sync, and refuses writes again; to go back, restore a snapshot of the new side";
 
 /// Changes the old side from refusing all writes to accepting only ours. Returns connections that can write to it. Idempotent.
 pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<Sides> {
     sides.must_be(&notes.said()?.clone()).await?;
     ensure!(
-        !fence::raised(&sides.new).await.context(NEW)?.contains(&notes.said()?.id),
+        !fence::is_up(&sides.new, notes.said()?.id).await.context(NEW)?,
         "a cut-over was interrupted, and {NEW} refuses writes: run braid migrate cut-over again, or braid migrate undo"
     );
     if notes.said()?.stage == Stage::Moved {
-        ensure!(
-            !gate::has_users(&sides.old).await.context(OLD)?,
-            "{OLD} has users, so clients could still write to it, and it cannot be kept in sync. To go back, restore a \
-             snapshot of the new side"
-        );
-        // Once the old side is locked, the other move may be unable to take its alarm back.
-        let alone = fence::must_be_alone(&sides.old, notes.said()?.id).await.context(OLD);
-        alone.map_err(|why| match why.is::<fence::Foreign>() {
-            true => why.context(
-                "if the alarm stays, run braid migrate undo with the other move's folder; then run this again",
-            ),
-            false => why,
-        })?;
+        if let Some(why) = gate::leak(sides).await? {
+            bail!(why);
+        }
+        claim::old_must_be_closed(sides, notes.said()?).await?;
+        fence::must_be_alone(&sides.old, notes.said()?.id).await.context(OLD)?;
         // Before anything changes, because an expired lease would end at once.
         alive::renew_all(&sides.old).await?;
         notes.is_at(Stage::Returning)?;
@@ -76,17 +68,34 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<Sides> {
 /// Locks everyone else out of the old side, and removes its fence. Idempotent.
 async fn lock(sides: &Sides, notes: &Notes) -> Result<()> {
     let said = notes.said()?;
+    ensure!(!said.has_diverged, DIVERGED);
+    claim::old_must_be_closed(sides, said).await?;
     gate::close(&sides.old, &said.password).await?;
     alive::lower_fence(&sides.old, said.id).await
 }
 
 /// Keeps the old side in sync until `goal` is reached. Returns the result of the first comparison.
 pub async fn follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<Same> {
-    patiently(async || alive::during(sides, compare_and_follow(sides, notes, goal)).await).await
+    let followed = patiently(async || alive::during(sides, compare_and_follow(sides, notes, goal)).await).await;
+    fence_if_diverged(sides, notes, followed).await
+}
+
+/// Passes `result` on. If it shows that the old side has changes of its own, that side is fenced first, so that it accepts no more.
+async fn fence_if_diverged<T>(sides: &Sides, notes: &mut Notes, result: Result<T>) -> Result<T> {
+    match result {
+        Err(why) if why.is::<Diverged>() || why.is::<Differ>() => {
+            let fenced = fence::raise(&sides.old, notes.said()?.id).await;
+            fenced.with_context(|| format!("{why:#}; {OLD} may still accept writes: run this again"))?;
+            notes.say(MoveState { has_diverged: true, ..notes.said()?.clone() })?;
+            Err(why.context(DIVERGED))
+        }
+        result => result,
+    }
 }
 
 async fn compare_and_follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<Same> {
     let at = sides::now(&sides.old).await.context(OLD)?.revision;
+    must_be_at(at.min(sides::now(&sides.new).await.context(NEW)?.revision), at)?;
     let same = compare::are_the_same((&sides.old, at), (&sides.new, at), &Same::default()).await;
     let same = same.context("cannot keep the old side in sync")?;
     say(format_args!("both sides have the same {} keys at revision {at}", same.keys));
@@ -145,6 +154,7 @@ impl Replaying<'_> {
                 _ = ticks.tick() => {
                     distance.hears(sides::now_by(&door).await.map_err(Broken::New)?.revision);
                     events.ask();
+                    must_be_at(self.at, sides::now(self.old).await.context(OLD)?.revision)?;
                 }
             }
         }
@@ -178,22 +188,11 @@ impl Replaying<'_> {
     async fn compact(&mut self, new: &Door) -> Result<(), Broken> {
         let revision = history::compacted_at(new).await.map_err(Broken::New)?.min(self.at);
         if revision > self.compacted {
-            compaction(self.old, revision).await.context(OLD)?;
+            compact(self.old, revision).await?;
             self.compacted = revision;
         }
         Ok(())
     }
-}
-
-/// Compacts a cluster, unless it is compacted there already.
-async fn compaction(reach: &Reach, revision: i64) -> Result<()> {
-    let request = CompactionRequest { revision, physical: false };
-    let compacted =
-        reach.ask(async |door| match KvClient::new(door.channel.clone()).compact(door.request(request)).await {
-            Err(status) if status.message() != error::COMPACTED.message => Err(status),
-            _ => Ok(()),
-        });
-    compacted.await
 }
 
 /// Moves clients back to the old side.
@@ -224,12 +223,12 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
     // Even if this command has not closed it: an earlier one may have, and was killed.
     let reopened = async {
         sides.must_be_new(notes.said()?).await?;
-        fence::lower(&sides.new, notes.said()?.id).await.context(NEW)
+        claim::open_new(sides, notes.said()?).await
     };
     match reopened.await {
         Ok(()) => Err(why.context("clients stay on the new side, which accepts writes as before")),
         Err(error) => Err(why.context(format!(
-            "clients stay on the new side, which may still refuse writes ({error:#}): run braid migrate undo, or \
+            "clients were not moved, and the new side may still refuse writes ({error:#}): run braid migrate undo, or \
              cut-over again"
         ))),
     }
@@ -265,9 +264,11 @@ async fn must_have_no_users(sides: &Sides) -> Result<()> {
 
 async fn go(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
     if notes.said()?.stage == Stage::Returning {
-        alive::during(sides, close(sides, notes, before)).await?;
+        let closed = alive::during(sides, close(sides, notes, before)).await;
+        fence_if_diverged(sides, notes, closed).await?;
         notes.is_at(Stage::Reopening)?;
     }
+    claim::new_must_be_closed(sides, notes.said()?).await?;
     undo::reopen(sides, notes).await
 }
 

@@ -33,6 +33,11 @@ const PAGE_BYTES: usize = 4 << 20;
 const PAGE_KEYS: i64 = 100;
 const PAGE_KEYS_MAX: i64 = 10_000;
 
+/// Both sides have answered, and their data is not the same.
+#[derive(Debug, thiserror::Error)]
+#[error("the two sides differ: {0}")]
+pub struct Differ(String);
+
 /// What both sides have.
 #[derive(Default)]
 pub struct Same {
@@ -52,7 +57,7 @@ pub async fn are_the_same(old: (&Reach, i64), new: (&Reach, i64), before: &Same)
         return Ok(Same { keys: here.keys, marks });
     }
     let [mut old, mut new] = [old, new].map(Keys::all);
-    bail!("the two sides differ: {}", difference(&mut old, &mut new).await?)
+    bail!(Differ(difference(&mut old, &mut new).await?))
 }
 
 async fn read_and_hash(moment: (&Reach, i64), before: &Same) -> Result<(RangeHash, Vec<Bytes>)> {

@@ -3,7 +3,7 @@
 //! Whatever takes long is done in advance, while clients use the old side: users are read, and both sides are compared. The rest takes
 //! seconds:
 //!
-//! 1. The old side starts to refuse writes. If another move has fenced it, too, this one ends here.
+//! 1. The old side starts to refuse writes.
 //! 2. The new side receives everything up to that revision, and shows it to reads.
 //! 3. Both sides are compared.
 //! 4. The new side receives the leases, each with its full TTL, and the users.
@@ -25,7 +25,7 @@ use super::notes::{MoveState, Notes, Stage};
 use super::sides::{self, NEW, OLD, Sides};
 use super::undo::GivenUp;
 use super::users::Users;
-use super::{alive, back, compare, fence, gate, leases, servers, take_over, undo, users};
+use super::{alive, back, claim, compare, fence, leases, servers, take_over, undo, users};
 use crate::backup::say;
 use crate::reach::Unanswered;
 use crate::stop::Stop;
@@ -87,33 +87,12 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, old_side_i
         ));
         return Ok(());
     };
-    if why.is::<fence::Foreign>() {
-        // Our fence is gone already, and the old side does not accept writes while the other one is up.
-        undo::note_done(notes)?;
-        let otherwise = match notes.said()?.stage {
-            Stage::Undone => "start again with empty folders for the new cluster and for this move",
-            _ => "run this again",
-        };
-        return Err(why.context(format!(
-            "clients were not moved. If another braid migrate has cut over from this etcd, they belong on its cluster: \
-             give this move up, and do not disarm the alarm. Otherwise {otherwise} once etcdctl alarm list shows no \
-             CORRUPT alarm"
-        )));
-    }
     let undone = async {
         // Until now, it was not needed if an earlier command had been killed while it opened the new side.
         sides.must_be_old(notes.said()?).await?;
         undo::back(sides, notes, GivenUp::default()).await
     };
-    let undone = undone.await;
-    if let Err(error) = &undone
-        && undo::maybe_withdraw(sides, notes, error).await?
-    {
-        return Err(why
-            .context(gate::Locked)
-            .context("clients were not moved, and this move's alarm is gone from the old side"));
-    }
-    match undone {
+    match undone.await {
         Ok(()) if notes.said()?.stage == Stage::Undone => Err(why.context(
             "clients were not moved, and the old side accepts writes as before. The new cluster has leases or users \
              already: start again with empty folders for it and for this move",
@@ -136,6 +115,7 @@ async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Same)> {
         Stage::Opening => return Ok((Users::default(), Same::default())),
         Stage::Moving | Stage::Granting => {
             sides.must_be(notes.said()?).await?;
+            claim::take_old(sides, notes.said()?.id).await?;
             false
         }
         _ => {
@@ -156,10 +136,10 @@ async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Same)> {
 async fn reopen(sides: &Sides, said: &MoveState) -> Result<()> {
     sides.must_be_new(said).await?;
     ensure!(
-        fence::raised(&sides.new).await.context(NEW)?.contains(&said.id),
+        fence::is_up(&sides.new, said.id).await.context(NEW)?,
         "this move is finished; to go back, use braid migrate follow or braid migrate undo"
     );
-    fence::lower(&sides.new, said.id).await.context(NEW)?;
+    claim::open_new(sides, said).await?;
     say("clients can use the new cluster again");
     Ok(())
 }
@@ -191,7 +171,9 @@ async fn go(sides: &Sides, notes: &mut Notes, users: &Users, before: &Same) -> R
             notes.is_at(Stage::Moving)?;
         }
         say("the old side refuses writes from now on");
-        fence::claim(&sides.old, notes.said()?.id).await.context(OLD)?;
+        fence::raise(&sides.old, notes.said()?.id).await.context(OLD)?;
+        // Behind the fence, the claim cannot change hands.
+        claim::take_old(sides, notes.said()?.id).await?;
         let last = sides::now(&sides.old).await.context(OLD)?.revision;
         follow::until(sides, notes, Goal::Revision(last)).await?;
 
@@ -225,7 +207,7 @@ pub async fn open(sides: &Sides, notes: &mut Notes) -> Result<()> {
         let users = users::revision(&sides.new).await.context(NEW)?;
         notes.say(MoveState { opened, users, stage: Stage::Opening, ..notes.said()?.clone() })?;
     }
-    fence::lower(&sides.new, notes.said()?.id).await.context(NEW)?;
+    claim::open_new(sides, notes.said()?).await?;
     notes.is_at(Stage::Moved)
 }
 

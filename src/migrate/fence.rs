@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -28,23 +29,6 @@ const HEARD: Duration = Duration::from_secs(3);
 /// Time between two checks whether writes are accepted.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// A cluster has a CORRUPT alarm with this number, which is not that of this move.
-#[derive(Debug, thiserror::Error)]
-#[error("it has an alarm of another move, or is damaged (CORRUPT of member {0})")]
-pub struct Foreign(u64);
-
-/// Like [`raise`], for a cluster that only one move may have. If another fence is up, this one is removed again, and the error is
-/// [`Foreign`].
-///
-/// Looks after raising, not before: of two moves, at least the later one then sees the other. Both may, and then both fail.
-pub async fn claim(reach: &Reach, id: u64) -> Result<()> {
-    raise(reach, id).await?;
-    // CRASH: both fences stay up. Safe: the notes do not say yet that the cluster is ours, so the next command claims it again.
-    let Some(other) = foreign(reach, id).await? else { return Ok(()) };
-    alarm(reach, AlarmAction::Deactivate, id).await?;
-    Err(Foreign(other).into())
-}
-
 /// Blocks writes, and verifies that.
 pub async fn raise(reach: &Reach, id: u64) -> Result<()> {
     alarm(reach, AlarmAction::Activate, id).await?;
@@ -61,7 +45,7 @@ pub async fn raise(reach: &Reach, id: u64) -> Result<()> {
 
 /// Removes this fence, and verifies that writes are accepted.
 pub async fn lower(reach: &Reach, id: u64) -> Result<()> {
-    alarm(reach, AlarmAction::Deactivate, id).await?;
+    withdraw(reach, id).await?;
     while refuses(reach).await? {
         if let Some(other) = foreign(reach, id).await? {
             bail!("another alarm, CORRUPT of member {other}, still blocks writes: see etcdctl alarm list");
@@ -71,25 +55,31 @@ pub async fn lower(reach: &Reach, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Removes this fence from `cluster` with requests for alarms only, which some releases of etcd serve without a user. Does not verify
-/// that writes are accepted.
-pub async fn withdraw(reach: &Reach, cluster: u64, id: u64) -> Result<()> {
-    // The new side has a fence with the same number, and that one must stay.
-    let found = alarm(reach, AlarmAction::Get, 0).await?.header.unwrap_or_default().cluster_id;
-    ensure!(found == cluster, "this is cluster {found:x}, not {cluster:x}");
+/// Removes this fence, whatever else blocks writes.
+pub async fn withdraw(reach: &Reach, id: u64) -> Result<()> {
     alarm(reach, AlarmAction::Deactivate, id).await.map(drop)
 }
 
-/// Fails with [`Foreign`] if a fence other than `id` is up.
+/// Fails if a fence other than `id` is up.
 pub async fn must_be_alone(reach: &Reach, id: u64) -> Result<()> {
     match foreign(reach, id).await? {
-        Some(other) => Err(Foreign(other).into()),
+        Some(other) => bail!("it has an alarm of another move, or is damaged (CORRUPT of member {other})"),
         None => Ok(()),
     }
 }
 
+/// Whether this fence is up.
+pub async fn is_up(reach: &Reach, id: u64) -> Result<bool> {
+    Ok(raised(reach).await?.contains(&id))
+}
+
+/// Whether a cluster has a fence, or is full.
+pub async fn has_any_alarm(reach: &Reach) -> Result<bool> {
+    Ok(!alarm(reach, AlarmAction::Get, 0).await?.alarms.is_empty())
+}
+
 /// The numbers of all fences that are up.
-pub async fn raised(reach: &Reach) -> Result<Vec<u64>> {
+async fn raised(reach: &Reach) -> Result<Vec<u64>> {
     let alarms = alarm(reach, AlarmAction::Get, 0).await?.alarms;
     let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
     Ok(corrupt.map(|alarm| alarm.member_id).collect())
@@ -97,7 +87,7 @@ pub async fn raised(reach: &Reach) -> Result<Vec<u64>> {
 
 /// The number of a fence other than `id`, if one is up.
 async fn foreign(reach: &Reach, id: u64) -> Result<Option<u64>> {
-    Ok(raised(reach).await?.into_iter().find(|other| *other != id))
+    Ok(raised(reach).await?.into_iter().find(|other| ![id, UNFINISHED_MOVE.member_id].contains(other)))
 }
 
 async fn alarm(reach: &Reach, action: AlarmAction, id: u64) -> Result<AlarmResponse> {

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::pb::{RestorePart, RestoredTxn};
 use braid_proto::world;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -17,7 +18,7 @@ use super::distance::Distance;
 use super::filling::{Filling, steps};
 use super::notes::{MoveState, Notes, Stage};
 use super::sides::{NEW, OLD, Sides};
-use super::{back, fence, gate};
+use super::{back, claim, fence, gate, replay};
 use crate::args::types::Url;
 use crate::backup::say;
 use crate::reach::Unanswered;
@@ -95,7 +96,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes, pages: &[Url]) -> Result<()> 
     Ok(())
 }
 
-/// Checks that the new side belongs to this move, and starts the move if necessary.
+/// Checks that both sides belong to this move, and starts the move if necessary.
 pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
     let said = match notes.begun() {
         Some(said) => said.clone(),
@@ -109,15 +110,8 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
         old.revision,
         said.revision
     );
-    if matches!(said.stage, Stage::Begun | Stage::Following) && gate::has_users(&sides.old).await.context(OLD)? {
-        say(format_args!(
-            "{OLD} has users, so it cannot be kept in sync after the cut-over. Once clients have written to the new \
-             cluster, only a snapshot takes their writes back to etcd"
-        ));
-    }
     match said.stage {
-        Stage::Begun => {}
-        Stage::Following => return must_be_ours(sides, &said).await,
+        Stage::Begun | Stage::Following => {}
         Stage::Moving | Stage::Granting | Stage::Opening => bail!(
             "a cut-over was interrupted, and {OLD} may refuse writes: run braid migrate cut-over again, or braid \
              migrate undo"
@@ -129,64 +123,39 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
              and for this move"
         ),
     }
-    let fences = fence::raised(&sides.new).await.context(NEW)?;
-    if !fences.contains(&said.id) {
-        ensure!(fences.is_empty(), "{NEW} refuses writes already: it belongs to another move, or is damaged");
-        must_be_empty(sides).await?;
+    claim::take_old(sides, said.id).await?;
+    if said.stage == Stage::Begun {
+        claim::take_new(sides, said.id).await?;
+        notes.is_at(Stage::Following)?;
     }
-    // Even if our fence is up: the command that raised it may have been killed before it looked for others.
-    fence::claim(&sides.new, said.id).await.context(NEW).map_err(|why| match why.is::<fence::Foreign>() {
-        true => why.context("nothing was copied: a cluster can receive only one move, so continue with only one"),
-        false => why,
-    })?;
-    // Another move may have finished since the last look, and its clients use the cluster. Ours copies nothing before the next stage.
-    if let Err(why) = must_be_empty(sides).await {
-        return Err(match fence::lower(&sides.new, said.id).await {
-            Ok(()) => why.context("nothing was copied, and this move has taken its alarm back"),
-            Err(error) => why.context(format!("{NEW} may still refuse writes ({error:#}): run this again")),
-        });
-    }
-    notes.is_at(Stage::Following)
-}
-
-/// The new side itself checks whether it is empty, and the error says what it has.
-async fn must_be_empty(sides: &Sides) -> Result<()> {
-    sides.new.ask(async |door| Filling::begin(&door, false).await.map(drop)).await.context(NEW)
-}
-
-/// Only the new side knows whether its folders were emptied.
-async fn must_be_ours(sides: &Sides, said: &MoveState) -> Result<()> {
-    let fences = fence::raised(&sides.new).await.context(NEW)?;
     ensure!(
-        fences.contains(&said.id),
+        fence::is_up(&sides.new, said.id).await.context(NEW)?,
         "{NEW} no longer knows this move: its folders were emptied, or the alarm that blocks writes was disarmed. \
          Start again with empty folders for the new cluster and for this move"
     );
-    // The other fence would keep the new side closed at the end of a cut-over. Ours stays up, because it guards what was copied.
-    ensure!(
-        fences.iter().all(|id| *id == said.id),
-        "{NEW} also has the alarm of another move: run braid migrate follow with that move's folder, which takes it \
-         back. If it stays, start again with empty folders for the new cluster and for this move"
-    );
-    Ok(())
+    // Another fence would keep the new side closed at the end of a cut-over.
+    fence::must_be_alone(&sides.new, said.id).await.context(NEW)?;
+    if let Some(why) = gate::leak(sides).await? {
+        say(why);
+    }
+    fence::raise(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)
 }
 
 /// Takes the snapshot, and creates the notes.
 async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
     let (old, new) = sides.now().await?;
     sides.must_come_from_etcd().await?;
-    ensure!(
-        fence::raised(&sides.old).await.context(OLD)?.is_empty(),
-        "{OLD} has a CORRUPT alarm: resolve that first (etcdctl alarm list)"
-    );
+    let id = world::draw().max(1);
     // Check this now, not after an hour of copying.
-    must_be_empty(sides).await?;
+    claim::must_be_free(sides, id).await?;
+    // The way back of an earlier version has left it there.
+    replay::delete_void(&sides.old).await?;
     *sides.change_log.lock().await =
         Some(ChangeLog::begin(sides.old_anew()?, notes.path(CHANGES), old.revision).await?);
     let saved = base::take(&sides.old, &notes.path(SNAPSHOT)).await?;
     let summary = base::check(saved).await?;
     let said = MoveState {
-        id: world::draw().max(1),
+        id,
         from: old.cluster,
         to: new.cluster,
         base: summary.revision.max(1),
@@ -197,6 +166,8 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
         old_users: None,
         servers: BTreeSet::new(),
         password: format!("{:016x}{:016x}", world::draw(), world::draw()),
+        has_diverged: false,
+        seen: None,
         stage: Stage::Begun,
     };
     say(format_args!("the snapshot has {} changes up to revision {}", summary.changes, said.base));

@@ -2,7 +2,7 @@
 //!
 //! A [`super::fence`] would lock out the move too. So etcd gets a user whose password is only in the notes. From then on, etcd serves no
 //! other client, and changes of users take no revision. An etcd that already has users cannot be locked this way, because clients know
-//! their passwords.
+//! their passwords. Nor can a client be locked out whose certificate has the name of that user, which etcd does not let anybody choose.
 
 use anyhow::{Context as _, Result};
 use braid_proto::error;
@@ -13,27 +13,26 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use tonic::Status;
 
-use super::sides::{self, OLD};
+use super::sides::{OLD, Sides};
 use crate::reach::{Door, Reach};
 
 /// The user with all rights, and its role. etcd requires this name for both.
 pub const ROOT: &str = "root";
 
-/// The old side wants a user, and none was given. Without a login, the user of another move looks like one of etcd's own.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "if etcd has no users of its own, another braid migrate has cut over and locked it: then give this move up, and \
-     never cut over with that move's password"
-)]
-pub struct Locked;
-
-/// Whether a cluster refuses a read because it has no user.
-pub async fn wants_user(reach: &Reach) -> bool {
-    let asked = reach.ask(async |door| match sides::now_by(&door).await {
-        Err(status) if status.message() == error::USER_EMPTY.message => Ok(true),
-        read => read.map(|_| false),
-    });
-    asked.await.unwrap_or(false)
+/// Why clients could write to the old side in spite of the lock; `None` if they could not.
+pub async fn leak(sides: &Sides) -> Result<Option<String>> {
+    if has_users(&sides.old).await.context(OLD)? {
+        return Ok(Some(format!(
+            "{OLD} has users, so it cannot be kept in sync after the cut-over. Once clients have written to the new \
+             cluster, only a snapshot takes their writes back to etcd"
+        )));
+    }
+    Ok(sides.may_have_root_certificate().then(|| {
+        format!(
+            "a client whose certificate has the common name {ROOT} could write to {OLD} while that is kept in sync \
+             after the cut-over. If there is no such client, say so then: braid migrate follow --no-root-certificate"
+        )
+    }))
 }
 
 /// Whether a cluster has any users.

@@ -11,6 +11,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::pb::RestoredLease;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
+use super::claim;
 use super::sides::{self, NEW, OLD, Sides};
 use crate::reach::Reach;
 
@@ -64,14 +65,14 @@ async fn revoke_empty(sides: &Sides, id: i64) -> Result<Option<i64>> {
     Ok(Some(id))
 }
 
-/// The ids of all leases.
+/// The ids of all clients' leases.
 pub async fn ids(reach: &Reach) -> Result<BTreeSet<i64>> {
     let asked = reach.ask(async |door| {
         // Members of etcd list what they know themselves. After a read, that is every lease granted so far.
         sides::now_by(&door).await?;
         let mut client = LeaseClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
         let answer = client.lease_leases(door.request(LeaseLeasesRequest {})).await?.into_inner();
-        Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
+        Ok(answer.leases.into_iter().map(|lease| lease.id).filter(|id| *id != claim::LEASE).collect())
     });
     asked.await
 }
@@ -89,7 +90,7 @@ pub async fn grant(reach: &Reach, id: i64, ttl: i64) -> Result<()> {
 }
 
 /// Revokes a lease, if it exists.
-async fn revoke(reach: &Reach, id: i64) -> Result<()> {
+pub async fn revoke(reach: &Reach, id: i64) -> Result<()> {
     let revoked = reach.ask(async |door| {
         let request = LeaseRevokeRequest { id };
         match LeaseClient::new(door.channel.clone()).lease_revoke(door.request(request)).await {

@@ -47,11 +47,33 @@ pub struct MoveState {
     pub servers: BTreeSet<String>,
     /// The password for the old side while it is kept in sync with the new one.
     pub password: String,
+    /// Something else has written to the old side while it was kept in sync.
+    #[serde(default)]
+    pub has_diverged: bool,
+    /// Set by an undo if clients may have seen revisions that the old side does not have.
+    #[serde(default)]
+    pub seen: Option<Seen>,
     /// The stage of the move.
     pub stage: Stage,
 }
 
+/// The newest revisions of both sides while both were closed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Seen {
+    /// That of the old side.
+    pub old: i64,
+    /// That of the new side, or an estimate if it is gone.
+    pub new: i64,
+    /// Whether the new side may have changes that the old one lacks.
+    pub is_lost: bool,
+}
+
 impl MoveState {
+    /// Whether the old side may be locked with [`Self::password`].
+    pub fn has_gate(&self) -> bool {
+        matches!(self.stage, Stage::Returning | Stage::Reopening)
+    }
+
     /// Whether users and roles of the old side, which have changed `now` times, are others than an interrupted command began to copy.
     pub fn has_outdated_users(&self, now: Option<u64>) -> bool {
         self.stage == Stage::Granting && self.old_users.is_some() && self.old_users != now
@@ -209,6 +231,8 @@ mod tests {
             old_users: None,
             servers: BTreeSet::new(),
             password: String::new(),
+            has_diverged: false,
+            seen: None,
             stage: Stage::Following,
         }
     }

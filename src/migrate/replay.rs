@@ -8,10 +8,12 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::future::ready;
 
 use anyhow::{Context as _, Result, ensure};
+use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    request_op::Request,
 };
 use braid_proto::pb::{RestoredChange, RestoredTxn};
 use bytes::Bytes;
@@ -33,6 +35,17 @@ const OPS_EACH: usize = OPS_MAX / 3;
 const VOIDS_AT_ONCE: usize = 32;
 /// Maximum size of a transaction whose deleted keys are listed one by one. etcd accepts requests of up to 1.5 MiB by default (`--max-request-bytes`).
 const DELETED_BYTES: usize = 512 << 10;
+
+/// The old side is not at the revision to which the move has brought it.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the old side is at revision {at}, but the new one was at {revision}: something else has written to the old side, or \
+     a lease has expired there"
+)]
+pub struct Diverged {
+    at: i64,
+    revision: i64,
+}
 
 /// Replays `txn`.
 pub async fn replay(old: &Reach, txn: &RestoredTxn) -> Result<()> {
@@ -75,6 +88,26 @@ pub async fn void(old: &Reach, at: i64, revision: i64) -> Result<()> {
     must_be_at(at + voids(old, reached).await? - before, reached)
 }
 
+/// Deletes [`VOID`], so that neither clients nor another move find it.
+pub async fn delete_void(old: &Reach) -> Result<()> {
+    let request = DeleteRangeRequest { key: VOID.into(), ..DeleteRangeRequest::default() };
+    let deleted = old.ask(async |door| {
+        KvClient::new(door.channel.clone()).delete_range(door.request(request.clone())).await.map(drop)
+    });
+    deleted.await.context(OLD)
+}
+
+/// Compacts the old side, unless it is compacted there already.
+pub async fn compact(old: &Reach, revision: i64) -> Result<()> {
+    let request = CompactionRequest { revision, physical: false };
+    let compacted =
+        old.ask(async |door| match KvClient::new(door.channel.clone()).compact(door.request(request)).await {
+            Err(status) if status.message() != error::COMPACTED.message => Err(status),
+            _ => Ok(()),
+        });
+    compacted.await.context(OLD)
+}
+
 /// Returns the revision after it.
 async fn put_void(old: &Reach, last: i64) -> Result<i64> {
     commit(old, void_is_before(last), vec![put_of_void()]).await
@@ -111,12 +144,9 @@ async fn commit(old: &Reach, before: Compare, ops: Vec<Request>) -> Result<i64> 
     Ok(answer.await.context(OLD)?.header.unwrap_or_default().revision)
 }
 
-fn must_be_at(revision: i64, at: i64) -> Result<()> {
-    ensure!(
-        at == revision,
-        "{OLD} is at revision {at}, but the new one was at {revision}: something else has written to the old side, or \
-         a lease has expired there. It can no longer be kept in sync; to go back, restore a snapshot of the new side"
-    );
+/// Fails with [`Diverged`] unless the old side, which is `at` a revision, is at the expected one.
+pub fn must_be_at(revision: i64, at: i64) -> Result<()> {
+    ensure!(at == revision, Diverged { at, revision });
     Ok(())
 }
 

@@ -9,13 +9,13 @@ use tokio::sync::{Mutex, RwLock};
 use tonic::{Code, Status};
 
 use super::change_log::ChangeLog;
-use super::gate::{self, Locked, ROOT};
-use super::notes::{MoveState, Stage};
+use super::gate::ROOT;
+use super::notes::MoveState;
 use crate::args::backup::ReachArgs;
 use crate::args::migrate::SidesArgs;
 use crate::args::types::Target;
 use crate::behind::Behind;
-use crate::reach::{Door, Reach, Unanswered};
+use crate::reach::{Door, Reach};
 
 /// A key that does not exist, so reading or deleting it changes nothing.
 pub const NOBODYS: &[u8] = b"\0braid migrate";
@@ -56,7 +56,7 @@ impl Sides {
         let (mut old, new) = (args.old_side(), args.new_side());
         ensure!(!old.endpoints.is_empty(), "--from is missing: the client addresses of the etcd that clients use");
         ensure!(!new.endpoints.is_empty(), "--to is missing: the client addresses of the new cluster");
-        if let Some(said) = said.filter(|said| matches!(said.stage, Stage::Returning | Stage::Reopening)) {
+        if let Some(said) = said.filter(|said| said.has_gate()) {
             (old.user, old.password) = (Some(ROOT.to_owned()), Some(said.password.clone()));
         }
         let (old, new) = (Reach::open(&old).context("--from")?, Reach::open(&new).context("--to")?);
@@ -106,7 +106,7 @@ impl Sides {
 
     /// The current state of both clusters.
     pub async fn now(&self) -> Result<(Now, Now)> {
-        Ok((self.old_now().await?, now(&self.new).await.context(NEW)?))
+        Ok((now(&self.old).await.context(OLD)?, now(&self.new).await.context(NEW)?))
     }
 
     /// Fails unless these are the clusters of the move in the notes.
@@ -126,7 +126,7 @@ impl Sides {
 
     /// Fails unless the old side is that of the move in the notes. For when the new side is gone.
     pub async fn must_be_old(&self, said: &MoveState) -> Result<()> {
-        must_be_cluster(self.old_now().await?, OLD, said.from)
+        must_be_cluster(now(&self.old).await.context(OLD)?, OLD, said.from)
     }
 
     /// The same for the new side, for when the old one may be gone.
@@ -152,14 +152,9 @@ impl Sides {
         Ok(())
     }
 
-    /// The state of the old side. The error is [`Locked`] if that wants a user.
-    async fn old_now(&self) -> Result<Now> {
-        let why = match now(&self.old).await.context(OLD) {
-            Ok(old) => return Ok(old),
-            Err(why) => why,
-        };
-        let is_locked = !why.is::<Unanswered>() && gate::wants_user(&self.old).await;
-        Err(if is_locked { why.context(Locked) } else { why })
+    /// Whether the old side may take a client for the user [`ROOT`] because of its certificate.
+    pub fn may_have_root_certificate(&self) -> bool {
+        self.args.from_cert.is_some() && !self.args.no_root_certificate
     }
 }
 

@@ -10,14 +10,18 @@ use tokio::time::{sleep, timeout};
 
 use super::events::{ChangeBatch, Events};
 use super::follow::Broken;
-use super::notes::{MoveState, Notes, Stage};
+use super::notes::{MoveState, Notes, Seen, Stage};
 use super::sides::{self, NEW, OLD, Sides};
-use super::{alive, fence, gate, servers, users};
+use super::{alive, claim, fence, gate, replay, seen, servers, users};
 use crate::backup::say;
-use crate::reach::Reach;
+use crate::reach::{Reach, Unanswered};
 
 /// Time after which the new side is asked again for its progress.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// How far a new side that is gone is assumed to have been ahead. etcd skips as many revisions within seconds.
+const AHEAD: i64 = 10_000;
+/// What to do if clients may have seen revisions that the old side assigns again.
+const RESTART: &str = "restart all clients that have used the new side, or their watches may miss changes";
 
 /// What the user gives up.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,22 +35,20 @@ pub struct GivenUp {
 /// Runs the command.
 pub async fn run(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
     let said = notes.said()?.clone();
-    ensure!(
-        !matches!(said.stage, Stage::Begun | Stage::Following),
-        "there is nothing to undo: this move has not moved any clients. To give it up, stop the new cluster and delete \
-         its folders, unless another move uses that cluster"
-    );
     match said.stage {
+        Stage::Begun | Stage::Following => {
+            sides.must_be_old(&said).await?;
+            claim::release_old(sides, said.id).await?;
+            say("no clients were moved; another move can use the old side now, and needs an empty cluster");
+            return Ok(());
+        }
         _ if given_up.new_side => {
             sides.must_be_old(&said).await?;
             servers::must_be_gone(sides, &said).await?;
         }
         // The new side is closed, or was never open. It may be out of reach.
         Stage::Moving | Stage::Granting | Stage::Undoing | Stage::Reopening | Stage::Undone => {
-            if let Err(why) = sides.must_be_old(&said).await {
-                let is_gone = maybe_withdraw(sides, notes, &why).await?;
-                return Err(if is_gone { why.context("this move's alarm is gone from the old side") } else { why });
-            }
+            sides.must_be_old(&said).await?;
         }
         stage if stays(stage, given_up) => sides.must_be_new(&said).await?,
         _ => {
@@ -77,7 +79,7 @@ fn stays(stage: Stage, given_up: GivenUp) -> bool {
 /// Undoes what was done last: reopens the side that clients have used before.
 pub async fn back(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
     match notes.said()?.stage {
-        stage if stays(stage, given_up) => return fence::lower(&sides.new, notes.said()?.id).await.context(NEW),
+        stage if stays(stage, given_up) => return claim::open_new(sides, notes.said()?).await,
         Stage::Opening | Stage::Moved | Stage::Returning => {
             renew_leases(sides, notes).await?;
             if !given_up.new_side {
@@ -86,23 +88,37 @@ pub async fn back(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result
                     return Err(stay(sides, notes, why).await);
                 }
             }
-            if notes.said()?.stage == Stage::Returning {
-                let revision = sides::now(&sides.old).await.context(OLD)?.revision;
-                say(format_args!("the old side has everything up to revision {revision}; later writes are lost"));
-                notes.is_at(Stage::Reopening)?;
-            } else {
-                notes.is_at(Stage::Undoing)?;
-            }
+            note_closed(sides, notes, given_up).await?;
         }
-        _ => {}
+        _ if given_up.new_side => {}
+        _ => claim::new_must_be_closed(sides, notes.said()?).await?,
     }
     reopen(sides, notes).await
+}
+
+/// Notes that clients go back, and which revisions they may have seen.
+async fn note_closed(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
+    let said = notes.said()?.clone();
+    let old = sides::now(&sides.old).await.context(OLD)?.revision;
+    let new = if given_up.new_side {
+        say(format_args!("the newest revision of the new side is not known: {RESTART}"));
+        old.max(said.opened) + AHEAD
+    } else {
+        sides::now(&sides.new).await.context(NEW)?.revision
+    };
+    let is_lost = given_up.writes || given_up.new_side;
+    if is_lost {
+        say(format_args!("the old side has everything up to revision {old}; later writes are lost"));
+    }
+    let seen = (is_lost || new > old).then_some(Seen { old, new, is_lost });
+    let stage = if said.has_gate() { Stage::Reopening } else { Stage::Undoing };
+    notes.say(MoveState { seen, stage, ..said })
 }
 
 /// Gives the leases of the old side their full time again, because it ends those that have run out as soon as it is reopened.
 async fn renew_leases(sides: &Sides, notes: &Notes) -> Result<()> {
     let renewed = alive::renew_all(&sides.old).await;
-    let is_fenced = fence::raised(&sides.old).await.context(OLD)?.contains(&notes.said()?.id);
+    let is_fenced = fence::is_up(&sides.old, notes.said()?.id).await.context(OLD)?;
     // Without a fence, the old side has ended them already.
     if is_fenced { renewed } else { Ok(()) }
 }
@@ -125,7 +141,7 @@ async fn close(sides: &Sides, said: &MoveState, may_lose_writes: bool) -> Result
 /// Reopens the new side, because clients cannot leave it. Returns `why`.
 async fn stay(sides: &Sides, notes: &mut Notes, why: anyhow::Error) -> anyhow::Error {
     let reopened = async {
-        fence::lower(&sides.new, notes.said()?.id).await.context(NEW)?;
+        claim::open_new(sides, notes.said()?).await?;
         if notes.said()?.stage == Stage::Opening {
             notes.is_at(Stage::Moved)?;
         }
@@ -186,30 +202,21 @@ pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
         Stage::Undoing | Stage::Reopening => alive::lower_fence(&sides.old, said.id).await?,
         _ => fence::lower(&sides.old, said.id).await.context(OLD)?,
     }
-    if said.stage == Stage::Reopening {
+    if matches!(said.stage, Stage::Begun | Stage::Following | Stage::Moving) {
+        // The new side has no leases yet, so it can continue to follow.
+        return notes.is_at(Stage::Following);
+    }
+    if let Some(seen) = said.seen {
+        match alive::during(sides, seen::pass(&sides.old, seen)).await {
+            // Clients have no other side to use, so it is opened even if it is full, for example.
+            Err(why) if !why.is::<Unanswered>() => say(format_args!("{why:#}: {RESTART}")),
+            passed => passed?,
+        }
+    }
+    replay::delete_void(&sides.old).await?;
+    if said.has_gate() {
         gate::open(&sides.old).await?;
     }
-    note_done(notes)
-}
-
-/// Removes the fence of a cut-over that has never opened the new side, if `why` is that the old side wants a user. Another move may have
-/// locked it, and cannot keep it in sync while this fence is up. Returns whether the fence is gone.
-pub async fn maybe_withdraw(sides: &Sides, notes: &mut Notes, why: &anyhow::Error) -> Result<bool> {
-    let MoveState { id, from, stage, .. } = *notes.said()?;
-    let is_gone = why.is::<gate::Locked>()
-        && matches!(stage, Stage::Moving | Stage::Granting)
-        && fence::withdraw(&sides.old, from, id).await.is_ok();
-    if is_gone {
-        note_done(notes)?;
-    }
-    Ok(is_gone)
-}
-
-/// Notes that the fence of this move is gone from the old side. The new side can continue to follow unless it may have leases.
-pub fn note_done(notes: &mut Notes) -> Result<()> {
-    let stage = match notes.said()?.stage {
-        Stage::Begun | Stage::Following | Stage::Moving => Stage::Following,
-        _ => Stage::Undone,
-    };
-    notes.is_at(stage)
+    claim::release_old(sides, said.id).await?;
+    notes.say(MoveState { seen: None, stage: Stage::Undone, ..said })
 }

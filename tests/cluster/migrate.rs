@@ -18,6 +18,10 @@ use crate::clients::{self, Running};
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, braid, free_url, http_get, texts, wait_for};
 use crate::kill::counted;
+use crate::tls::Files;
+
+/// The lease with which a move claims its etcd.
+const CLAIM: &str = "0000006272616964";
 
 /// An etcd of one member, which ends when it goes out of scope.
 pub struct Etcd {
@@ -99,6 +103,27 @@ impl Move {
         (output.status.success(), String::from_utf8_lossy(&said).into_owned())
     }
 
+    /// Runs a command that has to succeed. Returns what it said.
+    #[track_caller]
+    fn does(&self, args: &[&str]) -> String {
+        let (done, said) = self.run(args);
+        assert!(done, "{said}");
+        said
+    }
+
+    /// Runs a command that has to fail, and to say `why`.
+    #[track_caller]
+    fn refuses(&self, args: &[&str], why: &str) {
+        let (done, said) = self.run(args);
+        assert!(!done && said.contains(why), "{args:?}: {said}");
+    }
+
+    /// Copies everything, and moves the clients.
+    fn cuts_over(&self) {
+        _ = self.follow("behind").interrupt().rest();
+        self.does(&["cut-over"]);
+    }
+
     /// Follows until it says so.
     fn follow(&self, until: &str) -> Running {
         let running = Running::start(&mut self.command(&["follow", "--listen-metrics-urls", &self.pages]));
@@ -121,27 +146,14 @@ impl Move {
 
     /// Closes the new side, as if a command had done so and had been killed then.
     fn closes_new_side(&self) {
-        self.closes(&self.to);
-    }
-
-    /// The same for the side at `url`.
-    fn closes(&self, url: &str) {
-        assert!(self.raises_alarm(url));
-        wait_for("that side to be closed", || {
-            let refused = Etcdctl::at(url).output(&["del", "nothing"], b"").stderr;
-            String::from_utf8_lossy(&refused).contains("corrupt cluster").then_some(())
-        });
-    }
-
-    /// Raises the alarm of this move without a user. Returns whether that was accepted, which depends on the release if etcd has users.
-    fn raises_alarm(&self, url: &str) -> bool {
         let member_id = self.noted()["id"].as_u64().expect("a number");
         let alarm = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Corrupt.into() };
         let raised = async {
-            let mut client = MaintenanceClient::connect(url.to_owned()).await.expect("a connection");
-            client.alarm(alarm).await.is_ok()
+            let mut client = MaintenanceClient::connect(self.to.clone()).await.expect("a connection");
+            client.alarm(alarm).await.expect("it is raised");
         };
-        tokio::runtime::Runtime::new().expect("a runtime").block_on(raised)
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(raised);
+        wait_for("that side to be closed", || is_closed(&Etcdctl::at(&self.to), &[]).then_some(()));
     }
 
     /// Waits until the side that follows has all of `revision`, and says so.
@@ -154,14 +166,26 @@ impl Move {
     }
 }
 
+/// Whether an alarm blocks the writes of a client with these options.
+fn is_closed(server: &Etcdctl, options: &[&str]) -> bool {
+    let refused = server.output(&[options, &["del", "nothing"]].concat(), b"").stderr;
+    String::from_utf8_lossy(&refused).contains("corrupt cluster")
+}
+
+/// The revision that a read is answered at.
+fn newest_revision(server: &Etcdctl) -> i64 {
+    server.json(&["get", "a"])["header"]["revision"].as_i64().expect("a revision")
+}
+
 /// All keys with their revisions, versions, leases and values.
 fn keys(server: &Etcdctl, options: &[&str]) -> Value {
     server.json(&[&["get", "", "--from-key"], options].concat())["kvs"].take()
 }
 
-/// The ids of all leases.
+/// The ids of all clients' leases.
 fn leases(server: &Etcdctl) -> Vec<String> {
     let mut ids = server.lines(&["lease", "list"]);
+    ids.retain(|id| id != CLAIM && !id.starts_with("found"));
     ids.sort_unstable();
     ids
 }
@@ -280,9 +304,7 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
     new.put("while", "it is given up");
     let (done, said) = this.run(&["cut-over"]);
     assert!(done, "{said}");
-    let mut back = keys(&old, &[]);
-    back.as_array_mut().expect("keys").retain(|kv| !kv["key"].as_str().is_some_and(|key| key.starts_with("AGJyYWlk")));
-    assert_eq!(back, keys(&new, &[]));
+    assert_eq!(keys(&old, &[]), keys(&new, &[]));
     assert_eq!(leases(&old), leases(&new));
     old.put("after", "1");
     assert!(new.error(&["put", "after", "1"], b"").contains("corrupt cluster"));
@@ -351,8 +373,9 @@ fn what_cannot_move_says_why_and_changes_nothing() {
     let (done, said) = this.run(&["cut-over"]);
     assert!(!done && said.contains("has been compacted"), "{said}");
     old.put("a", "goes on");
+    this.does(&["undo"]);
     let said = refused(&etcd.url, &cluster.endpoints[0]);
-    assert!(said.contains("empty folders"), "{said}");
+    assert!(said.contains("an alarm of another move"), "{said}");
 }
 
 /// What Kubernetes does all day: leases with hundreds of keys end, and history is compacted. Then the new cluster is lost.
@@ -590,53 +613,35 @@ fn a_cluster_that_may_have_leases_follows_no_more_and_one_that_has_lost_its_etcd
 }
 
 #[test]
-fn of_two_moves_from_one_etcd_only_one_cuts_over() {
+fn an_etcd_belongs_to_one_move_at_a_time() {
     let etcd = Etcd::start();
     let old = Etcdctl::at(&etcd.url);
     old.put("a", "1");
     let clusters = [Cluster::dev(&[]), Cluster::dev(&[])];
     let [first, second] = clusters.each_ref().map(|cluster| Move::new(&etcd.url, &cluster.endpoints[0]));
-    for this in [&first, &second] {
-        _ = this.follow("behind").interrupt().rest();
-    }
-    let (done, said) = first.run(&["cut-over"]);
-    assert!(done, "{said}");
-    // The later stages are those of a cut-over that was killed.
-    for (stage, afterwards) in [("following", "following"), ("moving", "following"), ("granting", "undone")] {
-        second.is_at(stage);
-        let (done, said) = second.run(&["cut-over"]);
-        assert!(!done && said.contains("an alarm of another move") && said.contains("do not disarm"), "{said}");
-        assert_eq!(second.noted()["stage"], afterwards);
-        assert_eq!(said.contains("start again with empty folders"), afterwards == "undone", "{said}");
-    }
-    let (done, said) = second.run(&["undo"]);
-    assert!(!done && said.contains("still blocks writes"), "{said}");
-    for closed in [&etcd.url, &second.to] {
-        assert!(Etcdctl::at(closed).error(&["put", "a", "2"], b"").contains("corrupt cluster"));
-    }
-    // The fence of a cut-over that was killed keeps the first move from locking etcd, so that it can be taken back.
-    second.is_at("moving");
-    second.closes(&etcd.url);
-    let (done, said) = first.run(&["follow"]);
-    assert!(!done && said.contains("undo with the other move's folder"), "{said}");
-    assert_eq!(first.noted()["stage"], "moved");
-    assert!(second.run(&["undo"]).1.contains("still blocks writes"));
+    _ = second.follow("behind").interrupt().rest();
+    first.refuses(&["follow"], "belongs to another move");
+    second.does(&["undo"]);
     _ = first.follow("behind").interrupt().rest();
-
-    second.is_at("following");
-    let (done, said) = second.run(&["cut-over"]);
-    assert!(!done && said.contains("another braid migrate has cut over and locked it"), "{said}");
-    // A fence that arrives after etcd was locked.
-    second.is_at("moving");
-    if second.raises_alarm(&etcd.url) {
-        let (done, said) = second.run(&["undo"]);
-        assert!(!done && said.contains("this move's alarm is gone"), "{said}");
-        assert_eq!(second.noted()["stage"], "following");
+    second.does(&["undo"]);
+    second.refuses(&["cut-over"], "belongs to another move");
+    first.does(&["cut-over"]);
+    assert_eq!(Etcdctl::at(&first.to).lines(&["lease", "list"]), ["found 0 leases"], "the claim is not copied");
+    // The later stages are those of a cut-over that was killed.
+    for stage in ["following", "moving", "granting"] {
+        second.is_at(stage);
+        second.refuses(&["cut-over"], "an alarm of another move");
     }
-    // The second move has left no fence behind.
-    let (done, said) = first.run(&["undo", "--lose-writes"]);
-    assert!(done, "{said}");
+    second.refuses(&["undo"], "still blocks writes");
+    assert!(is_closed(&old, &[]) && is_closed(&Etcdctl::at(&second.to), &[]));
+
+    _ = first.follow("behind").interrupt().rest();
+    second.is_at("following");
+    let user = format!("--user=root:{}", first.noted()["password"].as_str().expect("text"));
+    second.refuses(&["cut-over", &user], "belongs to another move");
+    first.does(&["undo", "--lose-writes"]);
     old.put("a", "2");
+    assert_eq!(old.lines(&["lease", "list"]), ["found 0 leases"]);
 }
 
 #[test]
@@ -653,26 +658,114 @@ fn of_two_moves_into_one_cluster_the_later_one_gives_way() {
     second.is_at("begun");
     second.closes_new_side();
 
-    let (done, said) = first.run(&["cut-over"]);
-    assert!(!done && said.contains("also has the alarm of another move"), "{said}");
-    let (done, said) = second.run(&["follow"]);
-    assert!(!done && said.contains("can receive only one move"), "{said}");
-    let (done, said) = first.run(&["cut-over"]);
-    assert!(done, "{said}");
+    first.refuses(&["cut-over"], "an alarm of another move");
+    second.refuses(&["follow"], "another move");
+    first.does(&["cut-over"]);
     let new = Etcdctl::of(&cluster);
     new.put("a", "2");
 
     // Its fence arrives only after the first one has finished.
     second.closes_new_side();
-    let (done, said) = second.run(&["follow"]);
-    assert!(!done && said.contains("this cluster is in use") && said.contains("has taken its alarm back"), "{said}");
-    assert_eq!(second.noted()["stage"], "begun");
-    new.put("a", "3");
+    second.does(&["undo"]);
+    wait_for("the new side to accept writes", || (!is_closed(&new, &[])).then_some(()));
+}
 
-    // Any of its commands takes the fence back, even one that fails before it looks at the new side.
-    second.closes_new_side();
-    assert!(second.run(&["undo"]).1.contains("unless another move uses that cluster"));
-    wait_for("the new side to accept writes", || new.output(&["put", "a", "4"], b"").status.success().then_some(()));
+/// The new cluster crashes after the first move, and has a write after the second one.
+#[test]
+fn etcd_assigns_no_revision_that_clients_have_seen_and_can_move_again() {
+    let etcd = Etcd::start();
+    let old = Etcdctl::at(&etcd.url);
+    old.put("a", "1");
+    let before = keys(&old, &[]);
+    let mut cluster = Cluster::dev(&[]);
+    let this = Move::new(&etcd.url, &cluster.endpoints[0]);
+    this.cuts_over();
+    cluster.process("dev").kill().expect("it can be killed");
+    cluster.process("dev").restart().expect("it starts again");
+    cluster.wait_healthy();
+    let seen = newest_revision(&Etcdctl::of(&cluster));
+    assert!(seen > newest_revision(&old));
+    this.does(&["undo"]);
+    assert!(newest_revision(&old) >= seen);
+    assert_eq!([keys(&old, &[]), keys(&old, &["--rev=2"])], [before.clone(), before], "nothing is added or compacted");
+    drop(cluster);
+
+    // Version 0.1.0 left this key behind.
+    old.lines_with(&["txn"], "\nput \"\\x00braid migrate, void\" x\n\n\n");
+    assert!(keys(&old, &[])[0]["key"].as_str().is_some_and(|key| key.starts_with("AGJyYWlk")));
+    let cluster = Cluster::dev(&[]);
+    let (new, this) = (Etcdctl::of(&cluster), Move::new(&etcd.url, &cluster.endpoints[0]));
+    this.cuts_over();
+    new.put("a", "lost");
+    let next = format!("--rev={}", newest_revision(&new) + 1);
+    this.does(&["undo", "--lose-writes"]);
+    assert!(old.error(&["get", "a", &next], b"").contains("has been compacted"), "so a watch from there ends");
+}
+
+#[test]
+fn an_outdated_copy_of_the_notes_opens_no_second_side() {
+    let etcd = Etcd::start();
+    let cluster = Cluster::dev(&[]);
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    old.put("a", "1");
+    let this = Move::new(&etcd.url, &cluster.endpoints[0]);
+    this.cuts_over();
+    for stage in ["moving", "granting", "undoing"] {
+        this.is_at(stage);
+        this.refuses(&["undo"], "outdated copy");
+        assert!(is_closed(&old, &[]), "{stage}");
+    }
+    this.is_at("moved");
+    this.does(&["undo", "--lose-writes"]);
+    for (stage, command) in [("moved", "cut-over"), ("returning", "undo"), ("returning", "cut-over")] {
+        this.is_at(stage);
+        this.refuses(&[command], "outdated copy");
+        assert!(is_closed(&new, &[]), "{command} at {stage}");
+        old.put("a", stage);
+    }
+}
+
+#[test]
+fn a_client_that_passes_the_lock_on_etcd_is_expected_and_stopped() {
+    let etcd = Etcd::start();
+    let (old, cluster) = (Etcdctl::at(&etcd.url), Cluster::dev(&[]));
+    old.put("a", "1");
+    let this = Move::new(&etcd.url, &cluster.endpoints[0]);
+    this.cuts_over();
+    let files = Files::new();
+    files.sign("mover", 1);
+    let (cert, key) = (files.path("mover"), files.path("mover-key"));
+    let follow = ["follow", "--from-cert", &cert, "--from-key", &key];
+    this.refuses(&follow, "common name root");
+    assert!(is_closed(&old, &[]));
+
+    let running = Running::start(this.command(&follow).arg("--no-root-certificate"));
+    while !running.line().contains("behind") {}
+    // etcd treats the password like such a certificate.
+    let root = format!("--user=root:{}", this.noted()["password"].as_str().expect("text"));
+    old.lines(&[&root, "put", "a", "foreign"]);
+    wait_for("the write to be noticed", || (this.noted()["has_diverged"] == true).then_some(()));
+    drop(running);
+    this.refuses(&["follow"], "can no longer be kept in sync");
+    assert!(is_closed(&old, &[&root]));
+    this.does(&["undo", "--lose-writes"]);
+    old.put("a", "2");
+}
+
+#[test]
+fn a_cluster_is_backed_up_only_once_it_has_been_opened() {
+    let etcd = Etcd::start();
+    Etcdctl::at(&etcd.url).put("a", "1");
+    let cluster = Cluster::dev(&[]);
+    let (new, this) = (Etcdctl::of(&cluster), Move::new(&etcd.url, &cluster.endpoints[0]));
+    _ = this.follow("behind").interrupt().rest();
+    let file = cluster.path("saved");
+    let save = ["snapshot", "save", &file];
+    assert!(new.error(&save, b"").contains("being filled by braid migrate"));
+    this.does(&["cut-over"]);
+    // What etcd lacks can still be saved.
+    this.does(&["undo", "--lose-writes"]);
+    assert!(new.output(&save, b"").status.success());
 }
 
 fn grant_as_a_cut_over_does(url: &str) {

@@ -1,0 +1,129 @@
+//! A move claims both sides at its start, so that no other move uses them. And it opens one side only after asking the other, because its
+//! notes may be an outdated copy.
+//!
+//! The claim on the old side is a lease with a fixed id. Only one move can grant it, it takes no revision, and it disturbs no client. Its
+//! TTL, more than a century, says which move has it. The claim on the new side is the move's [`fence`], until that side has clients.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use braid_proto::alarm::UNFINISHED_MOVE;
+use tokio::time::timeout;
+
+use super::filling::Filling;
+use super::notes::MoveState;
+use super::sides::{self, NEW, OLD, Sides};
+use super::{fence, gate, leases};
+use crate::backup::say;
+use crate::reach::Unanswered;
+
+/// The id of the lease: "braid" in ASCII.
+pub const LEASE: i64 = 0x62_72_61_69_64;
+/// Its TTL is between this many seconds and twice as many. etcd accepts nine billion.
+const TTL_MIN: u64 = 4_000_000_000;
+/// How long a side that may be gone is waited for. Clients can use neither side meanwhile.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Fails unless the move `id` could claim both sides.
+pub async fn must_be_free(sides: &Sides, id: u64) -> Result<()> {
+    has_old(sides, id).await?;
+    fence::must_be_alone(&sides.new, id).await.context(NEW)?;
+    // The new side itself checks whether it is empty, and the error says what it has.
+    sides.new.ask(async |door| Filling::begin(&door, false).await.map(drop)).await.context(NEW)
+}
+
+/// Claims the old side. Idempotent.
+pub async fn take_old(sides: &Sides, id: u64) -> Result<()> {
+    // An etcd that is full grants no lease, and has the best reason to be moved. Fences still let only one move cut over.
+    if !has_old(sides, id).await? && !fence::has_any_alarm(&sides.old).await.context(OLD)? {
+        leases::grant(&sides.old, LEASE, ttl(id)).await.context(OLD)?;
+        has_old(sides, id).await?;
+    }
+    Ok(())
+}
+
+/// Claims the new side, which must be empty. Idempotent.
+pub async fn take_new(sides: &Sides, id: u64) -> Result<()> {
+    must_be_free(sides, id).await?;
+    fence::raise(&sides.new, id).await.context(NEW)?;
+    // Of two moves from different etcds, at least the later one sees the other now.
+    must_be_free(sides, id).await
+}
+
+/// Leaves the old side to other moves. Idempotent.
+pub async fn release_old(sides: &Sides, id: u64) -> Result<()> {
+    if leases::ttl(&sides.old, LEASE).await.context(OLD)? == Some(ttl(id)) {
+        leases::revoke(&sides.old, LEASE).await.context(OLD)?;
+    }
+    Ok(())
+}
+
+/// Takes back both claims of a move that has copied nothing.
+pub async fn withdraw(sides: &Sides, said: &MoveState) -> Result<()> {
+    let both = async { tokio::join!(fence::withdraw(&sides.new, said.id), release_old(sides, said.id)) };
+    let (new, old) = timeout(PATIENCE, both).await?;
+    new.context(NEW).and(old)
+}
+
+/// Lets clients write to the new side, unless the old one says that it is open. Idempotent.
+pub async fn open_new(sides: &Sides, said: &MoveState) -> Result<()> {
+    if fence::is_up(&sides.new, said.id).await.context(NEW)? {
+        unless_silent(OLD, old_must_be_closed(sides, said)).await?;
+    }
+    fence::withdraw(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)?;
+    fence::lower(&sides.new, said.id).await.context(NEW)
+}
+
+/// Fails unless this move keeps clients from writing to the old side.
+pub async fn old_must_be_closed(sides: &Sides, said: &MoveState) -> Result<()> {
+    // If it was lost, another cluster may have its addresses by now.
+    let is_closed = sides::now(&sides.old).await.context(OLD)?.cluster != said.from
+        || fence::is_up(&sides.old, said.id).await.context(OLD)?
+        || said.has_gate() && gate::has_users(&sides.old).await.context(OLD)?;
+    ensure!(is_closed, is_open(OLD));
+    Ok(())
+}
+
+/// Fails if the new side says that it is open.
+pub async fn new_must_be_closed(sides: &Sides, said: &MoveState) -> Result<()> {
+    let asked = async {
+        // If its folders were emptied, it is another cluster.
+        let is_ours = sides::now(&sides.new).await.context(NEW)?.cluster == said.to;
+        ensure!(!is_ours || fence::is_up(&sides.new, said.id).await.context(NEW)?, is_open(NEW));
+        Ok(())
+    };
+    unless_silent(NEW, asked).await
+}
+
+/// Whether the move `id` has claimed the old side. Fails if another one has, or has fenced it.
+async fn has_old(sides: &Sides, id: u64) -> Result<bool> {
+    fence::must_be_alone(&sides.old, id).await.context(OLD)?;
+    let found = leases::ttl(&sides.old, LEASE).await.context(OLD)?;
+    ensure!(
+        found.is_none_or(|found| found == ttl(id)),
+        "{OLD} belongs to another move. Unless that one has cut over, give it up with braid migrate undo and its folder; \
+         if the folder is gone, with etcdctl lease revoke {LEASE:x}"
+    );
+    Ok(found.is_some())
+}
+
+fn ttl(id: u64) -> i64 {
+    (TTL_MIN + id % TTL_MIN) as i64
+}
+
+fn is_open(side: &str) -> String {
+    format!(
+        "{side} is not closed by this move, so clients may be using it, and the other side stays as it is. The folder is \
+         an outdated copy, or the move's alarm was disarmed"
+    )
+}
+
+/// The result of a check at a side that may be lost. Without an answer, the notes count.
+async fn unless_silent(side: &str, check: impl Future<Output = Result<()>>) -> Result<()> {
+    match timeout(PATIENCE, check).await {
+        Ok(Ok(())) => {}
+        Ok(Err(why)) if !why.is::<Unanswered>() => return Err(why),
+        _ => say(format_args!("{side} does not answer; according to the folder, it refuses writes")),
+    }
+    Ok(())
+}
