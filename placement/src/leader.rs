@@ -213,6 +213,7 @@ impl Shared {
             knows_readmission: true,
             takes_part,
             has_leader,
+            leader: self.peer().and_then(|handle| handle.leader()).map_or(0, |leader| leader.store_id),
             is_forced: self.is_forced.load(Ordering::Relaxed),
             ..self.folder.says()
         }

@@ -219,9 +219,11 @@ async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: R
         let name = me.map(|me| me.name.clone()).unwrap_or_default();
         match ask_leader(shared, JoinRequest { cluster_id, member_id, peer_id, name }).await {
             Some(answer) if answer.removed => {
-                tracing::warn!("this member has been removed from the cluster for good");
-                shared.removed.send_replace(true);
-                return std::future::pending().await;
+                if !shared.removed.send_replace(true) {
+                    tracing::warn!("this member has been removed from the cluster; let its process run until it ends");
+                }
+                // It is taken back if placement had only forgotten its store.
+                tokio::time::sleep(REPEAT).await;
             }
             Some(answer) if answer.joined && own(host, group) == peer_id => break,
             Some(answer) if answer.peer_id != 0 => peer_id = answer.peer_id,
@@ -235,6 +237,7 @@ async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: R
         }
         tokio::time::sleep(JOIN_PAUSE).await;
     }
+    shared.removed.send_replace(false);
     tracing::info!(peer = peer_id, "this member takes part in placement's group anew");
     gate.open(peer_id);
 }

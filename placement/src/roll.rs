@@ -187,6 +187,11 @@ pub fn stores_of(state: &State, member: &RollMember) -> Vec<StoreId> {
     state.stores().filter(there).filter(is_its).map(|record| StoreId(record.store.id)).collect()
 }
 
+/// Whether any member on the roll has a store in its process.
+pub fn has_servers(state: &State) -> bool {
+    state.roll().members.iter().any(|member| !stores_of(state, member).is_empty())
+}
+
 /// Whether a member's store should have replicas: not if the member is leaving, nor if it is a learner without a request to promote it.
 fn holds_copies(member: &RollMember) -> bool {
     !member.leaves && (!member.learner || member.promoted)

@@ -118,12 +118,7 @@ impl Server {
             Some(member.number_service()),
             &self.args.process,
         );
-        let unwanted = async {
-            match known {
-                Some(known) => refused(&placement, request, known).await,
-                None => std::future::pending().await,
-            }
-        };
+        let unwanted = refused(&placement, request, admitted);
         let result = self.serve_clients(member, admitted, &links, ports, peers, unwanted).await;
         links.numbers.stop();
         remembering.abort();

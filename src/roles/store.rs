@@ -87,7 +87,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let result = tokio::select! {
         () = process.stop.wanted() => Ok(()),
         error = peers.failed() => Err(error),
-        error = refused(&placement, request(None), registered), if known.is_some() => Err(error),
+        error = refused(&placement, request(None), registered) => Err(error),
         why = store.refused() => Err(anyhow!("placement refuses this store: {why}")),
     };
     store.shutdown().await;

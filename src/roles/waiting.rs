@@ -45,17 +45,20 @@ pub async fn registered(placement: &PlacementClient, request: RegisterStoreReque
     }
 }
 
-/// Registers a store that placement has admitted before, while the store is already opening. Resolves only if placement refuses it, or
-/// knows it by another id.
+/// Registers a store that placement has admitted before, while the store is already opening, and again if placement continues from a copy
+/// that lacks the store or its address. Resolves only if placement refuses it, or knows it by another id.
 pub async fn refused(placement: &PlacementClient, request: RegisterStoreRequest, known: Registered) -> anyhow::Error {
-    match registered(placement, request).await {
-        Ok(now) if now == known => std::future::pending().await,
-        Ok(now) => anyhow!(
-            "this store is {} according to placement, but {} according to its folder",
-            now.store_id,
-            known.store_id
-        ),
-        Err(error) => error,
+    let request = known.keeping(request);
+    loop {
+        match registered(placement, request.clone()).await {
+            Ok(now) if now == known => placement.has_forgotten(&request.peer_addr).await,
+            Ok(now) => {
+                let (now, known) = (now.store_id, known.store_id);
+                return anyhow!("this store is {now} according to placement, but {known} according to its folder");
+            }
+            Err(error) => return error,
+        }
+        info!("placement does not have this store at its address: registering again");
     }
 }
 

@@ -196,17 +196,22 @@ impl Heartbeat {
         self.unled.doubted = answer.doubted;
         self.placement.know(&answer.placement);
         self.learn(&answer.stores);
+        if let Some(own) = answer.stores.iter().find(|store| store.id == self.store_id.0) {
+            self.placement.note_listed(Some(own.peer_addr.clone()));
+        }
         self.stores_version = answer.stores_version;
         self.destroy(&answer.gone);
         force::obey(&self.host, &answer.forced);
         self.look(answer.compacted, answer.drop_below);
         crate::readiness::hear(self.store_id, answer.readiness.as_ref());
         self.times.hear(answer.times, Instant::now());
-        if !answer.failed.is_empty() {
+        if answer.is_forgotten {
+            self.placement.note_listed(None);
+        } else if !answer.failed.is_empty() {
             tracing::error!(store = %self.store_id, why = answer.failed, "placement refuses this store");
             self.refused.send_replace(answer.failed);
         }
-        answer.want_full
+        answer.want_full || answer.is_forgotten
     }
 
     /// Stores that share regions with this one, but are not in contact with it.

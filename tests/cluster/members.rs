@@ -1,12 +1,15 @@
 //! Members come and go by etcd's own procedure, under load.
 
+use std::fs;
+
 use braid_loadtest::client::Address;
 use braid_loadtest::judges::durability::Layout;
+use braid_loadtest::process::Process;
 use braid_loadtest::writer::{Plan, Writer};
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, free_url, wait_for};
+use crate::harness::{Cluster, PATIENCE, free_url, stop, wait_for};
 use crate::kill::{is_whole, judge, prefixes};
 
 /// Puts that must be acknowledged between two changes.
@@ -87,4 +90,62 @@ async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load(
     let last = etcdctl.error(&["member", "remove", &id_of(&etcdctl, "n1")], b"");
     assert!(last.contains("not enough started members"), "{last}");
     judge(writer).await;
+}
+
+/// Ends processes for good, and deletes their folders.
+fn lose(cluster: &mut Cluster, names: &[&str]) {
+    for name in names {
+        cluster.process(name).kill().expect("it can be killed");
+        fs::remove_dir_all(cluster.path(name)).expect("its folder is removed");
+    }
+    cluster.processes.retain(|process| !names.contains(&process.spec().name.as_str()));
+}
+
+/// Starts a member that has stopped with `--force-new-cluster`, and waits until it leads.
+fn force(cluster: &mut Cluster, name: &str) {
+    let mut spec = cluster.process(name).spec().clone();
+    spec.args.push("--force-new-cluster".to_owned());
+    *cluster.process(name) = Process::start(spec).expect("it starts");
+    wait_for("placement to have a leader", || cluster.admin_output(&["status"]).status.success().then_some(()));
+}
+
+/// Waits until `braid admin` with these arguments prints a JSON document for which `holds` is true.
+fn wait_admin(cluster: &Cluster, args: &[&str], holds: impl Fn(&Value) -> bool) {
+    wait_for(&args.join(" "), || {
+        let output = cluster.admin_output(&[args, &["--output", "json"]].concat());
+        serde_json::from_slice::<Value>(&output.stdout).ok().filter(&holds)
+    });
+}
+
+#[test]
+fn a_second_survivor_is_a_member_again_after_the_first_has_continued_alone() {
+    let mut cluster = Cluster::servers_of(4, &["--replicas", "3"]);
+    lose(&mut cluster, &["n3", "n4"]);
+    cluster.endpoints.truncate(2);
+    cluster.process("n1").kill().expect("it can be killed");
+    force(&mut cluster, "n1");
+    wait_admin(&cluster, &["member", "list"], |list| {
+        list["members"].as_array().is_some_and(|all| all.len() == 2 && all.iter().all(|member| member["votes"] == true))
+    });
+}
+
+#[test]
+fn a_store_that_placement_has_forgotten_registers_again_without_a_restart() {
+    let mut cluster = Cluster::split(3, 2, 1, &["--replicas", "1"], &[]);
+    stop(cluster.process("placement-1"));
+    let mut late = cluster.process("store-2").spec().clone();
+    let renamed = |arg: &String| arg.replace("store-2", "late");
+    late.args = late.args.iter().map(renamed).collect();
+    for at in 1..late.args.len() {
+        if late.args[at - 1].starts_with("--listen-") {
+            late.args[at] = free_url();
+        }
+    }
+    late.log.set_file_name("late.log");
+    let mut late = Process::start(late).expect("it starts");
+    wait_for("the store to open", || late.log_tail(100).contains("the store is open").then_some(()));
+    lose(&mut cluster, &["placement-2", "placement-3"]);
+    force(&mut cluster, "placement-1");
+    wait_admin(&cluster, &["store", "list"], |list| list["stores"].as_array().is_some_and(|all| all.len() == 3));
+    assert_eq!(late.ended().expect("it can be asked"), None);
 }

@@ -87,6 +87,8 @@ pub struct PlacementClient {
     life: u64,
     /// Set when placement reports that another process runs this process's store.
     is_copy: watch::Sender<bool>,
+    /// The address at which placement has this process's store; `None`: it has forgotten that store.
+    listed_at: watch::Sender<Option<String>>,
 }
 
 struct State {
@@ -138,6 +140,7 @@ impl PlacementClient {
             answers: AtomicU64::new(0),
             life: world::draw().max(1),
             is_copy: watch::Sender::new(false),
+            listed_at: watch::Sender::new(None),
         }
     }
 
@@ -165,6 +168,17 @@ impl PlacementClient {
                 std::future::pending().await
             }
         }
+    }
+
+    /// Notes the address at which placement has this process's store; `None`: it has forgotten that store.
+    pub fn note_listed(&self, addr: Option<String>) {
+        self.listed_at.send_replace(addr);
+    }
+
+    /// Resolves when placement next reports that it does not have this process's store at `addr`.
+    pub async fn has_forgotten(&self, addr: &str) {
+        let mut listed_at = self.listed_at.subscribe();
+        while listed_at.changed().await.is_ok() && listed_at.borrow().as_deref() == Some(addr) {}
     }
 
     /// Makes a request of `message`, with the caller's cluster in its metadata if it is known.

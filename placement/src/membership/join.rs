@@ -9,14 +9,16 @@ use std::time::Duration;
 
 use braid_host::{ChangeRefused, PeerChange};
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region};
+use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region, RollMember};
 use tokio::time::Instant;
 
 use crate::leader::Shared;
 use crate::machine::propose_change;
 use crate::membership::ask::Says;
 use crate::membership::trust;
-use crate::roll::{self, change};
+use crate::recovery;
+use crate::roll::{self, MemberConfig, change};
+use crate::state::State;
 
 /// How long the leader works on one request. The member repeats it.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -119,7 +121,7 @@ async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<
     let id = request.member_id;
     match shared.replica.read(|state| (state.roll().members.is_empty(), state.on_roll(id).cloned())) {
         (true, _) => None,
-        (false, None) => Some(JoinResponse { removed: true, ..Default::default() }),
+        (false, None) => readmit(shared, term, request).await,
         (false, Some(known)) if known.leaves => Some(waits("the member is being removed".to_owned())),
         (false, Some(known)) if known.name.is_empty() => {
             // From now on the member counts as started.
@@ -139,6 +141,36 @@ async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<
         }
         (false, Some(_)) => None,
     }
+}
+
+/// Puts a server back on the roll that `--force-new-cluster` has taken off it, because regions may depend on its store. Returns a response
+/// if the member may not join now.
+async fn readmit(shared: &Shared, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
+    let found = shared.replica.read(|state| survivor(state, request)).filter(|_| recovery::has_lost_changes(term));
+    let Some(member) = found else { return Some(JoinResponse { removed: true, ..Default::default() }) };
+    let peer_addr = roll::address(&member.peer_urls[0]).to_owned();
+    if let Err(why) = shared.others.ask(&MemberConfig { id: member.id, name: member.name.clone(), peer_addr }).await {
+        return Some(waits(format!("the member does not answer at the address of its store: {why}")));
+    }
+    if let Err(why) = change::edit(shared, term, |roll| Ok(roll::add(roll, member, 0)?)).await {
+        return Some(waits(format!("it cannot be made a member again: {why:?}")));
+    }
+    tracing::info!(name = request.name, "a server that was left after --force-new-cluster is a member again");
+    None
+}
+
+/// The entry for a server that is not on the roll, although its store belongs to the cluster. `member remove` removes the store first.
+fn survivor(state: &State, request: &JoinRequest) -> Option<RollMember> {
+    let (members, name) = (&state.roll().members, &request.name);
+    // A `braid placement` may have the same name as a `braid store`. It holds nothing that is needed.
+    if !roll::has_servers(state) || members.iter().any(|member| member.name == *name) {
+        return None;
+    }
+    let stores = state.stores().filter(|record| record.name == *name && record.removed.is_none());
+    let store = &stores.max_by_key(|record| record.store.id)?.store;
+    let (scheme, _) = members.first()?.peer_urls.first()?.split_once("://")?;
+    let peer_urls = vec![format!("{scheme}://{}", store.peer_addr)];
+    Some(RollMember { id: request.member_id, name: name.clone(), peer_urls, ..Default::default() })
 }
 
 fn waits(why: String) -> JoinResponse {

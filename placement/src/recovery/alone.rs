@@ -6,7 +6,7 @@
 //!    A member reports its request before it asks the others, so of two members at least one learns of the other's.
 //! 3. The member's log is taken as the truth, and some entries are added at once (`braid_host`'s `force`): they skip the revisions and ids
 //!    that the others may have assigned, take every store for one that has peers, and leave only this member in the roll and in the
-//!    configuration. A member that comes back is told that it was removed.
+//!    configuration. Other servers rejoin as long as their stores are not given up ([`crate::membership::join`]).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -121,7 +121,8 @@ pub(crate) async fn fulfil(
         go_on(shared, &handle).await.map_err(|why| refused(&why))?;
     }
     tracing::warn!(
-        "this member is now the only one of placement's group; the folders of the others must not be used again"
+        "this member is now the only one of placement's group; keep all other servers that are left running with their \
+         folders, and they rejoin"
     );
     write(dir, DONE).map_err(|error| unusable(dir, &error))?;
     Ok(ControlFlow::Continue(()))
@@ -151,7 +152,9 @@ pub(crate) async fn listen(shared: &Shared, host: &Host, handle: &PeerHandle) ->
 
 /// Why the member `own` must not continue alone. `answers` are those of other members, with their names.
 fn objection(own: u64, voters: &BTreeSet<u64>, answers: &[(MemberResponse, String)]) -> Option<String> {
-    if let Some((_, name)) = answers.iter().find(|(says, _)| says.has_leader) {
+    // A follower still names a leader that has been restarted, and does not lead any more.
+    let denies = |id: u64| id == own || answers.iter().any(|(says, _)| says.member_id == id && !says.has_leader);
+    if let Some((_, name)) = answers.iter().find(|(says, _)| says.has_leader && !denies(says.leader)) {
         return Some(format!("the cluster has its majority, and {name} knows its leader; start without the flag"));
     }
     if let Some((_, name)) = answers.iter().find(|(says, _)| says.is_forced) {
@@ -271,6 +274,7 @@ mod tests {
         assert_eq!(among_five(&[up(2), up(6), MemberResponse { takes_part: false, ..up(3) }]), "");
         assert_eq!(among_five(&[up(2), up(3)]), "the cluster has its majority with n2, n3; start without the flag");
         assert!(among_five(&[MemberResponse { has_leader: true, ..up(2) }]).contains("n2 knows its leader"));
+        assert_eq!(among_five(&[MemberResponse { has_leader: true, leader: 1, ..up(2) }]), "", "n1 was restarted");
         assert!(
             among_five(&[MemberResponse { is_forced: true, ..up(2) }]).starts_with("n2 was started with this flag")
         );

@@ -376,6 +376,7 @@ impl Placement for PlacementService {
             return Ok(Response::new(answer));
         }
         if self.is_forgotten(term, id, beat.cluster_id) {
+            answer.is_forgotten = true;
             answer.failed = format!(
                 "{id} joined after the copy was made from which placement has continued; restart its process, so that it \
                  registers again"
