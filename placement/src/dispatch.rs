@@ -268,12 +268,8 @@ impl Dispatch {
 
     fn sync_settings(&mut self, state: &State, defaults: &Settings) {
         let kept = state.scheduling();
-        let roll = state.roll();
-        let copies = (!roll.members.is_empty()).then(|| {
-            let set = kept.settings.get("replicas").and_then(|set| set.parse().ok());
-            roll::copies(state, &roll::emptied(state), set.unwrap_or(roll.replicas_max as usize))
-        });
-        if *kept == self.kept && copies == self.copies {
+        let (copies, learning) = (roll::copies(state), roll::learning(state));
+        if *kept == self.kept && copies == self.copies && learning == self.settings.config.learning {
             return;
         }
         let (mut settings, unused) = defaults.with_kept(pairs(&kept.settings));
@@ -296,6 +292,7 @@ impl Dispatch {
             }
             settings.config.replicas = copies;
         }
+        settings.config.learning = learning;
         (self.settings, self.kept, self.copies) = (settings, kept.clone(), copies);
         self.configure(self.planner.config().namesakes.clone());
     }

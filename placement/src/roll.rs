@@ -192,27 +192,46 @@ pub fn has_servers(state: &State) -> bool {
     state.roll().members.iter().any(|member| !stores_of(state, member).is_empty())
 }
 
-/// Whether a member's store should have replicas: not if the member is leaving, nor if it is a learner without a request to promote it.
+/// Whether a member's store should have voters of regions: not if the member is leaving, nor if it is a learner.
 fn holds_copies(member: &RollMember) -> bool {
-    !member.leaves && (!member.learner || member.promoted)
+    !member.leaves && !member.learner
 }
 
-/// Stores that should have no replicas, because their member is leaving, or is a learner.
+/// Stores that should have no voters, because their member is leaving, or is a learner.
 pub fn emptied(state: &State) -> BTreeSet<StoreId> {
     let members = state.roll().members.iter().filter(|member| !holds_copies(member));
     members.flat_map(|member| stores_of(state, member)).collect()
 }
 
-/// How many replicas regions can have: `wanted`, or one for each server if there are fewer. A member whose store was given up still counts,
-/// because it will come back with another store.
-pub fn copies(state: &State, emptied: &BTreeSet<StoreId>, wanted: usize) -> usize {
+/// Stores that get a learner of every region, because their member is to be promoted, and every region gets a voter there afterwards.
+pub fn learning(state: &State) -> BTreeSet<StoreId> {
+    let asked = state.roll().members.iter().filter(|member| member.learner && member.promoted && !member.leaves);
+    asked.filter(|_| places(state) < copies_wanted(state)).flat_map(|member| stores_of(state, member)).collect()
+}
+
+/// How many replicas regions should have if there are enough servers; 0 if there is no roll and no setting.
+pub fn copies_wanted(state: &State) -> usize {
+    let set = state.scheduling().settings.get("replicas").and_then(|set| set.parse().ok());
+    set.unwrap_or(state.roll().replicas_max as usize)
+}
+
+/// How many replicas regions can have: as many as wanted, or one for each server if there are fewer. Members without stores lower
+/// nothing. `None` if the members have never changed.
+pub fn copies(state: &State) -> Option<usize> {
+    let most = if has_servers(state) { places(state) } else { usize::MAX };
+    (!state.roll().members.is_empty()).then(|| copies_wanted(state).min(most).max(1))
+}
+
+/// How many processes can have voters. A member whose store was given up still counts, because it will come back with another store.
+fn places(state: &State) -> usize {
+    let emptied = emptied(state);
     let stays = |record: &&StoreRecord| {
         let is_there = record.removed.is_none() && !emptied.contains(&StoreId(record.store.id));
         let is_member = |member: &RollMember| member.name == record.name && holds_copies(member);
         is_there || state.roll().members.iter().any(is_member)
     };
     let places: BTreeSet<&str> = state.stores().filter(stays).map(|record| record.name.as_str()).collect();
-    wanted.min(places.len()).max(1)
+    places.len()
 }
 
 #[cfg(test)]
@@ -248,6 +267,26 @@ mod tests {
         state.apply(Op::SetRoll(roll(2, 0)));
         assert_eq!(stores_of(&state, &member(1, "n1")), [StoreId(1)]);
         assert_eq!(stores_of(&state, &member(1, "")), [], "a new member was added with an address that is in use");
+    }
+
+    #[test]
+    fn only_servers_with_a_vote_decide_how_many_replicas_there_are() {
+        let with_stores = |names: [&str; 2], roll: Roll| {
+            let mut state = State::default();
+            for (name, addr) in names.into_iter().zip(["h1:1", "h2:1"]) {
+                let (name, peer_addr) = (name.to_owned(), addr.to_owned());
+                state.apply(Op::AdmitStore(AdmitStore { name, peer_addr, ..AdmitStore::default() }));
+            }
+            state.apply(Op::SetRoll(Roll { replicas_max: 3, ..roll }));
+            (copies(&state), Vec::from_iter(learning(&state)))
+        };
+        let mut two = roll(2, 0);
+        assert_eq!(with_stores(["d1", "d2"], two.clone()), (Some(3), vec![]), "separate roles");
+        assert_eq!(with_stores(["n1", "n2"], two.clone()), (Some(2), vec![]));
+        two.members[1].learner = true;
+        assert_eq!(with_stores(["n1", "n2"], two.clone()), (Some(1), vec![]));
+        two.members[1].promoted = true;
+        assert_eq!(with_stores(["n1", "n2"], two), (Some(1), vec![StoreId(2)]));
     }
 
     #[test]

@@ -149,3 +149,28 @@ fn a_store_that_placement_has_forgotten_registers_again_without_a_restart() {
     wait_admin(&cluster, &["store", "list"], |list| list["stores"].as_array().is_some_and(|all| all.len() == 3));
     assert_eq!(late.ended().expect("it can be asked"), None);
 }
+
+#[test]
+fn nothing_depends_on_a_learner_whose_promotion_has_failed() {
+    let mut cluster = Cluster::servers_of(1, &[]);
+    let (etcdctl, peer) = (Etcdctl::of(&cluster), free_url());
+    etcdctl.put("a", "1");
+    // So the data takes longer to copy than the command waits.
+    cluster.admin(&["scheduler", "pause", "repair"]);
+    let said = etcdctl.lines(&["member", "add", "n2", "--learner", &format!("--peer-urls={peer}")]);
+    let all = said.iter().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).expect("it is printed");
+    cluster.server("n2", &peer, all.trim_matches('"'), &["--initial-cluster-state", "existing"]);
+    cluster.endpoints.truncate(1);
+    let learner = said[0].split_whitespace().nth(1).expect("an id");
+    wait_for("the promotion to begin", || {
+        assert!(!etcdctl.output(&["member", "promote", learner], b"").status.success());
+        cluster.process("n1").log_tail(100).contains("has yet to receive").then_some(())
+    });
+    cluster.admin(&["scheduler", "resume", "repair"]);
+    wait_admin(&cluster, &["region", "list"], |list| list["regions"][0]["peers"][1].is_object());
+    wait_admin(&cluster, &["operator", "list"], |list| list["operators"].as_array().is_some_and(Vec::is_empty));
+    lose(&mut cluster, &["n2"]);
+    etcdctl.put("a", "2");
+    etcdctl.lines(&["member", "remove", learner, "--command-timeout=60s"]);
+    wait_copies(&cluster, 1);
+}

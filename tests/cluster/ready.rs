@@ -100,6 +100,7 @@ fn a_learner_is_promoted_with_its_data_and_carries_the_cluster_when_another_serv
         assert!(answer.status.success() || why.contains(refused), "{why}");
         answer.status.success().then_some(())
     });
+    crate::members::wait_copies(&cluster, 3);
 
     lose(&mut cluster, "n3");
     cluster.processes.retain(|process| process.spec().name != "n3");

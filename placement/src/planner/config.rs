@@ -1,6 +1,10 @@
 //! The configuration of schedulers and operators. Every value has a reason next to it; `check` finds values that contradict each other, and
 //! `settings` has their ranges.
 
+use std::collections::BTreeSet;
+
+use braid_proto::id::StoreId;
+
 use super::map::StoreView;
 use super::plan::missing_folders::Namesakes;
 
@@ -81,6 +85,8 @@ pub struct Config {
     pub plans_per_round: usize,
     /// Which stores replace which. This is not a setting: it follows from the stores' names and from which of them respond.
     pub namesakes: Namesakes,
+    /// Stores that get a learner of every region. This is not a setting: their servers are about to be promoted.
+    pub learning: BTreeSet<StoreId>,
 }
 
 impl Default for Config {
@@ -119,6 +125,7 @@ impl Default for Config {
             space_reserve: 0.1,
             plans_per_round: 16,
             namesakes: Namesakes::default(),
+            learning: BTreeSet::new(),
         }
     }
 }

@@ -46,7 +46,8 @@ pub fn progress(map: &RegionMap, store: StoreId) -> Option<Progress> {
 }
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
-    let draining: Vec<&StoreView> = pass.map.stores().filter(|store| store.draining.is_some()).collect();
+    let is_drained = |store: &&StoreView| store.draining.is_some() && !pass.config.learning.contains(&store.id);
+    let draining: Vec<&StoreView> = pass.map.stores().filter(is_drained).collect();
     if draining.is_empty() {
         return Proposal::nothing("no store is being drained");
     }

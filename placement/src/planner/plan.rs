@@ -100,6 +100,12 @@ impl Plan {
         Self::towards(region, &swapped.collect::<Vec<_>>(), leader)
     }
 
+    /// Plans a replica on `store` that gets no vote.
+    pub fn learn(region: &RegionView, store: StoreId) -> Self {
+        let goal = Goal { stores: region.stores().chain([store]).collect(), leader: None };
+        Self::with_steps(region, vec![Step::add(store)], goal)
+    }
+
     /// Plans to transfer leadership to the voter on `to`.
     pub fn transfer(region: &RegionView, to: StoreId) -> Self {
         let goal = Goal { stores: region.stores().collect(), leader: Some(to) };

@@ -3,6 +3,8 @@
 //! It checks regions that are unhealthy according to their last report, regions with too few or too many voters, and regions on stores that
 //! are given up: silent for longer than `store_down_ms_max`, silent while another store has their name, or removed. A store that comes back
 //! before its replicas are rebuilt keeps them. The regions with the fewest healthy voters to spare come first.
+//!
+//! The store of a server that is about to be promoted gets a learner of every region, so that no majority depends on it before.
 
 use std::collections::BTreeSet;
 
@@ -93,7 +95,26 @@ fn candidates(pass: &Pass) -> BTreeSet<RegionId> {
     for store in lost {
         ids.extend(around(&store.replicas, seed).take(LOOKED_AT_MAX));
     }
+    if !pass.config.learning.is_empty() {
+        let lacking = pass.map.regions().filter(|region| next_learner(pass, region).is_some());
+        ids.extend(lacking.take(LOOKED_AT_MAX).map(RegionView::id));
+    }
     ids
+}
+
+/// A store that should have a learner of the region, and can get it now.
+fn next_learner(pass: &Pass, region: &RegionView) -> Option<StoreId> {
+    let takes = |store: &StoreView| {
+        store.is_up() && !store.full && store.has_space(region.news.bytes, pass.config.space_reserve)
+    };
+    let mut lacking = pass.config.learning.iter().copied().filter(|id| region.news.region.peer_on(*id).is_none());
+    lacking.find(|id| pass.map.store(*id).is_some_and(takes))
+}
+
+/// Whether the region has a learner that it should not keep.
+fn has_stray_learner(pass: &Pass, region: &RegionView) -> bool {
+    let is_kept = |store: StoreId| pass.config.learning.contains(&store) && !is_lost(pass, region, store);
+    region.peers().iter().any(|peer| peer.learner && !is_kept(StoreId(peer.store_id)))
 }
 
 /// Whether it can be repaired now: it is not resting after a failure, and its voters are not being changed.
@@ -105,7 +126,7 @@ fn is_ready(pass: &Pass, region: &RegionView) -> bool {
 /// Whether it needs repair.
 fn is_ill(pass: &Pass, region: &RegionView) -> bool {
     let lost = region.stores().any(|store| is_lost(pass, region, store));
-    let learners = region.peers().iter().any(|peer| peer.learner) && region.goal.is_none();
+    let learners = (has_stray_learner(pass, region) || next_learner(pass, region).is_some()) && region.goal.is_none();
     let wrong = region.voters().count() != pass.config.replicas || lost || learners;
     // If voters are being changed, the operator in progress may continue.
     wrong && (region.goal.is_none() || !region.news.joint)
@@ -173,9 +194,12 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
         none = Some(why);
     }
     let gained = staying.len() > kept;
+    if let Some(store) = next_learner(pass, region).filter(|_| !gained && !has_stray_learner(pass, region)) {
+        return Ok((Plan::learn(region, store), format!("the server of {store} is to be promoted")));
+    }
     if let Some(why) = none.filter(|_| !gained) {
         // Learners that will not be promoted are removed all the same.
-        return match region.peers().iter().any(|peer| peer.learner) {
+        return match has_stray_learner(pass, region) {
             true => towards(region, &region.voter_stores(), "a learner was left over".to_owned()),
             false => Err(why),
         };

@@ -20,6 +20,7 @@ use super::{MEMBERS_MAX, MemberConfig, leave};
 use crate::leader::{CommitError, Shared};
 use crate::machine::ProposeError;
 use crate::membership::join;
+use crate::planner::RegionView;
 use crate::proxies;
 use crate::readiness::{self, Process};
 
@@ -77,7 +78,7 @@ pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) 
     match request.change {
         Some(Change::Add(new)) => return add(shared, term, new, strict, learners_max).await,
         Some(Change::Remove(id)) => remove(shared, term, id, strict, Instant::now() + patience).await?,
-        Some(Change::Promote(id)) => promote(shared, term, id, strict, Instant::now() + patience / 2).await?,
+        Some(Change::Promote(id)) => promote(shared, term, id, strict, patience).await?,
         Some(Change::Update(update)) => move_to(shared, term, update).await?,
         Some(Change::Keep(id)) => keep(shared, term, id).await?,
         Some(Change::Raise(alarm)) => {
@@ -304,9 +305,10 @@ pub async fn hand_over(shared: &Shared, term: Term) -> Result<(), EtcdStatus> {
     Err(error::TIMEOUT_LEADER_TRANSFER)
 }
 
-/// Makes a learner a voter once it has the log, and its store has its replicas. The store gets replicas from the client's first request on.
-/// If they are not complete by the `deadline`, the client gets an error.
-async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, deadline: Instant) -> Result<(), Failed> {
+/// Makes a learner a voter once it has the log, and its store has its replicas. The store gets them from the client's first request on, but
+/// without votes. If they are not complete within half of the client's `patience`, it gets an error, and nothing depends on the learner.
+async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, patience: Duration) -> Result<(), Failed> {
+    let (deadline, answer_by) = (Instant::now() + patience / 2, Instant::now() + patience * 4 / 5);
     let member = &super::learner(&mut begun(shared), id)?.clone();
     let handle = shared.peer().ok_or(error::NO_LEADER)?;
     let in_sync = || {
@@ -350,25 +352,50 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, deadline: I
     // The member would request its vote itself as soon as it has read this entry.
     let request = JoinRequest { cluster_id: shared.cluster_id.0, member_id: id, peer_id, name: member.name.clone() };
     let answer = join::join(shared, term, request).await;
-    match answer.joined {
-        true => Ok(()),
-        false => Err(Failed::Unknown(format!("it does not have its vote yet: {}", answer.waits))),
+    if !answer.joined {
+        return Err(Failed::Unknown(format!("it does not have its vote yet: {}", answer.waits)));
     }
+    // Its replicas get their votes now. That copies nothing, and continues if the client cannot wait for it.
+    while readiness_of(shared, term, member).known() != Known::Ready && Instant::now() + LOOK < answer_by {
+        sleep(LOOK).await;
+    }
+    Ok(())
 }
 
 /// What the store of a learner lacks, or why that is not known.
 fn lacks(shared: &Shared, term: Term, member: &RollMember) -> Option<String> {
+    let readiness = readiness_of(shared, term, member);
+    if readiness.known() == Known::Unknown {
+        return Some(readiness.why);
+    }
+    let stores = shared.replica.read(|state| super::stores_of(state, member));
+    let memory = shared.memory(term);
+    if !stores.iter().any(|store| memory.dispatch.settings().config.learning.contains(store)) {
+        return None;
+    }
+    if let Err(why) = memory.dispatch.whole() {
+        return Some(format!("not all regions are known: {why}"));
+    }
+    let map = memory.map();
+    let has = |region: &RegionView| {
+        region.peers().iter().any(|peer| stores.contains(&StoreId(peer.store_id)) && region.is_well(map, peer))
+    };
+    let missing = map.regions().filter(|region| !has(region)).count();
+    (missing > 0).then(|| format!("its store has yet to receive {missing} regions"))
+}
+
+/// What the probes of a member's process are told.
+fn readiness_of(shared: &Shared, term: Term, member: &RollMember) -> Readiness {
     shared.resync(term);
     let memory = shared.memory(term);
-    let readiness = shared.replica.read(|state| {
+    shared.replica.read(|state| {
         let serves = |id: u64| state.proxy(id).is_some();
         if !serves(member.id) && state.roll().members.iter().any(|other| serves(other.id)) {
             return Readiness { why: "its server does not serve clients yet".to_owned(), ..Readiness::default() };
         }
         let process = Process { name: &member.name, peer_urls: &member.peer_urls };
         readiness::judge(state, &memory, &process, Instant::now())
-    });
-    (readiness.known() != Known::Ready).then_some(readiness.why)
+    })
 }
 
 async fn move_to(shared: &Shared, term: Term, update: UpdateMember) -> Result<(), Failed> {

@@ -292,3 +292,18 @@ fn schedule_follows_a_change_of_the_number_of_replicas() {
     sim.check_replicas(1);
     assert!(sim.planner.drain_progress(StoreId(1)).unwrap().is_done());
 }
+
+#[test]
+fn schedule_gives_a_learning_store_every_region_and_no_vote_until_it_is_promoted() {
+    let mut sim = even(3, 200, 9);
+    sim.add_store(4, labels(&[]), 1.0);
+    sim.planner.map_mut().set_draining(StoreId(4), true, 0);
+    sim.planner.configure(Config { learning: [StoreId(4)].into(), ..config() }).unwrap();
+    (0..600).for_each(|_| sim.tick());
+    assert!(sim.regions.values().all(|news| news.region.peer_on(StoreId(4)).is_some_and(|peer| peer.learner)));
+    sim.planner.map_mut().set_draining(StoreId(4), false, 0);
+    sim.planner.configure(Config { replicas: 4, ..config() }).unwrap();
+    sim.run_to_rest(800);
+    sim.check_replicas(4);
+    assert_eq!(sim.counts.copies, 200, "nothing is copied twice");
+}
