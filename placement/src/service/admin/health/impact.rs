@@ -22,6 +22,8 @@ pub struct Impact {
     pub full: String,
     /// They have been silent for long.
     pub is_long: bool,
+    /// They were all removed, so starting the process with its folder does not help.
+    pub is_given_up: bool,
     /// Since when they are silent, and what happens to their replicas. Empty: they still count as up.
     pub since: String,
 }
@@ -43,6 +45,7 @@ impl Impact {
             is_unknown: regions::awaited(scene).is_some(),
             full: scene.names(map.stores().filter(shares).map(|store| store.id)),
             is_long: silent.iter().any(|store| matches!(store.state, StoreState::Down { .. })) && !held.is_empty(),
+            is_given_up: false,
             since: since(scene, &silent, held.len()),
         }
     }

@@ -5,10 +5,18 @@ use braid_proto::pb::MemberState;
 use super::impact::Impact;
 use super::{Findings, Rank, Scene};
 
+/// What to do about a server that cannot be started as it was.
+const GIVEN_UP: &str =
+    "Its store was given up: remove it with `etcdctl member remove`, or start it with an empty folder";
+
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let impact = |member: &MemberState| {
         let stores = scene.beside(member);
-        (!stores.is_empty()).then(|| Impact::of(scene, &stores))
+        if !stores.is_empty() {
+            return Some(Impact::of(scene, &stores));
+        }
+        let had_store = scene.records.keys().any(|store| scene.is_beside(*store, member));
+        had_store.then(|| Impact { is_given_up: true, ..Impact::default() })
     };
     judge(scene.members, impact, found);
 }
@@ -22,13 +30,15 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
         if !member.silent.is_empty() {
             let impact = impact(member);
             // The heartbeats of its store may come through another member.
-            let is_heard = impact.as_ref().is_some_and(|impact| impact.since.is_empty()) && left > all / 2;
+            let is_heard =
+                impact.as_ref().is_some_and(|impact| impact.since.is_empty() && !impact.is_given_up) && left > all / 2;
             let state = if is_heard { "is cut off from placement's leader, or has just stopped" } else { "is down" };
             let (rank, cure) = match impact {
                 _ if left <= all / 2 => {
                     (Rank::Outage, "Start it again; without a majority nothing can be written".to_owned())
                 }
                 None => (Rank::Warning, format!("Start it again; the other {left} are enough until then")),
+                Some(impact) if impact.is_given_up => (Rank::Warning, GIVEN_UP.to_owned()),
                 Some(impact) if is_heard => (impact.rank(), "Its store still reports: check the network".to_owned()),
                 Some(impact) => {
                     (impact.rank(), format!("{}. {}", impact.cure(&format!("the other {left}")), impact.since))
@@ -114,6 +124,8 @@ mod tests {
             "n3 is down. Start it again; the other 2 serve everything until then. It has been silent for 8 s. If it is",
         );
         begins(said(&members, Some(Impact::default())), "n3 is cut off from placement's leader, or has just stopped. ");
+        let given_up = Impact { is_given_up: true, ..Impact::default() };
+        begins(said(&members, Some(given_up)), "n3 is down. Its store was given up: remove it");
         begins(said(&members, None), "n3 is down. Start it again; the other 2 are enough until then. If it is running");
         begins(said(&members[1..], None), "n3 is down. Start it again; without a majority nothing can be written. ");
     }

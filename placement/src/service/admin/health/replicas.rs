@@ -8,6 +8,7 @@ use super::regions::{looked_at, without_quorum};
 use super::{Findings, Scene};
 use crate::planner::RegionView;
 use crate::planner::map::LAGS_LONG_MS;
+use crate::roll;
 use crate::service::admin::texts::listed;
 
 /// Whether a finding applies to a region.
@@ -41,8 +42,22 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
             found.warning(format!("{} regions ({}) {what}", ids.len(), listed(ids.iter().copied())));
         }
     }
+    not_replaced(scene, found);
     lagging(scene, found);
     stuck(scene, found);
+}
+
+/// Regions have one replica for each server, but the servers were lost, not removed.
+fn not_replaced(scene: &Scene<'_>, found: &mut Findings) {
+    let copies = scene.settings().config.replicas;
+    let (has_lost, wanted) =
+        scene.shared.replica.read(|state| (!state.recovery().lost.is_empty(), roll::copies_wanted(state)));
+    if has_lost && copies < wanted {
+        found.warning(format!(
+            "regions have {copies} of {wanted} replicas, because servers were lost: add servers, or accept it with \
+             `braid admin scheduler set replicas={copies}`"
+        ));
+    }
 }
 
 /// Replicas that need a raft snapshot but do not get it.
