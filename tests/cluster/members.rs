@@ -174,3 +174,22 @@ fn nothing_depends_on_a_learner_whose_promotion_has_failed() {
     etcdctl.lines(&["member", "remove", learner, "--command-timeout=60s"]);
     wait_copies(&cluster, 1);
 }
+
+#[test]
+fn a_server_without_its_folder_is_found_when_all_others_in_its_flags_have_gone() {
+    let mut cluster = Cluster::servers_of(1, &[]);
+    for (name, copies) in [("n2", 2), ("n3", 3), ("n4", 3)] {
+        add(&mut cluster, name);
+        wait_copies(&cluster, copies);
+    }
+    cluster.endpoints.remove(0);
+    let etcdctl = Etcdctl::of(&cluster);
+    etcdctl.lines(&["member", "remove", &id_of(&etcdctl, "n1"), "--command-timeout=60s"]);
+    cluster.process("n1").wait(PATIENCE).expect("it ends");
+    cluster.processes.remove(0);
+    wait_copies(&cluster, 3);
+    cluster.process("n2").kill().expect("it can be killed");
+    fs::remove_dir_all(cluster.path("n2")).expect("its folder is removed");
+    cluster.process("n2").restart().expect("it starts again");
+    cluster.wait_healthy();
+}

@@ -286,10 +286,31 @@ impl Hall {
                     self.linger().await;
                     return Ok(roster);
                 }
-                Next::Wait(why) => self.say(&why),
+                Next::Wait(why) => match self.successors().await {
+                    Some(roster) => return Ok(roster),
+                    None => self.say(&why),
+                },
             }
             tokio::time::sleep(PAUSE).await;
         }
+    }
+
+    /// The cluster of a member that looks for this one, and is not in the flags. Those in the flags may all have been replaced.
+    async fn successors(&self) -> Option<Roster> {
+        let listed = self.listed();
+        // They call again every few seconds.
+        let callers = std::mem::take(&mut self.board().callers);
+        for caller in callers {
+            let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
+            if listed.others().all(|(_, url)| url.addr != caller)
+                && let Met::Member(said) = identify::ask(&caller, request, ClusterId::INVALID, ANSWER).await
+                && let Some(roster) = called(&listed, &said).filter(|_| said.has_changed)
+            {
+                info!(cluster = %roster.cluster_id, by = said.name, "a cluster expects this member: rejoining it");
+                return Some(roster);
+            }
+        }
+        None
     }
 
     /// Waits for a cluster that expects this member. `None` if there is none.
