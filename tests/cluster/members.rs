@@ -1,6 +1,7 @@
 //! Members come and go by etcd's own procedure, under load.
 
 use std::fs;
+use std::process::Command;
 
 use braid_loadtest::client::Address;
 use braid_loadtest::judges::durability::Layout;
@@ -191,5 +192,26 @@ fn a_server_without_its_folder_is_found_when_all_others_in_its_flags_have_gone()
     cluster.process("n2").kill().expect("it can be killed");
     fs::remove_dir_all(cluster.path("n2")).expect("its folder is removed");
     cluster.process("n2").restart().expect("it starts again");
+    cluster.wait_healthy();
+}
+
+#[test]
+fn a_server_whose_disk_has_fallen_back_is_rebuilt() {
+    let mut cluster = Cluster::servers(&[]);
+    // Only the leader that was told of the writes can notice that they are missing.
+    cluster.admin(&["scheduler", "pause", "balance-leaders"]);
+    let (folder, earlier) = (cluster.path("n3"), cluster.path("earlier"));
+    stop(cluster.process("n3"));
+    assert!(Command::new("cp").args(["-a", &folder, &earlier]).status().expect("cp runs").success());
+    cluster.process("n3").restart().expect("it starts again");
+    cluster.wait_healthy();
+    let are_equal = |cluster: &Cluster| cluster.admin_output(&["region", "check"]).status.success().then_some(());
+    Etcdctl::of(&cluster).put("a", "1");
+    wait_for("every replica to have the key", || are_equal(&cluster));
+    cluster.process("n3").kill().expect("it can be killed");
+    fs::remove_dir_all(&folder).and_then(|()| fs::rename(&earlier, &folder)).expect("the folder is replaced");
+    cluster.process("n3").restart().expect("it starts again");
+    wait_for("every replica to have the key again", || are_equal(&cluster));
+    wait_copies(&cluster, 3);
     cluster.wait_healthy();
 }

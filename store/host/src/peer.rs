@@ -96,6 +96,8 @@ pub(crate) struct Env {
     pub dice: Dice,
     /// The logger for raft's own messages.
     pub logger: slog::Logger,
+    /// The folder of the database, beside which a loss of data is recorded.
+    pub kv: std::path::PathBuf,
 }
 
 /// For how many election timeouts a peer without region state does not answer entries. Its host will most likely soon hear of the region,

@@ -5,6 +5,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::post::without_stray_entries;
 use super::{Env, Holds, Peer};
+use crate::data_loss::fatal_for_data;
 use crate::guard::{Followed, asks_for_vote, from_leader};
 use crate::lease::Seen;
 use crate::support::Now;
@@ -54,6 +55,7 @@ impl Peer {
         } else {
             self.hear(from.id, &message, incarnation, now);
         }
+        self.must_have_acknowledged(&message, env);
         let (term, leading) = (message.term, from_leader(&message));
         // Servers of version 0.1.0 may send such entries.
         let Some(message) = self.within_room(without_stray_entries(message), now, env) else { return };
@@ -64,6 +66,18 @@ impl Peer {
         if leading && raft.term == term && raft.leader_id == from.id {
             self.guard.follows(Followed { peer: from.id, term, host: from.store_id, incarnation });
             self.handle.0.hear_leader(now);
+        }
+    }
+
+    /// Ends the process if a heartbeat proves that the disk has fallen back to an earlier state: a leader commits by heartbeat only what this
+    /// peer has acknowledged. The next start rebuilds the folder's replicas.
+    fn must_have_acknowledged(&self, message: &Message, env: &Env) {
+        let raft = &self.raw.raft;
+        let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term;
+        if is_heartbeat && message.commit > raft.raft_log.last_index() {
+            let (region, last, commit) = (self.region_id(), raft.raft_log.last_index(), message.commit);
+            let why = format!("Corruption: the log of r{region} ends at {last}, but entry {commit} was acknowledged");
+            fatal_for_data(&env.kv, format_args!("the folder has fallen back to an earlier state"), &why);
         }
     }
 

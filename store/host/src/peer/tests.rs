@@ -31,7 +31,15 @@ const LEADER: PeerMeta = PeerMeta { id: 11, store_id: 1, learner: false, changin
 fn env(seed: u64) -> Env {
     let support = Arc::new(SupportTable::new(3, 1, SupportConfig::default()));
     let keep = Keep { entries: 100, bytes: 1 << 20 };
-    Env { host_id: 3, timing: Timing::default(), keep, support, dice: Dice::loaded(seed), logger: raft_logger() }
+    Env {
+        host_id: 3,
+        timing: Timing::default(),
+        keep,
+        support,
+        dice: Dice::loaded(seed),
+        logger: raft_logger(),
+        kv: "kv".into(),
+    }
 }
 
 /// The same with an election timeout of so many seconds, and a tenth of that between heartbeats.
