@@ -19,10 +19,12 @@ impl Dispatch {
         let now = Instant::now();
         self.sync_names(state, presence, now);
         let emptied = roll::emptied(state);
+        self.planner.map_mut().defer_weighing();
         state.stores().for_each(|record| {
             let shall_hold_nothing = emptied.contains(&StoreId(record.store.id));
             self.sync_store(record, presence, shall_hold_nothing, now);
         });
+        self.planner.map_mut().resume_weighing();
     }
 
     fn sync_names(&mut self, state: &State, presence: &Presence, now: Instant) {

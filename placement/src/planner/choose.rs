@@ -5,6 +5,8 @@
 //! 3. Of those, the stores that are not slow, if there are any: a copy to a slow store may run out of time again and again.
 //! 4. Of those, the stores that hold no more than their share, in the order of the ring. If all hold more, the emptiest one.
 
+use std::collections::BTreeSet;
+
 use braid_proto::id::{RegionId, StoreId};
 
 use super::Config;
@@ -94,8 +96,8 @@ fn best(map: &RegionMap, region: RegionId, staying: &[StoreId], mut open: Vec<&S
         open.retain(|store| store.slow.is_none());
     }
     let mean = mean_fill(map);
-    let roomy: Vec<StoreId> = open.iter().filter(|store| store.fill() <= mean).map(|store| store.id).collect();
-    let preferred = map.preference().order(region).find(|id| roomy.contains(id));
+    let roomy: BTreeSet<StoreId> = open.iter().filter(|store| store.fill() <= mean).map(|store| store.id).collect();
+    let preferred = map.preference().clockwise(region).find(|id| roomy.contains(id));
     preferred.or_else(|| {
         let emptiest = open.iter().min_by(|a, b| a.fill().total_cmp(&b.fill()).then(a.id.cmp(&b.id)));
         emptiest.map(|store| store.id)

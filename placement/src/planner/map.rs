@@ -81,6 +81,7 @@ pub struct RegionMap {
     beside_leader: Option<StoreId>,
     location_labels: Vec<String>,
     preference: Preference,
+    weighing: weights::Weighing,
     ended: Ended,
     copies: Copies,
     removed: Removed,

@@ -17,6 +17,8 @@ use super::scheduler::{Findings, Pass, Proposal};
 
 /// Regions planned in one round. Each takes about 30 microseconds if there are 30 stores.
 const WORKED_OUT_MAX: usize = 1_000;
+/// With more stores, fewer regions are planned: at most this many pairs of a region and a store are compared in one round.
+const COMPARED_MAX: usize = 30 * WORKED_OUT_MAX;
 /// Goals checked in one pass. A round has several passes.
 const LOOKED_AT_MAX: usize = 256;
 
@@ -84,7 +86,8 @@ impl Wishes {
         if map.in_service().count() < self.spread.replicas {
             return Vec::new();
         }
-        let next: Vec<RegionId> = self.open.drain(..self.open.len().min(WORKED_OUT_MAX)).collect();
+        let most = (COMPARED_MAX / map.stores().count().max(1)).clamp(1, WORKED_OUT_MAX);
+        let next: Vec<RegionId> = self.open.drain(..self.open.len().min(most)).collect();
         for region in next.iter().filter_map(|id| map.region(*id)) {
             let goal = self.spread.goal(map, config, region);
             if is_open(map, region.id(), &goal) {
@@ -108,7 +111,7 @@ impl Spread {
     /// Chooses where `region` goes, and counts it there from now on. There must be enough stores. Those without space for the region come
     /// last.
     fn goal(&mut self, map: &RegionMap, config: &Config, region: &RegionView) -> Goal {
-        let ranks: Vec<StoreId> = map.preference().order(region.id()).collect();
+        let ranks: BTreeMap<StoreId, usize> = map.preference().order(region.id()).zip(0..).collect();
         let mut chosen: Vec<StoreId> = Vec::new();
         while chosen.len() < self.replicas {
             let share =
@@ -118,7 +121,7 @@ impl Spread {
                 let moves = region.news.region.peer_on(store.id).is_none();
                 let bytes = self.copied.get(&store.id).copied().unwrap_or(0) + region.news.bytes;
                 let lacks_room = moves && !store.has_space(bytes, config.space_reserve);
-                let rank = ranks.iter().position(|other| *other == store.id);
+                let rank = ranks.get(&store.id).copied();
                 (lacks_room, map.crowding_added(&chosen, store.id), share(&store.id, store.data_weight), moves, rank)
             });
             chosen.push(best.expect("there are enough stores").id);

@@ -15,7 +15,31 @@ const EQUAL_PARTS: u64 = 10;
 /// A store is weighed again when its capacity has changed by one part in this many. On ZFS and btrfs it changes a little all the time.
 const CHANGE_PARTS: u64 = 20;
 
+/// When stores are weighed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Weighing {
+    /// After each change.
+    #[default]
+    AtOnce,
+    /// After a series of updates, which has changed nothing so far.
+    Deferred,
+    /// After a series of updates.
+    Due,
+}
+
 impl RegionMap {
+    /// Leaves the weights as they are until [`Self::resume_weighing`]. Each weighing sorts all stores.
+    pub fn defer_weighing(&mut self) {
+        self.weighing = Weighing::Deferred;
+    }
+
+    /// Weighs the stores once for all changes since [`Self::defer_weighing`].
+    pub fn resume_weighing(&mut self) {
+        if std::mem::take(&mut self.weighing) == Weighing::Due {
+            self.weigh();
+        }
+    }
+
     /// Updates what a store reports about its disk.
     pub fn set_space(&mut self, id: StoreId, capacity_bytes: u64, available_bytes: u64) {
         let Some(store) = self.stores.get_mut(&id) else { return };
@@ -28,6 +52,10 @@ impl RegionMap {
 
     /// Computes the data weight of every store, and the ring from them.
     pub(super) fn weigh(&mut self) {
+        if self.weighing != Weighing::AtOnce {
+            self.weighing = Weighing::Due;
+            return;
+        }
         let by_capacity = |store: &&StoreView| {
             store.follows_capacity() && store.weighed_bytes > 0 && store.state != StoreState::Removed
         };
@@ -69,6 +97,16 @@ mod tests {
             map.set_space(id, *capacity, *capacity);
         }
         map
+    }
+
+    #[test]
+    fn a_series_of_changes_is_weighed_at_its_end() {
+        let mut map = with_capacities(&[1_000; 3]);
+        map.defer_weighing();
+        map.set_space(StoreId(3), 2_000, 0);
+        assert_eq!(weights(&map), [1.0; 3]);
+        map.resume_weighing();
+        assert_eq!(weights(&map), [1.0, 1.0, 2.0]);
     }
 
     #[test]
