@@ -288,10 +288,11 @@ impl Shared {
     /// Whether a member or a store of the cluster has this address.
     pub fn has_process_at(&self, address: &str) -> bool {
         self.addresses().iter().any(|known| known == address)
-            || self.stores().iter().any(|store| store.peer_addr == address)
+            || self.replica.read(|state| state.present_stores().any(|record| record.store.peer_addr == address))
     }
 
-    /// What the leader of `term` has learned. Everything from earlier terms is forgotten.
+    /// What the leader of `term` has learned. Everything from earlier terms is forgotten. Only for work on the thread of
+    /// [`crate::planning`]: any other thread may have to wait for long.
     pub fn memory(&self, term: Term) -> MutexGuard<'_, Memory> {
         let mut memory = self.memory.lock();
         if memory.term < term {

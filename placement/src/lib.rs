@@ -11,6 +11,7 @@
 //!  readiness    whether a server has its data
 //!                                                  compaction  the boundary below which history may be discarded
 //!                                                  leader      what the modules above share
+//!                                                  planning    the thread that uses the leader's memory
 //!                                                  proxies     the member list that clients see
 //!  roll         the list of members           ◄──  roll::*     adding and removing members, alarms raised by administrators
 //!  recovery     from which replicas to continue after a quorum is lost for good: of a region, or of placement's group
@@ -42,6 +43,7 @@ mod membership;
 pub mod orders;
 mod placement;
 pub mod planner;
+mod planning;
 pub mod presence;
 mod proxies;
 mod readiness;

@@ -77,7 +77,8 @@ pub struct Replica {
     /// Distinguishes the proposals of this process from those before a restart.
     life: u64,
     number: AtomicU64,
-    state: RwLock<State>,
+    /// Copied when it changes while it is being read, so that no reader delays apply, or the sequencer behind it.
+    state: RwLock<Arc<State>>,
     waiting: Mutex<HashMap<u64, CommitCallback>>,
     /// The peer that was opened last. If it is replaced, another one follows.
     handle: RwLock<Option<PeerHandle>>,
@@ -105,7 +106,8 @@ impl Replica {
 
     /// Reads the state.
     pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.read())
+        let state = Arc::clone(&self.state.read());
+        look(&state)
     }
 
     /// The group's raft peer. `None` before the host is open.
@@ -194,7 +196,7 @@ impl Replica {
         let rows = db.iterator_cf(cf, IteratorMode::Start).map(|row| {
             row.unwrap_or_else(|error| panic!("placement's data in {} cannot be read: {error}", db.path().display()))
         });
-        let loaded = State::load(rows);
+        let loaded = State::load(rows).map(Arc::new);
         *self.state.write() = loaded
             .unwrap_or_else(|error| panic!("placement's data in {} cannot be used: {error}", db.path().display()));
         self.tell_roll();
@@ -241,7 +243,8 @@ impl RegionMachine for Member {
         let mut results = Vec::with_capacity(entries.len());
         let mut has_roll = false;
         {
-            let mut state = self.replica.state.write();
+            let mut guard = self.replica.state.write();
+            let state = Arc::make_mut(&mut guard);
             for entry in entries {
                 let command = decode(entry);
                 let Some(op) = command.op else {
@@ -253,7 +256,7 @@ impl RegionMachine for Member {
                 let (applied, rows) = state.apply(op);
                 has_roll |= rows.contains(&Row::Roll);
                 for row in rows {
-                    put(&mut batch, cf, row, &state);
+                    put(&mut batch, cf, row, state);
                 }
                 if (command.member, command.incarnation) == (self.replica.member, self.replica.life) {
                     results.push((command.number, applied));

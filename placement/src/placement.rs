@@ -22,7 +22,6 @@ use braid_proto::world;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::MissedTickBehavior;
 use tonic::service::Routes;
 
 use crate::bootstrap::Plan;
@@ -37,6 +36,7 @@ use crate::membership::ask::{GrpcOthers, Others};
 use crate::membership::folder::OwnFolder;
 use crate::membership::{self, Gate};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
+use crate::planning::Planning;
 use crate::recovery::alone;
 use crate::roll::{self, MEMBERS_MAX, MemberConfig};
 use crate::service::{AdminService, MembersService, PlacementService, RelayService, SequencerService, UsersService};
@@ -107,6 +107,7 @@ pub struct Placement {
     shared: Arc<Shared>,
     gate: Arc<Gate>,
     dir: PathBuf,
+    planning: Planning,
     leader: JoinHandle<()>,
     /// Keeps the member in its group.
     keeping: JoinHandle<()>,
@@ -173,8 +174,9 @@ impl Placement {
         let gate = Arc::new(Gate::new(host.inbound()));
         alone::announce(&shared, &config.dir)?;
         let keeping = begin(&config, &shared, &host, &gate).await?;
-        let leader = tokio::spawn(lead_when_elected(Arc::clone(&shared), config.auto_compaction));
-        Ok(Self { host, shared, gate, dir: config.dir, leader, keeping })
+        let planning = Planning::start();
+        let leader = tokio::spawn(lead_when_elected(Arc::clone(&shared), planning.clone(), config.auto_compaction));
+        Ok(Self { host, shared, gate, dir: config.dir, planning, leader, keeping })
     }
 
     /// Makes the member the only one of its group, if that was requested ([`alone::want`]). Its services must be served meanwhile, so that
@@ -197,14 +199,14 @@ impl Placement {
         let knows = shared();
         routes
             .add_service(RelayService::new(move |address| knows.has_process_at(address)))
-            .add_service(MembersServer::new(MembersService::new(shared())))
-            .add_service(
+            .add_service(self.planning.serve(MembersServer::new(MembersService::new(shared()))))
+            .add_service(self.planning.serve(
                 // Stores of an older version report all their regions in one message.
                 placement.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX),
-            )
+            ))
             .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.shared.sequencer))))
-            .add_service(UsersServer::new(UsersService::new(shared())))
-            .add_service(admin.max_encoding_message_size(MESSAGE_BYTES_MAX))
+            .add_service(self.planning.serve(UsersServer::new(UsersService::new(shared()))))
+            .add_service(self.planning.serve(admin.max_encoding_message_size(MESSAGE_BYTES_MAX)))
     }
 
     /// The sequencer, for the store and proxy of the same process.
@@ -260,19 +262,21 @@ impl Placement {
                 ),
             }
         }
-        self.leader.abort();
-        self.give_up_keeping().await;
+        self.end_tasks().await;
         let host = Arc::clone(&self.host);
         if let Err(error) = world::off_thread(move || host.shutdown()).await {
             tracing::error!(%error, "placement's host did not stop cleanly");
         }
     }
 
-    /// Returns when the task no longer uses the host.
-    async fn give_up_keeping(&mut self) {
+    /// Returns when the member's tasks no longer use the host.
+    async fn end_tasks(&mut self) {
+        self.leader.abort();
         self.keeping.abort();
-        // Aborting is the only way in which it ends.
+        // Aborting is the only way in which they end.
         _ = (&mut self.keeping).await;
+        _ = (&mut self.leader).await;
+        self.planning.settle().await;
     }
 
     async fn give_leadership_away(&self, term: Term) {
@@ -441,7 +445,24 @@ fn observe(shared: &Shared, role: Role) {
 }
 
 /// Does a leader's work while this member leads, and stops in the middle of it when it no longer does.
-async fn lead_when_elected(shared: Arc<Shared>, auto: AutoCompaction) {
+async fn lead_when_elected(shared: Arc<Shared>, planning: Planning, auto: AutoCompaction) {
+    tokio::select! {
+        biased;
+        () = tick_sequencer(&shared) => {}
+        _ = planning.run::<()>(Box::pin(plan_when_elected(Arc::clone(&shared), auto))) => {}
+    }
+}
+
+/// The part of that work which must not wait for planning.
+async fn tick_sequencer(shared: &Shared) {
+    let mut roles = shared.replica.role();
+    while roles.wait_for(|role| matches!(role, Role::Leads(_))).await.is_ok() {
+        shared.sequencer.tick();
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+async fn plan_when_elected(shared: Arc<Shared>, auto: AutoCompaction) {
     tokio::select! {
         biased;
         () = take_roles(&shared) => {}
@@ -478,17 +499,8 @@ async fn take_roles(shared: &Shared) {
 }
 
 async fn lead(shared: &Shared, term: Term) {
-    let tick = async {
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            shared.sequencer.tick();
-        }
-    };
     tokio::join!(
         founding::found(shared, term),
-        tick,
         dispatch::run::run(shared, term),
         roll::leave::run(shared, term),
         users::renew_keys(shared, term)

@@ -132,6 +132,11 @@ impl State {
         self.stores.values()
     }
 
+    /// Those of them that are not removed.
+    pub fn present_stores(&self) -> impl Iterator<Item = &StoreRecord> {
+        self.stores().filter(|record| record.removed.is_none())
+    }
+
     /// One store.
     pub fn store(&self, id: StoreId) -> Option<&StoreRecord> {
         self.stores.get(&id)

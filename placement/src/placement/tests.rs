@@ -185,7 +185,7 @@ impl Group {
     async fn kill(&mut self, id: u64) {
         self.net.detach(id);
         let mut member = self.members.remove(&id).expect("it runs");
-        member.give_up_keeping().await;
+        member.end_tasks().await;
         let host = Arc::clone(&member.host);
         tokio::task::spawn_blocking(move || host.shutdown()).await.expect("it stops");
     }
