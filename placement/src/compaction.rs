@@ -16,9 +16,9 @@ use std::time::Duration;
 use braid_proto::alarm;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{Revision, StoreId, Term};
+use braid_proto::pb::Compact;
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{Compact, Store};
 use braid_proto::world;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -107,21 +107,26 @@ pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<
 /// Waits until every live store has discarded the history below `revision`. Returns false if this member no longer leads in `term`. There
 /// is no time limit: callers set their own.
 pub async fn await_dropped(shared: &Shared, term: Term, revision: Revision) -> bool {
+    // Every heartbeat wakes this task. It looks at all stores only when the one that it waits for is done.
+    let mut awaited: Option<StoreId> = None;
     loop {
         let news = shared.news.notified();
         if shared.leading() != Some(term) {
             return false;
         }
-        let (stores, now) = (shared.stores(), Instant::now());
+        let now = Instant::now();
         {
             let mut memory = shared.memory(term);
             memory.drop_below = memory.drop_below.max(revision.0);
             let presence = &memory.presence;
-            let done = |store: &Store| {
-                let id = StoreId(store.id);
-                presence.has_dropped(id, revision.0) || !presence.is_up(id, now)
-            };
-            if stores.iter().all(done) {
+            awaited = shared.replica.read(|state| {
+                let is_busy = |id: &StoreId| {
+                    let is_present = state.store(*id).is_some_and(|record| record.removed.is_none());
+                    is_present && !presence.has_dropped(*id, revision.0) && presence.is_up(*id, now)
+                };
+                awaited.into_iter().chain(state.stores().map(|record| StoreId(record.store.id))).find(is_busy)
+            });
+            if awaited.is_none() {
                 return true;
             }
         }

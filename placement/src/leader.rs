@@ -21,10 +21,11 @@ use crate::machine::{ProposeError, REGION, Replica, Role};
 use crate::membership::ask::{Others, Says};
 use crate::membership::folder::OwnFolder;
 use crate::orders::StoreOrders;
+use crate::overview::{Addresses, Overview};
 use crate::planner::RegionMap;
 use crate::presence::Presence;
 use crate::roll::{self, MemberConfig};
-use crate::state::{Applied, StoreRecord};
+use crate::state::{Applied, State, StoreRecord};
 use crate::users::followers::{Followers, News};
 
 /// How long a change waits for the previous one.
@@ -59,6 +60,9 @@ pub struct Memory {
     pub heat: Heat,
     /// Whether anything was ever written to a replica, according to the stores.
     pub is_used: bool,
+    /// Valid after [`Self::survey`].
+    pub overview: Overview,
+    addresses: Addresses,
 }
 
 impl Memory {
@@ -74,7 +78,29 @@ impl Memory {
             followers,
             heat: Heat::default(),
             is_used: false,
+            overview: Overview::default(),
+            addresses: Addresses::default(),
         }
+    }
+
+    /// Looks at all stores, unless that was done a moment ago.
+    pub fn survey(&mut self, state: &State, now: Instant) {
+        if self.overview.is_valid(now) {
+            return;
+        }
+        self.overview = Overview::of(state, &self.presence, self.map(), now);
+        // Others may have to reach a removed store that is back.
+        let there =
+            |record: &&StoreRecord| record.removed.is_none() || self.presence.speaks(StoreId(record.store.id), now);
+        let stores = state.stores().filter(there).map(|record| &record.store);
+        let stores: Vec<(StoreId, &str)> = stores.map(|store| (StoreId(store.id), store.peer_addr.as_str())).collect();
+        self.addresses.set(&stores);
+    }
+
+    /// The stores whose addresses a process with the version `known` lacks, and its version afterwards. As of the last [`Self::survey`].
+    pub fn stores_since(&self, state: &State, known: u64) -> (Vec<Store>, u64) {
+        let records = self.addresses.since(known).into_iter().filter_map(|id| state.store(id));
+        (records.map(StoreRecord::as_seen).collect(), self.addresses.version())
     }
 
     /// Where the regions are.

@@ -8,6 +8,7 @@
 //!  planner      where regions are and         ◄──  dispatch    passes reports to it, and sends its orders
 //!               where they should be               orders      how stores receive orders
 //!  presence     which processes are alive     ◄──  service     gRPC: Placement, Sequencer, Admin, Members
+//!  overview     what heartbeats need to know about all stores
 //!  readiness    whether a server has its data
 //!                                                  compaction  the boundary below which history may be discarded
 //!                                                  leader      what the modules above share
@@ -41,6 +42,7 @@ mod local_sequencer;
 mod machine;
 mod membership;
 pub mod orders;
+mod overview;
 mod placement;
 pub mod planner;
 mod planning;

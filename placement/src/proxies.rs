@@ -28,7 +28,7 @@ use tonic::Code;
 use crate::leader::{Memory, Shared};
 use crate::presence::{PROXY_DOWN, Presence, member};
 use crate::readiness::{self, Process};
-use crate::state::PROXIES_KEPT_MAX;
+use crate::state::{PROXIES_KEPT_MAX, State};
 
 /// A proxy that has been silent for this long leaves the list, unless a member of placement's group is in the same process: it was stopped
 /// for good without being removed.
@@ -98,8 +98,10 @@ fn respond(shared: &Shared, term: Term, process: &Process<'_>) -> ProxyHeartbeat
         alarms,
         placement: shared.addresses(),
         leader_member,
-        stores: stores_size(shared, &memory, now),
-        full: full_stores(shared.stores(), &memory.presence, now),
+        stores: shared.replica.read(|state| stores_size(state, &memory, now)),
+        full: shared
+            .replica
+            .read(|state| full_stores(state.present_stores().map(|record| &record.store), &memory.presence, now)),
         backups: memory.presence.backups.say(now),
         restoring: memory.presence.is_restoring(now),
         readiness: Some(readiness),
@@ -226,11 +228,11 @@ fn stand_in(leader: u64, up: &[ProxyMember]) -> u64 {
 }
 
 /// The size and capacity of all stores together. `None` while a store that may be up has not reported to this leader.
-fn stores_size(shared: &Shared, memory: &Memory, now: Instant) -> Option<StoresSize> {
+fn stores_size(state: &State, memory: &Memory, now: Instant) -> Option<StoresSize> {
     let presence = &memory.presence;
     let mut size = StoresSize::default();
-    for store in shared.stores() {
-        let id = StoreId(store.id);
+    for record in state.present_stores() {
+        let id = StoreId(record.store.id);
         match presence.stats(id) {
             Some(stats) => {
                 size.used_bytes += stats.used_bytes;
@@ -244,14 +246,14 @@ fn stores_size(shared: &Shared, memory: &Memory, now: Instant) -> Option<StoresS
 }
 
 /// Stores that report that they refuse puts. A silent store refuses nothing.
-fn full_stores(stores: Vec<Store>, presence: &Presence, now: Instant) -> Vec<FullStore> {
-    let full = |store: Store| {
+fn full_stores<'a>(stores: impl Iterator<Item = &'a Store>, presence: &Presence, now: Instant) -> Vec<FullStore> {
+    let full = |store: &Store| {
         let id = StoreId(store.id);
         let why = presence.stats(id).map_or(Full::NotFull, |stats| stats.full());
         let refuses = why != Full::NotFull && presence.is_up(id, now);
-        refuses.then(|| FullStore { store_id: store.id, peer_addr: store.peer_addr, why: why.into() })
+        refuses.then(|| FullStore { store_id: store.id, peer_addr: store.peer_addr.clone(), why: why.into() })
     };
-    stores.into_iter().filter_map(full).take(FULL_MAX).collect()
+    stores.filter_map(full).take(FULL_MAX).collect()
 }
 
 #[cfg(test)]
@@ -287,7 +289,8 @@ mod tests {
             let stats = Some(StoreStats { full: full.into(), ..Default::default() });
             presence.store_beat(&StoreHeartbeatRequest { store_id, stats, ..Default::default() }, begun);
         }
-        let full = |now| full_stores((1..=4).map(store).collect(), &presence, now);
+        let stores: Vec<Store> = (1..=4).map(store).collect();
+        let full = |now| full_stores(stores.iter(), &presence, now);
         let named = |store_id, why: Full| FullStore { store_id, peer_addr: format!("s{store_id}:1"), why: why.into() };
         assert_eq!(full(begun), [named(2, Full::Disk), named(3, Full::Quota)]);
         assert_eq!(full(begun + DISCONNECTED * 2), []);

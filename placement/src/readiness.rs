@@ -12,14 +12,16 @@
 //! What other servers lack does not count, and neither do moves for balance. If a report is missing that matters here, the answer is
 //! "unknown": [`braid_proto::readiness`] says how a process handles that.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_proto::id::{PeerId, RegionId, StoreId, Term};
+use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Readiness;
 use braid_proto::pb::readiness::Known;
 use tokio::time::Instant;
 
-use crate::leader::{Memory, Shared};
+use crate::leader::Memory;
+use crate::overview::Overview;
 use crate::planner::choose::accepts;
 use crate::planner::{Config, RegionMap, RegionView, StoreView};
 use crate::presence::Presence;
@@ -40,15 +42,11 @@ pub struct Process<'a> {
     pub peer_urls: &'a [String],
 }
 
-/// The readiness of a store whose process has no proxy.
-pub fn of_store(shared: &Shared, term: Term, id: StoreId) -> Option<Readiness> {
-    let record = shared.record(id)?;
-    let (name, peer_urls) = (&record.name, [record.store.peer_addr.clone()]);
-    let has_proxy =
-        |state: &State| state.proxies().any(|proxy| proxy.peer_urls.iter().any(|url| address(url) == peer_urls[0]));
-    let (memory, now) = (shared.memory(term), Instant::now());
-    let process = Process { name, peer_urls: &peer_urls };
-    shared.replica.read(|state| (!has_proxy(state)).then(|| judge(state, &memory, &process, now)))
+/// The readiness of a store whose process has no proxy, as of the last [`Memory::survey`].
+pub fn of_store(state: &State, memory: &Memory, id: StoreId, now: Instant) -> Option<Readiness> {
+    let record = state.store(id).filter(|record| !memory.overview.proxied.contains(&record.store.peer_addr))?;
+    let process = Process { name: &record.name, peer_urls: std::slice::from_ref(&record.store.peer_addr) };
+    Some(judge_by(&memory.overview, state, memory, &process, now))
 }
 
 /// Whether a process has its data, as far as the leader with this state and memory knows.
@@ -56,8 +54,12 @@ pub fn judge(state: &State, memory: &Memory, process: &Process<'_>, now: Instant
     if process.peer_urls.is_empty() {
         return ready(Duration::ZERO);
     }
+    judge_by(&Overview::of(state, &memory.presence, memory.map(), now), state, memory, process, now)
+}
+
+fn judge_by(overview: &Overview, state: &State, memory: &Memory, process: &Process<'_>, now: Instant) -> Readiness {
     let (presence, map) = (&memory.presence, memory.map());
-    let stores = Stores::of(state, process, presence, now);
+    let stores = Stores::of(overview, state, process, presence, now);
     if !state.regions_started() && stores.lost.is_empty() {
         return ready(Duration::ZERO);
     }
@@ -65,8 +67,7 @@ pub fn judge(state: &State, memory: &Memory, process: &Process<'_>, now: Instant
         let awaited = state.stores().any(|record| is_its(record, process) || record.name == process.name);
         return if awaited { unknown("its store has not reported yet") } else { ready(Duration::ZERO) };
     }
-    if stores.own.iter().any(|id| map.store(*id).is_none_or(|store| !store.is_up())) || !all_said(state, presence, now)
-    {
+    if stores.own.iter().any(|id| map.store(*id).is_none_or(|store| !store.is_up())) || !overview.all_said {
         return unknown("placement's leader is still waiting for reports from some stores");
     }
     if let Some(why) = lacks(map, memory.dispatch.planner().config(), &stores) {
@@ -78,7 +79,7 @@ pub fn judge(state: &State, memory: &Memory, process: &Process<'_>, now: Instant
     {
         return unknown(&format!("{why}; if {lost} is lost for good, run `braid admin store remove {lost}`"));
     }
-    ready(heard_for(map, presence, &stores, now))
+    ready(heard_for(map, overview, &stores, now))
 }
 
 fn unknown(why: &str) -> Readiness {
@@ -104,36 +105,27 @@ struct Stores {
 }
 
 impl Stores {
-    fn of(state: &State, process: &Process<'_>, presence: &Presence, now: Instant) -> Self {
-        let id = |record: &StoreRecord| StoreId(record.store.id);
-        let speaks = |record: &&StoreRecord| presence.speaks(id(record), now);
+    fn of(overview: &Overview, state: &State, process: &Process<'_>, presence: &Presence, now: Instant) -> Self {
+        let speaks = |id: &StoreId| presence.speaks(*id, now);
+        let mut its: BTreeSet<StoreId> =
+            process.peer_urls.iter().flat_map(|url| overview.at(address(url))).copied().collect();
         // Only one process can listen at an address. So all stores heard there before the last one have ended, however recently that was.
-        let here = state.stores().filter(|record| is_its(record, process));
-        let own = here.filter(speaks).max_by_key(|record| (presence.heard_at(id(record)), id(record)));
-        let was_its = |record: &&StoreRecord| {
-            is_its(record, process) || own.is_some_and(|own| own.name == record.name) && !speaks(record)
-        };
-        let before = state.stores().filter(was_its).map(id).filter(|id| own.is_none_or(|own| own.store.id != id.0));
-        Self { lost: before.collect(), own: own.into_iter().map(id).collect() }
+        let own = its.iter().copied().filter(speaks).max_by_key(|id| (presence.heard_at(*id), *id));
+        if let Some(record) = own.and_then(|own| state.store(own)) {
+            its.extend(overview.named(&record.name).iter().copied().filter(|id| !speaks(id)));
+        }
+        Self { lost: its.into_iter().filter(|id| Some(*id) != own).collect(), own: Vec::from_iter(own) }
     }
 }
 
-/// Whether each store has reported all the regions it leads, or has been silent for so long that others lead them.
-fn all_said(state: &State, presence: &Presence, now: Instant) -> bool {
-    let mut there = state.stores().filter(|record| record.removed.is_none()).map(|record| StoreId(record.store.id));
-    there.all(|id| !presence.is_awaited(id, now))
-}
-
 /// The age of the oldest report from which it is known that the replicas here have caught up.
-fn heard_for(map: &RegionMap, presence: &Presence, stores: &Stores, now: Instant) -> Duration {
+fn heard_for(map: &RegionMap, overview: &Overview, stores: &Stores, now: Instant) -> Duration {
     // Regions without keys have no data that could be missing.
     if map.index().by_keys.last().is_none_or(|(keys, _)| *keys == 0) {
         return Duration::ZERO;
     }
-    let others =
-        map.stores().filter(|store| store.is_up() && !store.leaders.is_empty() && !stores.own.contains(&store.id));
-    let heard = others.filter_map(|store| presence.heard_at(store.id)).min();
-    heard.map_or(Duration::ZERO, |at| now.saturating_duration_since(at) + NOTICED)
+    let heard = overview.leaders_heard.iter().find(|(_, id)| !stores.own.contains(id));
+    heard.map_or(Duration::ZERO, |&(at, _)| now.saturating_duration_since(at) + NOTICED)
 }
 
 /// What a server lacks, as a text; `None`: nothing.
@@ -155,8 +147,7 @@ fn lacks(map: &RegionMap, config: &Config, stores: &Stores) -> Option<String> {
     if !behind.is_empty() {
         return Some(format!("this server still receives its replicas of {}", named(&behind)));
     }
-    let few = map.index().by_voters.range(..config.replicas).flat_map(|(_, ids)| ids).filter_map(|id| map.region(*id));
-    let due: Vec<&RegionView> = few.filter(|region| is_due(map, config, region, &stores.own)).collect();
+    let due = due(map, config, &stores.own);
     due.first().map(|first| {
         let takes = held(&stores.own).into_iter().try_for_each(|store| accepts(store, first.news.bytes, config));
         let waits = takes.err().map(|why| format!(": {why}")).unwrap_or_default();
@@ -193,6 +184,20 @@ fn is_behind(map: &RegionMap, config: &Config, region: &RegionView, store: Store
     is_led && region.news.keys > 0 && (region.news.catching_up.contains(&id) || region.news.down.contains(&id))
 }
 
+/// The regions with too few voters whose next one goes to one of these stores.
+fn due<'a>(map: &'a RegionMap, config: &Config, own: &[StoreId]) -> Vec<&'a RegionView> {
+    let index = map.index();
+    let few = index.by_voters.range(..config.replicas).map(|(_, ids)| ids);
+    let largest = index.by_bytes.last().map_or(0, |(bytes, _)| *bytes);
+    let roomy = || map.in_service().filter(|store| store.has_space(largest, config.space_reserve));
+    // If every region has a choice of stores, only operators decide. All regions may lack a voter, but few have an operator.
+    let ids: Vec<&RegionId> = match few.clone().next().is_some() && roomy().nth(config.replicas).is_some() {
+        true => few.flat_map(|ids| ids.intersection(&index.moving)).collect(),
+        false => few.flatten().collect(),
+    };
+    ids.into_iter().filter_map(|id| map.region(*id)).filter(|region| is_due(map, config, region, own)).collect()
+}
+
 /// Whether the next voter of a region with too few goes to one of these stores: because an operator brings it there, or because no other
 /// store is left.
 fn is_due(map: &RegionMap, config: &Config, region: &RegionView, own: &[StoreId]) -> bool {
@@ -206,12 +211,13 @@ fn is_due(map: &RegionMap, config: &Config, region: &RegionView, own: &[StoreId]
         return false;
     }
     let wished = |id: &StoreId| region.goal.as_ref().is_some_and(|goal| goal.stores.contains(id));
-    let mut open: Vec<StoreId> = map.stores().filter(is_open).filter(has_space).map(|store| store.id).collect();
+    let missing = config.replicas - region.voters().count();
+    let mut open: Vec<StoreId> =
+        map.stores().filter(is_open).filter(has_space).take(missing + 1).map(|store| store.id).collect();
     // A region with so few voters cannot lose one. Then a store without space counts as well.
     if open.is_empty() && region.voters().count() < SPARE {
-        open = map.stores().filter(is_open).map(|store| store.id).collect();
+        open = map.stores().filter(is_open).take(missing + 1).map(|store| store.id).collect();
     }
-    let missing = config.replicas - region.voters().count();
     own.iter().any(|id| wished(id) || (open.contains(id) && open.len() <= missing))
 }
 

@@ -17,6 +17,7 @@ use crate::planner::Kind;
 use net::{Company, Net, Port};
 use stores::FakeStores;
 
+mod addresses;
 mod compaction;
 mod findings;
 mod founding;

@@ -105,7 +105,8 @@ fn of_the_stores_at_an_address_only_the_last_one_is_there() {
     beat(3, 2_000);
     let of = |addr: &str, ms| {
         let process = Process { name: "n", peer_urls: &[format!("http://{addr}")] };
-        let stores = Stores::of(&state, &process, &presence, begun + Duration::from_millis(ms));
+        let overview = Overview::of(&state, &presence, &RegionMap::default(), begun);
+        let stores = Stores::of(&overview, &state, &process, &presence, begun + Duration::from_millis(ms));
         (stores.own, stores.lost)
     };
     assert_eq!(of("a:1", 2_000), (vec![ids[3]], vec![ids[0]]));

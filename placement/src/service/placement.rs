@@ -1,6 +1,6 @@
 //! What stores and proxies tell placement, and what they get from it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use braid_proto::pb::placement_server::Placement;
 use braid_proto::pb::{
     AdmitStore, AwaitDroppedRequest, AwaitDroppedResponse, CompactRequest, CompactResponse, PlacementHeader,
     ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest,
-    RouteResponse, StatusRequest, StatusResponse, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreTimes,
+    RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
@@ -153,7 +153,9 @@ impl PlacementService {
 
     /// From now on the store counts as up. Returns its id.
     fn joined(&self, term: Term, id: StoreId) -> StoreId {
-        self.shared.memory(term).presence.store_joined(id, Instant::now());
+        let mut memory = self.shared.memory(term);
+        memory.presence.store_joined(id, Instant::now());
+        memory.overview.outdate();
         self.shared.news.notify_waiters();
         id
     }
@@ -196,23 +198,15 @@ impl PlacementService {
         Ok(id)
     }
 
-    /// All stores that others may have to reach, including removed ones that are back.
-    fn stores(&self, term: Term) -> Vec<Store> {
-        let (memory, now) = (self.shared.memory(term), Instant::now());
-        let there =
-            |record: &&StoreRecord| record.removed.is_none() || memory.presence.speaks(StoreId(record.store.id), now);
-        self.shared.replica.read(|state| state.stores().filter(there).map(StoreRecord::as_seen).collect())
-    }
-
-    /// What the next leader needs to know about stores.
-    fn times(&self, term: Term) -> Option<StoreTimes> {
-        let (memory, now) = (self.shared.memory(term), Instant::now());
+    /// Adds what the store `id`, which has this version of the addresses, is told about the cluster.
+    fn describe(&self, term: Term, id: StoreId, stores_version: u64, answer: &mut StoreHeartbeatResponse) {
+        let (mut memory, now) = (self.shared.memory(term), Instant::now());
         self.shared.replica.read(|state| {
-            let there = || state.stores().filter(|record| record.removed.is_none());
-            let mut names: BTreeMap<&str, usize> = BTreeMap::new();
-            there().for_each(|record| *names.entry(&record.name).or_default() += 1);
-            memory.presence.times(there().map(|record| (StoreId(record.store.id), names[&*record.name] > 1)), now)
-        })
+            memory.survey(state, now);
+            answer.readiness = crate::readiness::of_store(state, &memory, id, now);
+            (answer.stores, answer.stores_version) = memory.stores_since(state, stores_version);
+            answer.times = memory.overview.tell_times();
+        });
     }
 
     /// Makes sure that no other store that responds has the name in `admit`. As long as the returned turn is held, no other one gets it.
@@ -393,11 +387,10 @@ impl Placement for PlacementService {
         if let Some(binding) = self.shared.binding(id).filter(|_| self.is_member(id)) {
             self.shared.replica.propose_then(term, binding, Box::new(drop));
         }
+        let stores_version = beat.stores_version;
         self.hear(term, beat, &mut answer);
-        answer.readiness = crate::readiness::of_store(&self.shared, term, id);
-        answer.stores = self.stores(term);
+        self.describe(term, id, stores_version, &mut answer);
         answer.placement = self.shared.addresses();
-        answer.times = self.times(term);
         answer.compacted = self.shared.replica.read(|state| state.marks().boundary());
         Ok(Response::new(answer))
     }
@@ -432,7 +425,13 @@ impl Placement for PlacementService {
         let Some(term) = term else { return Ok(Response::new(answer)) };
         let limit = (request.limit.max(1) as usize).min(ROUTES_MAX);
         answer.routes = self.shared.memory(term).map().routes(&request.key, limit);
-        answer.stores = self.stores(term);
+        (answer.stores, answer.stores_version) = {
+            let mut memory = self.shared.memory(term);
+            self.shared.replica.read(|state| {
+                memory.survey(state, Instant::now());
+                memory.stores_since(state, request.stores_version)
+            })
+        };
         answer.not_ready = founding::waiting_for(&self.shared, term);
         Ok(Response::new(answer))
     }

@@ -34,6 +34,8 @@ pub struct Index {
     pub by_crowding: BTreeMap<u64, BTreeSet<RegionId>>,
     /// Regions that need repair, or are being changed: those that are not calm.
     pub unwell: BTreeSet<RegionId>,
+    /// Regions with an operator in progress.
+    pub moving: BTreeSet<RegionId>,
     /// Frozen regions.
     pub frozen: BTreeSet<RegionId>,
     /// Operations per second of all regions.
@@ -72,6 +74,9 @@ impl Index {
         if !region.is_calm() {
             self.unwell.insert(id);
         }
+        if region.goal.is_some() {
+            self.moving.insert(id);
+        }
         if news.is_frozen() {
             self.frozen.insert(id);
         }
@@ -95,6 +100,7 @@ impl Index {
         take(&mut self.by_voters, region.voters().count(), id);
         take(&mut self.by_crowding, region.crowding, id);
         self.unwell.remove(&id);
+        self.moving.remove(&id);
         self.frozen.remove(&id);
         self.ops -= news.load.ops;
         self.written -= news.load.written;
