@@ -66,6 +66,8 @@ const FANOUT: usize = 4;
 const PAGES_READY: usize = 2;
 /// Messages waiting for the client.
 const ANSWERS_READY: usize = 4;
+/// TTL in seconds of a lease that has keys in a backup, but had ended when leases were read.
+const ENDED_TTL: i64 = 1;
 
 /// Time limit for a region or placement to process one request of a backup or a restore, also if it has no leader at first.
 pub(crate) fn patience() -> Patience {
@@ -105,14 +107,20 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     // With the code UNAVAILABLE, etcd's clients would repeat the request for ever.
     must_be_whole(shared).await.map_err(|why| Status::failed_precondition(why.message()))?;
     let bound = bound::take(&shared.numbers, patience()).await?;
-    let spooled = tokio::select! {
+    let read = async {
+        // Leases and users have no revisions, so they are read as close to the bound as possible.
+        let (leases, users) = (leases(shared, HashSet::new()).await?, users(shared).await?);
+        Ok::<_, Status>((leases, users, collect(shared, bound).await?))
+    };
+    let (mut leases, users, spooled) = tokio::select! {
         biased;
-        spooled = collect(shared, bound) => spooled?,
+        read = read => read?,
         never = hold(shared, bound.revision) => match never {},
     };
-    // Read afterwards: every lease that has a key at the bound is included, or has ended since, and the spool knows those.
-    let leases = leases(shared, spooled.leases()).await?;
-    let (users, member) = (users(shared).await?, shared.config.member_id);
+    for id in spooled.leases() {
+        leases.entry(id as u64).or_insert(ENDED_TTL);
+    }
+    let member = shared.config.member_id;
     let compacted = bound.compacted.max(spooled.floor());
     if compacted > bound.revision {
         return Err(overtaken(bound.revision, compacted));
@@ -243,7 +251,7 @@ async fn leases(shared: &Shared, used: HashSet<i64>) -> Result<BTreeMap<u64, i64
     let seconds = |left_ms: i64| (left_ms / 1_000).max(1);
     let listed = answers.into_iter().flat_map(|answer| answer.leases);
     let granted = listed.map(|lease| (lease.id, if lease.ttl > 0 { lease.ttl } else { seconds(lease.left_ms) }));
-    let mut all: BTreeMap<u64, i64> = used.into_iter().map(|id| (id as u64, 1)).collect();
+    let mut all: BTreeMap<u64, i64> = used.into_iter().map(|id| (id as u64, ENDED_TTL)).collect();
     all.extend(granted.map(|(id, ttl)| (id as u64, ttl)));
     Ok(all)
 }
