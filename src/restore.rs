@@ -1,6 +1,6 @@
 //! `braid restore`: fills a new cluster from a backup.
 //!
-//! 1. Read the whole backup once, so that a damaged one changes nothing.
+//! 1. Read the whole backup once, so that a damaged one changes nothing, and say what it does not know about its moment.
 //! 2. Read it again, sort it by key, and send it to one endpoint in a single call. That proxy distributes it over the regions
 //!    (`braid_proxy::restore`).
 //!
@@ -30,7 +30,7 @@ mod branch;
 mod by_key;
 pub mod parts;
 mod prefix;
-mod source;
+pub mod source;
 mod weighed;
 
 use source::Source;
@@ -65,11 +65,15 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
     let checked = {
         let source = Arc::clone(&source);
         tokio::task::spawn_blocking(move || {
-            let weighed = Mutex::new(Weighed::default());
+            let (weighed, leases) = (Mutex::new(Weighed::default()), Mutex::new(Vec::new()));
             let summary = source.read(&|part| {
                 weighed.lock().add(&part);
+                leases.lock().extend(part.leases.iter().map(|lease| lease.id));
                 true
             })?;
+            for doubt in source.doubts(&leases.into_inner()) {
+                _ = writeln!(io::stderr(), "warning: {doubt}");
+            }
             anyhow::Ok((summary, weighed.into_inner().finish()))
         })
     };

@@ -49,7 +49,7 @@ pub enum BackupCommand {
         /// Folder or bucket
         #[command(flatten)]
         dest: DestArgs,
-        /// Back up everything, even if there are backups already
+        /// Back up everything anew, even if there are complete or interrupted backups
         #[arg(long)]
         full: bool,
         /// Do not let the cluster hash its data, which reads all of it; verify --level hash then has nothing to compare with

@@ -8,7 +8,6 @@
 //! a restore or a move can add keys below the newest revision. So the skipped events must be the same as before. If it is not known which
 //! they were, the cluster's hash of its keys must be. That is the second choice, because it reads all data.
 
-use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -16,8 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use braid_archive::block::{Seal, Writer, end_of};
-use braid_archive::manifest::{Manifest, Moment, Part};
+use braid_archive::manifest::{Manifest, Part};
 use braid_archive::name::Name;
+use braid_archive::timeline::Timeline;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
@@ -32,6 +32,7 @@ use tonic::{Status, Streaming};
 
 use super::full::{self, Work};
 use super::history::{History, OtherCluster, cluster_at};
+use super::others::{self, Reading};
 use crate::reach::{Door, cancelled};
 
 /// Prefix of the names of files with changes.
@@ -60,9 +61,7 @@ struct Log {
     file: Arc<File>,
     writer: Writer<BufWriter<Shared>>,
     count: u64,
-    /// Leases of the keys that were put.
-    leases: HashSet<i64>,
-    moments: Vec<Moment>,
+    timeline: Timeline,
 }
 
 /// A watch and the changes received from it.
@@ -76,6 +75,8 @@ pub struct Changes {
     /// The changes since the last backup; `None`: there was none, so these are all.
     recent: Option<Log>,
     watch: Option<Watch>,
+    /// What was read after the last progress response.
+    reading: Option<Reading>,
 }
 
 /// Some changes could not be written to this machine's disk, so what follows them is of no use.
@@ -120,22 +121,12 @@ impl Log {
     fn within(file: File, revision: i64) -> io::Result<Self> {
         let file = Arc::new(file);
         let writer = Writer::begin(BufWriter::new(Shared(Arc::clone(&file))))?;
-        Ok(Self { after: revision, file, writer, count: 0, leases: HashSet::new(), moments: Vec::new() })
+        Ok(Self { after: revision, file, writer, count: 0, timeline: Timeline::default() })
     }
 
     fn add(&mut self, revision: i64, change: RestoredChange) -> io::Result<()> {
         self.count += 1;
-        self.leases.extend(change.kv.as_ref().map(|kv| kv.lease).filter(|lease| *lease != 0));
         self.writer.change(revision, change)
-    }
-
-    fn is_at(&mut self, moment: Moment) {
-        // While nothing changes, the first and the last moment are enough.
-        let same = self.moments.iter().rev().take(2).filter(|known| known.revision == moment.revision);
-        if same.count() == 2 {
-            self.moments.pop();
-        }
-        self.moments.push(moment);
     }
 
     /// Writes everything added so far. If that fails, the file lacks some of it for good.
@@ -152,7 +143,7 @@ impl Log {
         last: Option<u32>,
         with_hash: bool,
     ) -> Result<(Name, Manifest)> {
-        let time = self.moments.last().map_or_else(super::now, |moment| moment.time);
+        let time = self.timeline.moments().last().map_or_else(super::now, |moment| moment.time);
         let name = Name { cluster, revision, after: self.after, time };
         let (end, seal) = end_of(self.pause()?);
         let run = full::word();
@@ -160,7 +151,7 @@ impl Log {
         work.place.put_file(name, &file, &self.file, seal.bytes - end.len() as u64, &end).await?;
         let nothing = String::new;
         let changes = Part { name: file, bytes: seal.bytes, check: seal.check, from: nothing(), to: nothing() };
-        let others = full::write_others(work, name, &run, self.leases.iter().copied().collect()).await?;
+        let others = others::put(work, name, &run, self.timeline.others().clone()).await?;
         let hash = if with_hash { full::hash(&work.reach, revision).await? } else { None };
         let manifest = Manifest {
             revision,
@@ -168,7 +159,7 @@ impl Log {
             changes: self.count,
             hash,
             last,
-            moments: self.moments.clone(),
+            moments: self.timeline.moments().to_vec(),
             files: vec![changes, others],
             ..Manifest::default()
         };
@@ -182,7 +173,7 @@ impl Changes {
     /// Starts with the changes after `revision`.
     pub fn after(cluster: u64, revision: i64) -> Result<Self> {
         let (written, all) = ((revision, u32::MAX), Log::after(revision)?);
-        Ok(Self { cluster, written, last: None, all, recent: None, watch: None })
+        Ok(Self { cluster, written, last: None, all, recent: None, watch: None, reading: None })
     }
 
     /// Starts again with later changes. The watch stays open.
@@ -196,14 +187,14 @@ impl Changes {
         self.written.0
     }
 
-    /// The moments recorded with the changes.
-    pub fn moments(&self) -> &[Moment] {
-        &self.all.moments
+    /// What the cluster had besides keys at that revision.
+    pub fn reading(&self) -> Option<&Reading> {
+        self.reading.as_ref()
     }
 
     /// About how large a backup of all changes would be.
     pub fn bytes(&self) -> u64 {
-        self.all.file.metadata().map_or(0, |file| file.len())
+        self.all.file.metadata().map_or(0, |file| file.len()) + self.all.timeline.step_bytes() as u64
     }
 
     /// Receives changes until `then`, and then everything that had happened by that time. Returns the gap, if there is one.
@@ -225,8 +216,9 @@ impl Changes {
         }
         self.last = self.last.filter(|_| revision == self.written.0);
         self.written = (revision, u32::MAX);
-        let moment = Moment { time: super::now(), revision };
-        self.logs().for_each(|log| log.is_at(moment));
+        let reading = others::read(work, self.cluster, revision).await?;
+        self.logs().for_each(|log| log.timeline.add(reading.moment, &reading.others));
+        self.reading = Some(reading);
         Ok(None)
     }
 
@@ -365,8 +357,8 @@ fn checksum(before: u32, kv: &KeyValue) -> u32 {
 pub enum Since {
     /// A new backup.
     Made(Name, Manifest),
-    /// Nothing has changed.
-    Nothing,
+    /// No key has changed, and this is what the cluster has besides keys.
+    NoKeys(Reading),
     /// Only a full backup is possible.
     Gap(Gap),
 }
@@ -387,8 +379,8 @@ pub async fn since(work: &Work, last: Name, known: Option<&Manifest>, with_hash:
     if let Some(gap) = changes.take_until(work, Instant::now()).await? {
         return Ok(Since::Gap(gap));
     }
-    if changes.revision() == last.revision {
-        return Ok(Since::Nothing);
+    if let Some(reading) = changes.reading.take_if(|reading| reading.moment.revision == last.revision) {
+        return Ok(Since::NoKeys(reading));
     }
     let (name, manifest) = changes.put(work, with_hash).await?;
     Ok(Since::Made(name, manifest))

@@ -4,6 +4,8 @@
 //!    up users, roles and settings if those have changed.
 //! 2. Otherwise back up everything. If another run is already doing that, wait for it and start again at 1. If such a run was interrupted,
 //!    continue its backup. Then do 1 once more, unless the full backup is newer than the call.
+//!
+//! `--full` builds on nothing, not even on an interrupted backup: it is the remedy for a cluster that has lost writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,9 +23,11 @@ use super::alive::is_written;
 use super::changes::{self, Gap, Since};
 use super::full::{self, Work};
 use super::history::History;
+use super::others::Stored;
 use super::pace::Pace;
 use super::place::{Files, Place};
-use super::{others, report, say, size, whole};
+use super::planted::Bug;
+use super::{report, say, size, whole};
 use crate::args::backup::ReachArgs;
 use crate::reach::Reach;
 
@@ -78,6 +82,8 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
     let now = look(work, full).await?.said.clone();
     let cluster = now.cluster_id;
     let (mut is_new, mut told) = (false, BTreeSet::new());
+    // The full backup that this run has made from its start.
+    let mut fresh = None;
     loop {
         let choice = whole::chain(&work.place, cluster, Chain::to_newest).await?;
         for (name, why) in choice.broken.into_iter().filter(|(name, _)| told.insert(*name)) {
@@ -86,47 +92,50 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
         let links = choice.chain.map_or_else(Vec::new, |chain| chain.links);
         let (newest, mut gap) = (links.last(), None);
         let last = newest.map(|(name, _)| *name);
-        if let Some(last) = last.filter(|last| !is_new && last.revision > now.revision) {
+        if let Some(last) = choice.newest.filter(|last| !is_new && last.revision > now.revision) {
             must_have_reached(work, last).await?;
         }
         if let Some(&(last, ref manifest)) = newest.filter(|_| !full) {
+            if last.revision > now.revision || fresh == Some(last) {
+                return Ok(Made { last, is_new });
+            }
             // A backup that this run has just made needs no comparison.
             let known = links.iter().rfind(|(name, _)| !name.is_without_keys()).filter(|_| !is_new);
-            let mut since = match last.revision > now.revision || last.revision == now.revision && is_new {
-                true => Since::Nothing,
-                false => changes::since(work, last, known.map(|(_, known)| known), with_hash).await?,
+            let made = match changes::since(work, last, known.map(|(_, known)| known), with_hash).await? {
+                Since::Made(name, manifest) => Ok(Some((name, manifest))),
+                Since::NoKeys(reading) => match Stored::of(&work.place, last, manifest, choice.newest).await? {
+                    Some(mut stored) => Ok(stored.update(work, &reading).await?),
+                    None => continue,
+                },
+                Since::Gap(found) => Err(found),
             };
-            if matches!(since, Since::Nothing) && !is_new {
-                let Some(changed) = others::since(work, last, manifest).await? else { continue };
-                since = changed;
-            }
-            match since {
-                Since::Made(last, manifest) => {
+            match made {
+                Ok(Some((last, manifest))) => {
                     say(line(work, last, &manifest));
                     return Ok(Made { last, is_new: true });
                 }
-                Since::Nothing => return Ok(Made { last, is_new }),
-                Since::Gap(found) => gap = Some(found),
+                Ok(None) => return Ok(Made { last, is_new }),
+                Err(found) => gap = Some(found),
             }
         }
         let unfinished = match unfinished(work, cluster, last).await? {
+            _ if full && !Bug::FullContinues.is_planted() => None,
             Some((name, files)) if is_written(&work.place, name, &files).await? => {
-                if !full {
-                    if told.insert(name) {
-                        say(format_args!("another run is writing {}: waiting for it", work.place.shown(name)));
-                    }
-                    continue;
+                if told.insert(name) {
+                    say(format_args!("another run is writing {}: waiting for it", work.place.shown(name)));
                 }
-                None
+                continue;
             }
             // Its parts may be from the other history.
             _ if gap == Some(Gap::OtherHistory) => None,
-            unfinished => unfinished,
+            unfinished => unfinished.filter(|(name, _)| name.revision <= now.revision),
         };
         if let Some((gap, last)) = gap.zip(last) {
             say(why_everything(gap, last.revision));
         }
-        let (name, manifest) = full::make(work, cluster, unfinished, with_hash).await?;
+        let interrupted = unfinished.as_ref().map(|(name, _)| *name);
+        let (name, manifest) = full::make(work, cluster, choice.newest, unfinished, with_hash).await?;
+        fresh = Some(name).filter(|name| Some(*name) != interrupted);
         say(line(work, name, &manifest));
         (is_new, full) = (true, false);
     }
@@ -194,9 +203,10 @@ async fn has_keys(reach: &Reach) -> Result<bool> {
 /// The newest unfinished full backup that is not older than `last`.
 async fn unfinished(work: &Work, cluster: u64, last: Option<Name>) -> Result<Option<(Name, Files)>> {
     let found = work.place.find().await?;
-    // Of one revision, the latest users are restored, by the times in the names.
-    let newest = last.map_or((0, 0), |last| (last.revision, last.time));
-    let of_it = |name: &Name| name.cluster == cluster && name.is_full() && (name.revision, name.time) >= newest;
+    // One with a higher revision but an earlier time is of a history that the cluster has lost.
+    let (revision, time) = last.map_or((0, 0), |last| (last.revision, last.time));
+    let of_it =
+        |name: &Name| name.cluster == cluster && name.is_full() && name.revision >= revision && name.time >= time;
     let unfinished = found.unfinished().into_iter().filter(of_it).max_by_key(|name| (name.revision, name.time));
     Ok(unfinished.map(|name| (name, found.files(name).clone())))
 }

@@ -6,22 +6,29 @@
 //!
 //! The watch starts before the full backup, because a compaction does not affect an open watch, and the cluster may compact several times
 //! during a full backup.
+//!
+//! Changes are worth nothing without the backups before them. So those are checked regularly, and made again if some are gone.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use braid_archive::chain::Chain;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::Name;
+use braid_archive::timeline;
 use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::changes::{Changes, Gap, Since, Unkept};
+use super::changes::{Changes, Gap, Unkept};
 use super::create::{self, line};
 use super::full::Work;
 use super::history::OtherCluster;
-use super::{others, report, say};
+use super::others::Stored;
+use super::planted::Bug;
+use super::whole::Checked;
+use super::{report, say};
 use crate::args::backup::ReachArgs;
 use crate::args::types::Url;
 use crate::behind::Behind;
@@ -38,6 +45,19 @@ const PARTS_MAX: usize = 12;
 const LAST: Duration = Duration::from_secs(10);
 /// Time limit for reporting progress to the cluster. The next report comes soon.
 const REPORTED: Duration = Duration::from_secs(5);
+/// Time between two checks of the earlier backups. Each lists the folder or bucket.
+const CHECK_EVERY: Duration = Duration::from_secs(60);
+/// What a failed check means.
+const UNLINKED: &str = "the latest changes cannot be restored, because a backup before them is missing or incomplete";
+
+/// Why following has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Stopped,
+    Gap(Gap),
+    /// See [`UNLINKED`].
+    Unlinked,
+}
 
 /// Runs until it is stopped.
 pub async fn run(reach: &ReachArgs, dest: &str, every: Duration, rate: Option<u64>, pages: &[Url]) -> Result<()> {
@@ -65,25 +85,31 @@ async fn tell(report: impl Future<Output = Result<()>>) {
 
 /// The same, with everything prepared.
 pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behind, stop: &Stop) -> Result<()> {
+    let mut is_linked = true;
     loop {
         let history = create::look(work, false).await?;
         let mut changes = Changes::after(history.said.cluster_id, history.said.revision)?;
         let last = tokio::select! {
             last = copy(work, &mut changes, every) => last?,
-            () = stop.wanted() => return Ok(()),
+            () = stop.wanted() => {
+                ensure!(is_linked, "{UNLINKED}: run braid backup create");
+                return Ok(());
+            }
         };
         drop(history);
-        let gap = match last {
+        let end = match last {
             Ok(last) => {
                 behind.is_at(last.revision, last.time);
                 follow(work, dest, last, changes, every, behind, stop).await?
             }
-            Err(gap) => Some(gap),
+            Err(gap) => End::Gap(gap),
         };
-        match gap {
-            None => return Ok(()),
-            Some(Gap::Compacted) => say("a compaction has overtaken the watch: starting again"),
-            Some(Gap::OtherHistory) => say("the cluster differs from the last backup: starting again"),
+        is_linked = end != End::Unlinked;
+        match end {
+            End::Stopped => return Ok(()),
+            End::Gap(Gap::Compacted) => say("a compaction has overtaken the watch: starting again"),
+            End::Gap(Gap::OtherHistory) => say("the cluster differs from the last backup: starting again"),
+            End::Unlinked => say(format_args!("{UNLINKED}: starting again")),
         }
     }
 }
@@ -112,8 +138,10 @@ async fn copy(work: &Arc<Work>, changes: &mut Changes, every: Duration) -> Resul
 struct Written {
     /// Backups that will be replaced by one. Each continues the one before.
     parts: Vec<(Name, Manifest)>,
-    /// The newest revision.
-    revision: i64,
+    /// The newest backup, with its users.
+    stored: Stored,
+    /// The chain that leads there.
+    checked: Checked,
 }
 
 /// Backs up `changes`, which include everything after `last`, until stopped or until there is a gap.
@@ -125,9 +153,20 @@ async fn follow(
     every: Duration,
     behind: &Behind,
     stop: &Stop,
-) -> Result<Option<Gap>> {
-    let (mut begun, mut written) = (Instant::now(), Written { parts: Vec::new(), revision: last.revision });
+) -> Result<End> {
+    let stored = Stored { newest: last, users: None };
+    let mut written = Written { parts: Vec::new(), stored, checked: Checked::default() };
+    let (mut begun, mut next_check) = (Instant::now(), Instant::now());
     loop {
+        if Instant::now() >= next_check {
+            match check(work, &mut written).await {
+                Ok(true) => next_check = Instant::now() + CHECK_EVERY,
+                Ok(false) => return Ok(End::Unlinked),
+                Err(error) => say(format_args!("{error:#}; trying again")),
+            }
+        }
+        // Progress counts only while it is known to be restorable.
+        let is_checked = Instant::now() < next_check;
         let then = Instant::now() + every;
         let (taken, is_last) = tokio::select! {
             taken = changes.take_until(work, then) => (taken, false),
@@ -139,7 +178,7 @@ async fn follow(
         let ends = is_last || changes.bytes() > FILE_BYTES || begun.elapsed() > FILE_LASTS;
         let put = match taken {
             Ok(None) => put(work, &mut changes, &mut written).await,
-            Ok(Some(gap)) => return Ok(Some(gap)),
+            Ok(Some(gap)) => return Ok(End::Gap(gap)),
             Err(error) => Err(error),
         };
         match put {
@@ -152,7 +191,7 @@ async fn follow(
                 continue;
             }
         }
-        if let Some(last) = changes.moments().last() {
+        if let Some(last) = changes.reading().map(|reading| reading.moment).filter(|_| is_checked) {
             behind.is_at(last.revision, last.time);
             tell(report::is_at(&work.reach, dest, last.time, Duration::ZERO)).await;
         }
@@ -168,7 +207,7 @@ async fn follow(
             Err(error) => say(format_args!("{error:#}; the last {count} backups stay as they are")),
         }
         // Parts that could not be joined are not tried again, because they can be restored as well.
-        if (ends || !is_joined) && !written.parts.is_empty() {
+        if ends || !is_joined {
             if let [(name, manifest)] = &written.parts[..] {
                 say(line(work, *name, manifest));
             }
@@ -176,19 +215,24 @@ async fn follow(
             (changes, begun) = (changes.next()?, Instant::now());
         }
         if is_last {
-            return Ok(None);
-        }
-        if begun.elapsed() > FILE_LASTS {
-            // No key has changed for so long, but a user may have.
-            begun = Instant::now();
-            match others::since_newest(work, last.cluster).await {
-                Ok(Some(Since::Made(name, manifest))) => say(line(work, name, &manifest)),
-                Ok(_) => {}
-                Err(error) if is_final(&error) => return Err(error),
-                Err(error) => say(format_args!("{error:#}; trying again later")),
-            }
+            ensure!(check(work, &mut written).await?, "{UNLINKED}: run braid backup create");
+            return Ok(End::Stopped);
         }
     }
+}
+
+/// Whether what was written can be restored. Also looks up which users that would bring back, because other runs write here too.
+async fn check(work: &Work, written: &mut Written) -> Result<bool> {
+    let own = written.stored.newest;
+    let choice = written.checked.chain(&work.place, own.cluster, Chain::to_newest).await?;
+    let last = choice.chain.and_then(|mut chain| chain.links.pop()).filter(|(last, _)| last.revision >= own.revision);
+    let Some((last, manifest)) = last else { return Ok(Bug::BaseOverlooked.is_planted()) };
+    if last.revision == own.revision
+        && let Some(stored) = Stored::of(&work.place, last, &manifest, choice.newest).await?
+    {
+        written.stored = stored;
+    }
+    Ok(true)
 }
 
 /// Whether it is of no use to try again.
@@ -198,10 +242,15 @@ fn is_final(error: &anyhow::Error) -> bool {
 
 /// Backs up what `written` lacks of `changes`.
 async fn put(work: &Work, changes: &mut Changes, written: &mut Written) -> Result<()> {
-    if changes.revision() > written.revision {
+    if changes.revision() > written.stored.newest.revision {
         let part = changes.put_recent(work).await?;
-        written.revision = part.0.revision;
+        let users = changes.reading().map(|reading| timeline::users(&reading.others));
+        written.stored = Stored { newest: part.0, users };
         written.parts.push(part);
+    } else if let Some(reading) = changes.reading()
+        && let Some((name, manifest)) = written.stored.update(work, reading).await?
+    {
+        say(line(work, name, &manifest));
     }
     Ok(())
 }
@@ -210,6 +259,9 @@ async fn put(work: &Work, changes: &mut Changes, written: &mut Written) -> Resul
 async fn join(work: &Work, changes: &mut Changes, written: &mut Written) -> Result<()> {
     let with_hash = changes.needs_hash();
     let whole = changes.put(work, with_hash).await?;
+    // The other run's backup lacks the moments of the parts.
+    ensure!(work.place.has(whole.0, &whole.1).await?, "another run has also written {}", work.place.shown(whole.0));
+    written.stored.newest.time = written.stored.newest.time.max(whole.0.time);
     for (name, manifest) in std::mem::replace(&mut written.parts, vec![whole]) {
         if let Err(error) = work.place.take_back(name, &manifest).await {
             say(format_args!("{error:#}; this backup is no longer needed"));

@@ -1,9 +1,10 @@
 //! A full backup: all versions of all keys at one revision, in parts, some of them in parallel.
 //!
-//! 1. Choose a revision, have the cluster keep its history, and record where the keys are divided (`begun`).
+//! 1. Choose a revision, have the cluster keep its history, write leases, users, roles and settings, and record where the keys are
+//!    divided (`begun`).
 //! 2. Read each part in whatever order it arrives, sort it by revision on this machine's disk, compress it, write it, and then record its
 //!    details (`keys-07.done`).
-//! 3. Write leases, users, roles and settings; get the cluster's own hash; write the manifest.
+//! 3. Get the cluster's own hash, and write the manifest.
 //!
 //! Every file name contains the id of its run, so runs never overwrite or delete each other's files (`braid backup prune` deletes leftovers
 //! after a day). If a run finds an unfinished backup that no other run is writing, and its revision can still be read, it continues with
@@ -15,11 +16,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use braid_archive::block::{Seal, Writer};
-use braid_archive::manifest::{Manifest, Part};
+use braid_archive::manifest::{Manifest, Moment, Part};
 use braid_archive::name::Name;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::archival_client::ArchivalClient;
-use braid_proto::pb::{KeyVersion, ReadOthersRequest, ReadVersionsRequest, RestorePart, RestoredChange};
+use braid_proto::pb::{KeyVersion, ReadVersionsRequest, RestoredChange};
 use braid_proto::world;
 use braid_proxy::backup::spool::{Spool, Spooled};
 use bytes::Bytes;
@@ -32,6 +33,7 @@ use tonic::Status;
 
 use super::alive::Sign;
 use super::history::{History, OtherCluster, must_be};
+use super::others::{self, Reading};
 use super::pace::Pace;
 use super::place::{Files, Place};
 use crate::key_text::{hex, unhex};
@@ -47,17 +49,20 @@ const PIECE_BYTES: usize = 512 << 10;
 /// Prefixes of file names: files with keys; the file with leases, users, roles and settings; and the record of where the keys are divided.
 /// The run's id follows, except in files from the first versions.
 const KEYS: &str = "keys-";
-const OTHERS: &str = "others";
+pub const OTHERS: &str = "others";
 const BEGUN: &str = "begun";
 /// Suffix of the names of records about written parts.
 const DONE: &str = ".done";
 /// The progress bar.
 const READ: &str = "{bar:40} {pos} of {len} parts, {elapsed}";
 
-/// The keys at which the data is divided, in hexadecimal.
-#[derive(Default, Serialize, Deserialize)]
+/// What a run needs to continue a backup.
+#[derive(Serialize, Deserialize)]
 struct Begun {
+    /// The keys at which the data is divided, in hexadecimal.
     cuts: Vec<String>,
+    /// The file with leases, users, roles and settings, and when they were read. Versions up to 0.2.0 write it last.
+    others: Option<(Part, Moment)>,
 }
 
 /// A part that has been written.
@@ -65,7 +70,7 @@ struct Begun {
 struct Done {
     part: Part,
     changes: u64,
-    /// Leases of live keys.
+    /// Leases of live keys, for versions up to 0.2.0 that continue the backup.
     leases: HashSet<i64>,
     /// Versions that were replaced at or before this revision may be missing.
     floor: i64,
@@ -93,14 +98,16 @@ struct Plan {
     history: History,
     name: Name,
     cuts: Vec<String>,
+    others: (Part, Moment),
     /// Parts that exist already.
     done: Vec<Done>,
 }
 
-/// Makes a full backup of `cluster`, or completes `unfinished`, which no other run is writing.
+/// Makes a full backup of `cluster`, or completes `unfinished`, which no other run is writing. `newest` is the newest finished one.
 pub async fn make(
     work: &Arc<Work>,
     cluster: u64,
+    newest: Option<Name>,
     unfinished: Option<(Name, Files)>,
     with_hash: bool,
 ) -> Result<(Name, Manifest)> {
@@ -109,17 +116,11 @@ pub async fn make(
         Some((name, files)) => go_on(work, name, &files).await?,
         None => None,
     };
-    let is_new = continued.is_none();
-    let plan = match continued {
-        Some(plan) => plan,
-        None => begin(work, cluster).await?,
+    let (sign, plan) = match continued {
+        Some(plan) => (Sign::give(&work.place, plan.name, &run).await?, plan),
+        None => begin(work, cluster, newest, &run).await?,
     };
     let name = plan.name;
-    let sign = Sign::give(&work.place, name, &run).await?;
-    if is_new {
-        let begun = serde_json::to_vec(&Begun { cuts: plan.cuts.clone() })?;
-        work.place.put(name, &format!("{BEGUN}-{run}"), begun).await?;
-    }
     let manifest = write(work, plan, &run, with_hash).await?;
     sign.end().await;
     // Deletes this run's records only, never files of other runs.
@@ -129,15 +130,21 @@ pub async fn make(
     Ok((name, manifest))
 }
 
-async fn begin(work: &Work, cluster: u64) -> Result<Plan> {
+async fn begin(work: &Work, cluster: u64, newest: Option<Name>, run: &str) -> Result<(Sign, Plan)> {
     let history = History::keep(&work.reach, 0).await?;
     let said = &history.said;
     if said.cluster_id != cluster {
         return Err(OtherCluster { cluster, other: said.cluster_id }.into());
     }
-    let name = Name { cluster: said.cluster_id, revision: said.revision, after: 0, time: super::now() };
-    let cuts = said.cuts.iter().map(|cut| hex(cut)).collect();
-    Ok(Plan { history, name, cuts, done: Vec::new() })
+    let Reading { moment, others } = others::read(work, cluster, said.revision).await?;
+    let moment = newest.map_or(moment, |newest| moment.after(newest));
+    let name = Name { cluster, revision: moment.revision, after: 0, time: moment.time };
+    let cuts: Vec<String> = said.cuts.iter().map(|cut| hex(cut)).collect();
+    let sign = Sign::give(&work.place, name, run).await?;
+    let others = (others::put(work, name, run, others).await?, moment);
+    let begun = serde_json::to_vec(&Begun { cuts: cuts.clone(), others: Some(others.clone()) })?;
+    work.place.put(name, &format!("{BEGUN}-{run}"), begun).await?;
+    Ok((sign, Plan { history, name, cuts, others, done: Vec::new() }))
 }
 
 /// Continues the interrupted backup, if that is possible.
@@ -148,30 +155,31 @@ async fn go_on(work: &Work, name: Name, files: &Files) -> Result<Option<Plan>> {
         Some(file) => work.place.get_if_there(name, file).await?,
         None => None,
     };
-    let Some(begun) = begun else {
+    let begun = begun.map(|begun| serde_json::from_slice::<Begun>(&begun)).transpose().context(BEGUN)?;
+    let is_there = |part: &Part| files.get(&part.name) == Some(&part.bytes);
+    let begun = begun.and_then(|begun| Some((begun.cuts, begun.others.filter(|(part, _)| is_there(part))?)));
+    let Some((cuts, others)) = begun else {
         super::say(format_args!(
             "{shown} was interrupted and cannot be continued: starting again; braid backup prune deletes it after a day"
         ));
         return Ok(None);
     };
-    let Begun { cuts } = serde_json::from_slice(&begun).context(BEGUN)?;
     let mut done = Vec::<Done>::new();
     for file in files.keys().filter(|file| file.ends_with(DONE)) {
         let Some(note) = work.place.get_if_there(name, file).await? else { continue };
         let note: Done = serde_json::from_slice(&note).with_context(|| file.clone())?;
-        let is_there = files.get(&note.part.name) == Some(&note.part.bytes);
         // Several runs may have written the same part.
-        if is_there && done.iter().all(|done| done.part.from != note.part.from) {
+        if is_there(&note.part) && done.iter().all(|done| done.part.from != note.part.from) {
             done.push(note);
         }
     }
     super::say(format_args!("continuing {shown}, which has {} parts already", done.len()));
-    Ok(Some(Plan { history, name, cuts, done }))
+    Ok(Some(Plan { history, name, cuts, others, done }))
 }
 
 /// Writes the missing parts, and then the manifest.
 async fn write(work: &Arc<Work>, plan: Plan, run: &str, with_hash: bool) -> Result<Manifest> {
-    let Plan { history, name, cuts, done: mut all } = plan;
+    let Plan { history, name, cuts, others, done: mut all } = plan;
     let bar = ProgressBar::new(cuts.len() as u64 + 1).with_style(ProgressStyle::with_template(READ)?);
     let mut parts = Vec::new();
     let ranges = [""].into_iter().chain(cuts.iter().map(String::as_str));
@@ -194,7 +202,7 @@ async fn write(work: &Arc<Work>, plan: Plan, run: &str, with_hash: bool) -> Resu
     }
     bar.finish_and_clear();
     all.sort_by(|one, other| one.part.from.cmp(&other.part.from));
-    end(work, &history, name, all, run, with_hash).await
+    end(work, &history, name, all, others, with_hash).await
 }
 
 /// Reads one part and writes it. Each `turn` uses another endpoint.
@@ -280,51 +288,32 @@ fn pack(mut sorted: Spooled, out: Pieces) -> io::Result<(Seal, u64)> {
     Ok((seal, changes))
 }
 
-/// Writes everything except the keys, and the manifest.
+/// Writes the manifest.
 async fn end(
     work: &Work,
     history: &History,
     name: Name,
     all: Vec<Done>,
-    run: &str,
+    (others, moment): (Part, Moment),
     with_hash: bool,
 ) -> Result<Manifest> {
-    let leases = all.iter().flat_map(|done| done.leases.iter().copied()).collect();
-    let others = write_others(work, name, run, leases).await?;
+    work.reach.ask(async |door| must_be(name.cluster, &door).await).await?;
     let hash = if with_hash { hash(&work.reach, name.revision).await? } else { None };
     let floor = all.iter().map(|done| done.floor).fold(history.said.compacted, i64::max);
     let changes = all.iter().map(|done| done.changes).sum();
     let files = all.into_iter().map(|done| done.part).chain([others]).collect();
-    let manifest = Manifest { revision: name.revision, compacted: floor, changes, hash, files, ..Manifest::default() };
+    let manifest = Manifest {
+        revision: name.revision,
+        compacted: floor,
+        changes,
+        hash,
+        moments: vec![moment],
+        files,
+        ..Manifest::default()
+    };
     let manifest = manifest.made_at(name.time);
     work.place.finish(name, &manifest).await?;
     Ok(manifest)
-}
-
-/// Reads the current leases, users, roles and settings of `cluster`. `leases` are the leases of live keys.
-pub async fn read_others(work: &Work, cluster: u64, leases: Vec<i64>) -> Result<RestorePart> {
-    let request = ReadOthersRequest { leases };
-    let others = work.reach.ask(async |door| {
-        must_be(cluster, &door).await?;
-        let mut client = ArchivalClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-        Ok(client.read_others(door.request(request.clone())).await?.into_inner())
-    });
-    others.await
-}
-
-/// Writes them as they are now.
-pub async fn write_others(work: &Work, backup: Name, run: &str, leases: Vec<i64>) -> Result<Part> {
-    put_others(work, backup, run, read_others(work, backup.cluster, leases).await?).await
-}
-
-/// Writes what [`read_others`] has returned.
-pub async fn put_others(work: &Work, backup: Name, run: &str, others: RestorePart) -> Result<Part> {
-    let mut writer = Writer::begin(Vec::new())?;
-    writer.others(others)?;
-    let (bytes, seal) = writer.finish()?;
-    let name = format!("{OTHERS}-{run}");
-    work.place.put(backup, &name, bytes).await?;
-    Ok(Part { name, bytes: seal.bytes, check: seal.check, from: String::new(), to: String::new() })
 }
 
 /// The cluster's hash of its keys at `revision`; `None` if that has been compacted in the meantime.

@@ -61,10 +61,11 @@ pub async fn cluster_at(door: &Door) -> Result<u64, Status> {
 }
 
 /// Fails if another cluster than `cluster` answers at `door` by now. Requests are repeated for so long that a lost cluster can be replaced
-/// in the meantime, and nothing of the new one belongs into the backup.
-pub async fn must_be(cluster: u64, door: &Door) -> Result<(), Status> {
-    match cluster_at(door).await? {
-        same if same == cluster => Ok(()),
+/// in the meantime, and nothing of the new one belongs into the backup. Returns the newest revision.
+pub async fn must_be(cluster: u64, door: &Door) -> Result<i64, Status> {
+    let (said, _) = ask(door, 0).await?;
+    match said.cluster_id {
+        same if same == cluster => Ok(said.newest),
         other => Err(Status::failed_precondition(OtherCluster { cluster, other }.to_string())),
     }
 }

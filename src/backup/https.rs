@@ -1,4 +1,5 @@
 //! Connections to buckets. A refused certificate ends a request at once: the library would repeat it like any other failure to connect.
+//! A listing is received as a whole here, because the library does not repeat one whose body breaks off.
 
 use std::error::Error;
 use std::io;
@@ -33,11 +34,18 @@ impl HttpConnector for Connector {
 #[tonic::async_trait]
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        self.0.execute(request).await.map_err(|error| match refusal(&error) {
+        let is_listing = request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "list-type=2"));
+        let response = self.0.execute(request).await.map_err(|error| match refusal(&error) {
             // Errors of this kind are not repeated.
             Some(why) => HttpError::new(HttpErrorKind::Unknown, RefusedCertificate(why)),
             None => error,
-        })
+        })?;
+        if !is_listing {
+            return Ok(response);
+        }
+        let (head, body) = response.into_parts();
+        let body = body.bytes().await.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?;
+        Ok(HttpResponse::from_parts(head, body.into()))
     }
 }
 

@@ -1,9 +1,9 @@
 //! `braid backup list`: lists the backups, and the moments that can be restored.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use braid_archive::chain::Chain;
+use braid_archive::chain::{Chain, linked};
 use braid_archive::name::{Name, shown};
 
 use super::place::{Found, Place, State};
@@ -16,7 +16,8 @@ const SILENT: i64 = 300;
 pub async fn run(dest: &str, simple: bool) -> Result<()> {
     let place = Place::open(dest, false)?;
     let found = place.find().await?;
-    let states = whole::states(&place, &found, found.names()).await?;
+    let mut states = whole::states(&place, &found, found.names()).await?;
+    mark_unlinked(&mut states);
     // Sorted by age, without backups that were deleted in the meantime.
     let mut all: Vec<(Name, &State)> = states.iter().map(|(name, state)| (*name, state)).collect();
     all.retain(|(_, state)| **state != State::Gone);
@@ -46,9 +47,23 @@ pub async fn run(dest: &str, simple: bool) -> Result<()> {
         }
         let whole: Vec<Name> =
             of_it().filter(|(_, state)| matches!(state, State::Whole(_))).map(|(name, _)| name).collect();
-        print(format_args!("  {}", reach(&whole)))?;
+        let broken = of_it().filter(|(_, state)| matches!(state, State::Broken(_))).count();
+        print(format_args!("  {}", reach(&whole, broken)))?;
     }
     Ok(())
+}
+
+/// Marks backups as broken whose own files are there, but which no chain reaches.
+fn mark_unlinked(states: &mut BTreeMap<Name, State>) {
+    // One that has gone since the listing was replaced by `follow`, or is no longer needed.
+    let usable = states.iter().filter(|(_, state)| matches!(state, State::Whole(_) | State::Gone));
+    let usable: Vec<Name> = usable.map(|(name, _)| *name).collect();
+    let linked: BTreeSet<Name> = usable.chunk_by(|one, next| one.cluster == next.cluster).flat_map(linked).collect();
+    for (name, state) in states {
+        if matches!(state, State::Whole(_)) && !linked.contains(name) {
+            *state = State::Broken(whole::UNLINKED.to_owned());
+        }
+    }
 }
 
 fn simply(found: &Found, name: Name, state: &State) -> String {
@@ -66,15 +81,14 @@ fn bytes(found: &Found, name: Name) -> u64 {
 }
 
 /// Describes the range of moments that can be restored.
-fn reach(whole: &[Name]) -> String {
+fn reach(whole: &[Name], broken: usize) -> String {
     let first = whole.iter().filter(|name| name.is_full()).min_by_key(|name| name.revision);
     let (Some(first), Some(last)) = (first, Chain::to_newest(whole)) else {
         return "nothing can be restored: there is no complete full backup".to_owned();
     };
     let last = last.end();
-    let missing = whole.iter().filter(|name| Chain::to(whole, name.revision).is_none()).count();
     let but =
-        if missing > 0 { format!(", except {missing} backups that depend on a missing one") } else { String::new() };
+        if broken > 0 { format!(", except those of {broken} backups that cannot be restored") } else { String::new() };
     format!(
         "any moment from {} to {} can be restored, revisions {} to {}{but}",
         shown(first.time),
@@ -82,4 +96,20 @@ fn reach(whole: &[Name]) -> String {
         first.revision,
         last.revision
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_archive::manifest::Manifest;
+
+    use super::*;
+
+    #[test]
+    fn a_backup_is_whole_only_with_those_that_it_depends_on() {
+        let names = [(1, 0, 10), (1, 10, 20), (1, 30, 40), (2, 10, 20)];
+        let names = names.map(|(cluster, after, revision)| Name { cluster, revision, after, time: revision });
+        let mut states = BTreeMap::from(names.map(|name| (name, State::Whole(Manifest::default()))));
+        mark_unlinked(&mut states);
+        assert_eq!(names.map(|name| matches!(states[&name], State::Whole(_))), [true, true, false, false]);
+    }
 }

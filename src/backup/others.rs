@@ -1,53 +1,94 @@
-//! Backs up users, roles and settings that have changed while no key has. They have no revisions, so they are compared with those in the
-//! newest backup.
+//! Reads and writes what has no revisions: leases, users, roles and settings. They are read as soon as a revision is chosen, before any
+//! file is written, so that both belong to the same moment.
 
 use anyhow::{Context as _, Result};
-use braid_archive::chain::Chain;
-use braid_archive::manifest::Manifest;
+use braid_archive::Unreadable;
+use braid_archive::block::Writer;
+use braid_archive::manifest::{Manifest, Moment, Part};
 use braid_archive::merge::Merge;
 use braid_archive::name::Name;
-use braid_proto::pb::RestorePart;
+use braid_archive::timeline;
+use braid_proto::pb::archival_client::ArchivalClient;
+use braid_proto::pb::{ReadOthersRequest, RestorePart, UsersAndSettings};
 
-use super::changes::Since;
-use super::full::{self, Work};
-use super::{now, whole};
+use super::full::{self, OTHERS, Work};
+use super::history::must_be;
+use super::now;
+use super::place::Place;
 
-/// Backs them up if `last`, the newest backup, does not have them as they are now. `None` if it was deleted in the meantime.
-pub async fn since(work: &Work, last: Name, manifest: &Manifest) -> Result<Option<Since>> {
-    let Some(then) = of(work, last, manifest).await? else { return Ok(None) };
-    // The cluster adds all leases that exist.
-    let others = full::read_others(work, last.cluster, Vec::new()).await?;
-    // Leases are not compared: those without keys come and go all the time.
-    if then.users == others.users && then.settings == others.settings {
-        return Ok(Some(Since::Nothing));
-    }
-    // Names differ by the second, and the later one counts.
-    let (time, run) = (now().max(last.time + 1), full::word());
-    let name = Name { after: last.revision, time, ..last };
-    let files = vec![full::put_others(work, name, &run, others).await?];
-    let manifest = Manifest { revision: name.revision, after: name.after, files, ..Manifest::default() };
-    let manifest = manifest.made_at(time);
-    work.place.finish(name, &manifest).await?;
-    Ok(Some(Since::Made(name, manifest)))
+/// What a cluster had besides keys.
+pub struct Reading {
+    /// When.
+    pub moment: Moment,
+    /// Leases, users, roles and settings.
+    pub others: RestorePart,
 }
 
-/// The same for the newest backup of `cluster`.
-pub async fn since_newest(work: &Work, cluster: u64) -> Result<Option<Since>> {
-    let newest = whole::chain(&work.place, cluster, Chain::to_newest).await?.chain;
-    match newest.and_then(|chain| chain.links.into_iter().next_back()) {
-        Some((last, manifest)) => since(work, last, &manifest).await,
-        None => Ok(None),
-    }
+/// The users, roles and settings that a restore of the newest moment would bring back.
+pub struct Stored {
+    /// The newest backup.
+    pub newest: Name,
+    /// `None` if that cannot be restored.
+    pub users: Option<UsersAndSettings>,
 }
 
-/// What `backup` has besides keys; `None` if it was deleted.
-async fn of(work: &Work, backup: Name, manifest: &Manifest) -> Result<Option<RestorePart>> {
-    let Some(part) = manifest.files.iter().find(|part| !full::has_keys(part)) else {
-        return Ok(Some(RestorePart::default()));
-    };
-    let Some(file) = work.place.get_if_there(backup, &part.name).await? else { return Ok(None) };
-    let others = Merge::of([(&file[..], part.seal())]).map(Merge::into_others).with_context(|| {
-        format!("{} cannot be restored; braid backup create --full backs up everything again", work.place.shown(backup))
+/// Reads them from `cluster`, whose newest revision was `revision` a moment ago.
+pub async fn read(work: &Work, cluster: u64, revision: i64) -> Result<Reading> {
+    let read = work.reach.ask(async |door| {
+        let mut client = ArchivalClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
+        // Names no leases, because the cluster would make up a TTL for those that have ended.
+        let others = client.read_others(door.request(ReadOthersRequest::default())).await?.into_inner();
+        Ok((others, must_be(cluster, &door).await?))
     });
-    others.map(Some)
+    let (others, newest) = read.await?;
+    Ok(Reading { moment: Moment { time: now(), revision, read_by: Some(newest) }, others })
+}
+
+/// Writes them as a file of `backup`.
+pub async fn put(work: &Work, backup: Name, run: &str, others: RestorePart) -> Result<Part> {
+    let mut writer = Writer::begin(Vec::new())?;
+    writer.others(others)?;
+    let (bytes, seal) = writer.finish()?;
+    let name = format!("{OTHERS}-{run}");
+    work.place.put(backup, &name, bytes).await?;
+    Ok(Part { name, bytes: seal.bytes, check: seal.check, from: String::new(), to: String::new() })
+}
+
+/// What `backup` has besides keys; `None` if it was deleted. The inner error is about the file's content.
+pub async fn of(place: &Place, backup: Name, manifest: &Manifest) -> Result<Option<Result<RestorePart, Unreadable>>> {
+    let Some(part) = manifest.files.iter().find(|part| !full::has_keys(part)) else {
+        return Ok(Some(Ok(RestorePart::default())));
+    };
+    let file = place.get_if_there(backup, &part.name).await?;
+    Ok(file.map(|file| Merge::of([(&file[..], part.seal())]).map(Merge::into_others)))
+}
+
+impl Stored {
+    /// Those of a chain that ends with `last`; `None` if that was deleted. `newest` is the newest finished backup, complete or not.
+    pub async fn of(place: &Place, last: Name, manifest: &Manifest, newest: Option<Name>) -> Result<Option<Self>> {
+        if let Some(newest) = newest.filter(|newest| newest.revision == last.revision && newest.time > last.time) {
+            return Ok(Some(Self { newest, users: None }));
+        }
+        let others = of(place, last, manifest).await?.transpose().with_context(|| {
+            format!("{} cannot be restored; braid backup create --full backs up everything again", place.shown(last))
+        })?;
+        Ok(others.map(|others| Self { newest: last, users: Some(timeline::users(&others)) }))
+    }
+
+    /// Makes a backup without keys if `reading`, which is later, has the same revision but other users, roles or settings. Leases are not
+    /// compared: those without keys come and go all the time.
+    pub async fn update(&mut self, work: &Work, reading: &Reading) -> Result<Option<(Name, Manifest)>> {
+        let (revision, users) = (self.newest.revision, Some(timeline::users(&reading.others)));
+        if reading.moment.revision != revision || self.users == users {
+            return Ok(None);
+        }
+        let moment = reading.moment.after(self.newest);
+        let name = Name { after: revision, time: moment.time, ..self.newest };
+        let files = vec![put(work, name, &full::word(), reading.others.clone()).await?];
+        let manifest = Manifest { revision, after: revision, moments: vec![moment], files, ..Manifest::default() };
+        let manifest = manifest.made_at(name.time);
+        work.place.finish(name, &manifest).await?;
+        *self = Self { newest: name, users };
+        Ok(Some((name, manifest)))
+    }
 }

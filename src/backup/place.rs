@@ -329,11 +329,15 @@ impl Place {
         object
     }
 
+    /// Whether `manifest` is the current one of `backup`.
+    pub async fn has(&self, backup: Name, manifest: &Manifest) -> Result<bool> {
+        Ok(self.get_if_there(backup, MANIFEST).await?.is_some_and(|there| there[..] == manifest.encode()))
+    }
+
     /// Deletes the files listed in `manifest`, which this run has written, and the manifest itself if it is still the current one.
     pub async fn take_back(&self, backup: Name, manifest: &Manifest) -> Result<()> {
-        let there = self.get_if_there(backup, MANIFEST).await?;
         // The manifest goes first, because it makes the files a backup.
-        let first = there.filter(|there| there[..] == manifest.encode()).map(|_| MANIFEST.to_owned());
+        let first = self.has(backup, manifest).await?.then(|| MANIFEST.to_owned());
         let names: Vec<String> = first.into_iter().chain(manifest.files.iter().map(|file| file.name.clone())).collect();
         self.delete(backup, &names).await
     }
@@ -575,6 +579,30 @@ mod tests {
             _ = second_attempt => panic!("the request was repeated"),
         };
         assert!(error.starts_with("cannot list backups: the server's certificate "), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_listing_that_breaks_off_is_repeated() {
+        use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+
+        const BODY: &str = "<ListBucketResult></ListBucketResult>";
+        let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let bucket = patient(AmazonS3Builder::new())
+            .with_allow_http(true)
+            .with_endpoint(format!("http://{}", port.local_addr().expect("it is bound")))
+            .with_bucket_name("bucket")
+            .with_access_key_id("id")
+            .with_secret_access_key("secret");
+        tokio::spawn(async move {
+            for sent in [&BODY[..10], BODY] {
+                let mut lines = BufReader::new(port.accept().await.expect("a connection").0).lines();
+                while lines.next_line().await.expect("a request").is_some_and(|line| !line.is_empty()) {}
+                let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{sent}", BODY.len());
+                lines.into_inner().into_inner().write_all(response.as_bytes()).await.expect("the client waits");
+            }
+        });
+        let place = Place::within(Arc::new(bucket.build().expect("a bucket")));
+        assert!(place.find().await.expect("the second listing is complete").names().is_empty());
     }
 
     #[test]

@@ -4,14 +4,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
 use anyhow::{Context as _, Result, bail};
-use braid_archive::chain::{Chain, around};
+use braid_archive::chain::Chain;
 use braid_archive::manifest::{Manifest, Part};
 use braid_archive::merge::Merge;
 use braid_archive::name::{Name, shown};
-use braid_proto::pb::{RestorePart, RestoredChange};
+use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
 
-use super::place::{Found, Object, Place, State};
+use super::moment::{self, Others};
+use super::place::{Found, Object, Place};
+use super::planted::Bug;
 use super::size;
 use super::whole::{self, Choice, Sound};
 use crate::key_text::unhex;
@@ -39,19 +41,12 @@ pub struct Past {
     pub links: Vec<(Name, Manifest)>,
     /// The requested revision. The last backup may go beyond it.
     pub revision: i64,
+    /// The time of the moment; `None` if a revision was requested.
+    pub time: Option<i64>,
 }
 
 /// Files in memory.
 type Held = HashMap<(Name, String), Bytes>;
-
-/// Leases, users and roles, from the last backup and the one before it.
-#[derive(Debug, Default)]
-pub struct Others {
-    /// As they were at the end of the last backup.
-    pub last: RestorePart,
-    /// As they were at its start; empty if there is no earlier backup.
-    pub before: RestorePart,
-}
 
 impl Past {
     /// Finds the chain among the backups of `cluster`. `None` is possible if there are backups of only one cluster.
@@ -62,8 +57,9 @@ impl Past {
             Target::Newest => Self::newest(place, cluster).await,
             Target::Revision(revision) => Self::to(place, cluster, &|whole| Chain::to(whole, revision)).await,
             Target::Time(time) => {
-                let revision = revision_at(&place, &found, cluster, time).await?;
-                Self::to(place, cluster, &|whole| chain_at(whole, revision, time)).await
+                let moment = moment::at(&place, cluster, time).await?;
+                let past = Self::to(place, cluster, &|whole| chain_at(whole, moment.revision, time)).await?;
+                Ok(Self { time: Some(moment.time), ..past })
             }
         }
     }
@@ -71,16 +67,18 @@ impl Past {
     /// The newest revision. Fails if the newest backup cannot be restored, because an older one may not be what the user wants.
     async fn newest(place: Place, cluster: u64) -> Result<Self> {
         let (choice, held) = choose_and_hold(&place, cluster, &Chain::to_newest).await?;
-        let revision = choice.chain.as_ref().map_or(0, |chain| chain.revision);
-        let is_newer = |name: &Name| name.revision > revision || name.is_without_keys() && name.revision == revision;
-        if let Some((name, why)) = choice.broken.iter().find(|(name, _)| is_newer(name)) {
-            let instead = match choice.chain.as_ref().and_then(|chain| chain.links.last()) {
-                Some((last, _)) => format!("use --revision {revision} to restore the state at {}", shown(last.time)),
+        let end = choice.chain.as_ref().and_then(|chain| chain.links.last()).map(|(last, _)| last.end());
+        let is_newer = |name: &Name| end.is_none_or(|end| name.end().order() > end.order());
+        let broken = choice.broken.iter().find(|(name, _)| is_newer(name)).map(|(name, why)| (*name, why.as_str()));
+        let unlinked = choice.newest.filter(|name| is_newer(name) && !Bug::GapOverlooked.is_planted());
+        if let Some((name, why)) = broken.or(unlinked.map(|name| (name, whole::UNLINKED))) {
+            let instead = match end {
+                Some(end) => format!("use --revision {} to restore the state at {}", end.revision, shown(end.time)),
                 None => "no older one can be restored either".to_owned(),
             };
-            bail!("the newest backup cannot be restored: {}: {why}; {instead}", place.shown(*name));
+            bail!("the newest backup cannot be restored: {}: {why}; {instead}", place.shown(name));
         }
-        Self::of(place, choice.chain, held)
+        Ok(Self { time: end.map(|end| end.time), ..Self::of(place, choice.chain, held)? })
     }
 
     /// The chain that `choose` picks from the complete backups of `cluster`.
@@ -101,12 +99,17 @@ impl Past {
                  {compacted}"
             );
         }
-        Ok(Self { place, held, links, revision })
+        Ok(Self { place, held, links, revision, time: None })
     }
 
     /// The last backup.
     pub fn last(&self) -> Name {
         self.links.last().map(|(name, _)| *name).expect("a chain has a link")
+    }
+
+    /// The leases, users, roles and settings of the moment.
+    pub async fn others(&self) -> Result<Others> {
+        Others::find(&self.place, self.last(), self.revision, self.time).await
     }
 
     /// Whether the last backup ends exactly at the requested revision.
@@ -115,12 +118,13 @@ impl Past {
     }
 
     /// Passes every change to `take`, in order, until that breaks. Skips files without keys in `range`, which is etcd's `[start, end)`; an
-    /// empty end means up to the last key. Blocks while it waits for files, so do not call it from async code.
+    /// empty end means up to the last key. Blocks while it waits for files, so do not call it from async code. Returns whether it has
+    /// read everything.
     pub fn read(
         &self,
         range: (&[u8], &[u8]),
         take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<Option<Others>> {
+    ) -> Result<bool> {
         self.read_links(&self.links, 0, range, take)
     }
 
@@ -134,15 +138,12 @@ impl Past {
         &self,
         group: &[Part],
         take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<Option<RestorePart>> {
+    ) -> Result<bool> {
         self.read_files(self.links[0].0, group, 0, (&[], &[]), take)
     }
 
     /// Like [`Self::read`], for the changes after the full backup, over all keys.
-    pub fn read_after_full(
-        &self,
-        take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<Option<Others>> {
+    pub fn read_after_full(&self, take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>) -> Result<bool> {
         self.read_links(&self.links[1..], self.links[0].0.revision, (&[], &[]), take)
     }
 
@@ -152,14 +153,14 @@ impl Past {
         mut done: i64,
         range: (&[u8], &[u8]),
         take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<Option<Others>> {
-        let mut others = Others::default();
+    ) -> Result<bool> {
         for (name, manifest) in links {
-            let Some(last) = self.read_files(*name, &manifest.files, done, range, take)? else { return Ok(None) };
+            if !self.read_files(*name, &manifest.files, done, range, take)? {
+                return Ok(false);
+            }
             done = name.revision;
-            others = Others { last, before: others.last };
         }
-        Ok(Some(others))
+        Ok(true)
     }
 
     /// Reads the files of one backup as a single sequence. Changes up to `done` are skipped.
@@ -170,7 +171,7 @@ impl Past {
         done: i64,
         range: (&[u8], &[u8]),
         take: &mut dyn FnMut(i64, RestoredChange) -> ControlFlow<()>,
-    ) -> Result<Option<RestorePart>> {
+    ) -> Result<bool> {
         let failed = || format!("{} cannot be read", self.place.shown(name));
         let files = files.iter().filter(|part| overlaps(part, range));
         let files = files.map(|part| {
@@ -181,12 +182,12 @@ impl Past {
         });
         let mut changes = Merge::of(files).with_context(failed)?;
         while let Some((revision, change)) = changes.next_change().with_context(failed)? {
-            // Backups may overlap. The rest of the last one is read in any case, because its leases come at the end.
+            // Backups may overlap. The rest of the last one is read in any case, because its checksum comes at the end.
             if revision > done && revision <= self.revision && take(revision, change).is_break() {
-                return Ok(None);
+                return Ok(false);
             }
         }
-        Ok(Some(changes.into_others()))
+        Ok(true)
     }
 }
 
@@ -276,41 +277,13 @@ async fn hold(place: &Place, links: &[(Name, Manifest)]) -> Result<Option<Held>>
     Ok(Some(held))
 }
 
-/// The chain for `revision` as it was at `time`. Later backups of the same revision may have other users.
+/// The chain for `revision` as it was at `time`. Later backups of the same revision may be of another history.
 fn chain_at(whole: &[Name], revision: i64, time: i64) -> Option<Chain> {
     let is_later =
         |name: &Name| (name.is_full() || name.is_without_keys()) && name.revision == revision && name.time > time;
     let then: Vec<Name> = whole.iter().copied().filter(|name| !is_later(name)).collect();
     let exact = Chain::to(&then, revision).filter(|chain| chain.end().revision == revision);
     exact.or_else(|| Chain::to(whole, revision))
-}
-
-/// The newest revision that is known to have existed at `time`.
-async fn revision_at(place: &Place, found: &Found, cluster: u64, time: i64) -> Result<i64> {
-    let mut names: Vec<Name> = found.finished().into_iter().filter(|name| name.cluster == cluster).collect();
-    let (before, next, moment) = loop {
-        let (before, next) = around(&names, time);
-        let Some(next) = next else { break (before, None, None) };
-        match place.state(next, found.files(next)).await? {
-            State::Whole(manifest) => break (before, Some(next), manifest.at(time).map(|moment| moment.revision)),
-            // Another backup may include the moment.
-            _ => names.retain(|name| *name != next),
-        }
-    };
-    if let (Some(last), None) = (before.filter(|last| last.time < time), next) {
-        bail!(
-            "the newest backup is from {}, at revision {}, and has nothing about the time between then and {}; to \
-             restore it, leave out --at",
-            shown(last.time),
-            last.revision,
-            shown(time)
-        );
-    }
-    let revision = moment.max(before.map(|before| before.revision));
-    revision.with_context(|| match next {
-        Some(first) => format!("the oldest backup is from {}", shown(first.time)),
-        None => "there is no backup".to_owned(),
-    })
 }
 
 /// The leases of live keys. Keys whose lease has ended since the backup must not stay for ever.

@@ -398,9 +398,7 @@ fn changes_are_backed_up_where_there_is_no_room_to_join_them() {
 /// The number of users that a restore of `target` brings back.
 async fn users(world: &World, dice: &Dice, target: Target) -> usize {
     let past = Past::find(world.place(dice), None, target).await.expect("a backup");
-    let read = move || past.read((&[], &[]), &mut |_, _| ControlFlow::Continue(()));
-    let others = tokio::task::spawn_blocking(read).await.expect("no panic").expect("readable");
-    others.expect("read to its end").last.users.len()
+    past.others().await.expect("readable").users.users.len()
 }
 
 #[test]

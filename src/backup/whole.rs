@@ -3,6 +3,7 @@
 //! The listing shows which backups were finished, but files may have been deleted since. So whatever is chosen by name is checked before
 //! use, and if something is missing, the choice is repeated without it.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
@@ -20,6 +21,8 @@ pub const LISTED_AGAIN: usize = 10;
 /// The error after that many attempts.
 pub const TOO_FAST: &str =
     "backups are deleted faster than they can be read: is braid backup prune running all the time?";
+/// Why a backup cannot be restored although its own files are there.
+pub const UNLINKED: &str = "a backup that it depends on is missing or incomplete";
 
 /// The state of each of `names`.
 pub async fn states(place: &Place, found: &Found, names: Vec<Name>) -> Result<BTreeMap<Name, State>> {
@@ -42,43 +45,87 @@ pub struct Choice {
     pub chain: Option<Sound>,
     /// Backups that would have been chosen, and why they were not.
     pub broken: Vec<(Name, String)>,
+    /// The newest finished backup, whether it can be restored or not.
+    pub newest: Option<Name>,
 }
+
+/// The result of [`Checked::pick`].
+pub struct Picked {
+    /// Each backup with its manifest.
+    pub whole: Vec<(Name, Manifest)>,
+    /// As in [`Choice`].
+    pub broken: Vec<(Name, String)>,
+    newest: Option<Name>,
+}
+
+/// The manifests of the last choice. With them, a listing is enough to check the same backups again.
+#[derive(Default)]
+pub struct Checked(BTreeMap<Name, Manifest>);
 
 /// The chain that `choose` picks from the backups of `cluster`, if all of it is complete.
 pub async fn chain(place: &Place, cluster: u64, choose: impl Fn(&[Name]) -> Option<Chain>) -> Result<Choice> {
-    for _ in 0..LISTED_AGAIN {
-        let found = place.find().await?;
-        if let Some(choice) = chain_of(place, &found, cluster, &choose).await? {
-            return Ok(choice);
-        }
-    }
-    bail!(TOO_FAST)
+    Checked::default().chain(place, cluster, choose).await
 }
 
-/// Returns `None` if one of them was deleted after `found` was listed.
-async fn chain_of(
-    place: &Place,
-    found: &Found,
-    cluster: u64,
-    choose: impl Fn(&[Name]) -> Option<Chain>,
-) -> Result<Option<Choice>> {
-    let mut names: Vec<Name> = found.finished().into_iter().filter(|name| name.cluster == cluster).collect();
-    let (mut manifests, mut broken) = (BTreeMap::<Name, Manifest>::new(), Vec::new());
-    loop {
-        let Some(Chain { links, revision }) = choose(&names) else { return Ok(Some(Choice { chain: None, broken })) };
-        let unknown = links.iter().copied().filter(|link| !manifests.contains_key(link)).collect();
-        let lacked = broken.len();
-        for (name, state) in states(place, found, unknown).await? {
-            match state {
-                State::Whole(manifest) => _ = manifests.insert(name, manifest),
-                State::Broken(why) => broken.push((name, why)),
-                State::Unfinished | State::Gone => return Ok(None),
+impl Checked {
+    /// See [`chain`].
+    pub async fn chain(
+        &mut self,
+        place: &Place,
+        cluster: u64,
+        choose: impl Fn(&[Name]) -> Option<Chain>,
+    ) -> Result<Choice> {
+        let revision = Cell::new(None);
+        let links = |names: &[Name]| {
+            let chain = choose(names);
+            revision.set(chain.as_ref().map(|chain| chain.revision));
+            chain.map_or_else(Vec::new, |chain| chain.links)
+        };
+        let Picked { whole: links, broken, newest } = self.pick(place, cluster, links).await?;
+        Ok(Choice { chain: revision.get().map(|revision| Sound { links, revision }), broken, newest })
+    }
+
+    /// What `choose` picks from the complete backups of `cluster`.
+    pub async fn pick(&mut self, place: &Place, cluster: u64, choose: impl Fn(&[Name]) -> Vec<Name>) -> Result<Picked> {
+        for _ in 0..LISTED_AGAIN {
+            let found = place.find().await?;
+            if let Some(picked) = self.pick_from(place, &found, cluster, &choose).await? {
+                return Ok(picked);
             }
         }
-        if broken.len() == lacked {
-            let links = links.into_iter().filter_map(|link| Some((link, manifests.remove(&link)?))).collect();
-            return Ok(Some(Choice { chain: Some(Sound { links, revision }), broken }));
+        bail!(TOO_FAST)
+    }
+
+    /// Returns `None` if one of them was deleted after `found` was listed.
+    async fn pick_from(
+        &mut self,
+        place: &Place,
+        found: &Found,
+        cluster: u64,
+        choose: impl Fn(&[Name]) -> Vec<Name>,
+    ) -> Result<Option<Picked>> {
+        let mut names: Vec<Name> = found.finished().into_iter().filter(|name| name.cluster == cluster).collect();
+        let newest = names.iter().copied().max_by_key(|name| name.end().order());
+        self.0.retain(|name, manifest| manifest.lacks(found.files(*name)).is_none());
+        let mut broken = Vec::new();
+        loop {
+            let chosen = choose(&names);
+            let unknown = chosen.iter().copied().filter(|name| !self.0.contains_key(name)).collect();
+            let lacked = broken.len();
+            for (name, state) in states(place, found, unknown).await? {
+                match state {
+                    State::Whole(manifest) => _ = self.0.insert(name, manifest),
+                    State::Broken(why) => broken.push((name, why)),
+                    State::Unfinished | State::Gone => return Ok(None),
+                }
+            }
+            if broken.len() == lacked {
+                let whole: Vec<(Name, Manifest)> =
+                    chosen.into_iter().filter_map(|name| Some((name, self.0.remove(&name)?))).collect();
+                self.0 = whole.iter().cloned().collect();
+                return Ok(Some(Picked { whole, broken, newest }));
+            }
+            names.retain(|name| broken.iter().all(|(broken, _)| broken != name));
         }
-        names.retain(|name| broken.iter().all(|(broken, _)| broken != name));
     }
 }

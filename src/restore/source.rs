@@ -1,6 +1,5 @@
 //! The backup to restore: a file in etcd's format, or a folder or bucket written by `braid backup`.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::ops::ControlFlow;
@@ -12,26 +11,24 @@ use std::thread;
 use anyhow::{Context as _, Result, bail, ensure};
 use braid_archive::block::is_ours;
 use braid_archive::manifest::Part;
-use braid_archive::merge;
 use braid_archive::name::shown;
 use braid_proto::pb::user_change::Change;
-use braid_proto::pb::{RestorePart, RestoredChange, RestoredLease, RestoredTxn};
+use braid_proto::pb::{RestorePart, RestoredChange, RestoredTxn, UsersAndSettings};
 use braid_proxy::backup::saved::{Saved, Summary, Unusable};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
 use crate::args::restore::RestoreArgs;
 use crate::backup::full::has_keys;
+use crate::backup::moment::Others;
 use crate::backup::place::{Place, dest_around};
-use crate::backup::read::{Leased, Others, Past, Target};
+use crate::backup::read::{Leased, Past, Target};
 use crate::key_text::unhex;
 
 use super::by_key::ByKey;
 use super::parts::Parts;
 use super::weighed::Sample;
 
-/// TTL in seconds of a lease that was granted and ended between two backups. Its client may still exist and renew it.
-const UNKNOWN_TTL: i64 = 60;
 /// Groups of files that are read in parallel, and the bytes in each. Uncompressed, that is about the size of a region.
 const GROUPS_AT_ONCE: usize = 4;
 const GROUP_BYTES: u64 = 32 << 20;
@@ -49,7 +46,7 @@ pub enum Source {
     /// One file with the whole cluster at one revision.
     Etcds(Saved),
     /// Backups that can restore any moment.
-    Own(Past),
+    Own(Past, Box<Others>),
 }
 
 impl Source {
@@ -69,14 +66,15 @@ impl Source {
                 }
                 None => past,
             }?;
-            let last = past.last();
-            let of = if past.is_at_an_end() { format!(" of {}", shown(last.time)) } else { String::new() };
+            let time = past.time.or(past.is_at_an_end().then(|| past.last().time));
+            let of = time.map_or_else(String::new, |time| format!(" of {}", shown(time)));
             crate::backup::say(format_args!(
                 "restoring revision {}{of}, from {} backups",
                 past.revision,
                 past.links.len()
             ));
-            return Ok(Self::Own(past));
+            let others = if args.prefix.is_some() { Others::default() } else { past.others().await? };
+            return Ok(Self::Own(past, Box::new(others)));
         }
         let (path, skip_hash) = (path.to_owned(), args.skip_hash_check);
         let saved = tokio::task::spawn_blocking(move || {
@@ -102,7 +100,15 @@ impl Source {
     pub fn called(&self) -> &'static str {
         match self {
             Self::Etcds(_) => "file",
-            Self::Own(_) => "backup",
+            Self::Own(..) => "backup",
+        }
+    }
+
+    /// What the backup does not know about its moment. `leases` are the ids of those that [`Self::read`] has passed on.
+    pub fn doubts(&self, leases: &[i64]) -> Vec<String> {
+        match self {
+            Self::Etcds(_) => Vec::new(),
+            Self::Own(_, others) => others.doubts(leases),
         }
     }
 
@@ -110,7 +116,7 @@ impl Source {
     pub fn read(&self, take: Take<'_>) -> Result<Summary> {
         match self {
             Self::Etcds(saved) => Ok(saved.read(&mut |part| take(part))?),
-            Self::Own(past) => read(past, None, take),
+            Self::Own(past, others) => read(past, others, None, take),
         }
     }
 
@@ -121,7 +127,7 @@ impl Source {
                 let all_fit = sample.divide((&[], &[]), GROUPS_AT_ONCE as u64 * SORTED_BYTES).is_empty();
                 if all_fit { read_saved_by_key(saved, take) } else { self.read(take) }
             }
-            Self::Own(past) => read(past, Some(sample), take),
+            Self::Own(past, others) => read(past, others, Some(sample), take),
         }
     }
 
@@ -141,7 +147,7 @@ impl Source {
                     true
                 })?;
             }
-            Self::Own(past) => {
+            Self::Own(past, _) => {
                 past.read((start, end), &mut |revision, change| {
                     take(revision, change);
                     ControlFlow::Continue(())
@@ -157,7 +163,6 @@ impl Source {
 struct Seen {
     changes: u64,
     leased: Leased,
-    others: Others,
 }
 
 /// Passes changes on in parts.
@@ -208,7 +213,7 @@ fn read_saved_by_key(saved: &Saved, take: Take<'_>) -> Result<Summary> {
     if by_key.hand_on(take) && others.into_iter().all(take) { Ok(summary) } else { Err(Unusable::GivenUp.into()) }
 }
 
-fn read(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<Summary> {
+fn read(past: &Past, others: &Others, sample: Option<&Sample>, take: Take<'_>) -> Result<Summary> {
     let (compacted, has_delete) = (past.links[0].1.compacted, AtomicBool::new(false));
     let noting = |part: RestorePart| {
         if has_delete_at(&part, compacted) {
@@ -217,23 +222,17 @@ fn read(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<Summary>
         take(part)
     };
     let take: Take<'_> = &noting;
-    let Seen { changes, leased, others } = read_full(past, sample, take)?;
-    let mut newer = Reader::new(take);
-    (newer.seen.changes, newer.seen.leased) = (changes, leased);
-    let after = past.read_after_full(&mut |revision, change| newer.change(revision, change))?;
+    let mut newer = Reader { seen: read_full(past, sample, take)?, ..Reader::new(take) };
+    if !past.read_after_full(&mut |revision, change| newer.change(revision, change))? {
+        return Err(Unusable::GivenUp.into());
+    }
     newer.end()?;
-    let Some(after) = after else { return Err(Unusable::GivenUp.into()) };
-    let others = match past.links.len() {
-        1 => others,
-        2 => Others { before: others.last, ..after },
-        _ => after,
-    };
     let mut summary = Summary { revision: past.revision, compacted, ..Summary::default() };
     summary.has_delete_at_compacted = has_delete.load(Ordering::Relaxed);
     summary.changes = newer.seen.changes;
-    let (users, settings) = (others.last.users.clone(), others.last.settings.clone());
+    let UsersAndSettings { users, settings } = others.users.clone();
     summary.users = users.iter().filter(|user| matches!(user.change, Some(Change::AddUser(_)))).count() as u64;
-    let leases = leases(others, &newer.seen.leased, past.is_at_an_end());
+    let leases = others.leases(&newer.seen.leased.ids());
     summary.leases = leases.len() as u64;
     let others =
         [RestorePart { leases, ..RestorePart::default() }, RestorePart { users, settings, ..RestorePart::default() }];
@@ -296,13 +295,12 @@ fn read_full(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<See
                 by_key.add(revision, change);
                 ControlFlow::Continue(())
             });
-            let read =
-                read.and_then(|others| others.filter(|_| by_key.hand_on(take)).ok_or_else(|| Unusable::GivenUp.into()));
+            let read = read.and_then(|is_read| match is_read && by_key.hand_on(take) {
+                true => Ok(()),
+                false => Err(Unusable::GivenUp.into()),
+            });
             // If one piece cannot be read, the others are not needed.
-            let others = read.inspect_err(|_| next.store(pieces.len(), Ordering::Relaxed))?;
-            if piece.start.is_empty() {
-                merge::join(&mut reader.seen.others.last, others);
-            }
+            read.inspect_err(|_| next.store(pieces.len(), Ordering::Relaxed))?;
             reader.end()?;
         }
         Ok(reader.seen)
@@ -313,19 +311,9 @@ fn read_full(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<See
     });
     let mut whole = Seen::default();
     for seen in all {
-        let Seen { changes, leased, others } = seen?;
+        let Seen { changes, leased } = seen?;
         whole.changes += changes;
         whole.leased.join(leased);
-        merge::join(&mut whole.others.last, others.last);
     }
     Ok(whole)
-}
-
-/// The leases to grant again. For a moment between two backups, these are the leases of both, and those of live keys.
-fn leases(others: Others, leased: &Leased, at_an_end: bool) -> Vec<RestoredLease> {
-    let unknown = if at_an_end { 1 } else { UNKNOWN_TTL };
-    let mut all: BTreeMap<i64, i64> = leased.ids().into_iter().map(|id| (id, unknown)).collect();
-    let before = if at_an_end { Vec::new() } else { others.before.leases };
-    all.extend(before.into_iter().chain(others.last.leases).map(|lease| (lease.id, lease.ttl)));
-    all.into_iter().map(|(id, ttl)| RestoredLease { id, ttl, ..Default::default() }).collect()
 }

@@ -1,7 +1,7 @@
 //! Chooses the backups for a moment of the past, and those that are no longer needed. Works on names only; no files are read.
 //!
 //! A full backup is followed by backups with the changes after it or after one of its followers. They may overlap; where they do, they have
-//! the same changes. One without keys can follow them, with the users of a later time.
+//! the same changes. A later one of the same revision can follow them, with the users of its time.
 
 use std::cmp::Reverse;
 
@@ -33,12 +33,7 @@ impl Chain {
 
     /// The chain for the newest revision that any chain reaches.
     pub fn to_newest(backups: &[Name]) -> Option<Self> {
-        let mut ends: Vec<i64> = backups.iter().map(|backup| backup.revision).collect();
-        ends.sort_unstable();
-        ends.dedup();
-        ends.into_iter()
-            .rev()
-            .find_map(|revision| Self::to(backups, revision).filter(|chain| chain.end().revision == revision))
+        Self::to(backups, linked(backups).last()?.revision)
     }
 
     /// The last link.
@@ -57,29 +52,59 @@ fn follow(backups: &[Name], base: Name, revision: i64) -> Option<Vec<Name>> {
     while at < revision {
         let next = || backups.iter().copied().filter(|next| !next.is_full() && next.after <= at && next.revision > at);
         // Goes as far as possible without passing `revision`. A link that passes it can still be the last one.
-        let within = next().filter(|next| next.revision <= revision).max_by_key(|next| next.revision);
+        let within = next().filter(|next| next.revision <= revision).max_by_key(|next| next.end().order());
         let link = within.or_else(|| next().min_by_key(|next| next.revision))?;
         links.push(link);
         at = link.revision;
     }
     if at == revision {
         let end = links.last().map_or(0, |link| link.time);
-        let is_later = |next: &Name| next.is_without_keys() && next.revision == revision && next.time > end;
+        let is_later = |next: &Name| !next.is_full() && next.revision == revision && next.time > end;
         links.extend(backups.iter().copied().filter(is_later).max_by_key(|next| next.time));
     }
     Some(links)
 }
 
-/// The newest backup that was complete at `time`, and the next one after it, which may include moments in between.
-pub fn around(backups: &[Name], time: i64) -> (Option<Name>, Option<Name>) {
-    let before = backups.iter().copied().filter(|backup| backup.time <= time);
-    let before = before.max_by_key(|backup| (backup.revision, backup.time));
+/// The full backups, and those that a chain from one of them reaches, sorted. `backups` are those of one cluster.
+pub fn linked(backups: &[Name]) -> Vec<Name> {
+    let (mut linked, mut reached) = (backups.to_vec(), 0);
+    linked.sort_unstable();
+    linked.retain(|backup| {
+        let is_linked = backup.after <= reached;
+        if is_linked {
+            reached = backup.revision;
+        }
+        is_linked
+    });
+    linked
+}
+
+/// The newest backup that was complete at `time`, the next one, and all others that may have moments in between, in order.
+pub fn around_time(backups: &[Name], time: i64) -> Vec<Name> {
+    let all = in_order(backups);
+    let before = all.iter().copied().rfind(|backup| backup.time <= time);
     let revision = before.map_or(0, |before| before.revision);
-    let later = || backups.iter().copied().filter(|backup| backup.time > time);
-    let next = later().filter(|backup| backup.revision > revision);
-    let next = next.min_by_key(|backup| (backup.revision, backup.is_full()));
-    // One of the same revision shows that nothing has happened in between.
-    (before, next.or_else(|| later().find(|backup| backup.revision == revision)))
+    let mut later = all.into_iter().filter(|backup| backup.time > time && backup.revision >= revision);
+    let next = later.next();
+    let overlapping =
+        later.filter(|backup| !backup.is_full() && next.is_some_and(|next| backup.after <= next.revision));
+    before.into_iter().chain(next).chain(overlapping).collect()
+}
+
+/// The backups with the moments next to `revision`, in order: those that include it, the next one, and two before it. The users of the
+/// last one before it may have been read after the revision.
+pub fn around_revision(backups: &[Name], revision: i64) -> Vec<Name> {
+    let all = in_order(backups);
+    let begin = all.partition_point(|backup| backup.revision < revision).saturating_sub(2);
+    let end = all.len().min(all.partition_point(|backup| backup.revision <= revision) + 1);
+    let overlapping = all[end..].iter().filter(|backup| !backup.is_full() && backup.after <= all[end - 1].revision);
+    all[begin..end].iter().chain(overlapping).copied().collect()
+}
+
+fn in_order(backups: &[Name]) -> Vec<Name> {
+    let mut all = backups.to_vec();
+    all.sort_by_key(|backup| backup.end().order());
+    all
 }
 
 /// The backups that can be deleted. The newest `keep` full ones and everything after them are kept, and every moment from `since` on can
@@ -97,7 +122,7 @@ pub fn unneeded(backups: &[Name], keep: usize, since: Option<i64>) -> Vec<Name> 
     // Later ones of the same revision may have other users.
     let is_unneeded = |backup: &Name| match backup.is_full() || backup.is_without_keys() {
         true => (backup.revision, backup.time) < (oldest.revision, oldest.time),
-        false => backup.revision <= oldest.revision,
+        false => (backup.revision, backup.time) <= (oldest.revision, oldest.time),
     };
     let mut unneeded: Vec<Name> = backups.iter().copied().filter(is_unneeded).collect();
     // Followers first, so that an interruption leaves no follower without the backup that it depends on.
@@ -140,13 +165,18 @@ mod tests {
     #[test]
     fn a_time_lies_between_two() {
         let all = [name(0, 10), name(10, 20), name(20, 30)];
-        assert_eq!(around(&all, 9), (None, Some(name(0, 10))));
-        assert_eq!(around(&all, 20), (Some(name(10, 20)), Some(name(20, 30))));
-        assert_eq!(around(&all, 31), (Some(name(20, 30)), None));
-        let same = Name { time: 40, ..name(0, 30) };
-        let all = [&[same][..], &all].concat();
-        assert_eq!(around(&all, 31), (Some(name(20, 30)), Some(same)));
-        assert_eq!(around(&all, 40), (Some(same), None));
+        assert_eq!(around_time(&all, 9), all[..2]);
+        assert_eq!(around_time(&all, 20), all[1..]);
+        assert_eq!(around_time(&all, 31), all[2..]);
+        let (same, long) = (Name { time: 40, ..name(0, 30) }, name(10, 50));
+        let all = [&[same, long, name(50, 60)][..], &all].concat();
+        assert_eq!(around_time(&all, 31), [name(20, 30), same, long]);
+    }
+
+    #[test]
+    fn backups_behind_a_gap_are_not_linked() {
+        let all = [name(0, 10), name(10, 20), name(30, 40), name(40, 40), name(0, 45), name(40, 50)];
+        assert_eq!(linked(&all), [all[0], all[1], all[4], all[5]]);
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! | [`block`] | a file: parts of a restore in order, compressed, each with a checksum |
 //! | [`manifest`] | the file that makes a backup complete; it is written last |
 //! | [`chain`] | which backups are needed for a revision, and which can be deleted |
+//! | [`timeline`] | leases, users, roles and settings at each moment of a backup |
 //! | [`merge`] | reads many sorted files as one |
 //! | [`hash`] | the hash that the cluster reports for the same keys |
 //!
@@ -22,6 +23,7 @@ pub mod hash;
 pub mod manifest;
 pub mod merge;
 pub mod name;
+pub mod timeline;
 
 use std::io;
 

@@ -34,7 +34,7 @@ pub struct Manifest {
     /// Of a backup with changes: a checksum of those at `revision`, if there are any. It shows whether a cluster still has this history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<u32>,
-    /// Of a backup that grew for a while: moments, with the newest revision at each.
+    /// Its moments, in order. There are several if it grew for a while.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moments: Vec<Moment>,
     /// Its other files.
@@ -48,6 +48,22 @@ pub struct Moment {
     pub time: i64,
     /// The newest revision.
     pub revision: i64,
+    /// Set if the backup has this moment's leases, users, roles and settings. They were read between `revision` and this one, inclusive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_by: Option<i64>,
+}
+
+impl Moment {
+    /// Sorts moments. The revision comes first, because the clocks of machines differ.
+    pub fn order(self) -> (i64, i64) {
+        (self.revision, self.time)
+    }
+
+    /// The same, but sorted behind `backup`, which is known to be earlier. Names differ only by the second.
+    #[must_use]
+    pub fn after(self, backup: name::Name) -> Self {
+        if self.revision == backup.revision { Self { time: self.time.max(backup.time + 1), ..self } } else { self }
+    }
 }
 
 /// A file.

@@ -27,10 +27,11 @@ struct Open<R> {
 }
 
 /// Adds `more` leases, users and settings.
-pub fn join(others: &mut RestorePart, more: RestorePart) {
+fn join(others: &mut RestorePart, more: RestorePart) {
     others.leases.extend(more.leases);
     others.users.extend(more.users);
     others.settings.extend(more.settings);
+    others.steps.extend(more.steps);
 }
 
 impl<R: Read> Merge<R> {
@@ -73,8 +74,8 @@ impl<R: Read> Merge<R> {
                     false => Err(Unreadable::Damaged("it is not the file that the manifest lists".to_owned())),
                 };
             };
-            let RestorePart { txns, leases, users, settings, .. } = part;
-            join(&mut self.others, RestorePart { leases, users, settings, ..RestorePart::default() });
+            let RestorePart { txns, leases, users, settings, steps, .. } = part;
+            join(&mut self.others, RestorePart { leases, users, settings, steps, ..RestorePart::default() });
             for txn in txns {
                 file.changes.extend(txn.changes.into_iter().map(|change| (txn.revision, change)));
             }

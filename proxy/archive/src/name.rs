@@ -8,6 +8,8 @@ use time::format_description::FormatItem;
 use time::macros::format_description;
 use time::{OffsetDateTime, PrimitiveDateTime};
 
+use crate::manifest::Moment;
+
 const TIME: &[FormatItem<'_>] = format_description!("[year][month][day]T[hour][minute][second]Z");
 
 /// One backup.
@@ -32,6 +34,11 @@ impl Name {
     /// Whether it has only the users, roles and settings of a later time than other backups of the same revision.
     pub fn is_without_keys(self) -> bool {
         self.after == self.revision
+    }
+
+    /// Its last moment.
+    pub fn end(self) -> Moment {
+        Moment { time: self.time, revision: self.revision, read_by: None }
     }
 
     /// Parses the name of a folder; `None` if it is not a backup.

@@ -1,0 +1,221 @@
+//! Finds the moment that a time means, and the leases, users, roles and settings of a moment.
+//!
+//! Those have no revisions. Backups have readings of them, and all backups around the moment count, not only those that its keys come from:
+//!
+//! - A time means the last moment before it that any backup knows, and that moment has its own reading.
+//! - A revision lies between two readings. If they agree, that is the answer. Otherwise the restore says which one it takes: the last one
+//!   that is not after the revision, but never one without authentication if another has it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, Result, bail};
+use braid_archive::chain::{around_revision, around_time};
+use braid_archive::manifest::{Manifest, Moment};
+use braid_archive::name::{Name, shown};
+use braid_archive::timeline;
+use braid_proto::pb::user_change::Change;
+use braid_proto::pb::{RestorePart, RestoredLease, UsersAndSettings};
+
+use super::others;
+use super::place::Place;
+use super::planted::Bug;
+use super::whole::{self, Checked, Picked};
+
+/// TTL in seconds of a lease that was granted and ended between two readings. Its client may still exist and renew it.
+pub const UNKNOWN_TTL: i64 = 60;
+/// The TTL that versions up to 0.2.0 have stored for leases that had ended.
+const ENDED_TTL: i64 = 1;
+
+/// What is restored besides keys.
+#[derive(Debug, Default)]
+pub struct Others {
+    /// Users, roles and settings.
+    pub users: UsersAndSettings,
+    /// Why those may not be the moment's.
+    doubt: Option<String>,
+    /// Leases that are restored even without keys.
+    leases: BTreeSet<i64>,
+    /// The TTLs of those, and of others around the moment.
+    ttls: BTreeMap<i64, i64>,
+}
+
+/// One reading in a backup.
+#[derive(Clone, Copy)]
+struct Sample<'f> {
+    backup: Name,
+    moment: Moment,
+    /// The backup's file, and the moment's position in its manifest.
+    file: &'f RestorePart,
+    position: usize,
+}
+
+/// The last moment up to `time` that a backup of `cluster` knows. Fails if a later one was probably in a backup that is lost.
+pub async fn at(place: &Place, cluster: u64, time: i64) -> Result<Moment> {
+    let Picked { mut whole, broken, .. } =
+        Checked::default().pick(place, cluster, |names| around_time(names, time)).await?;
+    let next = whole.iter().map(|(name, _)| *name).find(|name| name.time > time);
+    if Bug::NextBackupOnly.is_planted() {
+        whole.retain(|(name, _)| name.time <= time || Some(*name) == next);
+    }
+    let known = whole.iter().filter_map(|(name, manifest)| match name.time <= time {
+        true => Some(name.end()),
+        false => manifest.at(time),
+    });
+    let moment = known.max_by_key(|moment| moment.order()).with_context(|| match (broken.first(), next) {
+        (Some((name, why)), _) => format!("{} cannot be restored: {why}", place.shown(*name)),
+        (None, Some(first)) => format!("the oldest backup is from {}", shown(first.time)),
+        (None, None) => "there is no backup".to_owned(),
+    })?;
+    let (revision, then, asked) = (moment.revision, shown(moment.time), shown(time));
+    let instead = format!("use --revision {revision} to restore the state at {then}");
+    let continues = |name: &Name| name.time > time && !name.is_full() && name.after <= revision;
+    let is_covered = moment.time == time || whole.iter().any(|(name, _)| continues(name));
+    let is_needed =
+        |name: &Name| name.time <= time && name.end().order() > moment.order() || !is_covered && continues(name);
+    if let Some((name, why)) = broken.iter().find(|(name, _)| is_needed(name)) {
+        bail!("the backup for {asked} cannot be restored: {}: {why}; {instead}", place.shown(*name));
+    }
+    match next {
+        _ if is_covered => Ok(moment),
+        Some(next) if next.is_full() => Ok(moment),
+        Some(next) => bail!(
+            "the backup for {asked} cannot be restored: the changes from revision {revision} to {} are missing; {instead}",
+            next.after
+        ),
+        None => bail!(
+            "the newest backup is from {then}, at revision {revision}, and has nothing about the time between then and \
+             {asked}; to restore it, leave out --at"
+        ),
+    }
+}
+
+impl Others {
+    /// Those at `revision`, whose keys come from a chain that ends with `last`. `time` is that of a moment with this revision.
+    pub async fn find(place: &Place, last: Name, revision: i64, time: Option<i64>) -> Result<Self> {
+        let files = files_around(place, last, revision).await?;
+        let mut all: Vec<Sample<'_>> =
+            files.iter().flat_map(|(name, manifest, file)| samples(*name, manifest, file)).collect();
+        // Within one second, `last` counts, because `create` compares the cluster with that.
+        all.sort_by_key(|sample| (sample.moment.order(), sample.backup == last));
+        let mut others = choose(&all, revision, time).context("the backup was deleted while it was being read")?;
+        if Bug::ShortLeases.is_planted() {
+            let left = all.last().map(Sample::leases).unwrap_or_default();
+            others.ttls.iter_mut().filter(|(id, _)| !left.contains_key(*id)).for_each(|(_, ttl)| *ttl = ENDED_TTL);
+        }
+        Ok(others)
+    }
+
+    /// The leases to grant again. `used` are those of live keys, which would otherwise stay for ever.
+    pub fn leases(&self, used: &BTreeSet<i64>) -> Vec<RestoredLease> {
+        let ttl = |id: i64| self.ttls.get(&id).copied().unwrap_or(UNKNOWN_TTL);
+        self.leases.union(used).map(|&id| RestoredLease { id, ttl: ttl(id), ..RestoredLease::default() }).collect()
+    }
+
+    /// What the backups do not know about the moment, whose leases have these ids.
+    pub fn doubts(&self, leases: &[i64]) -> Vec<String> {
+        let unknown = leases.iter().filter(|id| !self.ttls.contains_key(*id)).count();
+        let leases = (unknown > 0).then(|| {
+            format!(
+                "{unknown} leases with keys had ended before a backup saw their TTL: they get {UNKNOWN_TTL} seconds"
+            )
+        });
+        self.doubt.iter().cloned().chain(leases).collect()
+    }
+}
+
+impl Sample<'_> {
+    fn users(&self) -> UsersAndSettings {
+        timeline::users_at(self.file, if Bug::LaterUsers.is_planted() { usize::MAX } else { self.position })
+    }
+
+    fn has_authentication(&self) -> bool {
+        self.users().users.iter().any(|user| matches!(user.change, Some(Change::Enable(_))))
+    }
+
+    fn leases(&self) -> BTreeMap<i64, i64> {
+        let mut leases = timeline::leases_at(self.file, self.position);
+        leases.retain(|_, ttl| self.moment.read_by.is_some() || *ttl != ENDED_TTL);
+        leases
+    }
+
+    fn shown(&self) -> String {
+        format!("{} (revision {})", shown(self.moment.time), self.moment.revision)
+    }
+}
+
+/// The backups around `revision`, with what they have besides keys. Damaged ones are left out, unless that is `last`.
+async fn files_around(place: &Place, last: Name, revision: i64) -> Result<Vec<(Name, Manifest, RestorePart)>> {
+    let mut checked = Checked::default();
+    'listing: for _ in 0..whole::LISTED_AGAIN {
+        let picked = checked.pick(place, last.cluster, |names| around_revision(names, revision)).await?;
+        let mut files = Vec::new();
+        for (name, manifest) in picked.whole {
+            match others::of(place, name, &manifest).await? {
+                None => continue 'listing,
+                Some(Ok(file)) => files.push((name, manifest, file)),
+                Some(Err(why)) if name == last => bail!("{} cannot be read: {why}", place.shown(name)),
+                Some(Err(why)) => super::say(format_args!("ignored {}: {why}", place.shown(name))),
+            }
+        }
+        return Ok(files);
+    }
+    bail!(whole::TOO_FAST)
+}
+
+/// The readings in a backup. Versions up to 0.2.0 have made a single one, after writing the keys.
+fn samples<'f>(backup: Name, manifest: &Manifest, file: &'f RestorePart) -> Vec<Sample<'f>> {
+    let read = manifest.moments.iter().copied().enumerate().filter(|(_, moment)| moment.read_by.is_some());
+    let all: Vec<Sample<'f>> = read.map(|(position, moment)| Sample { backup, moment, file, position }).collect();
+    if all.is_empty() { vec![Sample { backup, moment: backup.end(), file, position: usize::MAX }] } else { all }
+}
+
+/// Applies the rules of the module documentation to `all`, which are in order. `None` if there are none.
+fn choose(all: &[Sample<'_>], revision: i64, time: Option<i64>) -> Option<Others> {
+    // The last reading that was complete before the revision, and the number of those that are not after the moment.
+    let before = all.iter().rposition(|sample| sample.moment.read_by.unwrap_or(sample.moment.revision) < revision);
+    let until = all.partition_point(|sample| sample.moment.order() <= (revision, time.unwrap_or(i64::MAX)));
+    let own = match time {
+        Some(time) => until.checked_sub(1).filter(|at| {
+            let moment = all[*at].moment;
+            moment.revision == revision && (moment.time == time || moment.read_by.is_some())
+        }),
+        None => all.iter().position(|sample| sample.moment.revision == revision),
+    };
+    let end = if own.is_some() { until } else { all.len().min(until + 1) };
+    let preferred = own.or(time.and(until.checked_sub(1))).or(before).unwrap_or(0);
+    // A full backup of an earlier version was read at its end, which may be long after its time. For the newest moment, that does no harm.
+    let is_sharp = all.get(preferred)?.moment.read_by.is_some() || !all[preferred].backup.is_full();
+    let begin = if time.is_some() { preferred } else { before.unwrap_or(0) };
+    let possible = all.get(begin..end)?;
+    let (first, last, preferred) = (possible.first()?, possible.last()?, &all[preferred]);
+    let taken = [preferred].into_iter().chain(possible).find(|sample| sample.has_authentication()).unwrap_or(preferred);
+    let users = taken.users();
+    let is_bounded = first.moment.revision <= revision && last.moment.revision >= revision;
+    let why = if possible.iter().any(|sample| sample.users() != users) {
+        Some(format!("users, roles or settings were changed between {} and {}", first.shown(), last.shown()))
+    } else if !is_bounded || own.is_none() && before.is_none() && time.is_none() {
+        Some(format!("no backup has the users, roles and settings of revision {revision}"))
+    } else if !is_sharp && own.is_some() && end < all.len() {
+        Some(
+            "an earlier version of braid made this full backup, and read users, roles and settings at its end"
+                .to_owned(),
+        )
+    } else {
+        None
+    };
+    let authentication = if taken.has_authentication() { "on" } else { "off" };
+    let doubt = why.map(|why| {
+        format!(
+            "{why}: those backed up for {} are restored, with authentication {authentication}; check them before you let \
+             clients in",
+            taken.shown()
+        )
+    });
+    let kept = if own.is_some() { vec![preferred] } else { vec![first, last] };
+    let leases = kept.into_iter().flat_map(|sample| sample.leases().into_keys()).collect();
+    // If an id was granted twice, the later entry wins.
+    let ttls = all[before.unwrap_or(0).min(begin)..end].iter().rev().chain([preferred]).flat_map(Sample::leases);
+    let mut others = Others { users, doubt, leases, ttls: BTreeMap::new() };
+    others.ttls.extend(ttls);
+    Some(others)
+}

@@ -1,0 +1,38 @@
+//! Bugs that tests switch on, to show that the model in `tests/moments.rs` finds them. The program has no such switch.
+
+/// A rule that is left out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// Every moment of a backup gets the users of its end.
+    LaterUsers,
+    /// A lease that has ended by the end of a backup gets one second.
+    ShortLeases,
+    /// A time is looked up in the next backup only.
+    NextBackupOnly,
+    /// Backups behind a missing one are overlooked.
+    GapOverlooked,
+    /// `follow` goes on when what it builds on is gone.
+    BaseOverlooked,
+    /// `create --full` continues an interrupted backup.
+    FullContinues,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The bug of this thread's test.
+    pub static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+}
+
+impl Bug {
+    /// Whether the test has switched it on.
+    #[cfg(test)]
+    pub fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
+
+    /// Never, outside of tests.
+    #[cfg(not(test))]
+    pub fn is_planted(self) -> bool {
+        false
+    }
+}
