@@ -36,6 +36,8 @@ use crate::stop::Stop;
 
 mod cluster;
 mod dice;
+mod model;
+mod moments;
 mod steps;
 
 use cluster::{Cluster, Keys};

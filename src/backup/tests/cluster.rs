@@ -7,6 +7,7 @@ use std::future::ready;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use axum::routing::post;
 use braid_proto::error;
@@ -37,6 +38,8 @@ const EMPTY: i64 = 1;
 const PIPE: usize = 1 << 16;
 /// The key at which reads can be divided.
 const CUT: &[u8] = b"k3";
+/// How long it takes to read what [`Cluster::set_others`] has set. Keys change in the meantime.
+const READING: Duration = Duration::from_millis(300);
 
 /// The value of a key at a revision; `None` if it was deleted.
 type Change = (i64, Bytes, Option<Bytes>);
@@ -61,6 +64,10 @@ struct Held {
     /// How often it has gone back. That ends all watches.
     restarts: u64,
     users: Vec<UserChange>,
+    /// Replaces `users` and the made-up leases.
+    others: Option<RestorePart>,
+    /// The lease of the put at each revision.
+    leases: BTreeMap<i64, i64>,
     reports: Vec<FollowingBackup>,
 }
 
@@ -94,6 +101,16 @@ impl Cluster {
         let revision = self.newest() + 1;
         self.held.lock().changes.push((revision, key.into(), value));
         self.newest.send_replace(revision);
+    }
+
+    /// Gives the newest put a lease.
+    pub fn attach(&self, lease: i64) {
+        self.held.lock().leases.insert(self.newest(), lease);
+    }
+
+    /// Sets all leases, users and settings.
+    pub fn set_others(&self, others: RestorePart) {
+        self.held.lock().others = Some(others);
     }
 
     /// Adds a user, which takes no revision.
@@ -156,11 +173,11 @@ impl Cluster {
 }
 
 /// All versions of the keys in `[start, end)` up to `revision`; an empty `end` means up to the last key.
-fn versions(changes: &[Change], revision: i64, start: &[u8], end: &[u8]) -> Vec<KeyVersion> {
+fn versions(held: &Held, revision: i64, start: &[u8], end: &[u8]) -> Vec<KeyVersion> {
     let mut versions = Vec::<KeyVersion>::new();
     let mut last = BTreeMap::<&Bytes, usize>::new();
     let is_in = |key: &Bytes| &key[..] >= start && (end.is_empty() || &key[..] < end);
-    for (at, key, value) in changes.iter().filter(|(at, key, _)| *at <= revision && is_in(key)) {
+    for (at, key, value) in held.changes.iter().filter(|(at, key, _)| *at <= revision && is_in(key)) {
         let before = last.insert(key, versions.len());
         let (mut create_revision, mut version) = (*at, 1);
         if let Some(before) = before {
@@ -171,8 +188,9 @@ fn versions(changes: &[Change], revision: i64, start: &[u8], end: &[u8]) -> Vec<
             }
         }
         let kv = KeyValue { key: key.clone(), mod_revision: *at, ..KeyValue::default() };
+        let lease = held.leases.get(at).copied().unwrap_or(0);
         let kv = match value.clone() {
-            Some(value) => KeyValue { value, create_revision, version, ..kv },
+            Some(value) => KeyValue { value, create_revision, version, lease, ..kv },
             None => kv,
         };
         versions.push(KeyVersion { kv: Some(kv), sub: 0, deleted: value.is_none(), until: 0 });
@@ -204,11 +222,16 @@ impl Archival for Cluster {
         request: Request<ReadVersionsRequest>,
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
         let ReadVersionsRequest { revision, start, end } = request.into_inner();
-        let versions = versions(&self.held.lock().changes, revision, &start, &end);
+        let versions = versions(&self.held.lock(), revision, &start, &end);
         Ok(Response::new(stream::iter([Ok(ReadVersionsResponse { versions, floor: Some(0) })]).boxed()))
     }
 
     async fn read_others(&self, _: Request<ReadOthersRequest>) -> Result<Response<RestorePart>, Status> {
+        let is_set = self.held.lock().others.is_some();
+        if is_set {
+            tokio::time::sleep(READING).await;
+            return Ok(Response::new(self.held.lock().others.clone().unwrap_or_default()));
+        }
         // Different leases each time, as in a cluster whose clients come and go.
         let leases = (0..=self.asked.fetch_add(1, Ordering::Relaxed) % 7).map(|id| RestoredLease {
             id,
@@ -283,7 +306,7 @@ impl Cluster {
     }
 
     fn events(&self, from: i64, to: i64) -> Vec<Event> {
-        let versions = versions(&self.held.lock().changes, to, b"", b"");
+        let versions = versions(&self.held.lock(), to, b"", b"");
         let newer =
             versions.into_iter().filter(|version| version.kv.as_ref().is_some_and(|kv| kv.mod_revision >= from));
         let event = |KeyVersion { kv, deleted, .. }: KeyVersion| {

@@ -1,0 +1,94 @@
+//! What the model leaves open: which users are taken in doubt, backups of earlier versions, and what commands do about a missing one.
+
+use braid_proto::etcd::etcdserverpb::AuthEnableRequest;
+use braid_proto::pb::user_change::Change;
+use braid_proto::pb::{RestoredLease, UserChange};
+
+use super::*;
+
+/// Puts a key twice with lease 7, and makes a backup that sees this TTL. Returns the revision of the first put.
+async fn hour(trial: &Trial, is_enabled: bool, ttl: i64) -> i64 {
+    sleep(Duration::from_secs(3_600)).await;
+    for _ in 0..2 {
+        trial.model.write("k1".to_owned(), Some("value".to_owned()), Some(7));
+    }
+    let users = Vec::from_iter(is_enabled.then_some(UserChange { change: Some(Change::Enable(AuthEnableRequest {})) }));
+    let leases = vec![RestoredLease { id: 7, ttl, ..RestoredLease::default() }];
+    trial.world.cluster.set_others(RestorePart { users, leases, ..RestorePart::default() });
+    trial.create(false).await.expect("nothing fails");
+    trial.world.cluster.newest() - 1
+}
+
+#[test]
+fn in_doubt_authentication_is_on_and_the_restore_says_so() {
+    simulated(1, |dice: Dice| async move {
+        let (trial, mut revisions) = (Trial::new(dice), Vec::new());
+        for is_enabled in [false, false, true, true, false] {
+            revisions.push(hour(&trial, is_enabled, 600).await);
+        }
+        for version in ["this", "earlier"] {
+            // Whether authentication is on, and whether there is a warning.
+            let expected = [(false, true), (false, false), (true, true), (true, false), (true, true)];
+            for (revision, expected) in revisions.iter().zip(expected) {
+                let restored = trial.restore(Target::Revision(*revision)).await.expect("it is there");
+                let found = (!restored.users.users.is_empty(), !restored.warnings.is_empty());
+                assert_eq!(found, expected, "{version}: {restored:?}");
+            }
+            let newest = trial.restore(Target::Newest).await.expect("it is there");
+            assert!(newest.users.users.is_empty() && newest.warnings.is_empty(), "{version}: {newest:?}");
+            trial.make_old().await.expect("there is room");
+        }
+    });
+}
+
+#[test]
+fn one_second_in_an_old_backup_is_no_ttl() {
+    simulated(1, |dice: Dice| async move {
+        let trial = Trial::new(dice);
+        hour(&trial, false, 600).await;
+        let (known, unknown) = (hour(&trial, false, 1).await, hour(&trial, false, 1).await);
+        trial.make_old().await.expect("there is room");
+        for (revision, ttl) in [(known, 600), (unknown, UNKNOWN_TTL)] {
+            let restored = trial.restore(Target::Revision(revision)).await.expect("it is there");
+            assert_eq!((restored.leases[&7], restored.warnings.is_empty()), (ttl, ttl == 600), "{restored:?}");
+        }
+    });
+}
+
+#[test]
+fn a_time_after_a_missing_backup_is_refused() {
+    simulated(1, |dice: Dice| async move {
+        let trial = Trial::new(dice);
+        for _ in 0..3 {
+            hour(&trial, false, 600).await;
+        }
+        let found = trial.place().find().await.expect("it can be listed");
+        let second = found.finished()[1];
+        trial.place().delete_all(second, found.files(second)).await.expect("it is there");
+        for target in [Target::Time(second.time + 60), Target::Newest] {
+            let why = trial.restore(target).await.expect_err("an hour is missing").to_string();
+            assert!(why.contains(&format!("use --revision {} ", second.after)), "{why}");
+        }
+    });
+}
+
+#[test]
+fn follow_replaces_a_full_backup_that_is_gone() {
+    simulated(1, |dice: Dice| async move {
+        let trial = Trial::new(dice);
+        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+        let work = trial.world.work(trial.place());
+        let removing = async {
+            sleep(Duration::from_secs(30)).await;
+            let found = trial.place().find().await.expect("it can be listed");
+            let full = found.finished()[0];
+            trial.place().delete_all(full, found.files(full)).await.expect("it is there");
+            _ = timeout(Duration::from_secs(60), trial.model.live(trial.dice.fork(), true)).await;
+            wish.send_replace(true);
+        };
+        let (followed, ()) =
+            tokio::join!(follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop), removing);
+        followed.expect("nothing fails");
+        trial.must_have(&trial.model.last()).await.expect("everything is there");
+    });
+}
