@@ -1,7 +1,7 @@
 //! The first regions of a cluster: their ranges, and their stores.
 //!
 //! Pure. The leader's shell allocates the ids, commits the result, and creates the peers. Stores are chosen as schedulers choose them,
-//! first by labels, then by weight and the hash ring, so that the schedulers find nothing to move afterwards.
+//! first by labels, then by teams, weight and the hash ring, so that the schedulers find nothing to move afterwards.
 
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
@@ -49,6 +49,7 @@ pub fn first_regions(
 ) -> Vec<Region> {
     let stores = view.stores().count();
     assert!(plan.replicas >= 1 && stores_missing(plan, stores) == 0, "{plan:?} on {stores} stores");
+    view.form_teams(plan.replicas, |_| true);
     let mut ids = first_id..;
     let mut next_id = || ids.next().expect("ids do not run out");
     let mut regions = Vec::with_capacity(plan.split_keys.len() + 1);

@@ -55,6 +55,7 @@ mod split;
 mod spread;
 pub mod step;
 pub mod strain;
+mod teams;
 #[cfg(test)]
 mod tests;
 pub mod zones;
@@ -233,6 +234,8 @@ impl Planner {
         zones::judge(&mut self.map, &self.config, self.paused.contains(&Kind::Zones));
         strain::judge(&mut self.map, &self.config, now_ms);
         self.map.gathering = self.map.gathering.next(&self.map, &self.config, now_ms);
+        let has_teams = !self.is_paused(Kind::Teams);
+        self.map.form_teams(self.config.replicas, |store| has_teams && !self.config.gives_up(store, now_ms));
         self.map.sample_space(now_ms);
         self.map.limit_bytes(|store| room::limit(store, &self.config, now_ms));
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);

@@ -3,7 +3,8 @@
 //! 1. The store must accept the replica: it responds, is not being drained, has space, and has no peer of the region.
 //! 2. Of those, the stores that are least crowded by labels.
 //! 3. Of those, the stores that are not slow, if there are any: a copy to a slow store may run out of time again and again.
-//! 4. Of those, the stores that hold no more than their share, in the order of the ring. If all hold more, the emptiest one.
+//! 4. Of those, the partners of as many of the other replicas' stores as possible (`map::Teams`).
+//! 5. Of those, the stores that hold no more than their share, in the order of the ring. If all hold more, the emptiest one.
 
 use std::collections::BTreeSet;
 
@@ -61,9 +62,28 @@ pub fn silent(store: &StoreView) -> String {
 /// # Errors
 /// Why no store takes it, with the reasons of up to five stores.
 pub fn target(map: &RegionMap, config: &Config, region: &RegionView, staying: &[StoreId]) -> Result<StoreId, String> {
+    // Usually a partner is as good as a store can be. Then the others, which may be a thousand, need not be compared.
+    let teams = map.teams();
+    let is_ideal = |store: &&StoreView| {
+        store.slow.is_none()
+            && teams.strangers(staying, store.id) == 0
+            && map.crowding_added(staying, store.id) == teams.crowding_added_min(staying.len())
+    };
+    let partners = staying.iter().take(1).flat_map(|first| teams.partners(*first)).filter_map(|id| map.store(id));
+    target_among(map, config, region, staying, partners.filter(is_ideal))
+        .or_else(|_| target_among(map, config, region, staying, map.stores()))
+}
+
+fn target_among<'a>(
+    map: &RegionMap,
+    config: &Config,
+    region: &RegionView,
+    staying: &[StoreId],
+    stores: impl Iterator<Item = &'a StoreView>,
+) -> Result<StoreId, String> {
     let mut refused = Vec::new();
     let mut open: Vec<&StoreView> = Vec::new();
-    for store in map.stores() {
+    for store in stores {
         let voter = region.news.region.peer_on(store.id).is_some_and(|peer| !peer.learner);
         let learner_ill =
             region.news.region.peer_on(store.id).is_some_and(|peer| peer.learner && !region.is_well(map, peer));
@@ -95,9 +115,12 @@ fn best(map: &RegionMap, region: RegionId, staying: &[StoreId], mut open: Vec<&S
     if open.iter().any(|store| store.slow.is_none()) {
         open.retain(|store| store.slow.is_none());
     }
+    let strangers = |store: &&StoreView| map.teams().strangers(staying, store.id);
+    let fewest = open.iter().map(strangers).min()?;
+    open.retain(|store| strangers(store) == fewest);
     let mean = mean_fill(map);
     let roomy: BTreeSet<StoreId> = open.iter().filter(|store| store.fill() <= mean).map(|store| store.id).collect();
-    let preferred = map.preference().clockwise(region).find(|id| roomy.contains(id));
+    let preferred = roomy.first().and_then(|_| map.preference().clockwise(region).find(|id| roomy.contains(id)));
     preferred.or_else(|| {
         let emptiest = open.iter().min_by(|a, b| a.fill().total_cmp(&b.fill()).then(a.id.cmp(&b.id)));
         emptiest.map(|store| store.id)

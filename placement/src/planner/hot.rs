@@ -141,7 +141,7 @@ fn operations(pass: &Pass) -> Result<Plan, Idle> {
             let cooler: Vec<&StoreView> =
                 stores.iter().rev().filter(|to| moves && measure.evens(ops, source, to)).copied().collect();
             let follower = cooler.iter().find(|to| to.is_fresh() && region.can_lead(map, to.id));
-            let other = || cooler.iter().find(|to| takes(pass, region, source.id, to));
+            let other = || first_taking(pass, region, source.id, cooler.iter().copied());
             let plan = match (follower, other()) {
                 (Some(to), _) => Some(Plan::transfer(region, to.id)),
                 (None, Some(to)) => Plan::replace(region, source.id, to.id, Some(to.id)),
@@ -177,8 +177,8 @@ fn written(pass: &Pass) -> Result<Plan, Idle> {
             if !is_above(map, config, amount, config.hot_bytes_min, map.index().written) || !is_movable(pass, region) {
                 continue;
             }
-            let fits = |to: &&&StoreView| measure.evens(amount, source, to) && takes(pass, region, source.id, to);
-            let Some(to) = stores.iter().rev().find(fits) else { continue };
+            let cooler = stores.iter().rev().copied().filter(|to| measure.evens(amount, source, to));
+            let Some(to) = first_taking(pass, region, source.id, cooler) else { continue };
             let Some(plan) = Plan::replace(region, source.id, to.id, None) else { continue };
             let why =
                 format!("{amount} bytes per second are written to it, and {} gets more than other stores", source.id);
@@ -210,6 +210,18 @@ pub(super) fn takes(pass: &Pass, region: &RegionView, from: StoreId, to: &StoreV
     region.news.region.peer_on(to.id).is_none()
         && choose::accepts_for_balance(to, region.news.bytes, pass.config).is_ok()
         && !crowds(pass, region, from, to.id)
+}
+
+/// The first of `stores` that can, and with which the region is in a team. If there is none, load comes before teams.
+fn first_taking<'a>(
+    pass: &Pass,
+    region: &RegionView,
+    from: StoreId,
+    stores: impl Iterator<Item = &'a StoreView>,
+) -> Option<&'a StoreView> {
+    let partners = super::teams::successors(pass, region, from);
+    let (near, far): (Vec<&StoreView>, Vec<&StoreView>) = stores.partition(|to| partners.contains(&to.id));
+    near.into_iter().chain(far).find(|to| takes(pass, region, from, to))
 }
 
 /// Whether labels keep the replica on `from` away from a store, whatever state the store is in.

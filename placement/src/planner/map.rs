@@ -42,6 +42,7 @@ mod removed;
 mod rest;
 mod store;
 mod stores;
+mod teams;
 #[cfg(test)]
 mod tests;
 mod trend;
@@ -61,6 +62,7 @@ use removed::Removed;
 pub use rest::Rest;
 pub use store::{Drain, StoreState, StoreView, Sums};
 pub use stores::{LOCATION_LABELS_MAX, WEIGHT_MIN};
+pub use teams::{FREE_STORES_MAX, Teams};
 pub use trend::{Forecast, Trend};
 pub use whole::{Gap, Gaps, Whole};
 
@@ -81,6 +83,7 @@ pub struct RegionMap {
     beside_leader: Option<StoreId>,
     location_labels: Vec<String>,
     preference: Preference,
+    teams: Teams,
     weighing: weights::Weighing,
     ended: Ended,
     copies: Copies,

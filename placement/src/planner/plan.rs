@@ -13,7 +13,7 @@ pub mod missing_folders;
 /// The priority of a plan. An operator can be replaced by a plan of a higher priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Housekeeping that can always wait: merges.
+    /// Housekeeping that can always wait: merges, and moves into teams.
     Low,
     /// Balancing bytes, leaders and load.
     Balance,
@@ -96,8 +96,7 @@ impl Plan {
 
     /// Plans to replace the voter on `from` by one on `to`.
     pub fn replace(region: &RegionView, from: StoreId, to: StoreId, leader: Option<StoreId>) -> Option<Self> {
-        let swapped = region.voter_stores().into_iter().map(|store| if store == from { to } else { store });
-        Self::towards(region, &swapped.collect::<Vec<_>>(), leader)
+        Self::towards(region, &region.voters_after(from, to), leader)
     }
 
     /// Plans a replica on `store` that gets no vote.

@@ -3,7 +3,7 @@
 //! A replica moves only if afterwards the source is still at least as full as the target. So every move reduces the sum of squares over all
 //! stores, and balancing comes to an end. Of the regions that could move, those that prefer the target by the ring go first, and followers
 //! go before leaders. Hot regions are left to the hot scheduler, so that the two do not move the same region back and forth. No
-//! replica moves to a slow store.
+//! replica moves to a slow store. A large cluster finds its moves in another way (`between_teams`).
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,8 @@ use super::map::{RegionView, StoreView, around};
 use super::plan::Plan;
 use super::scheduler::{Pass, Proposal};
 use super::{choose, hot};
+
+mod between_teams;
 
 /// Full stores tried in one pass.
 const SOURCES_MAX: usize = 16;
@@ -36,6 +38,16 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let differ = differ("bytes", full.id, empty.id, apart, mean, config.balance_tolerance);
     if apart <= tolerated {
         return Proposal::nothing(differ);
+    }
+    if map.teams().exist() {
+        let planned = between_teams::plan(pass, &stores, tolerated);
+        return match planned.map_err(|waits| waits.or_else(|| passing(pass, &stores, tolerated))) {
+            Ok(plan) => Proposal::one(plan),
+            Err(Some(why)) => Proposal::waits(format!("{differ}; waits: {why}")),
+            Err(None) => {
+                Proposal::stays(format!("{differ}, and no move between teams that labels and space allow changes that"))
+            }
+        };
     }
     let mut waits = None;
     for source in stores.iter().take(SOURCES_MAX) {

@@ -27,6 +27,10 @@ const RELIEF_PARTS: u64 = 20;
 const PIECE_PARTS: u64 = 4;
 /// Regions of a store checked in one pass.
 const LOOKED_AT_MAX: usize = 48;
+/// Targets tried for each of them.
+const TRIED_MAX: usize = 16;
+/// A pass tries this many of the stores that are shortest, and as many others in turn. Each is compared with all stores.
+const SOURCES_MAX: usize = 6;
 
 /// How many bytes of replicas a store may keep; `None` if it is not short of space.
 pub(super) fn limit(store: &StoreView, config: &Config, now_ms: u64) -> Option<u64> {
@@ -51,6 +55,11 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
         return Proposal::nothing("no store is short of space");
     }
     short.sort_by_key(|store| (!store.full, Reverse(excess(store)), store.id));
+    if short.len() > 2 * SOURCES_MAX {
+        let turn = pass.seed() % (short.len() - SOURCES_MAX) as u64;
+        short[SOURCES_MAX..].rotate_left(turn as usize);
+        short.truncate(2 * SOURCES_MAX);
+    }
     let mut idle = Vec::new();
     for store in short {
         let proposal = relieve(pass, store);
@@ -82,7 +91,11 @@ fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
     regions.sort_by_key(|region| (region.news.bytes < excess, region.news.bytes.abs_diff(excess)));
     let mut waits = None;
     for region in regions.iter().filter(|region| region.can_send(pass.map, region.news.bytes)) {
-        for target in targets.taking(region, region.news.bytes) {
+        let mut taking: Vec<&StoreView> = targets.taking(region, region.news.bytes).collect();
+        taking.sort_by_cached_key(|to| {
+            (is_last_resort(to, pass.config), !pass.map.teams().keeps(region, source.id, to.id))
+        });
+        for target in taking.into_iter().take(TRIED_MAX) {
             let Some(plan) = Plan::replace(region, source.id, target.id, None) else { continue };
             match ready(pass, region, plan, format!("{} is short of space", source.id)) {
                 Ok(plan) => return Proposal::one(plan),
@@ -126,6 +139,10 @@ fn ready(pass: &Pass, region: &RegionView, plan: Plan, why: String) -> Result<Pl
     pass.ready(plan, why)
 }
 
+fn is_last_resort(store: &StoreView, config: &Config) -> bool {
+    store.slow.is_some() || !store.has_space(0, config.space_reserve)
+}
+
 /// The stores that have space for replicas of one store, the best first.
 struct Targets<'a> {
     pass: Pass<'a>,
@@ -141,8 +158,8 @@ impl<'a> Targets<'a> {
         let is_open =
             |store: &&StoreView| store.is_fresh() && store.bytes_limit.is_none() && store.has_spare_space(0, reserve);
         let mut stores: Vec<&StoreView> = pass.map.in_service().filter(is_open).collect();
-        let is_last_resort = |store: &StoreView| store.slow.is_some() || !store.has_space(0, pass.config.space_reserve);
-        stores.sort_by(|a, b| is_last_resort(a).cmp(&is_last_resort(b)).then(a.fill().total_cmp(&b.fill())));
+        let is_last = |store: &StoreView| is_last_resort(store, pass.config);
+        stores.sort_by(|a, b| is_last(a).cmp(&is_last(b)).then(a.fill().total_cmp(&b.fill())));
         Self { pass: *pass, source, reserve, stores }
     }
 

@@ -1,7 +1,7 @@
 //! Scatter: an administrator wants some regions, for example those with one prefix, spread over all stores at once.
 //!
 //! A request is planned region by region. Each region goes to the stores that have the fewest peers and leaders of this group so far, but
-//! labels come first. The first regions are planned when the request is made, the others in later rounds. Each becomes one operator, and
+//! labels and teams come first. The first regions are planned when the request is made, the others in later rounds. Each becomes one operator, and
 //! its goal is removed when that has started. A round checks only a part of the goals, and the next round the next part. So its duration
 //! does not grow with the request, which matters because heartbeats wait meanwhile. If the number of replicas changes, all goals are planned
 //! again.
@@ -122,7 +122,8 @@ impl Spread {
                 let bytes = self.copied.get(&store.id).copied().unwrap_or(0) + region.news.bytes;
                 let lacks_room = moves && !store.has_space(bytes, config.space_reserve);
                 let rank = ranks.get(&store.id).copied();
-                (lacks_room, map.crowding_added(&chosen, store.id), share(&store.id, store.data_weight), moves, rank)
+                let place = (map.crowding_added(&chosen, store.id), map.teams().strangers(&chosen, store.id));
+                (lacks_room, place, share(&store.id, store.data_weight), moves, rank)
             });
             chosen.push(best.expect("there are enough stores").id);
         }

@@ -4,7 +4,9 @@ use std::fmt;
 
 use super::map::{RegionMap, RegionView};
 use super::plan::{By, Plan, Priority};
-use super::{Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split, zones};
+use super::{
+    Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split, teams, zones,
+};
 
 /// The schedulers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,12 +39,14 @@ pub enum Kind {
     Room,
     /// Merges regions that have long been empty into small neighbours.
     MergeEmpty,
+    /// Moves regions into teams, so that each store shares regions with few others.
+    Teams,
 }
 
 impl Kind {
     /// All schedulers, in the order in which they run: those that protect data first, housekeeping last. Those from `Slow` to `Split` copy
     /// nothing and take a moment. They run before `Room`, `Labels` and `Drain`, which can use every free place for an operator for hours.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Repair,
         Self::Slow,
         Self::Full,
@@ -57,6 +61,7 @@ impl Kind {
         Self::Leaders,
         Self::Merge,
         Self::MergeEmpty,
+        Self::Teams,
     ];
 
     /// Its name for administrators.
@@ -76,6 +81,7 @@ impl Kind {
             Self::Leaders => "balance-leaders",
             Self::Merge => "merge",
             Self::MergeEmpty => "merge-empty",
+            Self::Teams => "teams",
         }
     }
 
@@ -97,7 +103,7 @@ impl Kind {
             | Self::Split
             | Self::Scatter => Priority::Wanted,
             Self::Hot | Self::Replicas | Self::Leaders => Priority::Balance,
-            Self::Merge | Self::MergeEmpty => Priority::Low,
+            Self::Merge | Self::MergeEmpty | Self::Teams => Priority::Low,
         }
     }
 
@@ -118,6 +124,7 @@ impl Kind {
             Self::Replicas => replicas::propose(&pass),
             Self::Leaders => leaders::propose(&pass),
             Self::Merge | Self::MergeEmpty => merge::propose(&pass),
+            Self::Teams => teams::propose(&pass),
         }
     }
 }

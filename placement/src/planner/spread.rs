@@ -119,7 +119,8 @@ impl Search<'_> {
                 self.waits.get_or_insert_with(|| format!("the load of {} is being measured", region.id()));
                 continue;
             }
-            for to in region.stores().filter_map(|id| map.store(id)).chain(targets.iter().copied()) {
+            let partners = super::teams::successors(&pass, region, source.id);
+            for to in region.stores().chain(partners).filter_map(|id| map.store(id)).chain(targets.iter().copied()) {
                 if source.level() - to.level() >= gap_min {
                     self.consider(region, source, to);
                 }
@@ -146,6 +147,9 @@ impl Search<'_> {
             reduction(work, from.level() - to.level()) + LEADING_WEIGHT * reduction(led, leading(from) - leading(to));
         // A transfer is much cheaper than a copy.
         let gain = if copies { gain / 2.0 } else { gain };
+        // A region that leaves its team is copied once more when it has cooled down.
+        let gain =
+            if copies && gain > 0.0 && !pass.map.teams().keeps(region, from.id, to.id) { gain / 2.0 } else { gain };
         if gain <= self.best.as_ref().map_or(0.0, |(best, _)| *best) || (copies && !takes(&pass, region, from.id, to)) {
             return;
         }

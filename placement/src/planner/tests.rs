@@ -14,6 +14,7 @@ mod room;
 mod scripts;
 mod sim;
 mod spread;
+mod teams;
 mod zones;
 
 use sim::Sim;

@@ -23,6 +23,7 @@ impl RegionMap {
             self.unreported.insert(id, region);
             return self.mend_seams(&start);
         }
+        self.teams.add(&region);
         self.count(&region, |sum, amount| *sum += amount);
         let leader = region.leader_store();
         for store in region.stores() {
@@ -44,6 +45,7 @@ impl RegionMap {
         }
         let region = self.regions.remove(&id)?;
         self.index.remove(&region);
+        self.teams.remove(id);
         self.count(&region, |sum, amount| *sum -= amount);
         for store in region.stores() {
             let store = self.named(store);

@@ -140,6 +140,11 @@ impl RegionView {
         self.peers().iter().filter(|peer| !peer.learner)
     }
 
+    /// Stores of the voters after the one on `from` has moved to `to`.
+    pub fn voters_after(&self, from: StoreId, to: StoreId) -> Vec<StoreId> {
+        self.voters().map(|peer| if peer.store_id == from.0 { to } else { StoreId(peer.store_id) }).collect()
+    }
+
     /// Stores of the voters.
     pub fn voter_stores(&self) -> Vec<StoreId> {
         self.voters().map(|peer| StoreId(peer.store_id)).collect()

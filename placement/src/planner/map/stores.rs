@@ -203,7 +203,7 @@ impl RegionMap {
         let mut sum = 0;
         for (position, one) in locations.iter().enumerate() {
             for other in &locations[..position] {
-                sum += self.pair(one, other);
+                sum += closeness(one, other);
             }
         }
         sum
@@ -212,12 +212,7 @@ impl RegionMap {
     /// What one more store adds to the crowding.
     pub fn crowding_added(&self, stores: &[StoreId], added: StoreId) -> u64 {
         let added = self.location(added);
-        stores.iter().map(|other| self.pair(self.location(*other), added)).sum()
-    }
-
-    fn pair(&self, one: &[u64], other: &[u64]) -> u64 {
-        let shares = |level: &usize| one.get(*level).is_some_and(|place| other.get(*level) == Some(place));
-        (0..self.location_labels.len()).filter(shares).map(|level| 1 << (8 * (LOCATION_LABELS_MAX - level))).sum()
+        stores.iter().map(|other| closeness(self.location(*other), added)).sum()
     }
 
     /// The location of a store. Empty if it has not joined: then nothing is known about it.
@@ -234,4 +229,10 @@ impl RegionMap {
         });
         places.collect()
     }
+}
+
+/// The crowding of two stores with these locations.
+pub(super) fn closeness(one: &[u64], other: &[u64]) -> u64 {
+    let shared = one.iter().zip(other).take_while(|(one, other)| one == other).count();
+    (0..shared).map(|level| 1_u64 << (8 * (LOCATION_LABELS_MAX - level))).sum()
 }

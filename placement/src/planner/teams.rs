@@ -1,0 +1,108 @@
+//! Moves regions that stray into a team, with as few copies as possible. See [`super::map::Teams`].
+//!
+//! This can always wait, so it uses only stores that receive nothing else, and only while few operators are in progress. Labels, space and
+//! load come first: no region becomes more crowded, every target keeps its reserve, and hot regions stay where they are.
+
+use braid_proto::id::StoreId;
+
+use super::map::{FREE_STORES_MAX, RegionView, StoreView, around};
+use super::plan::Plan;
+use super::scheduler::{Pass, Proposal};
+use super::{choose, hot};
+
+/// Regions checked in one pass.
+const LOOKED_AT_MAX: usize = 64;
+/// Moves start while the operators in progress are fewer than one part in this many of the stores, and of their limit.
+const OPERATOR_PARTS: usize = 4;
+
+pub(super) fn propose(pass: &Pass) -> Proposal {
+    let (map, teams) = (pass.map, pass.map.teams());
+    if !teams.exist() {
+        return Proposal::nothing(format!(
+            "teams are formed with more than {FREE_STORES_MAX} stores and several replicas"
+        ));
+    }
+    if teams.strays().is_empty() {
+        return match teams.is_checked() {
+            true => Proposal::nothing("every region is in a team"),
+            false => Proposal::waits("teams have changed, and regions are being compared with them"),
+        };
+    }
+    let outside = format!("regions outside teams: {}", teams.strays().len());
+    if map.index().moving.len() >= map.in_service().count().min(pass.config.operators_max).div_ceil(OPERATOR_PARTS) {
+        return Proposal::waits(format!("{outside}; they move a few at a time, after other moves"));
+    }
+    let mut waits = None;
+    let strays = around(teams.strays(), pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| map.region(id));
+    for region in strays.filter(|region| !hot::is_hot(map, pass.config, region)) {
+        let Some(shift) = nearest(pass, region) else { continue };
+        let busy = || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} receives a replica", to.id));
+        let held = pass.held(region).or_else(|| region.ailment(map, pass.config.replicas)).or_else(busy);
+        match held.map_or_else(|| shift.plan(pass, format!("its stores are no team ({outside})")), Err) {
+            Ok(plan) => return Proposal::one(plan),
+            Err(why) => _ = waits.get_or_insert(why),
+        }
+    }
+    match waits {
+        Some(why) => Proposal::waits(format!("{outside}; waits: {why}")),
+        None => Proposal::stays(format!("{outside}; those looked at are hot, or no team of their stores takes them")),
+    }
+}
+
+/// The move into a team with the fewest copies. Of several, the one that is best for the balance.
+fn nearest<'a>(pass: &Pass<'a>, region: &'a RegionView) -> Option<Shift<'a>> {
+    let (teams, voters) = (pass.map.teams(), region.voter_stores());
+    let best = |goals: Vec<Vec<StoreId>>| {
+        let shifts = goals.into_iter().filter_map(|goal| Shift::new(pass, region, goal));
+        shifts.min_by(|a, b| a.to.len().cmp(&b.to.len()).then(b.gap().total_cmp(&a.gap())))
+    };
+    let single =
+        |from: StoreId| successors(pass, region, from).into_iter().map(move |to| region.voters_after(from, to));
+    best(voters.iter().copied().flat_map(single).collect())
+        .or_else(|| best(voters.iter().flat_map(|store| teams.of(*store)).cloned().collect()))
+}
+
+/// The stores with which the region's other voters are all partners, if the one on `from` leaves.
+pub(super) fn successors(pass: &Pass, region: &RegionView, from: StoreId) -> Vec<StoreId> {
+    let (teams, mut staying) = (pass.map.teams(), region.voter_stores());
+    staying.retain(|store| *store != from);
+    let Some(first) = staying.first().filter(|_| teams.allow(&staying)) else { return Vec::new() };
+    teams.partners(*first).filter(|to| *to != from && teams.strangers(&staying, *to) == 0).collect()
+}
+
+/// A move of one or more replicas of a region, which labels and space allow.
+pub(super) struct Shift<'a> {
+    region: &'a RegionView,
+    goal: Vec<StoreId>,
+    /// The stores that lose a replica.
+    pub from: Vec<&'a StoreView>,
+    /// Those that get one; at least one.
+    pub to: Vec<&'a StoreView>,
+}
+
+impl<'a> Shift<'a> {
+    /// The move of the region's voters to `goal`; `None` if it is not allowed.
+    pub fn new(pass: &Pass<'a>, region: &'a RegionView, goal: Vec<StoreId>) -> Option<Self> {
+        let (map, voters) = (pass.map, region.voter_stores());
+        let without = |all: &[StoreId], others: &[StoreId]| -> Option<Vec<&'a StoreView>> {
+            all.iter().filter(|id| !others.contains(id)).map(|id| map.store(*id)).collect()
+        };
+        let (from, to) = (without(&voters, &goal)?, without(&goal, &voters)?);
+        let takes = |store: &&StoreView| choose::accepts_for_balance(store, region.news.bytes, pass.config).is_ok();
+        let is_allowed = !to.is_empty() && to.iter().all(takes) && map.crowding(&goal) <= region.crowding;
+        is_allowed.then_some(Self { region, goal, from, to })
+    }
+
+    /// How much fuller the stores that lose a replica are than those that get one, together.
+    pub fn gap(&self) -> f64 {
+        let fill = |stores: &[&StoreView]| stores.iter().map(|store| store.fill()).sum::<f64>();
+        fill(&self.from) - fill(&self.to)
+    }
+
+    /// Its plan, or why that cannot start now.
+    pub fn plan(&self, pass: &Pass, why: String) -> Result<Plan, String> {
+        let leaves = !self.goal.contains(&self.region.leader_store());
+        let leader = leaves.then(|| choose::least_leader(pass.map, self.goal.iter().copied())).flatten();
+        pass.ready(Plan::towards(self.region, &self.goal, leader).expect("a store gets a replica"), why)
+    }
+}
