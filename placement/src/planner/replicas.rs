@@ -45,7 +45,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
             Ok(plan) => Proposal::one(plan),
             Err(Some(why)) => Proposal::waits(format!("{differ}; waits: {why}")),
             Err(None) => {
-                Proposal::stays(format!("{differ}, and no move between teams that labels and space allow changes that"))
+                Proposal::stays(format!("{differ}, and no move that labels, space and teams allow changes that"))
             }
         };
     }

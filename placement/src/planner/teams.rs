@@ -1,7 +1,8 @@
 //! Moves regions that stray into a team, with as few copies as possible. See [`super::map::Teams`].
 //!
 //! This can always wait, so it uses only stores that receive nothing else, and only while few operators are in progress. Labels, space and
-//! load come first: no region becomes more crowded, every target keeps its reserve, and hot regions stay where they are.
+//! load come first: no region becomes more crowded, every target keeps its reserve, and hot regions stay where they are. Balance
+//! comes first beyond a [`Price`].
 
 use braid_proto::id::StoreId;
 
@@ -14,6 +15,8 @@ use super::{choose, hot};
 const LOOKED_AT_MAX: usize = 64;
 /// Moves start while the operators in progress are fewer than one part in this many of the stores, and of their limit.
 const OPERATOR_PARTS: usize = 4;
+/// The imbalance that a team is worth beyond the tolerance, in sizes of the region. Moves between teams can leave that much.
+const PRICE_REGIONS: f64 = 4.0;
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
     let (map, teams) = (pass.map, pass.map.teams());
@@ -32,10 +35,10 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     if map.index().moving.len() >= map.in_service().count().min(pass.config.operators_max).div_ceil(OPERATOR_PARTS) {
         return Proposal::waits(format!("{outside}; they move a few at a time, after other moves"));
     }
-    let mut waits = None;
+    let (price, mut waits) = (Price::new(pass), None);
     let strays = around(teams.strays(), pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| map.region(id));
     for region in strays.filter(|region| !hot::is_hot(map, pass.config, region)) {
-        let Some(shift) = nearest(pass, region) else { continue };
+        let Some(shift) = nearest(pass, region, price) else { continue };
         let busy = || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} receives a replica", to.id));
         let held = pass.held(region).or_else(|| region.ailment(map, pass.config.replicas)).or_else(busy);
         match held.map_or_else(|| shift.plan(pass, format!("its stores are no team ({outside})")), Err) {
@@ -45,16 +48,19 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     }
     match waits {
         Some(why) => Proposal::waits(format!("{outside}; waits: {why}")),
-        None => Proposal::stays(format!("{outside}; those looked at are hot, or no team of their stores takes them")),
+        None => {
+            Proposal::stays(format!("{outside}; those looked at are hot, or labels, space or balance keep them there"))
+        }
     }
 }
 
 /// The move into a team with the fewest copies. Of several, the one that is best for the balance.
-fn nearest<'a>(pass: &Pass<'a>, region: &'a RegionView) -> Option<Shift<'a>> {
+fn nearest<'a>(pass: &Pass<'a>, region: &'a RegionView, price: Price) -> Option<Shift<'a>> {
     let (teams, voters) = (pass.map.teams(), region.voter_stores());
     let best = |goals: Vec<Vec<StoreId>>| {
         let shifts = goals.into_iter().filter_map(|goal| Shift::new(pass, region, goal));
-        shifts.min_by(|a, b| a.to.len().cmp(&b.to.len()).then(b.gap().total_cmp(&a.gap())))
+        let worth = shifts.filter(|shift| shift.evens() >= -price.of(region));
+        worth.min_by(|a, b| a.to.len().cmp(&b.to.len()).then(b.evens().total_cmp(&a.evens())))
     };
     let single =
         |from: StoreId| successors(pass, region, from).into_iter().map(move |to| region.voters_after(from, to));
@@ -70,12 +76,33 @@ pub(super) fn successors(pass: &Pass, region: &RegionView, from: StoreId) -> Vec
     teams.partners(*first).filter(|to| *to != from && teams.strangers(&staying, *to) == 0).collect()
 }
 
+/// How much imbalance it is worth that a region is in a team. A region enters a team if that costs no more, and leaves one only if that
+/// gains more. So neither move undoes the other.
+#[derive(Clone, Copy)]
+pub(super) struct Price {
+    tolerated: f64,
+    mean_weight: f64,
+}
+
+impl Price {
+    pub fn new(pass: &Pass) -> Self {
+        let weight: f64 = pass.map.in_service().map(|store| store.data_weight).sum();
+        let tolerated = pass.config.balance_tolerance * choose::mean_fill(pass.map);
+        Self { tolerated, mean_weight: weight / pass.map.in_service().count() as f64 }
+    }
+
+    /// In the unit of [`Shift::evens`].
+    pub fn of(self, region: &RegionView) -> f64 {
+        self.tolerated + PRICE_REGIONS * region.weight_bytes() as f64 / self.mean_weight
+    }
+}
+
 /// A move of one or more replicas of a region, which labels and space allow.
 pub(super) struct Shift<'a> {
     region: &'a RegionView,
     goal: Vec<StoreId>,
     /// The stores that lose a replica.
-    pub from: Vec<&'a StoreView>,
+    from: Vec<&'a StoreView>,
     /// Those that get one; at least one.
     pub to: Vec<&'a StoreView>,
 }
@@ -93,10 +120,14 @@ impl<'a> Shift<'a> {
         is_allowed.then_some(Self { region, goal, from, to })
     }
 
-    /// How much fuller the stores that lose a replica are than those that get one, together.
-    pub fn gap(&self) -> f64 {
-        let fill = |stores: &[&StoreView]| stores.iter().map(|store| store.fill()).sum::<f64>();
-        fill(&self.from) - fill(&self.to)
+    /// How much fuller the stores that lose a replica are than those that get one, together and halfway through the move. The sum of
+    /// squares over all stores falls in proportion to this.
+    pub fn evens(&self) -> f64 {
+        let fill = |stores: &[&StoreView], added: f64| -> f64 {
+            stores.iter().map(|store| store.fill() + added / store.data_weight).sum()
+        };
+        let half = self.region.weight_bytes() as f64 / 2.0;
+        fill(&self.from, -half) - fill(&self.to, half)
     }
 
     /// Its plan, or why that cannot start now.

@@ -1,7 +1,9 @@
-//! Balance of bytes in a cluster with teams: every move ends in a team.
+//! Balance of bytes in a cluster with teams.
 //!
 //! A single replica can move only to a partner of the region's other stores. If that were all, data would have to pass through many stores
 //! on its way. So a region may also move to a team of an empty store as a whole. The move that gains most for each copy is chosen.
+//!
+//! With zones, a store's partners may be too small to match its share. If no move into a team helps, a region may therefore leave its team.
 
 use braid_proto::id::StoreId;
 
@@ -9,7 +11,7 @@ use super::{bar, crowds, movable};
 use crate::planner::map::{RegionView, StoreView};
 use crate::planner::plan::Plan;
 use crate::planner::scheduler::Pass;
-use crate::planner::teams::{Shift, successors};
+use crate::planner::teams::{Price, Shift, successors};
 
 /// A pass tries this many of the fullest and of the emptiest stores, and as many others: labels may keep the extremes from changing.
 const EXTREMES_MAX: usize = 6;
@@ -27,11 +29,25 @@ const TRIED_MAX: usize = 8;
 /// # Errors
 /// What the best move waits for; `None` if there is none.
 pub(super) fn plan<'a>(pass: &Pass<'a>, stores: &[&'a StoreView], tolerated: f64) -> Result<Plan, Option<String>> {
+    plan_with(pass, stores, tolerated, None).or_else(|waits| match waits {
+        Some(why) => Err(Some(why)),
+        None => plan_with(pass, stores, tolerated, Some(Price::new(pass))),
+    })
+}
+
+fn plan_with<'a>(
+    pass: &Pass<'a>,
+    stores: &[&'a StoreView],
+    tolerated: f64,
+    leaving: Option<Price>,
+) -> Result<Plan, Option<String>> {
     let (mut waits, other) = (None, (pass.seed() % stores.len() as u64) as usize);
     for rank in (0..EXTREMES_MAX).chain(other..other + EXTREMES_MAX).map(|rank| rank % stores.len()) {
-        let mut search = Search { pass: *pass, tolerated, found: Vec::new() };
+        let mut search = Search { pass: *pass, tolerated, leaving, found: Vec::new() };
         search.relieve(stores[rank], stores);
-        search.fill(stores[stores.len() - 1 - rank]);
+        if leaving.is_none() {
+            search.fill(stores[stores.len() - 1 - rank]);
+        }
         search.found.sort_by(|a, b| b.gain.total_cmp(&a.gain));
         for Found { shift, source, target, .. } in search.found.iter().take(TRIED_MAX) {
             match shift.plan(pass, format!("{source} is fuller than {target}")) {
@@ -46,6 +62,8 @@ pub(super) fn plan<'a>(pass: &Pass<'a>, stores: &[&'a StoreView], tolerated: f64
 struct Search<'a> {
     pass: Pass<'a>,
     tolerated: f64,
+    /// Set if the search is for moves out of teams.
+    leaving: Option<Price>,
     found: Vec<Found<'a>>,
 }
 
@@ -68,10 +86,17 @@ impl<'a> Search<'a> {
         let targets: Vec<&StoreView> =
             open.filter(|target| !crowds(&pass, sample, source.id, target.id)).take(TARGETS_MAX).collect();
         for region in regions {
+            let targets = targets.iter().filter(|target| bar(&pass, region, source, target).is_none());
+            if self.leaving.is_some() {
+                targets.for_each(|target| {
+                    self.consider(region, region.voters_after(source.id, target.id), source, target)
+                });
+                continue;
+            }
             for target in successors(&pass, region, source.id).into_iter().filter_map(|id| map.store(id)) {
                 self.consider_single(region, source, target);
             }
-            for target in targets.iter().filter(|target| bar(&pass, region, source, target).is_none()) {
+            for target in targets {
                 for team in map.teams().of(target.id).filter(|team| !team.contains(&source.id)) {
                     self.consider(region, team.clone(), source, target);
                 }
@@ -100,8 +125,8 @@ impl<'a> Search<'a> {
     fn consider(&mut self, region: &'a RegionView, goal: Vec<StoreId>, source: &StoreView, target: &StoreView) {
         let Some(shift) = Shift::new(&self.pass, region, goal) else { return };
         let half = |store: &StoreView| region.weight_bytes() as f64 / store.data_weight / 2.0;
-        // The sum of squares falls in proportion to this. It must fall by as much as for the least useful move of a single replica.
-        let fall = shift.gap() - shift.from.iter().chain(&shift.to).copied().map(half).sum::<f64>();
+        let fall = shift.evens() - self.leaving.map_or(0.0, |price| price.of(region));
+        // As in a small cluster, where the source must remain at least as full as the target.
         if fall >= half(source) + half(target) {
             let gain = fall / shift.to.len() as f64;
             self.found.push(Found { shift, gain, source: source.id, target: target.id });

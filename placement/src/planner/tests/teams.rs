@@ -138,3 +138,16 @@ fn a_replica_goes_to_a_stranger_if_no_partner_has_room() {
     let to = choose::target(sim.planner.map(), &config(), &region, staying).unwrap();
     assert!(!partners.contains(&to) && sim.planner.map().crowding_added(staying, to) == 0);
 }
+
+#[test]
+fn a_store_gets_data_although_its_teams_take_none() {
+    let mut sim = grown(3);
+    add_store(&mut sim, 37, 3, 1.0);
+    sim.planner.map_mut().form_teams(3, |_| true);
+    let partners: Vec<StoreId> = sim.planner.map().teams().partners(StoreId(37)).collect();
+    // Below the reserve, but not short of space.
+    partners.iter().for_each(|id| sim.planner.map_mut().set_space(*id, 1 << 40, (1 << 40) / 12));
+    sim.run_to_rest(2_000);
+    let held = sim.planner.map().store(StoreId(37)).unwrap().replicas.len();
+    assert!(held >= 16, "{held} replicas of 22: {}", sim.status(Kind::Replicas));
+}
