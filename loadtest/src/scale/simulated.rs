@@ -156,6 +156,7 @@ impl Store {
             ensure!(answer.failed.is_empty(), "a simulated store is turned away: {}", answer.failed);
             largest.fetch_max(answer.encoded_len(), Ordering::Relaxed);
             self.beat.times = answer.times.or(self.beat.times.take());
+            self.beat.stores_version = answer.stores_version;
             let was_full = std::mem::replace(&mut self.beat.full, answer.want_full);
             if was_full || !answer.want_full {
                 ticks.tick().await;
