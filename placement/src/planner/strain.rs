@@ -4,7 +4,7 @@
 //! grow with the load. So it only says when to spread, and slowly corrects the share of a store that stays much busier than the others.
 
 use super::Config;
-use super::map::{RegionMap, StoreView};
+use super::map::{Load, RegionMap, StoreView};
 
 /// How long the usage must be high before it counts: several measurements.
 const LASTS_MS: u64 = 5_000;
@@ -73,12 +73,12 @@ pub(super) fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
     let working = || map.in_service().filter(|store| store.held.work > 0);
     let usual = working().map(|store| store.strain.usage).sum::<f64>() / working().count().max(1) as f64;
     let (mean, spreads) = (mean_work(map), map.spreads_until_ms.is_some());
+    let work_min = Load { ops: config.hot_ops_min, written: 0 }.leader_work();
     let mut until_ms = map.spreads_until_ms;
     for store in map.stores_mut() {
         let mut strain = store.strain;
         strain.usage = strain.usage.midpoint(f64::from(usage(store, config)));
-        let is_loaded =
-            store.is_up() && (store.held.ops >= config.hot_ops_min || store.held.written >= config.hot_bytes_min);
+        let is_loaded = store.is_up() && (store.held.work >= work_min || store.held.written >= config.hot_bytes_min);
         strain.high_since_ms = (is_loaded && strain.usage >= high).then(|| strain.high_since_ms.unwrap_or(now_ms));
         if strain.high_since_ms.is_some_and(|since_ms| now_ms >= since_ms + LASTS_MS) {
             strain.strained_until_ms = now_ms + LINGERS_MS;
