@@ -43,6 +43,11 @@ pub async fn connect(way: &WayArgs) -> Result<Connection> {
 
 /// Runs one command.
 pub async fn run(args: AdminArgs) -> Result<ExitCode> {
+    if let AdminCommand::Recover(recover) = &args.command
+        && let Some(dir) = &recover.export
+    {
+        return recover::export(dir).map(|()| ExitCode::SUCCESS);
+    }
     let (connection, output) = (connect(&args.way).await, args.output);
     if matches!(args.command, AdminCommand::Health) {
         return Ok(cluster::health::run(connection, output).await);

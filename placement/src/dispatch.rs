@@ -223,7 +223,7 @@ impl Dispatch {
             self.queue.extend(self.planner.report(news, now_ms));
         }
         let unled = beat.unled.into_iter().filter(|_| !world::breaks("K2"));
-        unled.for_each(|replica| self.planner.unled(store, replica, now_ms));
+        unled.for_each(|replica| self.planner.unled(replica, now_ms));
         for AbsorbedRegion { region_id, into } in beat.absorbed {
             self.planner.ended(RegionId(region_id), RegionId(into), now_ms);
         }

@@ -24,6 +24,7 @@ use crate::orders::StoreOrders;
 use crate::overview::{Addresses, Overview};
 use crate::planner::RegionMap;
 use crate::presence::Presence;
+use crate::recovery::census::CensusTaker;
 use crate::roll::{self, MemberConfig};
 use crate::state::{Applied, State, StoreRecord};
 use crate::users::followers::{Followers, News};
@@ -63,6 +64,8 @@ pub struct Memory {
     /// Valid after [`Self::survey`].
     pub overview: Overview,
     addresses: Addresses,
+    /// What the stores hold, for recoveries.
+    pub census: CensusTaker,
 }
 
 impl Memory {
@@ -80,6 +83,7 @@ impl Memory {
             is_used: false,
             overview: Overview::default(),
             addresses: Addresses::default(),
+            census: CensusTaker::default(),
         }
     }
 
@@ -236,6 +240,7 @@ impl Shared {
             knows_users: true,
             knows_roll: true,
             knows_recovery: true,
+            knows_pieces: true,
             knows_readmission: true,
             takes_part,
             has_leader,

@@ -189,9 +189,9 @@ impl Planner {
     }
 
     /// Processes the report of a replica on `store` that knows no leader.
-    pub fn unled(&mut self, store: StoreId, replica: UnledReplica, now_ms: u64) {
+    pub fn unled(&mut self, replica: UnledReplica, now_ms: u64) {
         let id = replica.region.as_ref().map(Region::region_id).unwrap_or_default();
-        let covered = self.map.take_unled(store, replica, now_ms).unwrap_or_default();
+        let covered = self.map.take_unled(replica, now_ms).unwrap_or_default();
         self.end_in(&covered, id, now_ms);
     }
 

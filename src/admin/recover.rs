@@ -4,8 +4,9 @@
 //! that only appear on the way, such as the right half of a region whose last entry was a split, are decided on as they appear.
 
 use std::io::{self, IsTerminal as _};
+use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{LostRegion, LostStore, RecoverRequest, RecoverResponse, RegionCopy};
 use serde::Serialize;
@@ -31,6 +32,9 @@ pub struct Recovery {
     /// Keys of which no copy is left.
     #[serde(skip_serializing_if = "String::is_empty")]
     without_copy: String,
+    /// Stores with damaged replicas that were not compared.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    damaged: Vec<String>,
     /// Whether it has been carried out.
     done: bool,
 }
@@ -63,6 +67,9 @@ struct CopyView {
     last_index: u64,
     applied_index: u64,
     bytes: u64,
+    /// The newest that it has applied; 0: unknown.
+    revision: i64,
+    damaged: bool,
 }
 
 /// Runs the command.
@@ -72,7 +79,7 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
         let stores = list::run(connection).await?;
         lost = args.lost.iter().map(|store| Ok(stores.which(store)?.id)).collect::<Result<_>>()?;
     }
-    let plan = connection.order(RecoverRequest { lost, go: false }, WHAT).await?;
+    let plan = connection.order(RecoverRequest { lost, go: false, exactly: false }, WHAT).await?;
     let lost: Vec<u64> = plan.lost.iter().map(|store| store.store_id).collect();
     let mut recovery = Recovery::from(plan);
     if args.dry_run {
@@ -82,7 +89,7 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
         eprint!("{}", recovery.table());
     }
     confirm(args.yes.yes, &format!("give up {} for good", recovery.stores()), &recovery.risk())?;
-    let order = RecoverRequest { lost, go: true };
+    let order = RecoverRequest { lost, go: true, exactly: true };
     connection.order(order.clone(), WHAT).await?;
     let ended = follow(connection, output, args.patience(), "the recovery", async |connection: &mut Connection| {
         Ok(look(connection.order(order.clone(), WHAT).await?))
@@ -94,6 +101,12 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
     }
     recovery.done = true;
     print(output, &recovery)
+}
+
+/// Prints the keys in the data folder of a stopped store. Needs no cluster.
+pub fn export(dir: &Path) -> Result<()> {
+    braid_store::export(dir, &mut io::BufWriter::new(io::stdout().lock()))
+        .map_err(|why| anyhow!("{}: {why}", dir.display()))
 }
 
 /// The progress, or the last answer.
@@ -113,6 +126,7 @@ impl From<RecoverResponse> for Recovery {
             lost: answer.lost.into_iter().map(Lost::from).collect(),
             regions: answer.regions.into_iter().map(Region::from).collect(),
             without_copy: answer.without_copy,
+            damaged: answer.damaged,
             done: false,
         }
     }
@@ -134,16 +148,27 @@ impl From<LostRegion> for Region {
 
 impl From<RegionCopy> for CopyView {
     fn from(copy: RegionCopy) -> Self {
-        let RegionCopy { store_id: store, learner, term, last_index, applied_index, bytes, .. } = copy;
-        Self { store, learner, term, last_index, applied_index, bytes }
+        let RegionCopy { store_id: store, learner, term, last_index, applied_index, bytes, revision, damaged, .. } =
+            copy;
+        Self { store, learner, term, last_index, applied_index, bytes, revision, damaged }
     }
 }
 
 impl CopyView {
+    /// How far it has come.
+    fn age(&self) -> String {
+        match (self.revision, self.last_index.saturating_sub(self.applied_index)) {
+            (0, _) => format!("t{} i{}", self.term, self.last_index),
+            (revision, 0) => format!("revision {revision}"),
+            (revision, more) => format!("revision {revision}, +{more} in its log"),
+        }
+    }
+
     /// How far this copy is behind the newest.
     fn beside(&self, newest: &Self) -> String {
         let store = StoreId(self.store);
         match newest.last_index.checked_sub(self.last_index).filter(|_| self.term == newest.term) {
+            _ if self.damaged => format!("{store} (damaged, up to revision {})", self.revision),
             Some(0) => format!("{store} (the same)"),
             Some(fewer) => format!("{store} ({fewer} behind)"),
             None => format!("{store} (up to t{} i{})", self.term, self.last_index),
@@ -158,11 +183,12 @@ impl Region {
             [] => ("nothing is left".to_owned(), String::new()),
             [newest, others @ ..] => {
                 let learner = if newest.learner { ", a learner" } else { "" };
-                let from = format!("{} ({}{learner})", StoreId(newest.store), size(newest.bytes));
+                let damaged = if newest.damaged { ", damaged" } else { "" };
+                let from = format!("{} ({}{learner}{damaged})", StoreId(newest.store), size(newest.bytes));
                 (from, others.iter().map(|copy| copy.beside(newest)).collect::<Vec<_>>().join(", "))
             }
         };
-        let upto = self.copies.first().map(|newest| format!("t{} i{}", newest.term, newest.last_index));
+        let upto = self.copies.first().map(CopyView::age);
         table.row(vec![self.shape.name(), start, end, from, upto.unwrap_or_default(), others]);
     }
 }
@@ -176,6 +202,9 @@ impl Recovery {
 
     /// `n2 (s2) and n3 (s3)`.
     fn stores(&self) -> String {
+        if self.lost.is_empty() {
+            return "the damaged replicas".to_owned();
+        }
         self.lost.iter().map(|lost| StoreId(lost.id).called(&lost.name)).collect::<Vec<_>>().join(" and ")
     }
 
@@ -186,17 +215,22 @@ impl Recovery {
 
     /// The consequences.
     fn risk(&self) -> String {
-        let silent = self.lost.iter().map(|lost| lost.silent_seconds).min().unwrap_or_default();
         let empty = self.without_copies();
-        let heard = self.lost.iter().filter_map(|lost| lost.heard_revision).max();
-        let heard = heard.map_or_else(String::new, |revision| format!(": the newest revision was {revision} then"));
         let mut said = format!(
-            "{} will continue from one copy each. Writes that were acknowledged just before {} went silent, {} ago, \
-             may be missing{heard}.",
+            "{} will continue from one copy each. Writes that are newer than these copies will be missing, even if they were acknowledged.",
             count((self.regions.len() - empty.len()) as u64, "region"),
-            self.stores(),
-            span(silent)
         );
+        if let Some(silent) = self.lost.iter().map(|lost| lost.silent_seconds).min() {
+            let heard = self.lost.iter().filter_map(|lost| lost.heard_revision).max();
+            let heard = heard.map_or_else(String::new, |revision| format!(", at revision {revision}"));
+            said += &format!(" {} went silent at least {} ago{heard}.", self.stores(), span(silent));
+        }
+        if !self.damaged.is_empty() {
+            let stores = self.damaged.join(", ");
+            said += &format!(
+                " Damaged replicas of {stores} may be newer; they count after a restart with store/ACCEPT-LOSS."
+            );
+        }
         if !empty.is_empty() {
             said += &format!(" No copy of {} is left.", empty.join(", "));
         }

@@ -9,7 +9,7 @@ use braid_placement_client::PlacementClient;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId};
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
-    Domain, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
+    Domain, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
     StorePace, StoreStats, UnledReplica,
 };
 use braid_proto::{certificate, elections, invariant, world};
@@ -102,7 +102,11 @@ pub struct Unled {
     /// Regions that placement asks about, because they may have ended.
     doubted: Vec<u64>,
     /// Looks for the regions on another thread. It is kept here while it runs, because a heartbeat can be interrupted.
-    search: Option<JoinHandle<Vec<UnledReplica>>>,
+    search: Option<JoinHandle<(Vec<UnledReplica>, Holdings)>>,
+    /// What else the last search has found.
+    holdings: Holdings,
+    /// Whether placement wants a list of all replicas.
+    wants_census: bool,
 }
 
 impl Drop for Heartbeat {
@@ -146,7 +150,8 @@ impl Heartbeat {
         self.beats += 1;
         let looks = self.beats.is_multiple_of(LONELY_BEATS);
         let lonely = if looks { self.lonely() } else { Vec::new() };
-        let unled = if looks || full || self.unled.named.is_some() { self.unled().await } else { Vec::new() };
+        let searches = looks || full || self.unled.named.is_some() || self.unled.wants_census;
+        let unled = if searches { self.unled().await } else { Vec::new() };
         let absorbed = self.host.absorbed(&std::mem::take(&mut self.unled.doubted));
         let beat = StoreHeartbeatRequest {
             cluster_id: self.cluster_id.0,
@@ -167,6 +172,7 @@ impl Heartbeat {
             links: self.links(),
             unled,
             absorbed,
+            holdings: Some(self.holdings()),
             times: self.times.say(Instant::now()),
             stores_version: self.stores_version,
             unused: !self.reports.is_used(),
@@ -200,6 +206,8 @@ impl Heartbeat {
             self.placement.note_listed(Some(own.peer_addr.clone()));
         }
         self.stores_version = answer.stores_version;
+        self.unled.wants_census = answer.wants_census;
+        force::retire(&self.host, &answer.superseded);
         self.destroy(&answer.gone);
         force::obey(&self.host, &answer.forced);
         self.look(answer.compacted, answer.drop_below);
@@ -286,6 +294,7 @@ impl Heartbeat {
     async fn unled(&mut self) -> Vec<UnledReplica> {
         let after = self.unled.named.take().unwrap_or(RegionId::INVALID);
         let (host, regions) = (Arc::clone(&self.host), Arc::clone(&self.regions));
+        let wants_census = self.unled.wants_census;
         // This reads the end of each replica's log.
         let search = self.unled.search.insert(world::off_thread(move || {
             let mut unled = host.unled(elections::outlast(UNLED), after, UNLED_MAX);
@@ -293,18 +302,28 @@ impl Heartbeat {
                 let id = replica.region.as_ref().map(Region::region_id).unwrap_or_default();
                 replica.bytes = regions.get(id).map_or(0, |region| region.data().approximate_size().0);
             }
-            unled
+            let census = wants_census.then(|| force::census(&host, &regions, elections::outlast(UNLED)));
+            let aside = crate::aside::sweep(host.db().path(), world::unix_ms());
+            (unled, Holdings { census, missed: missed(&host), aside, fenced: 0 })
         }));
         let found = search.await;
         self.unled.search = None;
-        let mut unled = found.unwrap_or_else(|error| {
+        let (mut unled, holdings) = found.unwrap_or_else(|error| {
             tracing::error!(%error, "cannot look for regions without a leader; will try again");
-            Vec::new()
+            Default::default()
         });
+        self.unled.holdings = holdings;
         if shorten(&mut unled) || unled.len() == UNLED_MAX {
             self.unled.named = unled.last().and_then(|last| last.region.as_ref()).map(Region::region_id);
         }
         unled
+    }
+
+    /// What recoveries have to know. The lists of replicas are sent once.
+    fn holdings(&mut self) -> Holdings {
+        let found = &mut self.unled.holdings;
+        let (census, missed) = (found.census.take(), std::mem::take(&mut found.missed));
+        Holdings { census, missed, aside: found.aside.clone(), fenced: self.host.fenced().len() as u32 }
     }
 
     /// Destroys peers that no longer belong to a region. Placement's own word is not enough: it must come from a member of the region, or
@@ -316,6 +335,7 @@ impl Heartbeat {
                 tracing::warn!(%region, peer = %id, "not destroyed: placement does not say which replica knows the region without it");
                 continue;
             }
+            self.host.keep_if_outdone(region, id, peer.now.as_ref().map_or(0, |now| now.region_epoch().conf_ver));
             if self.host.destroy_peer(region, id, peer.epoch.unwrap_or_default()) {
                 let now = peer.now.as_ref().map(|now| now.region_epoch().to_string());
                 let into = peer.taken_in_by;
@@ -339,6 +359,15 @@ impl Heartbeat {
             self.addresses.set(Domain::Store, store.id, &store.peer_addr);
         }
     }
+}
+
+/// Peers that do not vote, because the store has lost data.
+fn missed(host: &Host) -> Vec<UnledReplica> {
+    let named =
+        |(region, peer): (Region, PeerId)| UnledReplica { region: Some(region), peer_id: peer.0, ..Default::default() };
+    let mut missed = host.missed().into_iter().map(named).collect();
+    shorten(&mut missed);
+    missed
 }
 
 /// Keeps as many replicas as fit into a heartbeat, at least one. Returns whether there were more.

@@ -29,6 +29,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+mod aside;
 mod backup;
 mod compaction;
 mod copy_rate;
@@ -66,6 +67,7 @@ mod sync;
 mod test_store;
 mod watch;
 
+pub use aside::export;
 pub use reports::COUNTED_BYTES_MAX;
 pub use service::RegionStoreService;
 pub use space::SpaceLimits;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use braid_host::{DataRange, PeerHandle, RegionMachine, StateMachine};
-use braid_proto::pb::Region;
+use braid_proto::pb::{Peer, Region};
 use braid_rows::{ColumnFamilyDescriptor, DB, Options, WriteBatch};
 
 use crate::engine::{self, EngineOptions};
@@ -80,6 +80,16 @@ impl StateMachine for Machine {
     fn merge(&self, db: &DB, target: &Region, source: &Region, batch: &mut WriteBatch) -> Result<(), String> {
         self.stop_upkeep(source);
         engine::merge(db, &self.regions.shared().boundary, target, source, batch).map_err(|damage| damage.0)
+    }
+
+    fn set_aside(&self, db: &DB, region: &Region, own: Peer) -> Result<(), String> {
+        crate::aside::keep(db, region, own)
+    }
+
+    fn carve(&self, db: &DB, from: &Region, piece: &Region, batch: &mut WriteBatch) {
+        if let Some(peer) = self.regions.get(from.region_id()) {
+            engine::mark_piece(db, piece, peer.data().ceiling(), batch);
+        }
     }
 
     fn before_clear(&self, db: &DB, region: &Region) -> Result<(), String> {

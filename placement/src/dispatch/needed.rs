@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{Peer, RemoveStore};
+use braid_proto::pb::{Peer, RemoveStore, UnledReplica};
 use tokio::time::Instant;
 
 use super::Dispatch;
@@ -36,6 +36,12 @@ impl Dispatch {
                 "no leader has reported the {gaps}: start the stores that are silent, one of them may hold these keys"
             )
         })
+    }
+
+    /// A store says that this peer never votes again, because it has lost data.
+    pub fn miss(&mut self, replica: &UnledReplica) {
+        let now_ms = self.now_ms();
+        self.planner.map_mut().take_missed(replica, now_ms);
     }
 
     /// How long some region has been unknown without interruption. A split or merge leaves a gap until both halves, or the merged region,

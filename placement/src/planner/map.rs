@@ -29,7 +29,6 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{LonelyPeer, Region, StoreHeartbeatRequest, UnledReplica};
 use bytes::Bytes;
 
-mod copies;
 mod ended;
 mod index;
 mod keys;
@@ -50,8 +49,6 @@ mod turnover;
 mod weights;
 mod whole;
 
-use copies::Copies;
-pub use copies::Copy;
 use ended::Ended;
 pub use index::{Index, around};
 pub use lacking::LAGS_LONG_MS;
@@ -86,7 +83,6 @@ pub struct RegionMap {
     teams: Teams,
     weighing: weights::Weighing,
     ended: Ended,
-    copies: Copies,
     removed: Removed,
     parts: Parts,
     /// The highest id of a region or peer that was ever reported.
@@ -198,11 +194,6 @@ impl RegionMap {
     pub fn doubted(&mut self, now_ms: u64) -> Vec<RegionId> {
         self.ended.doubted(now_ms)
     }
-
-    /// What replicas of a region without a leader have reported about themselves, by store.
-    pub fn copies(&self, region: RegionId) -> impl Iterator<Item = (StoreId, &Copy)> {
-        self.copies.of(region)
-    }
 }
 
 /// Updates about regions.
@@ -242,16 +233,12 @@ impl RegionMap {
     /// same epoch, or a region with some of the same keys and a version that is not lower. Otherwise returns the regions about which
     /// nothing is known any more, because this one has all their keys.
     pub fn take(&mut self, news: RegionNews, now_ms: u64) -> Option<Vec<RegionId>> {
-        let id = news.region.region_id();
-        let covered = self.place(news, Source::Leader, now_ms)?;
-        self.copies.forget(id);
-        Some(covered)
+        self.place(news, Source::Leader, now_ms)
     }
 
     /// Processes the report of a replica that knows no leader. Returns the same as [`RegionMap::take`], and also `None` if something at
     /// least as new is known about the region.
-    pub fn take_unled(&mut self, store: StoreId, replica: UnledReplica, now_ms: u64) -> Option<Vec<RegionId>> {
-        let copy = Copy::of(&replica, now_ms);
+    pub fn take_unled(&mut self, replica: UnledReplica, now_ms: u64) -> Option<Vec<RegionId>> {
         let region = replica.region?;
         let id = region.region_id();
         let known = self.get(id);
@@ -260,13 +247,19 @@ impl RegionMap {
             None => RegionNews { joint: region.is_joint(), region, ..RegionNews::default() },
         };
         let is_news = known.is_none_or(|known| !known.is_counted() || known.news.age() < news.age());
-        let covered = if is_news { self.place(news, Source::Replica, now_ms) } else { None };
-        // If the region has a leader, the replica is just cut off from it, and nobody needs its copy.
-        let has_leader = |known: &RegionView| self.store(known.leader_store()).is_some_and(StoreView::is_up);
-        if self.region(id).is_some_and(|known| !has_leader(known)) {
-            self.copies.keep(id, store, copy);
+        if is_news { self.place(news, Source::Replica, now_ms) } else { None }
+    }
+
+    /// Processes the report of a peer that has lost data. It counts as down if its region has no leader that could say so.
+    pub fn take_missed(&mut self, replica: &UnledReplica, now_ms: u64) {
+        let peer = PeerId(replica.peer_id);
+        let Some(known) = replica.region.as_ref().and_then(|region| self.region(region.region_id())) else { return };
+        let has_leader = self.store(known.leader_store()).is_some_and(StoreView::is_up);
+        if !has_leader && known.news.region.peer(peer).is_some() && !known.news.down.contains(&peer) {
+            let (id, mut news) = (known.id(), known.news.clone());
+            news.down.push(peer);
+            self.change_region(id, |region| region.renew(news, now_ms));
         }
-        covered
     }
 
     /// A region was merged into another one, according to a replica that has applied the merge. Returns whether that was news.
@@ -275,7 +268,6 @@ impl RegionMap {
         let is_news = self.ended.insert(id, into);
         if is_news {
             self.unlink(id);
-            self.copies.forget(id);
             self.wishes.remove(&id);
         }
         is_news

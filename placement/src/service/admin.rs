@@ -14,7 +14,7 @@ use crate::leader::{CommitError, Shared};
 mod balance;
 pub mod health;
 mod members;
-mod recovery;
+pub mod recovery;
 mod regions;
 mod schedulers;
 mod silent;

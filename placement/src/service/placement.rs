@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::id::{ClusterId, Incarnation, RegionId, Revision, StoreId, Term};
+use braid_proto::id::{ClusterId, Incarnation, Revision, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::placement_server::Placement;
 use braid_proto::pb::{
@@ -313,13 +313,9 @@ impl PlacementService {
         memory.dispatch.listen(&mut beat);
         answer.want_full = memory.presence.store_beat(&beat, now) == Beat::WantFull;
         answer.drop_below = memory.drop_below;
-        let unled: Vec<RegionId> =
-            beat.unled.iter().filter_map(|replica| Some(replica.region.as_ref()?.region_id())).collect();
+        super::admin::recovery::hear((&self.shared, term), &mut memory, &mut beat, answer);
         answer.gone = memory.dispatch.hear(beat);
         answer.doubted = memory.dispatch.doubted();
-        answer.forced = self.shared.replica.read(|state| recovery::orders(state.recovery(), memory.map(), id, &unled));
-        // The next heartbeat should say what has happened to these replicas.
-        answer.want_full |= !answer.forced.is_empty();
         drop(memory);
         self.shared.work.notify_one();
         if let Some(stats) = stats {

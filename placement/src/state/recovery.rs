@@ -35,6 +35,10 @@ impl State {
             }
         }
         self.recovery.copies = recovery.copies;
+        let known = &mut self.recovery.revisions;
+        known.splice(..0, recovery.revisions);
+        known.sort_by_key(|copy| copy.region_id);
+        known.dedup_by_key(|copy| copy.region_id);
         (Applied::Done, rows)
     }
 }

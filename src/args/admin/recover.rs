@@ -1,5 +1,6 @@
 //! The flags of `braid admin recover`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -16,6 +17,9 @@ pub struct RecoverArgs {
     /// Only show what would be done
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,
+    /// Only print the keys in this data folder of a stopped store, such as one that was given up, as lines of JSON
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["lost", "dry_run", "yes"])]
+    pub export: Option<PathBuf>,
     /// Whether to ask for confirmation.
     #[command(flatten)]
     pub yes: Yes,

@@ -66,7 +66,7 @@ pub(crate) enum ApplyTask {
         region: u64,
         own: Peer,
     },
-    /// A raft snapshot of its target has ended this peer. `rest` is the part of its data that must be deleted.
+    /// A raft snapshot of its target, or a recovery, has ended this peer. `rest` is the part of its data that must be deleted.
     Absorbed {
         region: u64,
         own: Peer,
@@ -255,7 +255,7 @@ struct Changed {
     effect: Applied,
     /// This peer was removed. Nothing after the removal is applied.
     removed: bool,
-    /// A raft snapshot of its target has ended this peer. Nothing more is applied.
+    /// A raft snapshot of its target, or a recovery, has ended this peer. Nothing more is applied.
     absorbed: bool,
 }
 
@@ -426,6 +426,16 @@ impl Delegate {
                 };
                 outcome
             }
+            Admin::Force(force) if !force.pieces.is_empty() => match core.carve(&self.handle, &force.pieces) {
+                Ok(()) => {
+                    changed.absorbed = true;
+                    return;
+                }
+                Err(why) => {
+                    tracing::error!(region, index, why, "no keys continue from this copy yet");
+                    self.skip(core)
+                }
+            },
             Admin::Force(force) => match forced(&self.handle.region(), &force) {
                 Ok((region, changes)) => {
                     self.change_peers(core, region);

@@ -20,7 +20,8 @@
 //!
 //! The folder is not replaced if that would not help: if a region does not have enough other replicas, the folder is refused and stays
 //! unchanged. If all replicas are damaged, for example after a power failure with disks that report writes as synced too early, a person
-//! can decide to continue with what is left by creating the file `ACCEPT-LOSS`. It is removed when that is done.
+//! can decide to continue with what is left by creating the file `ACCEPT-LOSS`. It is removed when that is done. A store's
+//! replicas are then copies for a recovery to choose from ([`fences`]).
 
 use std::fmt;
 use std::fs;
@@ -41,6 +42,7 @@ use crate::meta::{CF_HOST, Key, PeerState, RegionState};
 use crate::recover::open_db;
 
 mod again;
+pub(crate) mod fences;
 pub(crate) mod notes;
 
 pub use again::{let_start_again, may_start_again, start_again};
@@ -51,6 +53,10 @@ const DAMAGED: &str = "DAMAGED";
 const ACCEPT: &str = "ACCEPT-LOSS";
 /// Folder for what was set aside.
 const LOST: &str = "lost";
+/// File in [`LOST`] which says that a recovery has continued without it, so that it may have writes that exist nowhere else.
+const KEEP: &str = "KEEP";
+/// Folder for copies that have lost a recovery. The state machine removes them in time.
+pub const ASIDE: &str = "aside";
 /// The new folder, complete.
 const NEW: &str = "anew";
 /// The new folder while it is being created.
@@ -264,10 +270,29 @@ pub(crate) fn clear(dir: &Path) {
     if !lost.exists() {
         return;
     }
-    match discard(&lost) {
+    let kept = dir.join(ASIDE).join(format!("folder-{}", braid_proto::world::unix_ms()));
+    let cleared = match lost.join(KEEP).exists() {
+        true => durable::create_dir(&dir.join(ASIDE)).and_then(|()| fs::rename(&lost, kept)),
+        false => discard(&lost),
+    };
+    match cleared {
         Ok(()) => tracing::info!(lost = %lost.display(), "every region continues without the replicas lost here"),
         Err(error) => tracing::warn!(lost = %lost.display(), %error, "what was set aside cannot be removed"),
     }
+}
+
+/// Has [`clear`] move what was set aside to [`ASIDE`], instead of removing it.
+pub(crate) fn keep(dir: &Path) {
+    if is_set_aside(dir)
+        && let Err(error) = fs::write(dir.join(LOST).join(KEEP), "")
+    {
+        tracing::warn!(dir = %dir.display(), %error, "the damaged replicas cannot be marked to be kept");
+    }
+}
+
+/// Records that the database is about to be rebuilt, and may lack rows then.
+pub(crate) fn note_salvage(dir: &Path, what: &str) -> io::Result<()> {
+    fs::write(dir.join(DAMAGED), what)
 }
 
 /// Moves a log that cannot be read at all out of the way of a new one.

@@ -10,6 +10,8 @@
 //! | data deleted               | helper | the same                                        | steps 3 and 4   |
 //! | tombstone without data     | helper | a tombstone: the peer's id never comes back     | nothing         |
 //!
+//! If the peer has lost a recovery, its tombstone says so, and step 3 begins by setting its data aside.
+//!
 //! From the first step to the last, the region's range stays reserved and its id is taken. So no other region can have data where the old
 //! data is deleted. After a restart, the remaining steps are done before any region is opened.
 
@@ -26,6 +28,7 @@ use crate::StateMachine;
 use crate::apply::Delegate;
 use crate::data_loss;
 use crate::error::fatal;
+use crate::force::has_leapt;
 use crate::host::Core;
 use crate::lease::LeaseBasis;
 use crate::mail::Note;
@@ -72,7 +75,8 @@ impl Delegate {
             }
             shared.gone.store(true, Ordering::Release);
             shared.basis.store(Arc::new(LeaseBasis::default()));
-            put_tombstone(&core.db, &region, shared.peer);
+            let aside = shared.is_outdone.load(Ordering::Acquire) || core.env.is_fenced(&self.handle);
+            write(&core.db, |batch, cf| add_tombstone(batch, cf, &region, shared.peer, aside));
             // CRASH: the tombstone is there, log and data are too. Safe: the start-up removes both before it opens anything.
             table.remove(region.id);
             assert!(table.reserve(region.id, region.range()), "no other region was in the range of r{}", region.id);
@@ -88,17 +92,37 @@ impl Delegate {
 }
 
 /// The tombstone of a peer whose data is still there.
+pub(crate) fn add_tombstone(
+    batch: &mut WriteBatch,
+    cf: braid_rows::Family<'_>,
+    region: &Region,
+    own: Peer,
+    aside: bool,
+) {
+    let state = RegionState { aside, ..RegionState::tombstone(region.clone(), own, true) };
+    batch.put_cf(cf, Key::RegionState(region.id).encode(), state.encode_to_vec());
+    batch.delete_cf(cf, Key::ApplyState(region.id).encode());
+    batch.delete_cf(cf, Key::SnapshotRaftState(region.id).encode());
+}
+
+/// Step 1 alone.
+#[cfg(test)]
 pub(crate) fn put_tombstone(db: &DB, region: &Region, own: Peer) {
-    let state = RegionState::tombstone(region.clone(), own, true);
-    write(db, |batch, cf| {
-        batch.put_cf(cf, Key::RegionState(region.id).encode(), state.encode_to_vec());
-        batch.delete_cf(cf, Key::ApplyState(region.id).encode());
-        batch.delete_cf(cf, Key::SnapshotRaftState(region.id).encode());
-    });
+    write(db, |batch, cf| add_tombstone(batch, cf, region, own, false));
 }
 
 /// Steps 3 and 4 while the host is running. Afterwards the region's range is free.
 pub(crate) fn clear_away(core: &Core, region: &Region) {
+    if let Some(RegionState { aside: true, own: Some(own), .. }) = core.tombstone_state(region.id)
+        && let Err(why) = core.machine.set_aside(&core.db, region, own)
+    {
+        tracing::error!(
+            region = region.id,
+            why,
+            "a copy cannot be set aside: its keys get no replica here before a restart"
+        );
+        return;
+    }
     let live = core.table.lock().ranges_in(&region.range());
     if let Err(why) = clear_data(&core.db, &*core.machine, region, &live) {
         let what = format_args!("the data of r{}, whose peer is destroyed, cannot be deleted", region.id);
@@ -173,6 +197,22 @@ pub(crate) fn uncovered(range: &KeyRange, live: &[KeyRange]) -> Vec<KeyRange> {
 }
 
 impl Core {
+    /// The region has the configuration `conf_ver` without `peer`. If a recovery has led there, the peer's data will be set aside.
+    pub fn keep_if_outdone(&self, region: u64, peer: u64, conf_ver: u64) {
+        let handle = self.table.lock().get(region).filter(|handle| handle.0.peer.id == peer).cloned();
+        if let Some(handle) = handle.filter(|handle| has_leapt(handle.region().region_epoch().conf_ver, conf_ver)) {
+            handle.0.is_outdone.store(true, Ordering::Release);
+        }
+    }
+
+    /// The same for a peer that was given up with its folder.
+    pub fn keep_missed_if_outdone(&self, region: u64, conf_ver: u64) {
+        let known = self.missed.lock().get(&region).map(|(region, _)| region.region_epoch().conf_ver);
+        if let Some(dir) = self.snap_dir.parent().filter(|_| known.is_some_and(|known| has_leapt(known, conf_ver))) {
+            data_loss::keep(dir);
+        }
+    }
+
     /// `region` no longer counts on the peer that this host has given up. After the last one, what was set aside is deleted. The flag in
     /// the tombstone stays: a raft snapshot of a later peer may be overwriting it, and after a restart placement says the same again.
     pub fn miss_no_more(&self, region: u64) {

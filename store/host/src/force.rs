@@ -17,6 +17,8 @@
 //! 4. The peer waits for a while ([`GATHERING`]) until it is told to campaign, so that all recovered regions can start serving at the same
 //!    moment.
 //!
+//! If the entry names pieces, the peer ends instead, and new regions take those of its keys (`host::carve`).
+//!
 //! No other host ever sees the entry. New peers start with a raft snapshot from after it.
 
 use std::time::Duration;
@@ -32,6 +34,11 @@ pub const LEAP: u64 = 1 << 20;
 /// How long a peer that continues alone waits to be told that it may lead. There has to be a limit, because whatever should tell it may be
 /// lost, too.
 pub const GATHERING: Duration = Duration::from_secs(30);
+
+/// Whether a recovery lies between two configurations, or two versions.
+pub fn has_leapt(before: u64, after: u64) -> bool {
+    after.saturating_sub(before) >= LEAP / 2
+}
 
 /// `region` after `force`, and the changes that lead raft there; or why the region stays as it is.
 pub fn forced(region: &Region, force: &Force) -> Result<(Region, Vec<Change>), String> {
@@ -82,7 +89,8 @@ mod tests {
 
     use super::*;
 
-    const FORCE: Force = Force { peer: 1, epoch: Some(RegionEpoch { conf_ver: 1_000, version: 2 }) };
+    static FORCE: Force =
+        Force { peer: 1, pieces: Vec::new(), epoch: Some(RegionEpoch { conf_ver: 1_000, version: 2 }) };
 
     fn region(peers: &[Peer]) -> Region {
         let epoch = Some(RegionEpoch { conf_ver: 4, version: 7 });

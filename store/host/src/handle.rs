@@ -106,6 +106,8 @@ pub(crate) struct PeerShared {
     /// Term in which a proposal was refused because there was no room. No later proposal of that term may be accepted (rule O3).
     pub refused_term: AtomicU64,
     pub gone: AtomicBool,
+    /// A recovery has continued from another copy.
+    pub is_outdone: AtomicBool,
     /// The peer sleeps: nothing happens to it until something wakes it. Written by the worker, for debugging and tests.
     pub asleep: AtomicBool,
     pub post: Post,
@@ -145,6 +147,7 @@ impl PeerHandle {
             is_in_the_way: AtomicBool::new(false),
             refused_term: AtomicU64::new(0),
             gone: AtomicBool::new(false),
+            is_outdone: AtomicBool::new(false),
             asleep: AtomicBool::new(false),
             post,
         }))
@@ -320,8 +323,15 @@ impl PeerHandle {
     ///
     /// Only call this after a decision that covers all copies of the region: if two copies continue alone, there are two regions.
     pub fn force(&self, epoch: RegionEpoch, first: Vec<Bytes>, done: Changed) {
-        let force = Force { peer: self.0.peer.id, epoch: Some(epoch) };
+        let force = Box::new(Force { peer: self.0.peer.id, epoch: Some(epoch), pieces: Vec::new() });
         self.command(Command::Force { force, first, done });
+    }
+
+    /// Like [`Self::force`], but this peer ends, and the new regions `pieces` continue with its data in their ranges. Each has a single
+    /// peer, on this host, which leads at once. Repeat it until the peer is gone.
+    pub fn carve(&self, epoch: RegionEpoch, pieces: Vec<Region>) {
+        let force = Box::new(Force { peer: self.0.peer.id, epoch: Some(epoch), pieces });
+        self.command(Command::Force { force, first: Vec::new(), done: Box::new(|_| {}) });
     }
 
     /// Campaigns now instead of at the next election timeout, unless a promise to another leader still holds.

@@ -51,6 +51,7 @@ use crate::table::RegionTable;
 use crate::worker::Worker;
 use crate::{Inbound, StateMachine, Transport, meters};
 
+mod carve;
 mod unled;
 
 /// How many pieces of mail may wait for one worker.
@@ -228,7 +229,8 @@ impl Host {
             let why = format!("a raft host needs 1 to {THREADS_MAX} threads of each kind, and an id other than 0");
             return Err(OpenError::Config(why));
         }
-        let Opened { lock, db, log, snap_dir, incarnation, regions, missed } = recover::open(&config, &*machine)?;
+        let Opened { lock, db, log, snap_dir, incarnation, regions, missed, fences } =
+            recover::open(&config, &*machine)?;
         // In a simulation one task does all the work, and all queues ring its bell.
         let one = world::is_simulated().then(|| Arc::new(Bell::of_task()));
         let bell = || one.clone().unwrap_or_default();
@@ -255,6 +257,7 @@ impl Host {
                 support,
                 dice: Dice::fair(),
                 logger: raft_logger(),
+                fences,
                 kv: db.path().to_owned(),
             },
             db,
@@ -431,7 +434,22 @@ impl Host {
     /// damaged. Returns each region as it was then, and that peer. The regions must be asked to continue without it; after that, this host
     /// can get a new one.
     pub fn missed(&self) -> Vec<(Region, PeerId)> {
-        self.core.missed.lock().values().map(|(region, own)| (region.clone(), PeerId(own.id))).collect()
+        let mut missed = self.fenced();
+        missed.extend(self.core.missed.lock().values().map(|(region, own)| (region.clone(), PeerId(own.id))));
+        missed
+    }
+
+    /// Those of [`Self::missed`] that are here as copies, because a person has accepted their loss.
+    pub fn fenced(&self) -> Vec<(Region, PeerId)> {
+        let env = &self.core.env;
+        let here = env.fences.regions.keys().filter_map(|id| self.handle(RegionId(*id)));
+        here.filter(|it| env.is_fenced(it)).map(|it| ((*it.region()).clone(), PeerId(it.0.peer.id))).collect()
+    }
+
+    /// Call this before [`Self::destroy_peer`], with a configuration that lacks `peer`. If a recovery has led there, its data is set aside.
+    pub fn keep_if_outdone(&self, region: RegionId, peer: PeerId, conf_ver: u64) {
+        self.core.keep_if_outdone(region.0, peer.0, conf_ver);
+        self.core.keep_missed_if_outdone(region.0, conf_ver);
     }
 
     /// Called when placement has found that `peer` was removed from `region` in a configuration after `known`. Returns whether the peer is

@@ -77,17 +77,17 @@ mod worker;
 pub use braid_rows::writes_wait_for_space;
 pub use change::{ChangeRefused, Changed, PeerChange, votes_new, votes_old};
 pub use data_loss::{
-    end_damaged, goes_on_without, is_damage, let_start_again, may_start_again, note_damage, start_again,
+    ASIDE, end_damaged, goes_on_without, is_damage, let_start_again, may_start_again, note_damage, start_again,
 };
 pub use error::OpenError;
-pub use force::LEAP;
+pub use force::{LEAP, has_leapt};
 pub use handle::{Burst, PROPOSAL_BYTES_MAX, PeerHandle, Transferred};
 pub use host::{Host, SupportHeld};
 pub use low_priority::{at_low_priority, lower_priority};
 pub use merge::Frozen;
 pub use pace::Pace;
 pub use reads::Confirmed;
-pub use recover::{begin_use, is_used, owner};
+pub use recover::{StoppedFolder, begin_use, is_used, owner};
 pub use room::{Allowance, Claim, Room};
 pub use split::SplitSpec;
 
@@ -165,6 +165,21 @@ pub trait StateMachine: Send + Sync + 'static {
     fn on_snapshot(&self, db: &DB, region: &Region) -> Result<(), String> {
         _ = (db, region);
         Ok(())
+    }
+
+    /// The peer `own` has lost a recovery, and its data is about to be deleted. Keeps what people may want of it in the folder [`ASIDE`],
+    /// durably. May be called again after it has succeeded, when a part of the data is already deleted.
+    ///
+    /// # Errors
+    /// It cannot be kept. The data stays then.
+    fn set_aside(&self, db: &DB, region: &Region, own: Peer) -> Result<(), String> {
+        _ = (db, region, own);
+        Ok(())
+    }
+
+    /// The new region `piece` continues with some of the data of `from`, which ends. Adds to `batch` what else it needs.
+    fn carve(&self, db: &DB, from: &Region, piece: &Region, batch: &mut WriteBatch) {
+        _ = (db, from, piece, batch);
     }
 
     /// `target`, as it is before the merge, absorbs `source`, as it was frozen. The data of `source` stays where it is; everything else

@@ -150,6 +150,23 @@ impl MessageExt for EntryIndex {
 /// How often a read is tried if a purge removes the file at the same moment (raft-engine's issue 370).
 const READ_TRIES: usize = 5;
 
+/// Visits the entries of `region` after the index `applied`.
+pub fn each_after(
+    log: &dyn LogStore,
+    region: u64,
+    applied: u64,
+    mut visit: impl FnMut(&Entry),
+) -> Result<(), LogError> {
+    let Some((first, last)) = log.span(region) else { return Ok(()) };
+    let mut next = first.max(applied + 1);
+    while next <= last {
+        let entries = log.entries(region, next, last + 1, 4 << 20)?;
+        next += entries.len().max(1) as u64;
+        entries.iter().for_each(&mut visit);
+    }
+    Ok(())
+}
+
 impl EngineLog {
     /// Opens or creates the log in `dir` for inspection: nothing is written before [`LogStore::trust`]. A record at the very end that was
     /// torn and never acknowledged is ignored. With `lenient`, everything at the end that cannot be read is ignored.

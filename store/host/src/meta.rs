@@ -163,6 +163,9 @@ pub struct RegionState {
     /// For a `Tombstone`: the peer was given up together with its folder ([`crate::data_loss`]), and its region may still count on it.
     #[prost(bool, tag = "9")]
     pub missed: bool,
+    /// For a `Tombstone`: the peer has lost a recovery, so its data is set aside before it is deleted.
+    #[prost(bool, tag = "10")]
+    pub aside: bool,
 }
 
 /// How [`Frozen`] is stored.
@@ -367,7 +370,7 @@ pub struct Bump {
 }
 
 /// The region continues from the copy of one peer, which becomes its only peer.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Message)]
 pub struct Force {
     /// The peer.
     #[prost(uint64, tag = "1")]
@@ -375,6 +378,9 @@ pub struct Force {
     /// The lowest epoch that the region has afterwards. If its configuration is already that new, the entry is refused.
     #[prost(message, optional, tag = "2")]
     pub epoch: Option<RegionEpoch>,
+    /// If there are any, the region ends here, and these continue with its data.
+    #[prost(message, repeated, tag = "3")]
+    pub pieces: Vec<Region>,
 }
 
 /// Everything up to `index` may be removed from the log.
@@ -500,7 +506,7 @@ mod tests {
             Admin::Thaw(Thaw { proof: region.clone() }),
             Admin::Merge(Merge { epoch, source: region }),
             Admin::Bump(Bump { epoch }),
-            Admin::Force(Force { peer: 3, epoch }),
+            Admin::Force(Force { peer: 3, epoch, pieces: Vec::new() }),
         ] {
             let (context, data) = admin.encode();
             assert_eq!(Admin::decode(&context, &data), Ok(Some(admin)));

@@ -27,7 +27,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use braid_proto::id::PeerId;
+use braid_proto::id::{PeerId, StoreId};
 use braid_proto::pb::RegionEpoch;
 use braid_proto::world;
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
@@ -35,6 +35,7 @@ use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 use crate::RegionMachine;
 use crate::change::{conf_state, votes};
 use crate::config::Timing;
+use crate::data_loss::fences::Fences;
 use crate::data_loss::notes;
 use crate::dice::Dice;
 use crate::error::fatal;
@@ -96,8 +97,16 @@ pub(crate) struct Env {
     pub dice: Dice,
     /// The logger for raft's own messages.
     pub logger: slog::Logger,
+    pub fences: Fences,
     /// The folder of the database, beside which a loss of data is recorded.
     pub kv: std::path::PathBuf,
+}
+
+impl Env {
+    /// See [`Fences`].
+    pub fn is_fenced(&self, handle: &PeerHandle) -> bool {
+        !self.fences.regions.is_empty() && self.fences.holds(&handle.region(), StoreId(self.host_id))
+    }
 }
 
 /// For how many election timeouts a peer without region state does not answer entries. Its host will most likely soon hear of the region,

@@ -22,6 +22,7 @@ use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode};
 
 use crate::StateMachine;
 use crate::config::HostConfig;
+use crate::data_loss::fences::Fences;
 use crate::data_loss::{self, Loss, notes};
 use crate::destroy::{clear_data, put_cleared};
 use crate::error::OpenError;
@@ -32,8 +33,10 @@ use crate::meta::{ApplyState, CF_HOST, FORMAT, Ident, Key, PeerState, RaftState,
 use crate::snapshot::{replace_data, write_normal};
 
 mod checks;
+mod stopped;
 
 use checks::{Checks, read};
+pub use stopped::StoppedFolder;
 
 /// How far the incarnation jumps when an older folder is used again: others ignore a host whose incarnation is lower than before.
 pub(crate) const INCARNATION_LEAP: u64 = 1 << 20;
@@ -86,6 +89,7 @@ pub(crate) struct Opened {
     pub regions: Vec<Found>,
     /// Peers that were given up, but that their regions may still count on.
     pub missed: Vec<(Region, Peer)>,
+    pub fences: Fences,
 }
 
 /// A region of the folder, with its validated apply state.
@@ -158,7 +162,14 @@ fn go_on(
     if accepts {
         recovery.go_on_with_what_is_left(&states, StoreId(config.host_id))?;
     }
+    let lacks_rows = data_loss::is_noted(dir) || states.iter().any(|(_, state)| lacks_file(&snap_dir, state).is_some());
     let regions = recovery.regions(states)?;
+    let mut fences = Fences::open(dir, StoreId(config.host_id), &regions).map_err(io)?;
+    // Nothing stands above placement's own group that could choose among its copies.
+    if accepts && config.domain == Domain::Store {
+        fences.lacks_rows |= lacks_rows;
+        fences.raise(dir, &*log, &regions).map_err(io)?;
+    }
     recovery.clean_snapshots()?;
     if fresh {
         write_ident(config)?;
@@ -174,7 +185,7 @@ fn go_on(
     if missed.is_empty() {
         data_loss::clear(dir);
     }
-    Ok(Opened { lock, db, log, snap_dir, incarnation, regions, missed })
+    Ok(Opened { lock, db, log, snap_dir, incarnation, regions, missed, fences })
 }
 
 /// Opens both engines and decides whether the host can use them. Changes nothing that matters.
@@ -198,6 +209,7 @@ fn look(config: &HostConfig, machine: &dyn StateMachine, fresh: bool, accepts: b
         && accepts
     {
         tracing::error!(dir = %dir.display(), what, "rebuilding the database from what can be read of it");
+        data_loss::note_salvage(dir, what).map_err(|error| OpenError::io(dir, error))?;
         DB::salvage(&dir.join("kv")).map_err(|error| OpenError::engine(dir, error))?;
         data = database(config, machine, fresh);
     }
@@ -218,7 +230,8 @@ fn look(config: &HostConfig, machine: &dyn StateMachine, fresh: bool, accepts: b
         // Regions are created after `IDENT`, so an interrupted first start leaves only engines without regions.
         return Err(OpenError::damaged(dir, "the file IDENT is missing"));
     }
-    let noted = data_loss::noted(config, &states).map_err(|error| OpenError::io(dir, error))?;
+    let noted =
+        if accepts { None } else { data_loss::noted(config, &states).map_err(|error| OpenError::io(dir, error))? };
     let (what, log) = match log {
         Ok(log) if accepts => return Ok(Look::Whole(Engines { db, log, states })),
         Ok(log) => {
@@ -596,6 +609,9 @@ impl Recovery<'_> {
             self.log.write(write, cleans).map_err(|error| OpenError::engine(self.dir, error))?;
         }
         if let Some(region) = &state.replaced {
+            if state.aside {
+                self.machine.set_aside(self.db, region, own).map_err(|why| OpenError::engine(self.dir, why))?;
+            }
             clear_data(self.db, self.machine, region, live).map_err(|why| OpenError::engine(self.dir, why))?;
             put_cleared(self.db, id, state);
             tracing::info!(region = id, peer = own.id, "finished the destruction of a peer");

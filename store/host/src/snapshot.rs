@@ -302,6 +302,7 @@ fn take_in(core: &Arc<Core>, install: Install) {
     if let Err(error) = fs::remove_dir_all(dir) {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove an installed snapshot; the next start will");
     }
+    core.keep_missed_if_outdone(id, region.region_epoch().conf_ver);
     let machine = reopen(core, &handle, region, manifest.absorbed, apply);
     core.miss_no_more(id);
     handle.0.replacements.fetch_add(1, Ordering::SeqCst);

@@ -4,16 +4,18 @@
 //! placement takes the first part for the whole report and the others for changes, which has the same result. Changes need no numbers: each
 //! of their parts is a heartbeat like any other.
 
-use braid_proto::pb::{RegionReport, StoreHeartbeatRequest};
+use braid_proto::pb::{CensusPart, Holdings, RegionReport, StoreHeartbeatRequest};
 use prost::Message as _;
 
 /// Bytes of reports in one heartbeat. gRPC accepts 4 MiB, but this much blocks placement for a shorter time.
 const PART_BYTES: usize = 1 << 20;
 
 /// The heartbeats that contain all of `leaders`; at least one. Everything else is copied from `beat`, but its lists and `times`
-/// are only in the first one.
-pub fn parts(beat: StoreHeartbeatRequest, leaders: Vec<RegionReport>) -> Vec<StoreHeartbeatRequest> {
+/// are only in the first one. A census follows in heartbeats of its own.
+pub fn parts(mut beat: StoreHeartbeatRequest, leaders: Vec<RegionReport>) -> Vec<StoreHeartbeatRequest> {
+    let census = beat.holdings.as_mut().and_then(|holdings| holdings.census.take());
     let later = StoreHeartbeatRequest {
+        holdings: beat.holdings.clone().map(|holdings| Holdings { missed: Vec::new(), ..holdings }),
         full: false,
         lonely: Vec::new(),
         leaderless: Vec::new(),
@@ -37,6 +39,26 @@ pub fn parts(beat: StoreHeartbeatRequest, leaders: Vec<RegionReport>) -> Vec<Sto
     }
     let count = parts.len();
     parts.iter_mut().take(count - 1).for_each(|part| part.more = whole);
+    for census in census.into_iter().flat_map(divide) {
+        let mut part = later.clone();
+        part.holdings.get_or_insert_default().census = Some(census);
+        parts.push(part);
+    }
+    parts
+}
+
+fn divide(census: CensusPart) -> Vec<CensusPart> {
+    let (mut parts, mut replicas, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for replica in census.replicas {
+        let size = replica.encoded_len();
+        if bytes > 0 && bytes + size > PART_BYTES {
+            parts.push(CensusPart { number: parts.len() as u32, more: true, replicas: std::mem::take(&mut replicas) });
+            bytes = 0;
+        }
+        bytes += size;
+        replicas.push(replica);
+    }
+    parts.push(CensusPart { number: parts.len() as u32, more: false, replicas });
     parts
 }
 

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::admin_server::Admin as _;
-use braid_proto::pb::{RecoverRequest, StoreSetRequest, UnledReplica};
+use braid_proto::pb::{CensusPart, HeldReplica, Holdings, RecoverRequest, StoreSetRequest};
 use futures::{FutureExt as _, poll};
 
 use super::removal::silence;
@@ -142,21 +142,22 @@ async fn replicas_that_were_chosen_for_lost_regions_outlive_a_request_made_at_th
     let [one, two, left] = world.ids[..] else { panic!("three stores") };
     [one, two].into_iter().for_each(|store| world.group.stores.take_down(store));
     silence().await;
-    let copy = |region: Region| UnledReplica {
+    let copy = |region: Region| HeldReplica {
+        is_unled: true,
         peer_id: region.peer_on(StoreId(left)).map_or(0, |peer| peer.id),
         region: Some(region),
         term: 6,
         last_index: 9,
         ..Default::default()
     };
-    // Replicas of a region whose leader's store still counts as up would not be taken into account.
     let shared = Arc::clone(&world.group.leader().await.shared);
-    shared.resync(shared.leading().expect("the only member leads"));
-    let unled = world.group.stores.regions().into_iter().map(copy).collect();
-    let beat = StoreHeartbeatRequest { leaders: Vec::new(), unled, ..world.group.stores.full_beat(left) };
+    shared.memory(shared.leading().expect("the only member leads")).census.want(tokio::time::Instant::now());
+    let replicas = world.group.stores.regions().into_iter().map(copy).collect();
+    let holdings = Some(Holdings { census: Some(CensusPart { replicas, ..Default::default() }), ..Default::default() });
+    let beat = StoreHeartbeatRequest { leaders: Vec::new(), holdings, ..world.group.stores.full_beat(left) };
     world.group.beat(beat).await;
     let recover = async |lost: Vec<u64>| {
-        let request = Request::new(RecoverRequest { lost, go: true });
+        let request = Request::new(RecoverRequest { lost, go: true, exactly: false });
         world.admin().await.recover(request).await.expect("answered").into_inner().failed
     };
     let (all, part) = tokio::join!(recover(vec![one, two]), recover(vec![one]));

@@ -350,9 +350,8 @@ fn a_region_whose_keys_others_have_has_not_ended_before_one_of_them_says_so() {
 
     // Its last replica reports it. So it has not disappeared, and r9 has no keys left.
     let left = UnledReplica { region: Some(region(1, "", "m", 4)), peer_id: 11, last_index: 70, ..Default::default() };
-    assert_eq!(map.take_unled(StoreId(1), left, 8), Some(vec![RegionId(9)]));
+    assert_eq!(map.take_unled(left, 8), Some(vec![RegionId(9)]));
     assert_eq!((routes(&map, "", 9).len(), map.leaderless().collect::<Vec<_>>()), (2, vec![RegionId(1)]));
-    assert_eq!(map.copies(RegionId(1)).map(|(store, copy)| (store.0, copy.last_index)).collect::<Vec<_>>(), [(1, 70)]);
     assert_eq!(map.prove_gone(&lonely(1, 11, 0)), None);
 
     // r9 was merged into r1, and a replica of r1 says so.
@@ -360,9 +359,6 @@ fn a_region_whose_keys_others_have_has_not_ended_before_one_of_them_says_so() {
     let proven = map.prove_gone(&lonely(9, 91, 50)).expect("its target has said so");
     assert_eq!((proven.taken_in_by, proven.is_proven_gone()), (1, true));
     assert!(!take(&mut map, report(9, "", "m", 9, 9)), "leftover replicas of it prove nothing");
-    assert_eq!(map.copies(RegionId(1)).count(), 1);
-    take(&mut map, report(1, "", "m", 4, 9));
-    assert_eq!(map.copies(RegionId(1)).count(), 0, "it has a leader again");
 }
 
 #[test]
@@ -387,10 +383,10 @@ fn all_is_known_only_while_every_key_is_in_a_region_that_its_leader_has_reported
     assert_eq!(unknown(&map), Ok(()));
     // A replica knows more than the last report of a leader that is gone.
     let newer = UnledReplica { region: Some(region(2, "m", "p", 3)), ..UnledReplica::default() };
-    map.take_unled(StoreId(1), newer.clone(), 0);
+    map.take_unled(newer.clone(), 0);
     assert_eq!(map.whole().unwrap_err().count, 1);
     take(&mut map, report(2, "m", "p", 3, 6));
-    map.take_unled(StoreId(1), newer, 0);
+    map.take_unled(newer, 0);
     assert_eq!(unknown(&map), Ok(()), "it is merely cut off from its leader");
 }
 

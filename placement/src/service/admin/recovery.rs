@@ -1,112 +1,291 @@
-//! Recovery after a lost quorum, as administrators see and request it. `crate::recovery` does the work.
+//! Recovery after a lost quorum, as administrators request it, and as it goes on without them. `crate::recovery` has the rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::elections::{self, Elections};
 use braid_proto::id::{RegionId, StoreId, Term};
+use braid_proto::key::KeyRange;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    ChosenCopy, LostRegion as ToldRegion, LostStore, RecoverRequest, RecoverResponse, Recovery, RegionCopy,
+    ChosenCopy, CopyRevision, LostRegion, LostStore, RecoverRequest, RecoverResponse, Recovery, Region, RegionCopy,
+    StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::texts::listed;
 use super::{Failed, not_committed};
 use crate::leader::{Memory, Shared};
-use crate::planner::map::Copy;
-use crate::recovery::{LostRegion, Plan, is_back};
+use crate::planner::{Gap, Gaps};
+use crate::recovery::census::Census;
+use crate::recovery::decision::{self, Stage};
+use crate::recovery::plan::{Choice, Plan, Replica};
 
-/// See [`said`].
-const SAID: Duration = Duration::from_secs(15);
+/// How long a request waits for the census before it is told to try again: one heartbeat asks for it, and the next one brings it.
+const CENSUS_PATIENCE: Duration = Duration::from_secs(3);
+/// Time between two looks at a recovery that nobody asks about.
+const TEND_PAUSE: Duration = Duration::from_secs(1);
 
-/// In this time after its leader was lost, a replica has reported itself to placement. It stays with the leader for up to one election
-/// timeout, then waits some seconds and for as long as an election may take, and reports itself with one of the next heartbeats.
-fn said(elections: Elections) -> Duration {
-    elections.outlast(SAID) + (elections.timeout() - elections::TIMEOUT)
-}
+/// The response, and the entry for placement's log if there is something new.
+type Found = (RecoverResponse, Option<Recovery>);
 
 /// What would be done, or what has been done and how far it is.
 pub async fn recover(shared: &Shared, term: Term, request: &RecoverRequest) -> Result<RecoverResponse, Failed> {
-    shared.resync(term);
-    let (answer, recovery) = look(shared, term, request)?;
-    if !request.go || recovery.is_none() {
+    shared.memory(term).census.want(Instant::now());
+    let deadline = Instant::now() + CENSUS_PATIENCE;
+    loop {
+        let news = shared.news.notified();
+        let is_taken = {
+            let memory = shared.memory(term);
+            older(shared, &memory).is_some() || census(shared, &memory).is_ok()
+        };
+        if is_taken || timeout_at(deadline, news).await.is_err() {
+            break;
+        }
+    }
+    decide(shared, term, Some(request)).await
+}
+
+/// Takes what a heartbeat says for recoveries, and answers it.
+pub fn hear(
+    (shared, term): (&Arc<Shared>, Term),
+    memory: &mut Memory,
+    beat: &mut StoreHeartbeatRequest,
+    answer: &mut StoreHeartbeatResponse,
+) {
+    let (store, now) = (StoreId(beat.store_id), Instant::now());
+    let missed = beat.holdings.as_mut().map(|holdings| std::mem::take(&mut holdings.missed)).unwrap_or_default();
+    let is_fenced = beat.holdings.as_ref().is_some_and(|holdings| holdings.fenced > 0);
+    memory.census.hear(store, beat.incarnation, beat.holdings.take(), now);
+    missed.iter().for_each(|replica| memory.dispatch.miss(replica));
+    let is_open = shared.replica.read(|state| {
+        let unled = beat.unled.iter().chain(&missed);
+        answer.superseded = unled.filter_map(|it| decision::superseded(state.recovery(), memory.map(), it)).collect();
+        !state.recovery().copies.is_empty()
+    });
+    if (is_open || is_fenced) && older(shared, memory).is_none() {
+        memory.census.want(now);
+        if !std::mem::replace(&mut memory.census.is_tended, true) {
+            tokio::spawn(tend(Arc::clone(shared), term));
+        }
+        let census = memory.census.of(up(shared, memory).into_iter());
+        answer.forced = shared.replica.read(|state| decision::orders(state.recovery(), &census, store));
+    }
+    answer.wants_census = memory.census.is_wanted(now);
+}
+
+/// Does what needs no administrator.
+async fn tend(shared: Arc<Shared>, term: Term) {
+    if let Err(why) = decide(&shared, term, None).await {
+        tracing::debug!(why, "the recovery waits");
+    }
+    // The pause must not keep the member's folder open.
+    let member = Arc::downgrade(&shared);
+    drop(shared);
+    sleep(TEND_PAUSE).await;
+    if let Some(shared) = member.upgrade() {
+        shared.memory(term).census.is_tended = false;
+    }
+}
+
+/// Commits what [`look`] finds.
+async fn decide(shared: &Shared, term: Term, request: Option<&RecoverRequest>) -> Result<RecoverResponse, Failed> {
+    let mut ids = 0;
+    let (answer, recovery) = look(shared, term, request, &mut ids)?;
+    if recovery.is_none() {
         return Ok(answer);
     }
-    shared.members_know(|says| says.knows_recovery).await?;
+    shared.members_know(|says| says.knows_pieces).await?;
+    let first_id = if ids == 0 { 0 } else { shared.allocate(term, ids).await.map_err(not_committed)? };
     let turn = shared.turn().await?;
     // Again, because a store may have come back meanwhile, and another request may have given up stores and chosen replicas.
-    shared.resync(term);
-    let (answer, recovery) = look(shared, term, request)?;
+    let mut next_id = first_id;
+    let (answer, recovery) = look(shared, term, request, &mut next_id)?;
     let Some(recovery) = recovery else { return Ok(answer) };
-    let stores = recovery.lost.iter().map(|id| StoreId(*id).to_string()).collect::<Vec<_>>().join(", ");
+    if next_id > first_id + ids {
+        return Err("what the stores hold has just changed; try again".to_owned());
+    }
+    let given_up = titles(shared, recovery.lost.iter().copied().map(StoreId));
     let regions = recovery.copies.len();
     shared.commit_in_turn(turn, term, Op::Recover(recovery)).await.map_err(not_committed)?;
-    tracing::warn!(stores, regions, "stores are given up for good, and regions continue from what is left");
+    if regions > 0 || !given_up.is_empty() {
+        tracing::warn!(given_up, regions, "regions continue from the newest copies that are left");
+    }
     shared.resync(term);
     Ok(answer)
 }
 
-/// Checks the current state. Returns the response, and the entry for placement's log if there is something new.
-fn look(shared: &Shared, term: Term, request: &RecoverRequest) -> Result<(RecoverResponse, Option<Recovery>), Failed> {
+/// Checks the current state. New regions take their ids from `next_id`.
+fn look(shared: &Shared, term: Term, request: Option<&RecoverRequest>, next_id: &mut u64) -> Result<Found, Failed> {
+    shared.resync(term);
     let before = shared.replica.read(|state| state.recovery().clone());
     let memory = shared.memory(term);
     memory.dispatch.ready()?;
-    let map = memory.map();
-    let back = before.copies.iter().filter(|chosen| is_back(map, chosen)).count();
-    let is_under_way = back < before.copies.len();
-    let lost = given_up(shared, &memory, &request.lost)?;
-    let plan = Plan::new(map, &lost, &before);
-    let spoken_of: BTreeSet<RegionId> =
-        plan.waiting.values().flatten().copied().chain(plan.regions.iter().map(|lost| lost.region.id())).collect();
-    let gaps = map.gaps(|id| !spoken_of.contains(&id)).map(|gaps| gaps.to_string());
-    // While regions are recovering, reports on them may be missing now and then.
-    objection(shared, &memory, &lost, &plan, gaps.is_some() && !is_under_way)?;
-    if plan.regions.is_empty() && !is_under_way && !request.go {
-        return Err(needless(shared, &lost, &plan, gaps.as_deref()));
+    match request {
+        Some(request) => requested(shared, &memory, &before, request, next_id),
+        None => Ok((RecoverResponse::default(), unattended(shared, &memory, &before, next_id)?)),
     }
-
-    let chosen = plan.chosen();
-    let is_replaced = |old: &ChosenCopy| chosen.iter().any(|new| new.region_id == old.region_id);
-    if chosen.is_empty() && !plan.regions.is_empty() && !is_under_way && !request.go {
-        let nothing_left = listed(plan.regions.iter().map(|lost| lost.region.id()));
-        return Err(format!("no store that is up has a copy of {nothing_left}: only a backup brings their keys back"));
-    }
-    let open = before.copies.iter().filter(|old| !is_back(map, old) && !is_replaced(old)).copied();
-    let mut copies: Vec<ChosenCopy> = open.chain(chosen.iter().copied()).collect();
-    copies.sort_unstable_by_key(|chosen| chosen.region_id);
-    let answer = RecoverResponse {
-        lost: lost.iter().map(|store| lost_store(shared, &memory, *store)).collect(),
-        regions: plan.regions.iter().map(told).collect(),
-        without_copy: gaps.unwrap_or_default(),
-        decided: before.copies.len() as u32,
-        back: back as u32,
-        ..RecoverResponse::default()
-    };
-    let is_news = !chosen.is_empty() || lost.iter().any(|store| !before.lost.contains(&store.0));
-    let lost = lost.into_iter().map(|store| store.0).collect();
-    Ok((answer, is_news.then_some(Recovery { lost, copies })))
 }
 
-/// The stores to give up: those in the request, or all that are down, and removed ones as soon as they are silent.
-fn given_up(shared: &Shared, memory: &Memory, named: &[u64]) -> Result<BTreeSet<StoreId>, Failed> {
-    let (presence, now) = (&memory.presence, Instant::now());
-    if named.is_empty() {
-        let all = shared.replica.read(|state| {
-            let store = |record: &crate::state::StoreRecord| (StoreId(record.store.id), record.removed.is_some());
-            state.stores().map(store).collect::<Vec<_>>()
-        });
-        let is_lost = |(store, removed): &(StoreId, bool)| {
-            presence.is_down(*store, now) || (*removed && !presence.is_up(*store, now))
-        };
-        return Ok(all.into_iter().filter(is_lost).map(|(store, _)| store).collect());
+/// What an administrator's request leads to.
+fn requested(
+    shared: &Shared,
+    memory: &Memory,
+    before: &Recovery,
+    request: &RecoverRequest,
+    next_id: &mut u64,
+) -> Result<Found, Failed> {
+    let lost = given_up(shared, memory, request)?;
+    let census = census(shared, memory)?;
+    let is_new = |store: &StoreId| !before.lost.contains(&store.0);
+    let silent = stores(shared).into_iter().filter(|id| !census.contains_key(id) && !lost.contains(id) && is_new(id));
+    let mut plan = Plan::new(&census, &silent.collect());
+    if !plan.doubtful.is_empty() {
+        return Err(format!(
+            "keys without a majority may have newer copies on stores that are silent: {}: start them, or give them up as \
+             well with --lost",
+            titles(shared, plan.doubtful.iter().copied())
+        ));
     }
-    let mut lost = BTreeSet::new();
-    for store in named.iter().copied().map(StoreId) {
+    let is_open = |chosen: &&ChosenCopy| {
+        !lost.contains(&StoreId(chosen.store_id)) && decision::stage(&census, chosen) != Stage::Over
+    };
+    let open: Vec<ChosenCopy> = before.copies.iter().filter(is_open).cloned().collect();
+    let (gives_up, is_early) = (lost.iter().any(is_new), open.is_empty() && !plan.unsettled.is_empty());
+    if is_early && (gives_up || !request.go) {
+        return Err(unsaid(shared, plan.unsettled.iter().copied()));
+    }
+    if plan.choices.is_empty() && open.is_empty() && !request.go {
+        return Err(needless(shared, memory, &lost, &plan));
+    }
+    // One decision at a time: carrying it out changes what the stores hold.
+    if is_early || !open.is_empty() {
+        plan.choices.clear();
+    }
+    let answer = RecoverResponse {
+        lost: lost.iter().map(|store| lost_store(shared, memory, *store)).collect(),
+        regions: plan.choices.iter().flat_map(told).collect(),
+        without_copy: in_words(&plan.gaps),
+        decided: before.copies.len() as u32 + u32::from(is_early),
+        back: (before.copies.len() - open.len()) as u32,
+        damaged: damaged(shared, memory).into_iter().map(|store| title(shared, store)).collect(),
+        ..RecoverResponse::default()
+    };
+    let mut recovery = entry(memory, &census, before, &plan.choices, next_id);
+    recovery.copies.extend(open);
+    recovery.lost = lost.iter().map(|store| store.0).collect();
+    Ok((answer, (request.go && (gives_up || !plan.choices.is_empty())).then_some(recovery)))
+}
+
+/// Closes a decision once it is carried out, and chooses among fenced copies. A person has accepted their loss, so there is nothing to ask
+/// if every store takes part with all that it has.
+fn unattended(
+    shared: &Shared,
+    memory: &Memory,
+    before: &Recovery,
+    next_id: &mut u64,
+) -> Result<Option<Recovery>, Failed> {
+    let census = census(shared, memory)?;
+    let absent = stores(shared).into_iter().filter(|store| !census.contains_key(store));
+    let (removed, silent): (BTreeSet<StoreId>, BTreeSet<StoreId>) =
+        absent.partition(|store| is_removed(shared, *store));
+    if !before.copies.is_empty() {
+        let is_over = |chosen: &ChosenCopy| {
+            decision::stage(&census, chosen) == Stage::Over || removed.contains(&StoreId(chosen.store_id))
+        };
+        return Ok(before.copies.iter().all(is_over).then(Recovery::default));
+    }
+    let mut plan = Plan::new(&census, &silent);
+    plan.choices.retain(Choice::is_accepted);
+    let is_clear = plan.doubtful.is_empty() && plan.unsettled.is_empty() && damaged(shared, memory).is_empty();
+    Ok((is_clear && !plan.choices.is_empty()).then(|| Recovery {
+        lost: removed.iter().map(|store| store.0).collect(),
+        ..entry(memory, &census, before, &plan.choices, next_id)
+    }))
+}
+
+/// The entry for these choices. Their epoch has to outdate whatever anybody remembers, so the map counts for that.
+fn entry(
+    memory: &Memory,
+    census: &Census<'_>,
+    before: &Recovery,
+    choices: &[Choice<'_>],
+    next_id: &mut u64,
+) -> Recovery {
+    let held = census.values().flat_map(|all| all.values()).filter_map(|held| held.region.as_ref()?.epoch);
+    let known = held.chain(memory.map().regions().filter_map(|known| known.news.region.epoch));
+    let epoch = decision::epoch_after(known.chain(before.copies.iter().filter_map(|chosen| chosen.epoch)));
+    let mut copies: Vec<ChosenCopy> = choices.iter().map(|choice| decision::chosen(choice, epoch, next_id)).collect();
+    copies.sort_by_key(|chosen| chosen.region_id);
+    let revision = |from: Replica<'_>| CopyRevision { region_id: from.region.id, revision: from.held.revision };
+    let mut revisions: Vec<CopyRevision> = choices.iter().map(|choice| revision(choice.from)).collect();
+    revisions.sort_by_key(|copy| (copy.region_id, -copy.revision));
+    Recovery { lost: Vec::new(), copies, revisions }
+}
+
+fn stores(shared: &Shared) -> Vec<StoreId> {
+    shared.replica.read(|state| state.stores().map(|record| StoreId(record.store.id)).collect())
+}
+
+fn is_removed(shared: &Shared, store: StoreId) -> bool {
+    shared.record(store).is_some_and(|record| record.removed.is_some())
+}
+
+/// The stores that send heartbeats.
+fn up(shared: &Shared, memory: &Memory) -> Vec<StoreId> {
+    let now = Instant::now();
+    stores(shared).into_iter().filter(|store| memory.presence.speaks(*store, now)).collect()
+}
+
+/// A store that may have the newest copy of some keys, but takes no census.
+fn older(shared: &Shared, memory: &Memory) -> Option<StoreId> {
+    up(shared, memory).into_iter().find(|store| memory.census.report(*store).is_some_and(|report| report.is_older))
+}
+
+/// Stores with damaged replicas whose loss nobody has accepted.
+fn damaged(shared: &Shared, memory: &Memory) -> Vec<StoreId> {
+    let is_damaged = |store: &StoreId| {
+        let is_fenced = memory.census.report(*store).is_some_and(|report| report.fenced > 0);
+        !is_fenced && memory.presence.stats(*store).is_some_and(|stats| stats.damaged_replicas > 0)
+    };
+    up(shared, memory).into_iter().filter(is_damaged).collect()
+}
+
+/// The census, if every store that is up has answered.
+fn census<'a>(shared: &Shared, memory: &'a Memory) -> Result<Census<'a>, Failed> {
+    if let Some(older) = older(shared, memory) {
+        return Err(format!("{} runs an older version: upgrade it first", title(shared, older)));
+    }
+    let up = up(shared, memory);
+    let census = memory.census.of(up.iter().copied());
+    match census.len() == up.len() {
+        true => Ok(census),
+        false => Err(unsaid(shared, up.into_iter().filter(|store| !census.contains_key(store)))),
+    }
+}
+
+fn unsaid(shared: &Shared, stores: impl Iterator<Item = StoreId>) -> Failed {
+    format!(
+        "{} has not said yet what it holds of regions without a leader; try again in a moment",
+        titles(shared, stores)
+    )
+}
+
+/// The stores to give up: those in the request, or all that are down; and removed ones as soon as they are silent.
+fn given_up(shared: &Shared, memory: &Memory, request: &RecoverRequest) -> Result<BTreeSet<StoreId>, Failed> {
+    let (presence, now) = (&memory.presence, Instant::now());
+    let is_gone = |store: StoreId| is_removed(shared, store) && !presence.speaks(store, now);
+    let is_lost = |store: &StoreId| match request.lost.is_empty() {
+        _ if request.exactly => false,
+        true => is_gone(*store) || presence.is_down(*store, now),
+        false => is_gone(*store) && !shared.replica.read(|state| state.is_given_up(*store)),
+    };
+    let mut lost: BTreeSet<StoreId> = stores(shared).into_iter().filter(is_lost).collect();
+    for store in request.lost.iter().copied().map(StoreId) {
         if shared.record(store).is_none() {
             return Err(format!("there is no store {store}; `braid admin store list` shows the stores"));
         }
-        if presence.is_up(store, now) {
+        if presence.is_up(store, now) && !is_gone(store) {
             return Err(format!(
                 "{} was heard {} s ago: what is heard is not lost; stop its process first if it is to be given up",
                 title(shared, store),
@@ -118,16 +297,20 @@ fn given_up(shared: &Shared, memory: &Memory, named: &[u64]) -> Result<BTreeSet<
     Ok(lost)
 }
 
-/// Why there is nothing to do. `gaps`: keys on which there are no reports.
-fn needless(shared: &Shared, lost: &BTreeSet<StoreId>, plan: &Plan<'_>, gaps: Option<&str>) -> Failed {
+/// Why there is nothing to do.
+fn needless(shared: &Shared, memory: &Memory, lost: &BTreeSet<StoreId>, plan: &Plan<'_>) -> Failed {
     if !plan.waiting.is_empty() {
-        return format!(
-            "{}: start them",
-            waiting(shared, "have their quorum as soon as these are back", &plan.waiting)
-        );
+        let regions: BTreeSet<RegionId> = plan.waiting.values().flatten().copied().collect();
+        let (count, names) = (regions.len(), listed(regions.into_iter()));
+        let stores = titles(shared, plan.waiting.keys().copied());
+        return format!("{count} regions ({names}) have their quorum as soon as these are back: {stores}: start them");
     }
-    if let Some(gaps) = gaps.filter(|_| !lost.is_empty()) {
-        return format!("no store that is up has a copy of the {gaps}: only a backup brings them back");
+    if !plan.gaps.is_empty() {
+        let help = match titles(shared, damaged(shared, memory).into_iter()).as_str() {
+            "" => "only a backup brings them back".to_owned(),
+            stores => format!("restart {stores} with the file store/ACCEPT-LOSS, so that their damaged copies count"),
+        };
+        return format!("no store that is up has a copy of {}: {help}", in_words(&plan.gaps));
     }
     let stores = titles(shared, lost.iter().copied());
     match lost.is_empty() {
@@ -139,46 +322,10 @@ fn needless(shared: &Shared, lost: &BTreeSet<StoreId>, plan: &Plan<'_>, gaps: Op
     }
 }
 
-/// Checks what must be known before anything is given up.
-fn objection(
-    shared: &Shared,
-    memory: &Memory,
-    lost: &BTreeSet<StoreId>,
-    plan: &Plan<'_>,
-    has_gaps: bool,
-) -> Result<(), Failed> {
-    if !plan.doubtful.is_empty() {
-        return Err(format!(
-            "{}: start them, or give them up as well with --lost",
-            waiting(shared, "may have newer copies on stores that are silent", &plan.doubtful)
-        ));
-    }
-    let up = || memory.map().stores().filter(|store| store.is_up()).map(|store| store.id);
-    // Such a store may have the newest replica of a region, but never reports it.
-    let older = up().find(|store| memory.presence.is_older(*store));
-    if let Some(older) = older.filter(|_| !plan.regions.is_empty() || has_gaps) {
-        return Err(format!("{} runs an older version: upgrade it first", title(shared, older)));
-    }
-    if plan.unsaid.is_empty() && !has_gaps {
-        return Ok(());
-    }
-    let (now, said) = (Instant::now(), said(elections::current()));
-    let since = lost.iter().map(|store| memory.presence.silence(*store, now)).min().unwrap_or(said);
-    let early: Vec<StoreId> = up().filter(|store| since < said || memory.presence.lived(*store, now) < said).collect();
-    match early.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
-            "{} has not said yet what it holds of regions without a leader; try again in {} s",
-            titles(shared, early.into_iter()),
-            said.as_secs()
-        )),
-    }
-}
-
-fn waiting(shared: &Shared, how: &str, stores: &BTreeMap<StoreId, BTreeSet<RegionId>>) -> String {
-    let regions: BTreeSet<RegionId> = stores.values().flatten().copied().collect();
-    let (count, names) = (regions.len(), listed(regions.into_iter()));
-    format!("{count} regions ({names}) {how}: {}", titles(shared, stores.keys().copied()))
+/// Names the first few of these ranges.
+fn in_words(gaps: &[KeyRange]) -> String {
+    let gap = |keys: &KeyRange| Gap { start: keys.start.clone(), end: keys.end.clone(), region: None };
+    Gaps { first: gaps.iter().take(3).map(gap).collect(), count: gaps.len() }.to_string()
 }
 
 /// `n3 (s3)`.
@@ -194,37 +341,27 @@ fn lost_store(shared: &Shared, memory: &Memory, store: StoreId) -> LostStore {
     LostStore {
         store_id: store.0,
         name: shared.record(store).map(|record| record.name).unwrap_or_default(),
-        silent_seconds: memory.presence.silence(store, Instant::now()).as_secs(),
+        silent_seconds: memory.presence.silence_in_all(store, Instant::now()).as_secs(),
         heard_revision: memory.presence.stats(store).map_or(0, |stats| stats.heard_revision),
     }
 }
 
-fn told(lost: &LostRegion<'_>) -> ToldRegion {
-    let region = &lost.region.news.region;
-    let copy = |(store, copy): &(StoreId, &Copy)| RegionCopy {
-        store_id: store.0,
-        peer_id: copy.peer.0,
-        learner: region.peer(copy.peer).is_some_and(|peer| peer.learner),
-        term: copy.last_term,
-        last_index: copy.last_index,
-        applied_index: copy.applied_index,
-        bytes: copy.bytes,
+/// One line for each range of a choice.
+fn told(choice: &Choice<'_>) -> Vec<LostRegion> {
+    let copy = |copy: &Replica<'_>| RegionCopy {
+        store_id: copy.store.0,
+        peer_id: copy.held.peer_id,
+        learner: copy.is_learner(),
+        term: copy.held.term,
+        last_index: copy.held.last_index,
+        applied_index: copy.held.applied_index,
+        bytes: copy.held.bytes,
+        revision: copy.held.revision,
+        damaged: copy.held.is_damaged,
     };
-    ToldRegion { region: Some(region.clone()), copies: lost.copies.iter().map(copy).collect() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Otherwise a region could continue from an older replica, because the store with the newest one has not reported it yet.
-    #[test]
-    fn replicas_have_reported_themselves_before_one_is_chosen_however_long_elections_take() {
-        for seconds in [1, 4, 10, 50] {
-            let elections = Elections::new(Duration::ZERO, Duration::from_secs(seconds));
-            // What a store waits for before it reports a replica without a leader, and some heartbeats.
-            let reported = elections.timeout() + elections.outlast(Duration::from_secs(5)) + Duration::from_secs(5);
-            assert!(said(elections) > reported, "{elections:?}");
-        }
-    }
+    let line = |keys: &KeyRange| LostRegion {
+        region: Some(Region { start: keys.start.clone(), end: keys.end.clone(), ..choice.from.region.clone() }),
+        copies: [&choice.from].into_iter().chain(&choice.others).map(copy).collect(),
+    };
+    choice.keys.iter().map(line).collect()
 }

@@ -5,10 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_proto::id::RegionId;
-use braid_proto::pb::{AbsorbedRegion, UnledReplica};
+use braid_proto::pb::{AbsorbedRegion, HeldReplica, Region, UnledReplica};
 
 use super::Host;
 use crate::handle::PeerHandle;
+use crate::log::each_after;
+use crate::merge::merged;
+use crate::meta::Admin;
 use crate::support::Now;
 
 impl Host {
@@ -24,6 +27,46 @@ impl Host {
         let mut unled: Vec<PeerHandle> = self.handles().into_iter().filter(is_unled).collect();
         unled.sort_unstable_by_key(|handle| (handle.id() <= after.0, handle.id()));
         unled.iter().take(limit).map(|handle| self.replica(handle)).collect()
+    }
+
+    /// Every replica on this host, for a census. It counts as unled after `patience`. The state machine adds sizes and revisions.
+    pub fn held(&self, patience: Duration) -> Vec<HeldReplica> {
+        let (env, now) = (&self.core.env, Now::monotonic());
+        let held = |handle: PeerHandle| {
+            let UnledReplica { mut region, peer_id, term, last_index, applied_index, .. } = self.replica(&handle);
+            let (alone, leads) = (Now(handle.0.alone_since.load(Ordering::Acquire)), handle.0.view.load().leading);
+            let (is_unled, is_fenced) =
+                (!leads && alone != Now(0) && now.since(alone) >= patience, env.is_fenced(&handle));
+            let is_readable = region.as_mut().filter(|_| is_unled).is_none_or(|it| self.foresee(it, applied_index));
+            HeldReplica {
+                region,
+                peer_id,
+                term,
+                last_index,
+                applied_index,
+                has_leader: leads || (alone == Now(0) && handle.leader().is_some()),
+                is_unled,
+                is_fenced,
+                is_damaged: !is_readable || (is_fenced && env.fences.lacks_rows),
+                is_frozen: handle.frozen().is_some(),
+                ..HeldReplica::default()
+            }
+        };
+        self.handles().into_iter().map(held).collect()
+    }
+
+    /// Gives `region` the keys that it absorbs if it continues with its whole log. Returns whether that log can be read.
+    fn foresee(&self, region: &mut Region, applied: u64) -> bool {
+        let read = each_after(&*self.core.log, region.id, applied, |entry| {
+            let Ok(Some(Admin::Merge(merge))) = Admin::decode(&entry.context, &entry.data) else { return };
+            let is_here = |source: &Region| self.handle(source.region_id()).is_some_and(|it| *it.region() == *source);
+            if merge.source.as_ref().is_some_and(is_here)
+                && let Ok(whole) = merged(region, None, &merge)
+            {
+                *region = whole;
+            }
+        });
+        read.is_ok()
     }
 
     /// Which of `regions` were absorbed by regions that have a peer here.

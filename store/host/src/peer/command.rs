@@ -27,7 +27,7 @@ impl Peer {
                 self.propose_change((term, epoch), &change, done, now, env);
             }
             Command::Reshape { term, reshape, done } => self.propose_reshape(term, &reshape, done, now),
-            Command::Force { force, first, done } => self.force(force, first, done, now, env),
+            Command::Force { force, first, done } => self.force(*force, first, done, now, env),
             Command::Campaign => self.campaign(now, env),
         }
     }
@@ -38,6 +38,7 @@ impl Peer {
         // A peer that has just become the only voter may still wait for the votes of the former ones.
         let state = self.raw.raft.state;
         if self.awaits_data()
+            || env.is_fenced(&self.handle)
             || self.has_unwritten()
             || !(state == StateRole::Follower || state == StateRole::PreCandidate && self.is_sole_voter())
             || self.guard.bound(promised)

@@ -46,7 +46,7 @@ impl Peer {
         let last = self.last_to_keep()?;
         let raft = &mut self.raw.raft;
         let (term, log_term) = (raft.term + LEAP, raft.raft_log.term(last).map_err(|error| error.to_string())?);
-        let (context, data) = Admin::Force(*force).encode();
+        let (context, data) = Admin::Force(force.clone()).encode();
         let first = first.into_iter().map(|data| Entry { data, ..Entry::default() });
         let mut entries: Vec<Entry> = first.chain([Entry { context, data, ..Entry::default() }]).collect();
         for (entry, index) in entries.iter_mut().zip(last + 1..) {

@@ -34,7 +34,7 @@ impl Peer {
         if message.from != from.id || message.to != self.peer_id() {
             return;
         }
-        if self.members.is_condemned() || !self.knows(from, conf_ver) {
+        if self.members.is_condemned() || env.is_fenced(&self.handle) || !self.knows(from, conf_ver) {
             return;
         }
         self.members.confirmed_in(conf_ver);

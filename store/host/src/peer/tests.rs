@@ -38,6 +38,7 @@ fn env(seed: u64) -> Env {
         support,
         dice: Dice::loaded(seed),
         logger: raft_logger(),
+        fences: Default::default(),
         kv: "kv".into(),
     }
 }

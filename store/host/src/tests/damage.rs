@@ -15,7 +15,7 @@ use super::cluster::{Cluster, eventually, region};
 use super::kv::CF;
 use super::net::is;
 use crate::meta::{Key, PeerState, RegionState};
-use crate::{OpenError, PeerChange, note_damage};
+use crate::{Host, OpenError, PeerChange, note_damage};
 
 /// Every file of the log in `folder`, with its contents.
 fn log_of(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
@@ -131,11 +131,19 @@ fn where_all_have_forgotten_nobody_decides_before_the_loss_is_accepted() {
         cluster.start(host);
         assert!(!cluster.folder(host).join("lost").exists());
     }
-    cluster.put(1, "after", "v");
-    for host in 1..=3 {
-        cluster.await_value(host, "after", "v");
-        assert_eq!(cluster.get(host, "k").as_deref(), Some("v"));
-    }
+    // They are only copies now, also after a restart, until one is chosen.
+    cluster.stop(2);
+    cluster.start(2);
+    eventually("several election timeouts without a leader", || {
+        let is_idle = |host: &Host| host.held(host.election_max() * 4).iter().all(|it| it.is_unled && it.is_fenced);
+        cluster.nodes.values().all(|node| is_idle(&node.host)).then_some(())
+    });
+    cluster.force(2, 1);
+    cluster.put_among(1, "after", "v", &[2]);
+    assert_eq!(cluster.get(2, "k").as_deref(), Some("v"));
+    eventually("the end of all fences", || {
+        cluster.nodes.values().all(|node| node.host.fenced().is_empty()).then_some(())
+    });
 }
 
 /// The largest table file of a stopped host's database.

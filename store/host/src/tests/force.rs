@@ -29,7 +29,7 @@ fn later(region: &Region) -> RegionEpoch {
 
 impl Cluster {
     /// Continues a region from its copy on `host` alone, as soon as that peer knows no leader any more.
-    fn force(&self, host: u64, id: u64) -> PeerHandle {
+    pub fn force(&self, host: u64, id: u64) -> PeerHandle {
         let handle = self.handle(host, id).unwrap();
         let epoch = later(&handle.region());
         eventually(&format!("r{id} continues from {host}"), || wait(|done| handle.force(epoch, Vec::new(), done)).ok());
@@ -261,4 +261,25 @@ fn a_merge_without_which_its_source_has_gone_on_is_void() {
     }
     assert_eq!(cluster.get(1, "a").as_deref(), Some("left"));
     assert_eq!(cluster.get(1, "x").as_deref(), Some("right"));
+}
+
+#[test]
+fn pieces_of_a_copy_continue_as_new_regions_and_the_rest_is_deleted() {
+    let mut cluster = Cluster::three();
+    ["a", "k", "x"].iter().for_each(|key| cluster.put(1, key, "old"));
+    cluster.await_value(1, "x", "old");
+    (2..=3).for_each(|host| cluster.stop(host));
+    eventually("the end of the old peer", || {
+        let Some(handle) = cluster.handle(1, 1) else { return Some(()) };
+        handle.carve(later(&handle.region()), vec![region(5, "", "c", &[1]), region(6, "m", "", &[1])]);
+        None
+    });
+    for _ in 0..2 {
+        cluster.put_among(5, "b", "new", &[1]);
+        cluster.put_among(6, "y", "new", &[1]);
+        assert_eq!(["a", "k", "x"].map(|key| cluster.get(1, key).is_some()), [true, false, true]);
+        assert_indexed(&cluster.nodes[&1].host);
+        cluster.stop(1);
+        cluster.start(1);
+    }
 }

@@ -21,6 +21,7 @@ impl Worker {
     pub(super) fn condemn(&mut self, region: u64, peer: u64, conf_ver: u64) {
         let Some(live) = self.peers.get_mut(&region).filter(|live| live.peer_id() == peer) else { return };
         if !self.core.is_kept(&live.handle) && live.condemn(conf_ver) {
+            self.core.keep_if_outdone(region, peer, conf_ver);
             let own = live.handle.0.peer;
             self.core.apply_later(ApplyTask::Bury { region, own });
         }

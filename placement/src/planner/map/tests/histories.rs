@@ -226,7 +226,7 @@ impl Cluster {
         for (region, peer_id) in alone {
             let (region_id, epoch) = (region.id, region.epoch);
             let replica = UnledReplica { region: Some(region), peer_id, ..UnledReplica::default() };
-            self.map.take_unled(StoreId(store), replica, self.now_ms);
+            self.map.take_unled(replica, self.now_ms);
             let lonely = LonelyPeer { region_id, peer_id, epoch, ..LonelyPeer::default() };
             match self.map.prove_gone(&lonely) {
                 Some(_) => self.destroy(store, &lonely),

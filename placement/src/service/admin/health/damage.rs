@@ -1,17 +1,50 @@
-//! Stores whose disks have damaged or lost some of their data.
+//! Stores whose disks have damaged or lost some of their data, and copies that a recovery has set aside.
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::CopyRevision;
 
 use super::{Findings, Scene};
 use crate::planner::StoreState;
+use crate::recovery::decision::revision_of;
+use crate::service::admin::texts::listed;
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     for store in scene.map().stores().filter(|store| store.state != StoreState::Removed) {
         let damaged = scene.memory.presence.stats(store.id).map_or(0, |stats| stats.damaged_replicas);
-        if damaged > 0 {
+        let fenced = scene.memory.census.report(store.id).map_or(0, |report| report.fenced);
+        newer_aside(scene, store.id, found);
+        if fenced > 0 {
+            found.error(format!(
+                "{} has {fenced} replicas that wait after ACCEPT-LOSS: start all other stores, damaged ones with that \
+                 file too; if this lasts, `braid admin recover` shows what can be done",
+                scene.name(store.id)
+            ));
+        } else if damaged > 0 {
             found.error(format!(
                 "{} has damaged or lost {damaged} of its replicas, which are rebuilt if the other replicas are enough: its \
                  log says what was found; check its disk",
                 scene.name(store.id)
             ));
         }
+    }
+}
+
+/// Copies with writes that the cluster lacks. If no copy of its region was chosen, a copy is compared with the newest of all.
+fn newer_aside(scene: &Scene<'_>, store: StoreId, found: &mut Findings) {
+    let Some(report) = scene.memory.census.report(store) else { return };
+    let is_newer = |copy: &&CopyRevision| {
+        scene.shared.replica.read(|state| {
+            let newest = || state.recovery().revisions.iter().map(|chosen| chosen.revision).max();
+            revision_of(state.recovery(), copy.region_id).or_else(newest).is_some_and(|chosen| copy.revision > chosen)
+        })
+    };
+    let newer: Vec<RegionId> = report.aside.iter().filter(is_newer).map(|copy| RegionId(copy.region_id)).collect();
+    if !newer.is_empty() {
+        found.warning(format!(
+            "{} has set aside copies of {} that are newer than those from which a recovery continued: their keys are \
+             in store/aside/ of its data folder for a week; delete the files when you have what you need",
+            scene.name(store),
+            listed(newer.into_iter())
+        ));
     }
 }

@@ -1,0 +1,102 @@
+//! A plan as an entry of placement's log, and the orders that carry it out. Pure.
+
+use std::collections::BTreeSet;
+
+use braid_host::{LEAP, has_leapt};
+use braid_proto::id::{PeerId, RegionId, StoreId};
+use braid_proto::key::KeyRange;
+use braid_proto::pb::{ChosenCopy, ForcedReplica, LonelyPeer, Peer, Recovery, Region, RegionEpoch, UnledReplica};
+
+use super::census::Census;
+use super::plan::Choice;
+use crate::planner::{RegionMap, RegionView, StoreView};
+
+/// How far a chosen copy has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// Its store has yet to obey, as far as is known.
+    Due,
+    /// It is alone, and waits for the others.
+    Ready,
+    /// Its keys have had a leader, or it is gone.
+    Over,
+}
+
+/// An epoch beyond all that are `known`, and beyond all that lost stores may have reached since.
+pub fn epoch_after(known: impl Iterator<Item = RegionEpoch>) -> RegionEpoch {
+    let (conf_ver, version) = known.fold((0, 0), |max, epoch| (epoch.conf_ver.max(max.0), epoch.version.max(max.1)));
+    RegionEpoch { conf_ver: conf_ver + LEAP, version: version + LEAP }
+}
+
+/// The record of a choice. New regions and their peers take their ids from `next_id`.
+pub fn chosen(choice: &Choice<'_>, epoch: RegionEpoch, next_id: &mut u64) -> ChosenCopy {
+    let (store_id, epoch) = (choice.from.store.0, Some(epoch));
+    let piece = |keys: &KeyRange| {
+        let id = *next_id;
+        *next_id += 2;
+        let peers = vec![Peer::voter(id + 1, store_id)];
+        Region { id, start: keys.start.clone(), end: keys.end.clone(), epoch, peers }
+    };
+    let pieces = choice.keys.iter().filter(|_| !choice.is_whole).map(piece).collect();
+    ChosenCopy { region_id: choice.from.region.id, store_id, peer_id: choice.from.held.peer_id, epoch, pieces }
+}
+
+/// See [`Stage`].
+pub fn stage(census: &Census<'_>, chosen: &ChosenCopy) -> Stage {
+    let Some(all) = census.get(&StoreId(chosen.store_id)) else { return Stage::Due };
+    let Some(held) = all.get(&RegionId(chosen.region_id)).filter(|held| held.peer_id == chosen.peer_id) else {
+        let mut pieces = chosen.pieces.iter().filter_map(|piece| all.get(&piece.region_id()));
+        return if pieces.all(|piece| piece.has_leader || piece.is_unled) { Stage::Over } else { Stage::Ready };
+    };
+    let region = held.region.as_ref();
+    let reached = region.filter(|region| region.region_epoch().conf_ver >= chosen.epoch.unwrap_or_default().conf_ver);
+    match reached {
+        _ if held.has_leader => Stage::Over,
+        Some(region) if region.peers.len() > 1 => Stage::Over,
+        Some(_) => Stage::Ready,
+        None => Stage::Due,
+    }
+}
+
+/// The orders for `store`.
+pub fn orders(recovery: &Recovery, census: &Census<'_>, store: StoreId) -> Vec<ForcedReplica> {
+    let due: Vec<&ChosenCopy> = recovery.copies.iter().filter(|chosen| stage(census, chosen) == Stage::Due).collect();
+    let leads = due.is_empty();
+    // A region that continues ends its other copies, so their pieces have to be taken first.
+    let uncut: BTreeSet<u64> = due.iter().filter(|due| !due.pieces.is_empty()).map(|due| due.region_id).collect();
+    let is_next = |chosen: &&ChosenCopy| match stage(census, chosen) {
+        Stage::Due => !chosen.pieces.is_empty() || !uncut.contains(&chosen.region_id),
+        Stage::Ready => leads && chosen.pieces.is_empty(),
+        Stage::Over => false,
+    };
+    let order = |chosen: &ChosenCopy| {
+        let ChosenCopy { region_id, peer_id, epoch, pieces, .. } = chosen.clone();
+        ForcedReplica { region_id, peer_id, epoch, leads, pieces }
+    };
+    let own = recovery.copies.iter().filter(|chosen| chosen.store_id == store.0 && census.contains_key(&store));
+    own.filter(is_next).map(order).collect()
+}
+
+/// The peer, if newer regions serve all its keys since a recovery. Its own region may have no member left that could tell it so.
+pub fn superseded(recovery: &Recovery, map: &RegionMap, replica: &UnledReplica) -> Option<LonelyPeer> {
+    let region = replica.region.as_ref().filter(|_| !recovery.revisions.is_empty())?;
+    let (keys, version) = (region.range(), region.region_epoch().version);
+    let has_left = match map.get(region.region_id()) {
+        Some(known) => known.news.region.peer(PeerId(replica.peer_id)).is_none(),
+        None => revision_of(recovery, region.id).is_some() || map.whole().is_ok(),
+    };
+    let is_led = |heir: &&RegionView| map.store(heir.leader_store()).is_some_and(StoreView::is_up);
+    let heirs = map.overlapping(&keys).filter(is_led).map(|heir| &heir.news.region);
+    let heirs: Vec<&Region> = heirs.filter(|heir| heir.region_epoch().version > version).collect();
+    let served = KeyRange { start: heirs.first()?.start.clone(), end: heirs.last()?.end.clone() };
+    let is_served = served.contains_range(&keys) && heirs.windows(2).all(|pair| pair[0].end == pair[1].start);
+    let is_recovered = heirs.iter().any(|heir| has_leapt(version, heir.region_epoch().version));
+    let peer = LonelyPeer { region_id: region.id, peer_id: replica.peer_id, epoch: region.epoch, ..Default::default() };
+    (has_left && is_served && is_recovered).then_some(peer)
+}
+
+/// The newest revision of the copy of `region` that was last chosen.
+pub fn revision_of(recovery: &Recovery, region: u64) -> Option<i64> {
+    let at = recovery.revisions.binary_search_by_key(&region, |copy| copy.region_id).ok()?;
+    Some(recovery.revisions[at].revision)
+}

@@ -1,0 +1,74 @@
+//! A recovery continues with only some keys of an old copy, because newer copies have the others, and perhaps its region's id too. The
+//! peer ends, and each range of those keys becomes a new region over the same rows, like the child of a split.
+//!
+//! | step                                   | after it, a crash finds                     | redo                 |
+//! |----------------------------------------|---------------------------------------------|----------------------|
+//! | the copy is set aside                  | the entry, not applied                      | everything           |
+//! | tombstone and new regions, one write   | a tombstone with data to clear beside them  | as in `destroy`      |
+
+use std::sync::atomic::Ordering;
+
+use braid_proto::key::KeyRange;
+use braid_proto::pb::Region;
+use braid_rows::WriteBatch;
+use prost::Message as _;
+
+use super::Core;
+use crate::PeerHandle;
+use crate::apply::ApplyTask;
+use crate::data_loss::fatal_for_data;
+use crate::destroy::{add_tombstone, clear_data, put_cleared};
+use crate::mail::Origin;
+use crate::meta::{ApplyState, Key, RegionState};
+use crate::table::Holder;
+
+impl Core {
+    /// Replaces the peer by `pieces`, on its apply thread. After an error nothing has changed.
+    pub fn carve(&self, handle: &PeerHandle, pieces: &[Region]) -> Result<(), String> {
+        let (old, own) = (handle.region(), handle.0.peer);
+        // A split in its log may have taken keys away since the census.
+        let within = |piece: &Region| {
+            let keys = piece.range().intersect(&old.range());
+            (!keys.is_empty()).then(|| Region { start: keys.start, end: keys.end, ..piece.clone() })
+        };
+        let pieces: Vec<Region> = pieces.iter().filter_map(within).collect();
+        self.machine.set_aside(&self.db, &old, own)?;
+        let (mut batch, cf) = (WriteBatch::new(), self.cf_host());
+        add_tombstone(&mut batch, cf, &old, own, false);
+        for piece in &pieces {
+            batch.put_cf(
+                cf,
+                Key::RegionState(piece.id).encode(),
+                RegionState::normal(piece.clone(), &[]).encode_to_vec(),
+            );
+            batch.put_cf(cf, Key::ApplyState(piece.id).encode(), ApplyState::INITIAL.encode());
+            self.machine.carve(&self.db, &old, piece, &mut batch);
+        }
+        {
+            let table = self.table.lock();
+            if table.is_taken_over(old.id, &old.range()) || handle.0.gone.swap(true, Ordering::AcqRel) {
+                return Err("a raft snapshot of another region replaces it".to_owned());
+            }
+            // It stays in the table for now, so that nothing else takes its range.
+            handle.0.frozen.store(None);
+        }
+        self.write_host(batch, true);
+        let kept: Vec<KeyRange> = pieces.iter().map(Region::range).collect();
+        if let Err(why) = clear_data(&self.db, &*self.machine, &old, &kept) {
+            fatal_for_data(self.db.path(), format_args!("the rest of r{} cannot be deleted", old.id), &why);
+        }
+        put_cleared(&self.db, old.id, &RegionState::tombstone((*old).clone(), own, false));
+        let mut table = self.table.lock();
+        table.remove(old.id);
+        table.release(old.id, Holder::Snapshot);
+        let handles: Vec<PeerHandle> = pieces.iter().map(|piece| self.enter(&mut table, piece, None)).collect();
+        drop(table);
+        self.apply_later(ApplyTask::Absorbed { region: old.id, own, rest: None });
+        for handle in handles {
+            tracing::warn!(from = old.id, region = handle.id(), "a new region continues with keys of an old copy");
+            self.give_birth(handle, ApplyState::INITIAL, Origin::Created);
+        }
+        self.refresh_neighbours();
+        Ok(())
+    }
+}
