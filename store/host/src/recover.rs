@@ -264,6 +264,9 @@ fn database(config: &HostConfig, machine: &dyn StateMachine, fresh: bool) -> Res
     if !fresh && MemoryDisk::at(dir).is_none() && !kv.join("CURRENT").exists() {
         return Err(Unopened::Lost(format!("the database in {} is missing", kv.display())));
     }
+    if DB::is_half_salvaged(&kv) {
+        return Err(Unopened::Lost(format!("rebuilding the database in {} was interrupted", kv.display())));
+    }
     let db = Arc::new(open_db(config, &kv, machine)?);
     let (states, incarnation) = (states(dir, &db)?, incarnation(dir, &db)?.unwrap_or(0));
     Ok((db, states, incarnation))

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::base::{Base, Files};
+use crate::salvage::journal;
 use crate::{DB, Family, Options, memory, until_it_fits};
 
 /// Folder in the database's own, for files that are being added to it or made from it.
@@ -110,12 +111,15 @@ pub(crate) fn can_link(file: &Path) -> bool {
 pub(crate) fn ingest(into: &Files, family: Family<'_>, files: Vec<PathBuf>, moves: bool) -> Result<(), String> {
     let mut options = rocksdb::IngestExternalFileOptions::default();
     options.set_move_files(moves);
+    let fingerprint =
+        |file: &PathBuf| journal::fingerprint(file).map_err(|error| format!("{}: {error}", file.display()));
+    let fingerprints = files.iter().map(fingerprint).collect::<Result<Vec<_>, _>>()?;
     let taken = into.db.ingest_external_file_cf_opts(into.family(family.index()), &options, files.clone());
     taken.map_err(|error| error.to_string())?;
     if !moves {
         files.iter().for_each(|file| _ = std::fs::remove_file(file));
     }
-    Ok(())
+    journal::note(into, family.index(), &fingerprints).map_err(|error| format!("{}: {error}", into.db.path().display()))
 }
 
 /// A file that is being added to a database or made from it. It is removed when this is dropped.

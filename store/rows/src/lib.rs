@@ -19,6 +19,7 @@ mod no_space;
 #[cfg(target_os = "linux")]
 mod pages;
 mod read;
+mod salvage;
 mod scratch;
 #[cfg(test)]
 mod tests;
@@ -84,21 +85,15 @@ impl DB {
         let db = rocksdb::DB::open_cf_descriptors(options, &path, families)?;
         // Files that an earlier process has left there. If they cannot be deleted, they do no harm.
         _ = std::fs::remove_dir_all(path.as_ref().join(PASSING));
-        Ok(Self::over(Base::Disk(Files { db, names })))
+        let files = Files { db, names };
+        // A full disk must not keep the database from opening. The first ingestion repeats this, and reports a failure.
+        _ = salvage::journal::tidy(&files);
+        Ok(Self::over(Base::Disk(files)))
     }
 
     fn over(base: Base) -> Self {
         let waits = DiskWaits::new(matches!(base, Base::Disk(_)));
         Self { base, buffer: Buffer::default(), waits, writes: AtomicU64::new(1) }
-    }
-
-    /// Repairs the RocksDB in `path` from those of its files that can be read. The data in the others is lost, and older data that it had
-    /// superseded may be back.
-    ///
-    /// # Errors
-    /// If RocksDB returns one.
-    pub fn salvage(path: &Path) -> Result<(), Error> {
-        rocksdb::DB::repair(&Options::default(), path)
     }
 
     /// Opens the database on `disk`, like a process that starts: those that had it open before can no longer write. `path` is only its
