@@ -11,6 +11,8 @@ use crate::harness::{Cluster, PATIENCE, stop, wait_for};
 use crate::kill::{prefixes, wait_whole};
 use crate::members::{add, wait_copies};
 
+mod copies;
+
 /// Regions of the cluster.
 const REGIONS: usize = 8;
 
