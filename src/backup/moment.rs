@@ -204,6 +204,9 @@ fn choose(all: &[Sample<'_>], revision: i64, time: Option<i64>) -> Option<Others
         None
     };
     let authentication = if taken.has_authentication() { "on" } else { "off" };
+    // The time that was asked for may be well after the moment.
+    let closed = all.get(end).filter(|next| time.is_some() && next.has_authentication() && !taken.has_authentication());
+    let why = why.or_else(|| closed.map(|next| format!("authentication was on for the users of {}", next.shown())));
     let doubt = why.map(|why| {
         format!(
             "{why}: those backed up for {} are restored, with authentication {authentication}; check them before you let \

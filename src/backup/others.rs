@@ -10,6 +10,7 @@ use braid_archive::name::Name;
 use braid_archive::timeline;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{ReadOthersRequest, RestorePart, UsersAndSettings};
+use prost::Message as _;
 
 use super::full::{self, OTHERS, Work};
 use super::history::must_be;
@@ -41,7 +42,9 @@ pub async fn read(work: &Work, cluster: u64, revision: i64) -> Result<Reading> {
         Ok((others, must_be(cluster, &door).await?))
     });
     let (others, newest) = read.await?;
-    Ok(Reading { moment: Moment { time: now(), revision, read_by: Some(newest) }, others })
+    let moment = Moment { time: now(), revision, read_by: Some(newest) };
+    work.pace.took(others.encoded_len()).await;
+    Ok(Reading { moment, others })
 }
 
 /// Writes them as a file of `backup`.

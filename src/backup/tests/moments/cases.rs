@@ -34,6 +34,9 @@ fn in_doubt_authentication_is_on_and_the_restore_says_so() {
                 let found = (!restored.users.users.is_empty(), !restored.warnings.is_empty());
                 assert_eq!(found, expected, "{version}: {restored:?}");
             }
+            let second = trial.place().find().await.expect("it can be listed").finished()[1];
+            let open = trial.restore(Target::Time(second.time + 1_800)).await.expect("it is there");
+            assert!(open.warnings.contains("with authentication off"), "{version}: {open:?}");
             let newest = trial.restore(Target::Newest).await.expect("it is there");
             assert!(newest.users.users.is_empty() && newest.warnings.is_empty(), "{version}: {newest:?}");
             trial.make_old().await.expect("there is room");
