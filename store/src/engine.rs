@@ -35,6 +35,7 @@ mod hash;
 mod key;
 mod lease_index;
 mod lease_records;
+pub(crate) mod level0;
 mod loaded;
 mod locks;
 mod look;

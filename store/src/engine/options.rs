@@ -26,9 +26,9 @@ const MEMTABLE_BLOOM_RATIO: f64 = 0.05;
 /// A new file is compacted if, among so many neighbouring rows, so many are deletes. Until then, a scan over deleted keys steps over every
 /// one of them.
 const DELETES_COMPACTED: (usize, usize) = (4_096, 2_048);
-/// Files in level 0 of history and events at which they are compacted, which rewrites all rows that are kept. Twice the default, because
-/// few reads go there.
-const HISTORY_LEVEL0_FILES: i32 = 8;
+/// Files in level 0 of history and events at which they are compacted, which rewrites all rows that are kept. Three times the default,
+/// because few reads go there.
+const HISTORY_LEVEL0_FILES: i32 = 12;
 /// Files in level 0 at which RocksDB slows writes down, and at which it stops them. This is a last resort: flow control slows puts down
 /// before that (`pressure`).
 const LEVEL0_BRAKES: (i32, i32) = (48, 64);

@@ -20,6 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::Reclaimer;
 use super::deletes::Deletes;
 use crate::compaction::GRACE;
+use crate::engine::level0;
 use crate::region::Shared;
 use crate::space::let_compact;
 use braid_proto::world;
@@ -36,6 +37,7 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
     let reclaimer = Arc::new(Reclaimer::default());
     // Whether RocksDB starts compactions by itself, if that is known.
     let mut compacts = (!shared.boundary.compactions_wait()).then_some(true);
+    let mut level0_files = level0::FILES_MIN;
     let mut full_at: Option<Instant> = None;
     // The task that frees space, and the boundary for which it last ran.
     let mut making: Option<JoinHandle<bool>> = None;
@@ -45,14 +47,14 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-                    biased;
-                    _ = stop.changed() => {
-                        reclaimer.stop();
-        shared.space.stop_waiting();
-                        return deletes.end().await;
-                    }
-                    _ = ticks.tick() => {}
-                }
+            biased;
+            _ = stop.changed() => {
+                reclaimer.stop();
+                shared.space.stop_waiting();
+                return deletes.end().await;
+            }
+            _ = ticks.tick() => {}
+        }
         let space = &shared.space;
         space.refresh(space.measure(&host));
         let admission = space.admission();
@@ -62,6 +64,7 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
         let may = admission.compactions;
         if may {
             deletes.look(host.db(), &shared);
+            level0::adapt(host.db(), &mut level0_files).await;
         }
         if compacts != Some(may) {
             let db = host.db();
