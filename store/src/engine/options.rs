@@ -41,6 +41,11 @@ const WARM_CACHE_BYTES_MIN: usize = 1 << 30;
 const KEPT_WARM: &str =
     "block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction};uncache_aggressiveness=300";
 
+/// A spill is sorted, so the search for a row's place begins at the previous one.
+const HINTED: &str = "memtable_insert_with_hint_prefix_extractor=capped:1";
+/// Files above the last level are soon rewritten, so LZ4 searches them less thoroughly. A negative level is its acceleration.
+const COMPRESSION_EFFORT: &str = "compression_opts={level=-8};bottommost_compression_opts={level=-1;enabled=true}";
+
 /// Memory that the column families may use.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineOptions {
@@ -79,10 +84,10 @@ pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<Colu
 
 /// The options of a column family that do not depend on the compaction boundary.
 fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
-    // A spill is sorted, so the search for a row's place begins at the previous one.
-    let hinted = Options::default().get_options_from_string("memtable_insert_with_hint_prefix_extractor=capped:1");
-    let mut family = hinted.expect("RocksDB has this option");
+    let family = Options::default().get_options_from_string(format!("{HINTED};{COMPRESSION_EFFORT}"));
+    let mut family = family.expect("RocksDB has these options");
     family.set_compression_type(DBCompressionType::Lz4);
+    family.set_bottommost_compression_type(DBCompressionType::Lz4);
     family.set_max_write_buffer_number(MEMTABLES_MAX);
     family.set_level_compaction_dynamic_level_bytes(true);
     family.set_level_zero_slowdown_writes_trigger(LEVEL0_BRAKES.0);
