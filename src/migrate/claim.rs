@@ -18,7 +18,7 @@ use crate::backup::say;
 use crate::reach::Unanswered;
 
 /// The id of the lease: "braid" in ASCII.
-pub const LEASE: i64 = 0x62_72_61_69_64;
+pub const LEASE: i64 = 0x0062_7261_6964;
 /// Its TTL is between this many seconds and twice as many. etcd accepts nine billion.
 const TTL_MIN: u64 = 4_000_000_000;
 /// How long a side that may be gone is waited for. Clients can use neither side meanwhile.
