@@ -153,6 +153,8 @@ pub struct Shared {
     pub news: Notify,
     /// There may be orders to send.
     pub work: Notify,
+    /// A recovery is under way, or fenced replicas wait for one.
+    pub recovering: Notify,
     /// Changes of users and roles.
     pub users: News,
     memory: Mutex<Memory>,
@@ -195,6 +197,7 @@ impl Shared {
             has_taken_part: watch::Sender::default(),
             news: Notify::new(),
             work: Notify::new(),
+            recovering: Notify::new(),
             users: News::default(),
             memory: Mutex::new(memory),
         }

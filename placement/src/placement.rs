@@ -503,6 +503,7 @@ async fn lead(shared: &Shared, term: Term) {
         founding::found(shared, term),
         dispatch::run::run(shared, term),
         roll::leave::run(shared, term),
+        crate::service::admin::recovery::tend(shared, term),
         users::renew_keys(shared, term)
     );
 }

@@ -21,8 +21,6 @@ pub type Census<'a> = BTreeMap<StoreId, &'a Held>;
 pub struct CensusTaker {
     stores: BTreeMap<StoreId, Report>,
     wanted_until: Option<Instant>,
-    /// Whether a task is looking after the recovery.
-    pub is_tended: bool,
 }
 
 /// What one process of a store has said.

@@ -313,7 +313,7 @@ impl PlacementService {
         memory.dispatch.listen(&mut beat);
         answer.want_full = memory.presence.store_beat(&beat, now) == Beat::WantFull;
         answer.drop_below = memory.drop_below;
-        super::admin::recovery::hear((&self.shared, term), &mut memory, &mut beat, answer);
+        super::admin::recovery::hear(&self.shared, &mut memory, &mut beat, answer);
         answer.gone = memory.dispatch.hear(beat);
         answer.doubted = memory.dispatch.doubted();
         drop(memory);

@@ -1,7 +1,6 @@
 //! Recovery after a lost quorum, as administrators request it, and as it goes on without them. `crate::recovery` has the rules.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId, Term};
@@ -48,7 +47,7 @@ pub async fn recover(shared: &Shared, term: Term, request: &RecoverRequest) -> R
 
 /// Takes what a heartbeat says for recoveries, and answers it.
 pub fn hear(
-    (shared, term): (&Arc<Shared>, Term),
+    shared: &Shared,
     memory: &mut Memory,
     beat: &mut StoreHeartbeatRequest,
     answer: &mut StoreHeartbeatResponse,
@@ -65,26 +64,21 @@ pub fn hear(
     });
     if (is_open || is_fenced) && older(shared, memory).is_none() {
         memory.census.want(now);
-        if !std::mem::replace(&mut memory.census.is_tended, true) {
-            tokio::spawn(tend(Arc::clone(shared), term));
-        }
+        shared.recovering.notify_one();
         let census = memory.census.of(up(shared, memory).into_iter());
         answer.forced = shared.replica.read(|state| decision::orders(state.recovery(), &census, store));
     }
     answer.wants_census = memory.census.is_wanted(now);
 }
 
-/// Does what needs no administrator.
-async fn tend(shared: Arc<Shared>, term: Term) {
-    if let Err(why) = decide(&shared, term, None).await {
-        tracing::debug!(why, "the recovery waits");
-    }
-    // The pause must not keep the member's folder open.
-    let member = Arc::downgrade(&shared);
-    drop(shared);
-    sleep(TEND_PAUSE).await;
-    if let Some(shared) = member.upgrade() {
-        shared.memory(term).census.is_tended = false;
+/// Does what needs no administrator, for as long as this member leads.
+pub async fn tend(shared: &Shared, term: Term) {
+    loop {
+        shared.recovering.notified().await;
+        if let Err(why) = decide(shared, term, None).await {
+            tracing::debug!(why, "the recovery waits");
+        }
+        sleep(TEND_PAUSE).await;
     }
 }
 
