@@ -8,7 +8,7 @@ use braid_host::{Host, PeerHandle};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -55,8 +55,6 @@ pub struct Memory {
     /// A client is waiting until stores have dropped all history below this revision. 0: none has asked for that. Stores learn it from the
     /// responses to their heartbeats. A client that still waits asks the next leader again.
     pub drop_below: i64,
-    /// Which version of users and roles each proxy uses.
-    pub followers: Followers,
     /// The load of the regions over time.
     pub heat: Heat,
     /// Whether anything was ever written to a replica, according to the stores.
@@ -72,13 +70,11 @@ impl Memory {
     /// Nothing is known yet. The cluster started with the regions `first`.
     fn new(term: Term, setup: &Setup, first: Vec<Region>) -> Self {
         let now = Instant::now();
-        let (presence, followers) = (Presence::new(now), Followers::new(term, now));
         Self {
             term,
-            presence,
+            presence: Presence::new(now),
             dispatch: Dispatch::new(setup, first, now),
             drop_below: 0,
-            followers,
             heat: Heat::default(),
             is_used: false,
             overview: Overview::default(),
@@ -158,6 +154,7 @@ pub struct Shared {
     /// Changes of users and roles.
     pub users: News,
     memory: Mutex<Memory>,
+    followers: Mutex<(Term, Followers)>,
 }
 
 impl Shared {
@@ -200,6 +197,7 @@ impl Shared {
             recovering: Notify::new(),
             users: News::default(),
             memory: Mutex::new(memory),
+            followers: Mutex::new((Term::INVALID, Followers::new(Term::INVALID, Instant::now()))),
         }
     }
 
@@ -332,8 +330,20 @@ impl Shared {
         if memory.term < term {
             let first = self.replica.read(|state| state.first_regions().cloned().collect::<Vec<_>>());
             *memory = Memory::new(term, &self.setup, first);
+            // Starts the wait for what earlier leaders have granted, even if no proxy asks.
+            drop(self.followers(term));
         }
         memory
+    }
+
+    /// Which version of users and roles each proxy uses, as the leader of `term` knows. Proxies stop serving if they wait for this, so it
+    /// is not part of [`Self::memory`]. Callers that need both lock this one last.
+    pub fn followers(&self, term: Term) -> MappedMutexGuard<'_, Followers> {
+        let mut followers = self.followers.lock();
+        if followers.0 < term {
+            *followers = (term, Followers::new(term, Instant::now()));
+        }
+        MutexGuard::map(followers, |known| &mut known.1)
     }
 
     /// Updates the schedulers' view from the replicated state.

@@ -23,6 +23,8 @@ use tonic::server::NamedService;
 
 /// Jobs that the thread has not begun. Further callers wait.
 const QUEUED_MAX: usize = 1_024;
+/// This call renews a proxy's right to serve, and does not use the leader's memory. It is answered on the request thread.
+const FOLLOW_USERS: &str = "/braid.Users/FollowUsers";
 
 /// A handle of the thread, which ends with its last handle or with the runtime.
 #[derive(Clone)]
@@ -115,6 +117,9 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if request.uri().path() == FOLLOW_USERS {
+            return Box::pin(self.service.call(request));
+        }
         let planning = self.planning.clone();
         let call: Self::Future = Box::pin(self.service.call(request));
         // Not "unavailable", which tells the caller that the call was certainly not executed.

@@ -117,7 +117,7 @@ async fn spread(shared: &Shared, term: Term, version: u64) {
 
 /// Until when some proxy may use an older version than `version`; `None`: none does.
 pub(crate) fn behind(shared: &Shared, term: Term, version: u64) -> Option<Instant> {
-    shared.memory(term).followers.behind(version, Instant::now())
+    shared.followers(term).behind(version, Instant::now())
 }
 
 /// Members of an older version would stop at the first entry about users.
@@ -159,7 +159,8 @@ fn stranger(shared: &Shared, term: Term) -> Option<String> {
     };
     let heard = memory.presence.proxies(now).into_iter().find_map(|proxy| {
         let (id, name) = (proxy.member.member_id, &proxy.member.name);
-        match (memory.followers.follows(id), memory.followers.has_asked(id, lately)) {
+        let followers = shared.followers(term);
+        match (followers.follows(id), followers.has_asked(id, lately)) {
             (false, _) => Some(format!(
                 "{name} serves clients but does not ask for users and roles: upgrade it, or stop it, and try again"
             )),
@@ -179,7 +180,7 @@ fn stranger(shared: &Shared, term: Term) -> Option<String> {
 fn ignorant(shared: &Shared, term: Term, version: u64) -> Option<String> {
     let memory = shared.memory(term);
     let up = memory.presence.proxies(Instant::now());
-    let ignorant = up.into_iter().find(|proxy| !memory.followers.has(proxy.member.member_id, version));
+    let ignorant = up.into_iter().find(|proxy| !shared.followers(term).has(proxy.member.member_id, version));
     ignorant.map(|proxy| proxy.member.name.clone())
 }
 
@@ -194,7 +195,7 @@ pub async fn follow(shared: &Shared, term: Term, request: &FollowUsersRequest) -
     let mut changed = shared.users.changed.subscribe();
     // Recorded before the state is read: a change that is not in this answer waits for this proxy.
     let newest = shared.replica.read(|state| state.users().version());
-    let version = shared.memory(term).followers.heard(request, newest, Instant::now());
+    let version = shared.followers(term).heard(request, newest, Instant::now());
     shared.users.followed.send_replace(());
     loop {
         let news = shared.replica.read(|state| news(state.users(), version));

@@ -1,9 +1,10 @@
 //! The services over gRPC.
 
-use braid_proto::pb::NumberRequest;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::placement_client::PlacementClient;
 use braid_proto::pb::sequencer_client::SequencerClient;
+use braid_proto::pb::users_client::UsersClient;
+use braid_proto::pb::{FollowUsersRequest, NumberRequest};
 use futures::{StreamExt as _, stream};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -43,7 +44,7 @@ async fn a_stream_of_numbering_requests_is_answered_in_order() {
 
 /// The runtime has a single thread, so nothing would be answered if any task waited for the leader's memory.
 #[tokio::test]
-async fn numbers_and_commits_do_not_wait_for_planning() {
+async fn numbers_commits_and_permissions_do_not_wait_for_planning() {
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
     let term = eventually("a lease", async || leader.shared.leading()).await;
@@ -66,6 +67,8 @@ async fn numbers_and_commits_do_not_wait_for_planning() {
     let routes = tokio::spawn(async move { placement.get_routes(RouteRequest::default()).await });
 
     leader.shared.allocate(term, 1).await.expect("committed");
+    let mut users = UsersClient::connect(url.clone()).await.expect("connected");
+    users.follow_users(FollowUsersRequest::default()).await.expect("answered");
     let mut sequencer = SequencerClient::connect(url).await.expect("connected");
     let request =
         NumberRequest { client_id: 1, incarnation: 1, seq: 1, count: 2, cluster_id: CLUSTER.0, ..Default::default() };
