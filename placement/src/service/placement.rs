@@ -205,6 +205,10 @@ impl PlacementService {
             memory.survey(state, now);
             answer.readiness = crate::readiness::of_store(state, &memory, id, now);
             (answer.stores, answer.stores_version) = memory.stores_since(state, stores_version);
+            // A store registers again if it finds itself at another address, so it always gets its own entry.
+            if answer.stores.iter().all(|store| store.id != id.0) {
+                answer.stores.extend(state.store(id).map(StoreRecord::as_seen));
+            }
             answer.times = memory.overview.tell_times();
         });
     }
