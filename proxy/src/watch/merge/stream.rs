@@ -58,6 +58,7 @@ impl Stream {
 
     /// The same for a client that waits for a progress report. It does not wait for the answer to an earlier request first.
     pub fn want_now(&mut self, revision: i64) -> Option<i64> {
+        self.wanted = self.wanted.max(revision);
         self.lacks(revision).then(|| self.want_anew(revision))
     }
 
