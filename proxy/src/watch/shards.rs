@@ -37,7 +37,8 @@ pub struct Shards {
 type Homes = Arc<Mutex<FxHashMap<SubscriptionId, usize>>>;
 
 impl Shards {
-    /// Starts `count` hubs, at least one, which divide the proxy's memory limits. Must be called inside a tokio runtime.
+    /// Starts `count` hubs, at least one, which divide the proxy's memory limits; each has enough for one full group.
+    /// Must be called inside a tokio runtime.
     pub fn start(
         count: usize,
         regions: &Arc<RegionClient>,
@@ -45,8 +46,11 @@ impl Shards {
         cluster_id: ClusterId,
     ) -> Arc<Self> {
         let (count, whole) = (count.max(1), Limits::default());
-        let limits =
-            Limits { total_bytes: whole.total_bytes / count, backlogs_bytes: whole.backlogs_bytes / count, ..whole };
+        let limits = Limits {
+            total_bytes: (whole.total_bytes / count).max(whole.group_bytes),
+            backlogs_bytes: (whole.backlogs_bytes / count).max(whole.backlog_bytes),
+            ..whole
+        };
         let start = |_| Hub::start(Arc::clone(regions), Arc::clone(numbers), cluster_id, limits);
         let hubs: Vec<Arc<Hub>> = (0..count).map(start).collect();
         let looking = tokio::spawn(look(hubs.clone()));
