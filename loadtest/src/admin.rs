@@ -120,6 +120,13 @@ impl Admin {
         answer(self.0.balance(BalanceRequest {})).await
     }
 
+    /// Changes settings of the schedulers.
+    pub async fn set(&mut self, settings: &[(&str, &str)]) -> anyhow::Result<()> {
+        let settings = settings.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let request = SchedulerSetRequest { settings, ..SchedulerSetRequest::default() };
+        refused(&answer(self.0.scheduler_set(request)).await?.failed)
+    }
+
     /// Pauses or resumes all schedulers.
     pub async fn pause_schedulers(&mut self, paused: bool) -> anyhow::Result<()> {
         let all = vec!["all".to_owned()];

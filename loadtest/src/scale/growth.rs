@@ -35,6 +35,13 @@ mod watch;
 const FILLERS: usize = 8;
 /// Regions for each store that are enough for an even balance.
 const REGIONS_MOVED: u64 = 8;
+/// Settings for clusters that are balanced while they are empty.
+const QUICK_MOVES: [(&str, &str); 4] = [
+    ("operators-max", "256"),
+    ("plans-per-round", "64"),
+    ("snapshots-sending-max", "32"),
+    ("snapshots-receiving-max", "16"),
+];
 
 /// One question about growth.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
@@ -338,15 +345,24 @@ impl Bench<'_> {
         let pieces = if regions.is_multiple_of(moved) { regions / moved } else { 1 };
         let (folder, mut cluster) = self.start(&plan.setup(stores, regions / pieces)).await?;
         let mut admin = cluster.admin().await?;
+        admin.set(&QUICK_MOVES).await?;
         let (before, counted) = (Replicas::read(&mut admin).await?, admin.balance().await?);
         let bar = progress::timing(&format!("balancing {stores} stores"), plan.patience);
-        let rebalanced = balance::wait(&mut cluster, &before, &counted, Instant::now(), plan.patience, &bar).await?;
+        let rebalanced = balance::wait(&mut cluster, &before, &counted, Instant::now(), plan.patience, &bar).await;
         bar.finish_and_clear();
+        cluster.check()?;
+        let mut row = Row::new(part, stores, Rebalanced::default());
+        match rebalanced {
+            Ok(rebalanced) => row.rebalanced = rebalanced,
+            Err(error) => {
+                row.notes.push(format!("{error:#}"));
+                row.add_absolute("measured although not balanced after, s", plan.patience.as_secs_f64());
+            }
+        }
         admin.pause_schedulers(true).await?;
         for cut in (1..regions).filter(|cut| !cut.is_multiple_of(pieces)) {
             admin.split(user_key(&plan.keys.key(plan.keys.count * cut / regions))).await?;
         }
-        let mut row = Row::new(part, stores, rebalanced);
         row.notes.extend((pieces > 1).then(|| format!("then split into {regions} regions")));
         Ok((folder, cluster, row))
     }
