@@ -366,7 +366,7 @@ fn wrong_flags_say_what_to_do() {
         ("admin region split --key \\q", "--key: "),
         ("admin region transfer-leader s1 --to 2", "\"s1\" is not an id"),
         ("admin status --cert a --key b", "--key: the key for --cert goes before the command"),
-        ("admin region split", "give <KEY|--key <KEY>|--region <ID>>"),
+        ("admin region split", "give <KEY|--key <KEY>|--keys-from <FILE>|--region <ID>>"),
         ("admin region split --region 7", "give --by <BY>"),
         ("admin region split a --region 7 --by size", "cannot be used with"),
         ("admin region split --region 7 --by age", "--by is \"age\", but must be one of size, load"),
