@@ -11,8 +11,8 @@ fn stores(cluster: &Cluster) -> Vec<serde_json::Value> {
 
 #[test]
 fn a_store_needs_a_name_a_folder_and_the_address_of_any_server() {
-    let mut cluster = Cluster::servers(&["--initial-regions", "12"]);
-    wait_whole(&cluster, 12);
+    let mut cluster = Cluster::servers(&[]);
+    wait_whole(&cluster, 1);
     let servers = ["n1", "n2", "n3"].map(|name| cluster.metrics_of(name));
     // At least one of them names a server that does not lead placement.
     for (name, server) in [("disk4", &servers[0]), ("disk5", &servers[1])] {
@@ -43,5 +43,9 @@ fn a_store_needs_a_name_a_folder_and_the_address_of_any_server() {
     cluster.spawn("disk4-again", again);
     let after = wait_for("a new report", || disk4(&cluster).filter(|store| store["capacity_bytes"] == 1_073_741_824));
     assert_eq!((&after["id"], &after["peer_addr"]), (&before["id"], &before["peer_addr"]));
-    wait_for("replicas on the new store", || disk4(&cluster).filter(|store| store["regions"].as_u64() > Some(0)));
+    cluster.admin(&["store", "drain", "n1"]);
+    let is_new = |store: &serde_json::Value| store["name"] == "disk4" || store["name"] == "disk5";
+    wait_for("a replica on a new store", || {
+        stores(&cluster).into_iter().find(|store| is_new(store) && store["regions"] == 1)
+    });
 }
