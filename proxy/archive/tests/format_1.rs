@@ -6,6 +6,7 @@ use braid_archive::chain::Chain;
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::merge::Merge;
 use braid_archive::name::Name;
+use braid_archive::timeline::{leases_at, users_at};
 use braid_proto::pb::RestorePart;
 
 fn folder() -> PathBuf {
@@ -64,4 +65,18 @@ fn the_first_format_is_read() {
     assert_eq!(changes, expected);
     assert_eq!((others.leases.len(), others.leases[0].ttl, others.users.len()), (1, 3_600, 4));
     assert_eq!(told(chain.links[1], &later).0, ["@8 put z=3 @6 v2", "@9 delete a", "@10 put zz=last @10 v1"]);
+}
+
+/// Version 0.2.0 has followed a cluster in which a lease and a user came and went.
+#[test]
+fn the_steps_to_earlier_moments_are_read() {
+    let read = |file: &str| std::fs::read(Path::new("tests/format-1-steps").join(file)).expect("a file");
+    let manifest = Manifest::decode(&read(MANIFEST)).expect("a whole one");
+    let (file, seal) = (read(&manifest.files[1].name), manifest.files[1].seal());
+    let others = Merge::of([(&file[..], seal)]).expect("a whole file").into_others();
+    let at = |position: usize| {
+        let ttls: Vec<i64> = leases_at(&others, position).into_values().collect();
+        (manifest.moments[position].read_by, ttls, users_at(&others, position).users.len())
+    };
+    assert_eq!([0, 2, 6].map(at), [(Some(2), vec![], 0), (Some(3), vec![3_600], 1), (Some(5), vec![], 0)]);
 }
