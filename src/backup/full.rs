@@ -61,7 +61,7 @@ const READ: &str = "{bar:40} {pos} of {len} parts, {elapsed}";
 struct Begun {
     /// The keys at which the data is divided, in hexadecimal.
     cuts: Vec<String>,
-    /// The file with leases, users, roles and settings, and when they were read. Versions up to 0.2.0 write it last.
+    /// The file with leases, users, roles and settings, and when they were read. Version 0.1.0 writes it last.
     others: Option<(Part, Moment)>,
 }
 
@@ -70,7 +70,7 @@ struct Begun {
 struct Done {
     part: Part,
     changes: u64,
-    /// Leases of live keys, for versions up to 0.2.0 that continue the backup.
+    /// Leases of live keys, in case version 0.1.0 continues the backup.
     leases: HashSet<i64>,
     /// Versions that were replaced at or before this revision may be missing.
     floor: i64,

@@ -23,7 +23,7 @@ use super::whole::{self, Checked, Picked};
 
 /// TTL in seconds of a lease that was granted and ended between two readings. Its client may still exist and renew it.
 pub const UNKNOWN_TTL: i64 = 60;
-/// The TTL that versions up to 0.2.0 have stored for leases that had ended.
+/// The TTL that version 0.1.0 has stored for leases that had ended.
 const ENDED_TTL: i64 = 1;
 
 /// What is restored besides keys.
@@ -162,7 +162,7 @@ async fn files_around(place: &Place, last: Name, revision: i64) -> Result<Vec<(N
     bail!(whole::TOO_FAST)
 }
 
-/// The readings in a backup. Versions up to 0.2.0 have made a single one, after writing the keys.
+/// The readings in a backup. Version 0.1.0 has made a single one, after writing the keys.
 fn samples<'f>(backup: Name, manifest: &Manifest, file: &'f RestorePart) -> Vec<Sample<'f>> {
     let read = manifest.moments.iter().copied().enumerate().filter(|(_, moment)| moment.read_by.is_some());
     let all: Vec<Sample<'f>> = read.map(|(position, moment)| Sample { backup, moment, file, position }).collect();
@@ -193,7 +193,7 @@ fn choose(all: &[Sample<'_>], revision: i64, time: Option<i64>) -> Option<Others
     let is_bounded = first.moment.revision <= revision && last.moment.revision >= revision;
     let why = if possible.iter().any(|sample| sample.users() != users) {
         Some(format!("users, roles or settings were changed between {} and {}", first.shown(), last.shown()))
-    } else if !is_bounded || own.is_none() && before.is_none() && time.is_none() {
+    } else if !is_bounded || own.is_none() && (before.is_none() || time.is_some()) {
         Some(format!("no backup has the users, roles and settings of revision {revision}"))
     } else if !is_sharp && own.is_some() && end < all.len() {
         Some(

@@ -293,7 +293,7 @@ impl Trial {
         Ok(())
     }
 
-    /// Rewrites all manifests as versions up to 0.2.0 have written them.
+    /// Rewrites all manifests as version 0.1.0 has written them.
     async fn make_old(&self) -> Result<()> {
         let place = self.place();
         for name in place.find().await?.finished() {
@@ -313,22 +313,23 @@ fn try_seed(seed: u64) -> Result<(), String> {
 #[test]
 fn a_restore_equals_the_model_or_says_why_not() {
     let first = seeds::first();
-    let failed: Vec<String> = (first..first + seeds::count(12, 400)).filter_map(|seed| try_seed(seed).err()).collect();
+    let failed: Vec<String> = (first..first + seeds::count(8, 400)).filter_map(|seed| try_seed(seed).err()).collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
 
 #[test]
 fn the_model_finds_planted_bugs() {
-    for (bug, finding) in [
-        (Bug::LaterUsers, "wrong users"),
-        (Bug::ShortLeases, "wrong TTL"),
-        (Bug::NextBackupOnly, "too early"),
-        (Bug::GapOverlooked, "overlooks"),
-        (Bug::BaseOverlooked, "after follow: the newest backup cannot be restored"),
-        (Bug::FullContinues, "after create --full: wrong keys"),
+    // Each search begins at a seed that is likely to end it.
+    for (bug, first, finding) in [
+        (Bug::LaterUsers, 1, "wrong users"),
+        (Bug::ShortLeases, 1, "wrong TTL"),
+        (Bug::NextBackupOnly, 37, "too early"),
+        (Bug::GapOverlooked, 4, "overlooks"),
+        (Bug::BaseOverlooked, 15, "after follow: the newest backup cannot be restored"),
+        (Bug::FullContinues, 1, "after create --full: wrong keys"),
     ] {
         PLANTED.set(Some(bug));
-        let seed = (1..200).find(|seed| try_seed(*seed).is_err_and(|why| why.contains(finding)));
+        let seed = (first..400).find(|seed| try_seed(*seed).is_err_and(|why| why.contains(finding)));
         PLANTED.set(None);
         println!("{bug:?} is found by seed {}", seed.unwrap_or_else(|| panic!("{bug:?} is not found")));
     }

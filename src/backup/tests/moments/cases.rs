@@ -95,3 +95,25 @@ fn follow_replaces_a_full_backup_that_is_gone() {
         trial.must_have(&trial.model.last()).await.expect("everything is there");
     });
 }
+
+#[test]
+fn a_time_inside_an_old_backup_is_restored_with_a_warning() {
+    simulated(1, |dice: Dice| async move {
+        let trial = Trial::new(dice);
+        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+        let work = trial.world.work(trial.place());
+        let living = async {
+            for _ in 0..6 {
+                sleep(Duration::from_secs(5)).await;
+                trial.model.write("k1".to_owned(), Some("value".to_owned()), None);
+            }
+            wish.send_replace(true);
+        };
+        let (followed, ()) =
+            tokio::join!(follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop), living);
+        followed.expect("nothing fails");
+        trial.make_old().await.expect("there is room");
+        let restored = trial.restore(Target::Time(now() - 10)).await.expect("it is there");
+        assert!(restored.warnings.starts_with("no backup has the users"), "{restored:?}");
+    });
+}
