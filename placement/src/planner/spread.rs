@@ -1,7 +1,7 @@
 //! What the hot scheduler does while there is `strain`: it gives every store its share of the work. Clients with keys all over the key
 //! space wait for the busiest store, so a tenth of imbalance costs a tenth of the throughput.
 //!
-//! 1. A strained store's regions are split by load, until none has more than half of a store's share. That leaves two to four busy regions
+//! 1. A strained store's regions are split by load, until none has more than 60 % of a store's share. That leaves two to four busy regions
 //!    for each store: enough to balance, and few enough for large batches.
 //! 2. Then leaders and replicas move, the most useful move first. Operations are work for the leader, and writes for every replica.
 //!
@@ -25,6 +25,8 @@ const SHARE_MIN: f64 = 1.0 / 64.0;
 const PARTS_MAX: u64 = 6;
 /// By this share of the mean, two stores may seem to differ although they do not.
 const NOISE: f64 = 0.03;
+/// If all stores have this usage, a small imbalance costs less than the moves that would mend it.
+const FULL_PERCENT: f64 = 93.0;
 /// Safety margin over a move after which two stores have just swapped places.
 const MARGIN: f64 = 1.1;
 /// The weight of the leaders' work in the sum of squares.
@@ -33,7 +35,10 @@ const LEADING_WEIGHT: f64 = 3.0;
 /// Whether the region's place is decided here.
 pub(super) fn owns(map: &RegionMap, region: &RegionView) -> bool {
     let load = region.news.load;
-    map.spreads_until_ms.is_some() && (load.leader_work() + load.replica_work()) as f64 > SHARE_MIN * map.mean_work
+    // A new right half seems idle until its load is counted.
+    let is_busy =
+        region.news.uncounted || (load.leader_work() + load.replica_work()) as f64 > SHARE_MIN * map.mean_work;
+    map.spreads_until_ms.is_some() && is_busy
 }
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
@@ -45,6 +50,10 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let differ = super::replicas::differ("load", most.id, least.id, apart, mean, tolerance);
     if apart <= tolerance * mean {
         return Proposal::nothing(differ);
+    }
+    let is_saturated = |store: &&StoreView| store.strain.usage >= FULL_PERCENT;
+    if apart <= (OVERLOADED - 1.0) * mean && stores.iter().all(is_saturated) {
+        return Proposal::stays(format!("{differ}, but all stores are at their limit: add stores"));
     }
     let busiest = map.index().by_ops.iter().rev().take(LOOKED_AT_MAX).filter_map(|(_, id)| map.region(*id));
     let share_ops = map.index().ops / map.leading().count().max(1) as u64;
@@ -80,7 +89,9 @@ struct Search<'a> {
 impl Search<'_> {
     fn split(&self) -> Option<Plan> {
         let is_due = |region: &&&RegionView| {
-            self.is_too_busy(region) && self.has_settled(region.range_since_ms) && hot::is_ready(&self.pass, region)
+            self.is_too_busy(region)
+                && self.has_settled(region.range_since_ms.max(region.led_since_ms))
+                && hot::is_ready(&self.pass, region)
         };
         let region = self.busiest.iter().find(is_due)?;
         let why =
@@ -92,7 +103,7 @@ impl Search<'_> {
     fn is_too_busy(&self, region: &RegionView) -> bool {
         let (pass, ops) = (&self.pass, region.news.load.ops);
         let burdens = |store: &StoreView| store.strain.is_strained(pass.now_ms) && ops > store.held.ops / PARTS_MAX;
-        ops > (self.share_ops / 2).max(pass.config.hot_ops_min / 4)
+        ops > (self.share_ops * 3 / 5).max(pass.config.hot_ops_min / 4)
             && pass.map.store(region.leader_store()).is_some_and(burdens)
             && region.rest_from_cuts.left(pass.kind.priority(), pass.now_ms).is_none()
     }
