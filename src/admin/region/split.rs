@@ -61,8 +61,13 @@ pub async fn at_all(connection: &mut Connection, args: SplitArgs) -> Result<Regi
 fn read_keys(path: &Path) -> Result<Vec<Key>> {
     let text =
         if path == Path::new("-") { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
-    let text = text.with_context(|| format!("cannot read {}", path.display()))?;
-    let lines = text.lines().enumerate().filter(|(_, line)| !line.is_empty());
+    let text = text.with_context(|| format!("cannot read {} as UTF-8 text", path.display()))?;
+    ensure!(
+        !text.contains('\0'),
+        "{} has zero bytes: save it as UTF-8, and write such a byte as \\x00",
+        path.display()
+    );
+    let lines = text.trim_start_matches('\u{feff}').lines().enumerate().filter(|(_, line)| !line.is_empty());
     let keys =
         lines.map(|(at, line)| line.parse::<Key>().with_context(|| format!("line {} of {}", at + 1, path.display())));
     let keys = keys.collect::<Result<Vec<Key>>>()?;
