@@ -10,6 +10,8 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use braid_host::{ASIDE, StoppedFolder, is_damage};
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::{Change, CopyRevision, Peer, Region, RegionEntry};
@@ -141,31 +143,14 @@ fn parse(name: &str) -> Option<CopyRevision> {
 fn line(out: &mut dyn Write, internal: &[u8], record: &Record) -> io::Result<()> {
     let Some(key) = internal.strip_prefix(&[TAG_USER]) else { return Ok(()) };
     let Record { create_revision, mod_revision, version, lease, value } = record;
-    let (key, value) = (base64(key), base64(value));
+    let (key, value) = (STANDARD.encode(key), STANDARD.encode(value));
     write!(out, r#"{{"key":"{key}","create_revision":"{create_revision}","mod_revision":"{mod_revision}","#)?;
     writeln!(out, r#""version":"{version}","value":"{value}","lease":"{lease}"}}"#)
-}
-
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for three in bytes.chunks(3) {
-        let bits = three.iter().fold(0_usize, |bits, byte| (bits << 8) | usize::from(*byte)) << (8 * (3 - three.len()));
-        let digit = |at: usize| if at > three.len() { '=' } else { char::from(DIGITS[(bits >> (18 - 6 * at)) & 63]) };
-        text.extend((0..4).map(digit));
-    }
-    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn bytes_are_written_as_the_gateway_reads_them() {
-        let all: [&[u8]; 5] = [b"", b"f", b"fo", b"foob", b"\xfb\xff\xfe"];
-        assert_eq!(all.map(base64), ["", "Zg==", "Zm8=", "Zm9vYg==", "+//+"]);
-    }
 
     #[test]
     fn copies_are_named_for_a_week_and_then_removed() {

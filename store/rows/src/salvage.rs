@@ -13,6 +13,7 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 
+use crc32c::crc32c;
 use rocksdb::{BlockBasedOptions, DBCompressionType, Options, WriteBatch};
 
 use crate::DB;
@@ -164,11 +165,6 @@ impl Log {
         }
         Ok(())
     }
-}
-
-fn crc32c(bytes: &[u8]) -> u32 {
-    let shift = |crc: u32, _: u8| (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
-    !bytes.iter().fold(u32::MAX, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), shift))
 }
 
 #[cfg(test)]

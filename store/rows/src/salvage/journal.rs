@@ -13,9 +13,10 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use crc32c::crc32c;
 use parking_lot::Mutex;
 
-use super::{crc32c, files};
+use super::files;
 use crate::base::Files;
 
 const FILE: &str = "JOURNAL";
@@ -81,7 +82,8 @@ pub(crate) fn fingerprint(path: &Path) -> io::Result<Fingerprint> {
     Ok((bytes, crc32c(&end)))
 }
 
-/// Records files that were just ingested, before anything else is written to their keys.
+/// Records files that were just ingested, before anything else is written to their keys. On a full disk the callers repeat the whole
+/// ingestion, from originals that they still have.
 pub(crate) fn note(db: &Files, family: usize, ingested: &[Fingerprint]) -> io::Result<()> {
     let ingestion = Ingestion { family: db.names[family].clone(), sequence: db.db.latest_sequence_number() };
     let lines: String = ingested.iter().map(|file| line(*file, &ingestion)).collect();
@@ -123,4 +125,29 @@ fn id_of(family: &rocksdb::ColumnFamily) -> u8 {
     let mut batch = rocksdb::WriteBatch::default();
     batch.delete_cf(family, b"");
     batch.data()[13]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_that_is_cut_anywhere_or_ends_in_garbage_is_ignored_and_costs_no_other() {
+        let dir = tempfile::tempdir().expect("a folder");
+        for seed in 0..20_u8 {
+            let draw = |at: u8| crc32c(&[seed, at]);
+            let all = [0, 1, 2].map(|at: u8| {
+                let ingestion = Ingestion { family: "rows".to_owned(), sequence: draw(at + 3).into() };
+                ((u64::from(at), draw(at)), ingestion)
+            });
+            let [before, torn, after] = all.clone().map(|(file, ingestion)| line(file, &ingestion).into_bytes());
+            let garbage: Vec<u8> = (0..seed).flat_map(|at| draw(at).to_le_bytes()).collect();
+            for cut in 0..torn.len() {
+                let bytes = [&before[..], &torn[..cut], &garbage[..], &after[..]].concat();
+                fs::write(dir.path().join(FILE), bytes).expect("written");
+                let read = Journal::read(dir.path()).expect("read").ingested;
+                assert!(read == BTreeMap::from([all[0].clone(), all[2].clone()]), "seed {seed}, cut at {cut}");
+            }
+        }
+    }
 }
