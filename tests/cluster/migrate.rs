@@ -474,6 +474,7 @@ fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
         (left.contains("already expired") || left.contains("remaining(-")).then_some(())
     });
     // The last stage is that of an undo that was killed before it had reopened etcd.
+    this.closes_new_side();
     for stage in ["moved", "undoing"] {
         this.is_at(stage);
         let (done, said) = this.run(&["undo"]);
@@ -483,7 +484,6 @@ fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
     assert!(!done && said.contains("still accepts connections"), "{said}");
     // That of a follow that was killed before it had changed anything at etcd.
     this.is_at("returning");
-    this.closes_new_side();
     etcd.restart();
 
     cluster.process("n3").pause().expect("it can be paused");
