@@ -108,7 +108,11 @@ impl<'a> Plan<'a> {
 impl Choice<'_> {
     /// Whether `ACCEPT-LOSS` is enough of a reason for it. A person has to decide between a sound copy and a newer one that is damaged.
     pub fn is_accepted(&self) -> bool {
-        let is_newer = |other: &Replica<'_>| other.held.is_damaged && other.log() > self.from.log();
+        // Elections make a log longer too.
+        let has_more =
+            |held: &HeldReplica| held.revision > self.from.held.revision || held.last_index > held.applied_index;
+        let is_newer =
+            |other: &Replica<'_>| other.held.is_damaged && other.log() > self.from.log() && has_more(other.held);
         let is_fenced = self.from.held.is_fenced || self.others.iter().any(|other| other.held.is_fenced);
         is_fenced && !self.others.iter().any(is_newer)
     }

@@ -65,6 +65,17 @@ fn the_newest_sound_log_is_chosen_by_term_and_then_by_length() {
 }
 
 #[test]
+fn a_person_is_asked_only_if_a_damaged_copy_may_have_more_writes_than_the_sound_one() {
+    let (mut stores, region) = (Stores::default(), region(&[1, 2, 3]));
+    stores.hold(1, &region, (6, 9)).revision = 4;
+    for (revision, applied_index, is_accepted) in [(4, 10, true), (5, 10, false), (4, 9, false)] {
+        let held = stores.hold(2, &region, (7, 10));
+        *held = HeldReplica { revision, applied_index, is_fenced: true, is_damaged: true, ..held.clone() };
+        assert_eq!(stores.plan(&[]).choices[0].is_accepted(), is_accepted, "{revision}, {applied_index}");
+    }
+}
+
+#[test]
 fn what_may_still_help_is_waited_for() {
     let (mut stores, region) = (Stores::default(), region(&[1, 2, 3]));
     stores.hold(1, &region, (6, 9)).is_unled = false;
