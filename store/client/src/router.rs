@@ -13,7 +13,7 @@ use braid_proto::pb::{Region, RegionListRequest, RouteRequest};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use thiserror::Error;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, timeout_at};
 
 use crate::route::{Pieces, Route, RouteTable};
@@ -44,6 +44,8 @@ pub struct Router {
     placement: Arc<PlacementClient>,
     stores: Arc<Stores>,
     table: RwLock<RouteTable>,
+    /// Notified when stores have sent regions.
+    learned: Notify,
     /// How many questions placement has answered.
     answered: AtomicU64,
     /// Identifies the stores' addresses that placement has sent so far. Used only while `asking` is held.
@@ -59,6 +61,7 @@ impl Router {
             placement,
             stores,
             table: RwLock::default(),
+            learned: Notify::new(),
             stores_version: AtomicU64::new(0),
             answered: AtomicU64::new(0),
             asking: Mutex::default(),
@@ -75,8 +78,24 @@ impl Router {
             return Ok(route);
         }
         // Boxed, here and below, because hardly any request needs it.
-        Box::pin(self.ask(key, seen, deadline)).await?;
-        self.known(key).ok_or(NoRoute::Gap)
+        Box::pin(self.await_route(key, seen, deadline)).await
+    }
+
+    /// Asks placement, but does not wait for its answer if a store sends the region first.
+    async fn await_route(&self, key: &[u8], seen: u64, deadline: Instant) -> Result<Arc<Route>, NoRoute> {
+        let mut asking = std::pin::pin!(self.ask(key, seen, deadline));
+        loop {
+            // Before the check, so that nothing in between is missed.
+            let learned = self.learned.notified();
+            if let Some(route) = self.known(key) {
+                return Ok(route);
+            }
+            tokio::select! {
+                biased;
+                asked = &mut asking => return asked.and_then(|()| self.known(key).ok_or(NoRoute::Gap)),
+                () = learned => {}
+            }
+        }
     }
 
     /// The regions of `range` with their parts of it.
@@ -111,6 +130,8 @@ impl Router {
         for region in regions {
             table.learn(region, StoreId::INVALID);
         }
+        drop(table);
+        self.learned.notify_waiters();
     }
 
     /// Asks placement for the region of `key` and those after it, unless another request has just done so.
@@ -175,5 +196,27 @@ impl Router {
     /// The region that holds `key`, if it is known.
     pub fn known(&self, key: &[u8]) -> Option<Arc<Route>> {
         self.table.read().find(key).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use braid_proto::id::ClusterId;
+    use braid_proto::pb::RegionEpoch;
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_region_that_a_store_sends_ends_the_wait_for_placement() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let placement = Arc::new(PlacementClient::new(vec![silent.local_addr().unwrap().to_string()]));
+        let router = Router::new(placement, Arc::new(Stores::new(ClusterId(1), Arc::default(), 1)));
+        let mut finding = Box::pin(router.find(b"key", Instant::now() + Duration::from_secs(60)));
+        assert!(finding.as_mut().now_or_never().is_none());
+        router.learn(vec![Region { id: 7, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), ..Region::default() }]);
+        assert_eq!(finding.await.unwrap().region, RegionId(7));
     }
 }
