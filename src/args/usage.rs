@@ -112,7 +112,7 @@ fn line(error: &clap::Error) -> String {
             let value = text(error, ContextKind::InvalidValue).filter(|value| !why.contains(value.trim()));
             let why = value.map_or_else(|| why.clone(), |value| format!("{value:?}: {why}"));
             // The placeholder of an argument without a flag adds nothing to `why`.
-            if flag.starts_with('<') { why } else { format!("{flag}: {why}") }
+            if argument.starts_with(['<', '[']) { why } else { format!("{flag}: {why}") }
         }
         ErrorKind::InvalidValue => invalid_value(error, flag),
         ErrorKind::InvalidSubcommand => unknown_command(error),
