@@ -58,6 +58,7 @@ pub mod strain;
 mod teams;
 #[cfg(test)]
 mod tests;
+mod waves;
 pub mod zones;
 
 pub use answer::Answer;
@@ -245,6 +246,9 @@ impl Planner {
                 continue;
             }
             orders.extend(self.run(kind, now_ms));
+        }
+        if self.map.spreads_until_ms.is_some() {
+            self.map.waves.note(&self.operators, now_ms);
         }
         orders
     }

@@ -39,6 +39,7 @@ mod parts;
 mod region;
 mod removed;
 mod rest;
+mod shares;
 mod store;
 mod stores;
 mod teams;
@@ -97,6 +98,9 @@ pub struct RegionMap {
     pub(super) spreads_until_ms: Option<u64>,
     /// The mean level of the stores at the last tick.
     pub(super) mean_work: f64,
+    /// When load may be spread.
+    pub(super) waves: super::waves::Waves,
+    shares: shares::Shares,
     /// How often a region was looked up. This should grow with the work to do, not with the number of regions.
     #[cfg(test)]
     pub looked_at: std::sync::atomic::AtomicU64,

@@ -5,15 +5,18 @@
 //!    for each store: enough to balance, and few enough for large batches.
 //! 2. Then leaders and replicas move, the most useful move first. Operations are work for the leader, and writes for every replica.
 //!
+//! Both happen in `waves`, and go by the steady loads of `map::shares`.
+//!
 //! A move must clearly reduce a sum of squares: of the stores' work, and of their work as leaders. So moving comes to an end. The second
 //! term gives all stores the same mix, which keeps them even although the ratio of a leader's work to a follower's is only an estimate.
+
+use std::ops::RangeInclusive;
 
 use super::hot::{self, takes};
 use super::map::{Load, RegionMap, RegionView, StoreView, around};
 use super::plan::Plan;
 use super::scheduler::{Pass, Proposal};
 use super::step::SplitAt;
-use super::strain::OVERLOADED;
 
 /// Stores tried in one pass, as sources and as targets.
 const STORES_MAX: usize = 12;
@@ -22,11 +25,14 @@ const LOOKED_AT_MAX: usize = 128;
 /// Regions with less than this share of a store's work are so many that balancing them by number and size spreads their load too.
 const SHARE_MIN: f64 = 1.0 / 64.0;
 /// A region with less than one part in this many of its store's operations is not split: the store has enough others to give away.
-const PARTS_MAX: u64 = 6;
+const PARTS_MAX: u64 = 11;
 /// By this share of the mean, two stores may seem to differ although they do not.
 const NOISE: f64 = 0.03;
-/// If all stores have this usage, a small imbalance costs less than the moves that would mend it.
-const FULL_PERCENT: f64 = 93.0;
+/// After the first wave, another is worth its cost only if a store's level is outside of these multiples of the mean.
+const EVEN_ENOUGH: RangeInclusive<f64> = 0.6..=1.15;
+/// Copies that a store receives and sends at a time. More would take no less CPU in all, and let requests time out.
+const RECEIVING_MAX: usize = 1;
+const SENDING_MAX: usize = 2;
 /// Safety margin over a move after which two stores have just swapped places.
 const MARGIN: f64 = 1.1;
 /// The weight of the leaders' work in the sum of squares.
@@ -34,7 +40,7 @@ const LEADING_WEIGHT: f64 = 3.0;
 
 /// Whether the region's place is decided here.
 pub(super) fn owns(map: &RegionMap, region: &RegionView) -> bool {
-    let load = region.news.load;
+    let load = region.steady_load();
     // A new right half seems idle until its load is counted.
     let is_busy =
         region.news.uncounted || (load.leader_work() + load.replica_work()) as f64 > SHARE_MIN * map.mean_work;
@@ -51,24 +57,39 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     if apart <= tolerance * mean {
         return Proposal::nothing(differ);
     }
-    let is_saturated = |store: &&StoreView| store.strain.usage >= FULL_PERCENT;
-    if apart <= (OVERLOADED - 1.0) * mean && stores.iter().all(is_saturated) {
-        return Proposal::stays(format!("{differ}, but all stores are at their limit: add stores"));
+    let waves = map.waves;
+    if waves.ended > 0
+        && !waves.is_moving()
+        && [most, least].iter().all(|store| EVEN_ENOUGH.contains(&(store.level() / mean)))
+    {
+        return Proposal::stays(format!("{differ}, but more moves would cost more than they gain"));
+    }
+    if pass.now_ms < waves.rests_until_ms {
+        let why = format!(
+            "{differ}; the load is measured for another {} s",
+            (waves.rests_until_ms - pass.now_ms).div_ceil(1_000)
+        );
+        return if waves.ended > 1 { Proposal::stays(why) } else { Proposal::waits(why) };
     }
     let busiest = map.index().by_ops.iter().rev().take(LOOKED_AT_MAX).filter_map(|(_, id)| map.region(*id));
-    let share_ops = map.index().ops / map.leading().count().max(1) as u64;
-    let mut search = Search { pass: *pass, busiest: busiest.collect(), share_ops, best: None, waits: None };
+    let share_ops = map.stores().map(|store| store.held.steady_ops).sum::<u64>() / map.leading().count().max(1) as u64;
+    let mut search =
+        Search { pass: *pass, busiest: busiest.collect(), share_ops, best: None, blocked: 0.0, waits: None };
     if let Some(plan) = search.split() {
         return Proposal::one(plan);
+    }
+    if !waves.is_moving() && pass.now_ms < waves.split_ms + pass.config.load_settle_ms * 3 / 4 {
+        return Proposal::waits(format!("{differ}; the load of the new regions is being measured"));
     }
     let targets: Vec<&StoreView> = stores.iter().rev().take(STORES_MAX).copied().collect();
     for source in stores.iter().take(STORES_MAX) {
         search.relieve(source, &targets);
     }
     match (search.best, search.waits) {
-        (Some((_, plan)), _) => Proposal::one(plan),
-        (None, Some(why)) => Proposal::waits(format!("{differ}; waits: {why}")),
-        (None, None) => Proposal::stays(format!(
+        // A much worse move is no substitute for one that has to wait: it would have to be corrected.
+        (Some((gain, plan)), _) if 2.0 * gain >= search.blocked => Proposal::one(plan),
+        (_, Some(why)) => Proposal::waits(format!("{differ}; waits: {why}")),
+        (_, None) => Proposal::stays(format!(
             "{differ}, and no split or move helps; {} uses {:.0} % of its CPU or disk",
             most.id, most.strain.usage
         )),
@@ -83,6 +104,8 @@ struct Search<'a> {
     share_ops: u64,
     /// The best move so far, and its gain.
     best: Option<(f64, Plan)>,
+    /// The highest gain of a move that has to wait.
+    blocked: f64,
     waits: Option<String>,
 }
 
@@ -101,9 +124,11 @@ impl Search<'_> {
 
     /// Whether it should be split, and that has not failed lately.
     fn is_too_busy(&self, region: &RegionView) -> bool {
-        let (pass, ops) = (&self.pass, region.news.load.ops);
-        let burdens = |store: &StoreView| store.strain.is_strained(pass.now_ms) && ops > store.held.ops / PARTS_MAX;
-        ops > (self.share_ops * 3 / 5).max(pass.config.hot_ops_min / 4)
+        let (pass, ops) = (&self.pass, region.steady_load().ops);
+        let burdens =
+            |store: &StoreView| store.strain.is_strained(pass.now_ms) && ops > store.held.steady_ops / PARTS_MAX;
+        !pass.map.waves.is_moving()
+            && ops > (self.share_ops * 3 / 5).max(pass.config.hot_ops_min / 4)
             && pass.map.store(region.leader_store()).is_some_and(burdens)
             && region.rest_from_cuts.left(pass.kind.priority(), pass.now_ms).is_none()
     }
@@ -122,9 +147,6 @@ impl Search<'_> {
             some.chain(busiest).filter(|region| hot::is_hot(map, pass.config, region)).collect();
         regions.sort_by_key(|region| region.id());
         regions.dedup_by_key(|region| region.id());
-        // A new leader's first figures are rough. They will do only where the imbalance is large.
-        let is_rough = regions.iter().any(|region| !self.has_settled(region.led_since_ms));
-        let gap_min = if is_rough { (OVERLOADED - 1.0) * map.mean_work } else { f64::NEG_INFINITY };
         for region in regions.into_iter().filter(|region| hot::is_ready(&pass, region)) {
             if self.is_too_busy(region) || !self.has_settled(region.range_since_ms) {
                 self.waits.get_or_insert_with(|| format!("the load of {} is being measured", region.id()));
@@ -132,16 +154,14 @@ impl Search<'_> {
             }
             let partners = super::teams::successors(&pass, region, source.id);
             for to in region.stores().chain(partners).filter_map(|id| map.store(id)).chain(targets.iter().copied()) {
-                if source.level() - to.level() >= gap_min {
-                    self.consider(region, source, to);
-                }
+                self.consider(region, source, to);
             }
         }
     }
 
     /// Keeps the move of the region's part on `from` to `to`, if it is the best so far.
     fn consider(&mut self, region: &RegionView, from: &StoreView, to: &StoreView) {
-        let (pass, load) = (self.pass, region.news.load);
+        let (pass, load) = (self.pass, region.steady_load());
         let (leads, copies) = (region.leader_store() == from.id, region.news.region.peer_on(to.id).is_none());
         if from.id == to.id || (leads && !(to.may_lead() && to.is_fresh())) {
             return;
@@ -151,7 +171,7 @@ impl Search<'_> {
             amount as f64 * (apart - MARGIN * moved - NOISE * pass.map.mean_work)
         };
         let leading =
-            |store: &StoreView| Load { ops: store.planned.ops, written: 0 }.leader_work() as f64 / store.power();
+            |store: &StoreView| Load { ops: store.planned.steady_ops, written: 0 }.leader_work() as f64 / store.power();
         let led = if leads { load.leader_work() } else { 0 };
         let work = led + if copies { load.replica_work() } else { 0 };
         let gain =
@@ -169,7 +189,12 @@ impl Search<'_> {
             false => Some(Plan::transfer(region, to.id)),
         };
         let why = format!("{} operations per second, and {} has more load than {}", load.ops, from.id, to.id);
+        let sending = pass.map.store(region.leader_store()).map_or(0, |leader| leader.sending);
         match plan.map(|plan| pass.ready(plan, why)) {
+            Some(Ok(_)) if copies && (to.receiving >= RECEIVING_MAX || sending >= SENDING_MAX) => {
+                self.blocked = self.blocked.max(gain);
+                self.waits.get_or_insert_with(|| "busy stores copy only a few replicas at a time".to_owned());
+            }
             Some(Ok(plan)) => self.best = Some((gain, plan)),
             Some(Err(why)) => _ = self.waits.get_or_insert(why),
             None => {}

@@ -17,22 +17,27 @@ const MEMORY_MS: u64 = 10 * 60_000;
 const SATURATED_SYNC_MS: u32 = 40;
 /// Usages that are this many per cent apart differ clearly.
 const CLEARLY: f64 = 20.0;
-/// If every store has every region, more leaders make all writes dearer. That is worth it only from this usage on, and only if the machine
-/// of another store is used less than the second figure: servers may share their cores.
+/// If every store has every region, more leaders make all writes dearer. That is worth it only at this usage, for this long, and if another
+/// store is this far below it, on a machine that is used less than the last figure: servers may share their cores.
 const SATURATED_PERCENT: f64 = 90.0;
+const SATURATED_MS: u64 = 30_000;
+const SPARE_PERCENT: f64 = 50.0;
 const MACHINE_PERCENT_MAX: u32 = 70;
-/// A store's strength changes by this factor, at most once in this time, down to this value.
-const STRENGTH_STEP: f64 = 0.85;
-const STRENGTH_MS: u64 = 20_000;
+/// Ticks over which the lasting usage is smoothed.
+const LASTING_TICKS: f64 = 40.0;
+/// A store's strength changes only after this long without moves: compactions go on after a copy.
+const STRENGTH_MS: u64 = 120_000;
 const STRENGTH_MIN: f64 = 0.2;
 /// A store with more than this multiple of its share is busy for that reason, and not because it is weak.
-pub(super) const OVERLOADED: f64 = 1.25;
+const OVERLOADED: f64 = 1.25;
 
 /// What is remembered about the usage of one store.
 #[derive(Clone, Copy, Debug)]
 pub struct Strain {
     /// Its usage in per cent, smoothed.
     pub usage: f64,
+    /// The same over a time that is longer than a flush or a compaction.
+    lasting: f64,
     /// What it can bear, relative to the strongest stores: above 0, at most 1.
     pub strength: f64,
     high_since_ms: Option<u64>,
@@ -43,7 +48,7 @@ pub struct Strain {
 
 impl Default for Strain {
     fn default() -> Self {
-        Self { usage: 0.0, strength: 1.0, high_since_ms: None, strained_until_ms: 0, steady_since_ms: 0 }
+        Self { usage: 0.0, lasting: 0.0, strength: 1.0, high_since_ms: None, strained_until_ms: 0, steady_since_ms: 0 }
     }
 }
 
@@ -55,10 +60,10 @@ impl Strain {
 
     /// Corrects the strength by one step. `usual`: the mean usage of the stores.
     fn adapt(&mut self, usual: f64, is_overloaded: bool, now_ms: u64) {
-        if self.high_since_ms.is_some() && self.usage >= usual + CLEARLY && !is_overloaded {
-            self.strength = (self.strength * STRENGTH_STEP).max(STRENGTH_MIN);
-        } else if self.usage <= usual - CLEARLY / 2.0 {
-            self.strength = (self.strength / STRENGTH_STEP).min(1.0);
+        let is_weaker = self.high_since_ms.is_some() && self.lasting >= usual + CLEARLY && !is_overloaded;
+        if is_weaker || self.lasting <= usual - CLEARLY / 2.0 {
+            let step = (usual / self.lasting.max(1.0)).clamp(0.5, 1.25);
+            self.strength = (self.strength * step).clamp(STRENGTH_MIN, 1.0);
         }
         self.steady_since_ms = now_ms;
     }
@@ -68,19 +73,21 @@ impl Strain {
 pub(super) fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
     let (limit, is_wide) = (f64::from(config.spread_percent), map.is_wide(config.replicas));
     let helpers = map.leading().filter(|store| store.pace.machine_percent < MACHINE_PERCENT_MAX);
-    let coolest = helpers.map(|store| store.strain.usage).fold(f64::INFINITY, f64::min);
-    let high = if is_wide { limit } else { limit.max(SATURATED_PERCENT).max(coolest + CLEARLY) };
+    let coolest = helpers.map(|store| store.strain.usage.max(store.strain.lasting)).fold(f64::INFINITY, f64::min);
+    let high = if is_wide { limit } else { limit.max(SATURATED_PERCENT).max(coolest + SPARE_PERCENT) };
+    let (lasts_ms, is_moving) = (if is_wide { LASTS_MS } else { SATURATED_MS }, map.waves.is_moving());
     let working = || map.in_service().filter(|store| store.held.work > 0);
-    let usual = working().map(|store| store.strain.usage).sum::<f64>() / working().count().max(1) as f64;
+    let usual = working().map(|store| store.strain.lasting).sum::<f64>() / working().count().max(1) as f64;
     let (mean, spreads) = (mean_work(map), map.spreads_until_ms.is_some());
     let work_min = Load { ops: config.hot_ops_min, written: 0 }.leader_work();
     let mut until_ms = map.spreads_until_ms;
     for store in map.stores_mut() {
         let mut strain = store.strain;
         strain.usage = strain.usage.midpoint(f64::from(usage(store, config)));
+        strain.lasting += (strain.usage - strain.lasting) / LASTING_TICKS;
         let is_loaded = store.is_up() && (store.held.work >= work_min || store.held.written >= config.hot_bytes_min);
         strain.high_since_ms = (is_loaded && strain.usage >= high).then(|| strain.high_since_ms.unwrap_or(now_ms));
-        if strain.high_since_ms.is_some_and(|since_ms| now_ms >= since_ms + LASTS_MS) {
+        if strain.high_since_ms.is_some_and(|since_ms| now_ms >= since_ms + lasts_ms) {
             strain.strained_until_ms = now_ms + LINGERS_MS;
         }
         if strain.is_strained(now_ms) || (spreads && is_loaded && strain.usage >= limit / 2.0) {
@@ -88,7 +95,7 @@ pub(super) fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
         }
         if !spreads {
             (strain.strength, strain.steady_since_ms) = (1.0, now_ms);
-        } else if store.held != store.planned {
+        } else if is_moving || store.held != store.planned {
             strain.steady_since_ms = now_ms;
         } else if now_ms >= strain.steady_since_ms + STRENGTH_MS {
             strain.adapt(usual, store.level() > OVERLOADED * mean, now_ms);
@@ -96,6 +103,12 @@ pub(super) fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
         store.strain = strain;
     }
     map.spreads_until_ms = until_ms.filter(|until_ms| now_ms < *until_ms && config.spread_percent > 0);
+    map.waves = map.waves.with_stores(map, now_ms);
+    if map.spreads_until_ms.is_some() {
+        map.sample_shares(is_moving, now_ms);
+    } else {
+        map.forget_shares();
+    }
     map.mean_work = mean_work(map);
 }
 

@@ -63,9 +63,10 @@ impl RegionMap {
             add(&mut sums.replicas, 1);
             add(&mut sums.bytes, region.weight_bytes());
             add(&mut sums.written, region.news.load.written);
-            add(&mut sums.work, region.news.load.replica_work());
+            add(&mut sums.work, region.steady_load().replica_work());
             if leads {
-                add(&mut sums.work, region.news.load.leader_work());
+                add(&mut sums.work, region.steady_load().leader_work());
+                add(&mut sums.steady_ops, region.steady_load().ops);
                 add(&mut sums.leaders, 1);
                 add(&mut sums.ops, region.news.load.ops);
             }

@@ -5,7 +5,7 @@ use braid_proto::pb::{Peer, RegionState, Route};
 
 use super::super::plan::Priority;
 use super::RegionMap;
-use super::news::{RegionNews, Source};
+use super::news::{Load, RegionNews, Source};
 use super::rest::Rest;
 use super::store::StoreState;
 use super::turnover::Turnover;
@@ -43,6 +43,8 @@ pub struct RegionView {
     pub range_since_ms: u64,
     /// Since when it has its current leader.
     pub led_since_ms: u64,
+    /// Its load by its share of the cluster's, while that is followed: see `shares`.
+    pub(super) steady: Option<Load>,
     /// Since when it has had no keys and was not split. A merge does not restart this, or a long row of empty regions would need a rest
     /// for each halving.
     pub empty_since_ms: Option<u64>,
@@ -72,6 +74,7 @@ impl RegionView {
             turnover: Turnover::default(),
             range_since_ms: now_ms,
             led_since_ms: now_ms,
+            steady: None,
             cut: false,
             goal: None,
             rest: Rest::default(),
@@ -123,6 +126,11 @@ impl RegionView {
     /// Everything known about it, for administrators.
     pub fn state(&self) -> RegionState {
         RegionState { report: Some(self.news.report()), leader_store: self.leader_store().0, operator: None }
+    }
+
+    /// The load by which it is spread.
+    pub fn steady_load(&self) -> Load {
+        self.steady.unwrap_or(self.news.load)
     }
 
     /// Its id.

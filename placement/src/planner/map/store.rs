@@ -64,6 +64,8 @@ pub struct Sums {
     pub written: u64,
     /// The work of its leaders and replicas, see `Load`.
     pub work: u64,
+    /// Like `ops`, but by steady loads, as `work` is.
+    pub steady_ops: u64,
 }
 
 /// What schedulers know about a store. Replicas, leaders and sums are counted from the regions.

@@ -29,6 +29,7 @@ fn check(map: &RegionMap) {
                 sum.bytes += region.weight_bytes();
                 sum.written += region.news.load.written;
                 sum.leaders += leads;
+                sum.steady_ops += leads * region.news.load.ops;
                 sum.work += region.news.load.replica_work() + leads * region.news.load.leader_work();
                 sum.ops += leads * region.news.load.ops;
             }
