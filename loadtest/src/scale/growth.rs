@@ -360,9 +360,13 @@ impl Bench<'_> {
             }
         }
         admin.pause_schedulers(true).await?;
-        for cut in (1..regions).filter(|cut| !cut.is_multiple_of(pieces)) {
+        let bar = progress::counting("splitting", regions - regions / pieces);
+        // From the last key down: the left half keeps its leader, but the right one has to elect one before it can be split again.
+        for cut in (1..regions).rev().filter(|cut| !cut.is_multiple_of(pieces)) {
             admin.split(user_key(&plan.keys.key(plan.keys.count * cut / regions))).await?;
+            bar.inc(1);
         }
+        bar.finish_and_clear();
         row.notes.extend((pieces > 1).then(|| format!("then split into {regions} regions")));
         Ok((folder, cluster, row))
     }
