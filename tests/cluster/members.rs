@@ -66,6 +66,8 @@ async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load(
         wait_copies(&cluster, copies);
         writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("with {name}: {error:#}"));
     }
+    cluster.admin(&["scheduler", "pause", "repair"]);
+    cluster.admin(&["scheduler", "resume", "repair"]);
     let members = cluster.admin(&["member", "list"])["members"].as_array().expect("a list").clone();
     assert!(members.len() == 3 && members.iter().all(|member| member["votes"] == true), "{members:?}");
 

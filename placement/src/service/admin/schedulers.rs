@@ -78,9 +78,11 @@ pub async fn set(shared: &Shared, term: Term, request: SchedulerSetRequest) -> R
     let then = shared.setup.defaults.with(settings.iter().map(|(name, value)| (name.as_str(), value.as_str())))?;
     check_leaders(shared, term, &request, &then)?;
     let is_repair = |names: &[String]| names.iter().any(|name| name == Kind::Repair.name());
+    // Without the setting, the number follows that of the servers, not the one with which the cluster started.
+    let is_chosen = settings.contains_key("replicas") || request.settings.contains_key("replicas");
     check_replicas(&Replicas {
         now,
-        wanted: then.config.replicas,
+        wanted: if is_chosen { then.config.replicas } else { now },
         founded: shared.setup.defaults.config.replicas,
         deletes: !is_repair(&pause) && (repairs || is_repair(&resume)),
     })?;
