@@ -62,9 +62,10 @@ impl Journal {
     }
 
     fn add(&mut self, line: &str) -> Option<()> {
-        match line.split(' ').collect::<Vec<_>>()[..] {
-            ["family", id, name, "."] => _ = self.families.insert(id.parse().ok()?, name.to_owned()),
-            ["file", bytes, crc, family, sequence, "."] => {
+        // What follows the dot is left of a later write that was torn.
+        match line.split_once(" .")?.0.split(' ').collect::<Vec<_>>()[..] {
+            ["family", id, name] => _ = self.families.insert(id.parse().ok()?, name.to_owned()),
+            ["file", bytes, crc, family, sequence] => {
                 let ingestion = Ingestion { family: family.to_owned(), sequence: sequence.parse().ok()? };
                 self.ingested.insert((bytes.parse().ok()?, crc.parse().ok()?), ingestion);
             }
