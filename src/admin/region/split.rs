@@ -48,13 +48,15 @@ pub async fn at_all(connection: &mut Connection, args: SplitArgs) -> Result<Regi
     let missing: Vec<&Bytes> = keys.iter().filter(|key| !starts.contains(&user_key(key))).collect();
     connection.be_patient(CHANGE_PATIENCE).await?;
     let mut created = Vec::new();
-    for key in &missing {
+    // From the highest key down: the left half keeps its leader, while the right one has to elect one first.
+    for key in missing.iter().rev() {
         let (request, what) = order_at(key);
         let so_far =
             || format!("{} of {} splits are done, and the same command does the rest", created.len(), missing.len());
         let answer = connection.order(request, what).await.with_context(so_far)?;
         created.push(answer.right.context("the answer lacks a region")?.id);
     }
+    created.reverse();
     Ok(RegionSplits { created, skipped: (keys.len() - missing.len()) as u64 })
 }
 
