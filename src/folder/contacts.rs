@@ -2,12 +2,13 @@
 //! added it still starts it when the server that it names is gone, and it never takes the port of a process that starts later.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use braid_placement_client::PlacementClient;
+use braid_proto::durable;
 
 use super::write_retry::WriteRetry;
 
@@ -44,16 +45,9 @@ impl Contacts {
     }
 
     fn write(&self, folder: &Path) -> io::Result<()> {
-        let temporary = folder.join(TEMPORARY_FILE);
-        let mut file = fs::File::create(&temporary)?;
-        if let Some(port) = self.port {
-            writeln!(file, "port {port}")?;
-        }
-        for member in &self.members {
-            writeln!(file, "member {member}")?;
-        }
-        file.sync_all()?;
-        fs::rename(temporary, folder.join(FILE))
+        let port = self.port.iter().map(|port| format!("port {port}\n"));
+        let text: String = port.chain(self.members.iter().map(|member| format!("member {member}\n"))).collect();
+        durable::replace(folder, FILE, TEMPORARY_FILE, text.as_bytes())
     }
 }
 
