@@ -1,0 +1,7 @@
+//! The last hour of a cluster, in bounded memory. Proxies, stores and placement's members record their own hour in steps, and report it to
+//! placement's leader, which merges the reports. This crate has no clock, thread or socket.
+
+/// The length of a step.
+pub const STEP_MS: u64 = 10_000;
+/// How many steps are kept: an hour.
+pub const STEPS: u64 = 360;
