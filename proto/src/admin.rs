@@ -7,8 +7,9 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admi
 /// Passes all calls of the admin service to the macro `$then`, each as `method(Request) -> Response: kind, repeat;` after its
 /// documentation. The messages are in [`pb`](crate::pb).
 ///
-/// The kind is `question`, `order` (its response has a text for people, `failed`) or `diagnosis` (a question that members answer even if
-/// they know of no leader). `repeat` is `Freely` if executing the call twice has the same effect as once, otherwise `IfNotDone`.
+/// The kind is `question`, `order` (its response has a text for people, `failed`), `diagnosis` (a question that members answer even if
+/// they know of no leader) or `recent` (a question about the last hour, whose answer depends on the caller's rights).
+/// `repeat` is `Freely` if executing the call twice has the same effect as once, otherwise `IfNotDone`.
 #[macro_export]
 macro_rules! admin_calls {
     ($then:ident) => {
@@ -41,6 +42,16 @@ macro_rules! admin_calls {
             balance(BalanceRequest) -> BalanceResponse: question, Freely;
             /// The load of all parts of the key space over time.
             heat(HeatRequest) -> HeatResponse: question, Freely;
+            /// Requests, errors and durations over time, and likely causes of slowness.
+            calls(CallsRequest) -> CallsResponse: recent, Freely;
+            /// Slow requests, and where their time went.
+            slow_requests(SlowRequestsRequest) -> SlowRequestsResponse: recent, Freely;
+            /// The busiest clients, users, prefixes, keys and watches.
+            load(LoadRequest) -> LoadResponse: recent, Freely;
+            /// What has happened in the cluster.
+            events(EventsRequest) -> EventsResponse: recent, Freely;
+            /// What stores measure about themselves.
+            vitals(VitalsRequest) -> VitalsResponse: recent, Freely;
             /// Gives up lost stores, and lets regions without a quorum continue from the replicas that are left. Repeating it does not
             /// change what was decided.
             recover(RecoverRequest) -> RecoverResponse: order, Freely;

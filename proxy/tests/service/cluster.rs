@@ -401,6 +401,26 @@ impl Admin for FakePlacement {
         Ok(Response::new(BalanceResponse { header: self.header(), ..Default::default() }))
     }
 
+    async fn calls(&self, _: Request<CallsRequest>) -> Result<Response<CallsResponse>, Status> {
+        Err(Status::unimplemented("no such call"))
+    }
+
+    async fn slow_requests(&self, _: Request<SlowRequestsRequest>) -> Result<Response<SlowRequestsResponse>, Status> {
+        Err(Status::unimplemented("no such call"))
+    }
+
+    async fn load(&self, _: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
+        Err(Status::unimplemented("no such call"))
+    }
+
+    async fn events(&self, _: Request<EventsRequest>) -> Result<Response<EventsResponse>, Status> {
+        Err(Status::unimplemented("no such call"))
+    }
+
+    async fn vitals(&self, _: Request<VitalsRequest>) -> Result<Response<VitalsResponse>, Status> {
+        Err(Status::unimplemented("no such call"))
+    }
+
     async fn heat(&self, _: Request<HeatRequest>) -> Result<Response<HeatResponse>, Status> {
         Ok(Response::new(HeatResponse { header: self.header(), ..Default::default() }))
     }
