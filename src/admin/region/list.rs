@@ -40,6 +40,7 @@ pub async fn run(connection: &mut Connection, args: ListArgs) -> Result<RegionLi
         end,
         store_id,
         region_id: 0,
+        lagging: false,
         limit: args.limit.filter(|_| args.sort.is_none()).unwrap_or(0),
     };
     let mut answer = connection.ask(request).await?;

@@ -704,3 +704,17 @@ async fn a_new_leader_counts_as_caught_up_whatever_its_predecessor_said() {
     assert_eq!(begun.map(|operator| operator.region_id), Ok(region.id));
     world.group.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_that_lag_are_listed_without_the_others() {
+    let world = World::start(1, 3, paused).await;
+    let lagging = async |world: &World, limit: u32| {
+        let request = Request::new(RegionListRequest { lagging: true, limit, ..Default::default() });
+        world.admin().await.region_list(request).await.expect("answered").into_inner().regions.len()
+    };
+    world.until("no region lags", async |world: &World| (lagging(world, 0).await == 0).then_some(())).await;
+    world.group.stores.take_down(world.ids[0]);
+    world.until("all regions lag", async |world: &World| (lagging(world, 0).await == 12).then_some(())).await;
+    assert_eq!(lagging(&world, 5).await, 5);
+    world.group.stop_all().await;
+}

@@ -1,5 +1,6 @@
 //! Regions: the list, and operators that administrators start on them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId, Term};
@@ -37,9 +38,19 @@ pub fn list(shared: &Shared, term: Term, request: &RegionListRequest) -> Vec<Reg
         (request.store_id == 0 || region.peer_on(StoreId(request.store_id)).is_some())
             && (request.region_id == 0 || region.id == request.region_id)
     };
+    let now = Instant::now();
+    let silent: BTreeSet<StoreId> =
+        memory.map().stores().map(|store| store.id).filter(|id| !memory.presence.is_up(*id, now)).collect();
+    let lags = |known: &RegionView| {
+        !known.news.down.is_empty()
+            || !known.news.catching_up.is_empty()
+            || known.peers().iter().any(|peer| silent.contains(&StoreId(peer.store_id)))
+    };
     let range = KeyRange { start: request.start.clone(), end: request.end.clone() };
-    let wanted = memory.map().overlapping(&range).filter(|known| here(&known.news.region)).take(limit);
+    let wanted = memory.map().overlapping(&range).filter(|known| here(&known.news.region));
     wanted
+        .filter(|known| !request.lagging || lags(known))
+        .take(limit)
         .map(|known| {
             let operator = operators.on(known.id()).map(|operator| texts::running(operator, now_ms));
             RegionState { operator, ..known.state() }
