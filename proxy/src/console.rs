@@ -4,9 +4,10 @@
 use axum::Router;
 use axum::extract::Path;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
+    ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    X_FRAME_OPTIONS,
 };
-use axum::http::{HeaderName, StatusCode};
+use axum::http::{HeaderName, Method, Request, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 
@@ -45,6 +46,15 @@ pub fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
         .route("/console/{name}", get(|Path(name): Path<String>| async move { file(&name) }))
 }
 
+/// Leads a browser from `/` to the console. `None` for all other requests: programs get a 404 there, as from etcd.
+pub fn redirect_from_root<B>(request: &Request<B>) -> Option<Response> {
+    if request.method() != Method::GET || request.uri().path() != "/" {
+        return None;
+    }
+    let wants_page = request.headers().get(ACCEPT)?.to_str().ok()?.contains("text/html");
+    wants_page.then(|| Redirect::temporary("/console/").into_response())
+}
+
 fn file(name: &str) -> Response {
     let Some((_, text)) = FILES.iter().find(|(known, _)| *known == name) else {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
@@ -56,4 +66,31 @@ fn file(name: &str) -> Response {
         _ => "text/javascript; charset=utf-8",
     };
     (HEADERS, [(CONTENT_TYPE, kind)], *text).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_browsers_are_led_from_the_root_to_the_console() {
+        let is_led = |method: &str, path: &str, accept: &str| {
+            let request = Request::builder().method(method).uri(path).header(ACCEPT, accept);
+            redirect_from_root(&request.body(()).expect("a request")).is_some()
+        };
+        assert!(is_led("GET", "/", "text/html,application/xhtml+xml,*/*;q=0.8"));
+        assert!(!is_led("GET", "/", "*/*"));
+        assert!(!is_led("POST", "/", "text/html"));
+        assert!(!is_led("GET", "/other", "text/html"));
+    }
+
+    #[test]
+    fn every_imported_module_is_served() {
+        for (name, text) in FILES {
+            for rest in text.split(" from \"./").skip(1) {
+                let (module, _) = rest.split_once('"').expect("a closing quote");
+                assert_eq!(file(module).status(), StatusCode::OK, "{name} imports {module}");
+            }
+        }
+    }
 }

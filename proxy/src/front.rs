@@ -28,6 +28,7 @@ use tonic::{Code, Status};
 use tower::{BoxError, Service};
 
 use crate::call_metrics::{self, CallMetrics};
+use crate::console;
 use crate::gateway;
 use crate::gateway::door::allow;
 use crate::guard::{self, is_grpc, is_of_a_page};
@@ -240,7 +241,9 @@ impl hyper::service::Service<Request<Incoming>> for Front {
 
     fn call(&self, request: Request<Incoming>) -> FrontFuture {
         if let Some(refusal) = guard::refusal(Port::Clients, &request) {
-            return FrontFuture { call: None, answer: Box::pin(std::future::ready(Ok(refusal))) };
+            let to_console = console::redirect_from_root(&request).filter(|_| self.shared.config.door.gateway);
+            let answer = to_console.map_or(refusal, |redirect| redirect.map(Body::new));
+            return FrontFuture { call: None, answer: Box::pin(std::future::ready(Ok(answer))) };
         }
         // Without TLS, the host of every request over HTTP/1 is checked.
         match is_grpc(request.headers()) && request.version() == Version::HTTP_2 {
