@@ -1,10 +1,6 @@
 //! The console: every screen in a real browser, and what it lets nobody do.
 
-use std::fs;
 use std::process::Command;
-
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 
 use crate::clients::output;
 use crate::gateway::Client;
@@ -13,9 +9,7 @@ use crate::kill::wait_whole;
 use browser::Browser;
 
 mod browser;
-
-/// A folder for pictures, which the manual shows.
-const PICTURES: &str = "BRAID_TEST_PICTURES";
+mod way;
 
 /// Runs etcdctl at the first server.
 fn etcdctl(cluster: &Cluster, args: &[&str]) {
@@ -45,12 +39,6 @@ fn every_screen_answers_its_question() {
 
     let dir = tempfile::tempdir().expect("a temporary folder");
     let browser = Browser::start(dir.path());
-    let picture = |name: &str| {
-        if let Some(folder) = std::env::var_os(PICTURES) {
-            let png = STANDARD.decode(browser.picture()).expect("base64");
-            fs::write(std::path::Path::new(&folder).join(name), png).expect("the folder of pictures can be written");
-        }
-    };
     let screen = |name: &str| browser.click(&format!("//nav/a[text()='{name}']"));
     let button = |text: &str| browser.click(&format!("//button[text()='{text}']"));
 
@@ -59,7 +47,7 @@ fn every_screen_answers_its_question() {
     // Several clusters look the same.
     let host = cluster.endpoints[0].trim_start_matches("http://");
     browser.click(&format!("//span[@id='where'][text()='{host}']"));
-    picture("console.png");
+    browser.save_pictures("console");
 
     screen("Regions");
     browser.reads("Schedulers");

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use braid_loadtest::process::free_port;
 use serde_json::{Value, json};
 
@@ -15,6 +17,8 @@ use crate::harness::wait_for;
 
 /// Longer than any page takes, also on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// The variable that names a folder for pictures, such as those of the manual.
+const PICTURES: &str = "BRAID_TEST_PICTURES";
 /// The key under which WebDriver names an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
@@ -84,9 +88,21 @@ impl Browser {
         wait_for(path, || self.call("POST", &format!("{}/value", self.find(path)?), &json!({"text": text})).ok());
     }
 
-    /// A picture of the page, as PNG in base64.
-    pub fn picture(&self) -> String {
-        self.ask("GET", "/screenshot", &Value::Null).as_str().expect("a picture").to_owned()
+    /// Waits until this XPath finds something.
+    pub fn shows(&self, path: &str) {
+        wait_for(path, || self.find(path));
+    }
+
+    /// Saves a narrow and a wide picture of the page, if [`PICTURES`] names a folder.
+    pub fn save_pictures(&self, name: &str) {
+        let Some(folder) = std::env::var_os(PICTURES) else { return };
+        for (ending, width) in [("-narrow", 500), ("", 1200)] {
+            self.ask("POST", "/window/rect", &json!({"width": width, "height": 900}));
+            let picture = self.ask("GET", "/screenshot", &Value::Null);
+            let png = STANDARD.decode(picture.as_str().expect("a picture")).expect("base64");
+            let file = Path::new(&folder).join(format!("{name}{ending}.png"));
+            std::fs::write(file, png).expect("the folder of pictures can be written");
+        }
     }
 
     fn find(&self, path: &str) -> Option<String> {
