@@ -20,7 +20,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={ROOT}");
     let braid = proto_files("braid")?;
     if !braid.is_empty() {
-        let mut builder = builder();
+        // Few responses have phases, and all would have to carry their size.
+        let mut builder = builder().boxed(".braid.RegionResponse.phases");
         for package in ETCD_PACKAGES {
             builder = builder.extern_path(format!(".{package}"), format!("crate::etcd::{package}"));
         }

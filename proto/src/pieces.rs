@@ -11,7 +11,7 @@ use prost::{DecodeError, Message};
 
 use crate::etcd::etcdserverpb::RangeResponse;
 use crate::etcd::mvccpb::KeyValue;
-use crate::pb::{RegionResponse, region_response};
+use crate::pb::{Phases, RegionResponse, region_response};
 
 /// Approximate size of a piece in bytes. A piece ends with the key that reaches it.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -71,8 +71,8 @@ fn key_bytes(kv: &KeyValue) -> usize {
 /// A region's answer while it is being sent.
 #[derive(Debug)]
 pub enum Pieces {
-    /// A range, whose keys are encoded piece by piece.
-    Range(Parts),
+    /// A range, whose keys are encoded piece by piece. The phases go with the first piece.
+    Range(Parts, Option<Box<Phases>>),
     /// The rest of an encoded answer.
     Encoded(Bytes),
 }
@@ -80,8 +80,8 @@ pub enum Pieces {
 impl From<RegionResponse> for Pieces {
     fn from(answer: RegionResponse) -> Self {
         match answer.result {
-            Some(region_response::Result::Range(range)) => Self::Range(range.into()),
-            result => Self::Encoded(RegionResponse { result }.encode_to_vec().into()),
+            Some(region_response::Result::Range(range)) => Self::Range(range.into(), answer.phases),
+            result => Self::Encoded(RegionResponse { result, phases: answer.phases }.encode_to_vec().into()),
         }
     }
 }
@@ -90,7 +90,7 @@ impl Pieces {
     /// Whether there is none left.
     pub fn is_over(&self) -> bool {
         match self {
-            Self::Range(parts) => parts.is_over(),
+            Self::Range(parts, _) => parts.is_over(),
             Self::Encoded(rest) => rest.is_empty(),
         }
     }
@@ -101,9 +101,9 @@ impl Iterator for Pieces {
 
     fn next(&mut self) -> Option<Bytes> {
         match self {
-            Self::Range(parts) => {
+            Self::Range(parts, phases) => {
                 let result = Some(region_response::Result::Range(parts.next()?));
-                Some(RegionResponse { result }.encode_to_vec().into())
+                Some(RegionResponse { result, phases: phases.take() }.encode_to_vec().into())
             }
             Self::Encoded(rest) => (!rest.is_empty()).then(|| rest.split_to(rest.len().min(PIECE_BYTES))),
         }
@@ -192,7 +192,8 @@ mod tests {
     }
 
     fn check(result: region_response::Result, pieces_expected: std::ops::RangeInclusive<usize>) {
-        let whole = RegionResponse { result: Some(result) };
+        let phases = Some(Box::new(Phases { read_us: 7, ..Phases::default() }));
+        let whole = RegionResponse { result: Some(result), phases };
         let mut left = Pieces::from(whole.clone());
         let mut pieces = Vec::new();
         while !left.is_over() {
@@ -227,8 +228,11 @@ mod tests {
     #[test]
     fn what_is_no_answer_is_an_error() {
         assert!(join(vec![Bytes::from_static(&[0xff; 20])]).is_err());
-        let mut pieces: Vec<Bytes> =
-            Pieces::from(RegionResponse { result: Some(region_response::Result::Range(range(2_000, 500))) }).collect();
+        let mut pieces: Vec<Bytes> = Pieces::from(RegionResponse {
+            result: Some(region_response::Result::Range(range(2_000, 500))),
+            phases: None,
+        })
+        .collect();
         let torn = pieces.pop().expect("several").slice(..100);
         pieces.push(torn);
         assert!(join(pieces).is_err());

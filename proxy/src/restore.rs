@@ -618,7 +618,7 @@ mod tests {
                 _ if self.halves.is_empty() => region_response::Result::Restore(RestoreResponse {}),
                 _ => refuse(refusal::Reason::EpochMismatch(EpochMismatch { current: self.halves.clone() })),
             };
-            Box::pin(std::future::ready(RegionResponse { result: Some(result) }))
+            Box::pin(std::future::ready(RegionResponse { result: Some(result), phases: None }))
         }
     }
 

@@ -58,5 +58,5 @@ pub async fn serve(
 }
 
 fn answer(page: VersionsResponse) -> RegionResponse {
-    RegionResponse { result: Some(region_response::Result::Versions(page)) }
+    RegionResponse { result: Some(region_response::Result::Versions(page)), phases: None }
 }

@@ -446,7 +446,7 @@ fn question(region: &RegionPeer, at_least: i64) -> region_request::Op {
 
 fn answer(revision: i64, index: u64) -> RegionResponse {
     let frontier = FrontierResponse { revision, index, newest: false };
-    RegionResponse { result: Some(region_response::Result::Frontier(frontier)) }
+    RegionResponse { result: Some(region_response::Result::Frontier(frontier)), phases: None }
 }
 
 #[cfg(test)]

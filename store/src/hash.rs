@@ -43,7 +43,7 @@ pub async fn serve(
         snapshot.hash(range, boundary, revision, go_on)
     });
     match hash.await {
-        Ok(Ok(hash)) => RegionResponse { result: Some(region_response::Result::Hash(hash.into())) },
+        Ok(Ok(hash)) => RegionResponse { result: Some(region_response::Result::Hash(hash.into())), phases: None },
         Ok(Err(Unhashed::Compacted)) => etcd_error(error::COMPACTED),
         Ok(Err(Unhashed::GivenUp)) => refusal(timed_out("the range was not hashed in time")),
         Ok(Err(Unhashed::Damaged(damage))) => {

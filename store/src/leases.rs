@@ -80,7 +80,7 @@ pub async fn keep(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) -> Regio
                 region.work(LeaseWork::ClearRest(id).into(), epoch, true, reply);
                 match written.await.map(|answer| answer.result) {
                     Ok(Some(region_response::Result::KeepLease(_))) => continue,
-                    Ok(other) => return RegionResponse { result: other },
+                    Ok(other) => return RegionResponse { result: other, phases: None },
                     Err(_) => return region.refuse_not_leader(),
                 }
             }
@@ -214,7 +214,10 @@ pub fn revoked(
         // If the state is that of a living lease, it was granted since.
         let Ok(region_response::Result::LeaseState(_)) = state else { return None };
         let revision = bound::take(&numbers, patience).await.ok()?.revision;
-        Some(RegionResponse { result: Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision })) })
+        Some(RegionResponse {
+            result: Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision })),
+            phases: None,
+        })
     };
     Box::pin(async move {
         let answer = answer.await;

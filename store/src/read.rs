@@ -136,7 +136,7 @@ async fn serializable(
             Err(status) => return etcd_error(status),
         };
         match collect(region, range, asked, (revision, applied), Vec::new(), timeout).await {
-            Ok(answer) => return RegionResponse { result: Some(region_response::Result::Range(answer)) },
+            Ok(answer) => return RegionResponse { result: Some(region_response::Result::Range(answer)), phases: None },
             // More has been applied meanwhile, so the next attempt reads at a newer revision. A replica that stays below the boundary,
             // because of a lock or because there is nothing to apply, cannot serve the read (rule Q4). Its caller asks the next one.
             Err(Unanswered::Compacted) if named <= 0 && frontier::here(region) > applied => {}

@@ -108,7 +108,7 @@ fn refused(region: &RegionPeer, first: i64, is_late: bool) -> Option<BoxFuture<R
 
 fn cannot(message: String) -> RegionResponse {
     let error = EtcdError { code: Code::FailedPrecondition as i32, message };
-    RegionResponse { result: Some(region_response::Result::Error(error)) }
+    RegionResponse { result: Some(region_response::Result::Error(error)), phases: None }
 }
 
 #[cfg(test)]

@@ -199,7 +199,7 @@ mod tests {
             let request = RegionRequest { op: Some(region_request::Op::Txn(txn)), ..RegionRequest::default() };
             let requests = vec![TaggedRequest { id: 1, request: Some(request) }];
             let there = RequestFrame { requests, ..RequestFrame::default() }.encode_to_vec();
-            let response = Some(RegionResponse { result: Some(region_response::Result::Txn(answer)) });
+            let response = Some(RegionResponse { result: Some(region_response::Result::Txn(answer)), phases: None });
             let responses = vec![TaggedResponse { id: 1, response, ..TaggedResponse::default() }];
             let back = ResponseFrame { responses }.encode_to_vec();
             (RequestFrame::decode(&there[..]).is_ok(), ResponseFrame::decode(&back[..]).is_ok())

@@ -367,14 +367,14 @@ impl RegionService for FakeStore {
                 let (world, id) = (Arc::clone(&self.world), self.id);
                 return Box::pin(async move {
                     until.await.expect("the test says when");
-                    RegionResponse { result: Some(world.state.lock().serve(id, request)) }
+                    RegionResponse { result: Some(world.state.lock().serve(id, request)), phases: None }
                 });
             }
             Some(Script::Slow(takes)) => {
                 let (world, id) = (Arc::clone(&self.world), self.id);
                 return Box::pin(async move {
                     tokio::time::sleep(takes).await;
-                    RegionResponse { result: Some(world.state.lock().serve(id, request)) }
+                    RegionResponse { result: Some(world.state.lock().serve(id, request)), phases: None }
                 });
             }
             Some(Script::Refuse(reason)) => refuse(reason),
@@ -395,7 +395,7 @@ impl RegionService for FakeStore {
             _ => 0,
         };
         self.world.happened.send_replace(state.revision);
-        Box::pin(std::future::ready(RegionResponse { result: Some(result) }))
+        Box::pin(std::future::ready(RegionResponse { result: Some(result), phases: None }))
     }
 }
 
@@ -462,7 +462,7 @@ impl State {
         }
         match request.op {
             Some(region_request::Op::Read(read)) if !read.together.is_empty() => {
-                let serve = |part| RegionResponse { result: Some(self.serve(store, part)) };
+                let serve = |part| RegionResponse { result: Some(self.serve(store, part)), phases: None };
                 let responses = read.together.into_iter().map(serve).collect();
                 region_response::Result::Together(braid_proto::pb::TogetherResponse { responses })
             }

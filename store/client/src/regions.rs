@@ -548,7 +548,7 @@ mod tests {
             let asked = self.asked.fetch_add(1, Ordering::Relaxed);
             assert!(asked < 100_000, "requests wake each other without end");
             let result = refusal_for(refusal::Reason::NotLeader(NotLeader { leader: self.believes }));
-            Box::pin(std::future::ready(RegionResponse { result: Some(result) }))
+            Box::pin(std::future::ready(RegionResponse { result: Some(result), phases: None }))
         }
     }
 
@@ -599,7 +599,7 @@ mod tests {
                 0 => refusal_for(refusal::Reason::NotLeader(NotLeader { leader: None })),
                 _ => region_response::Result::Frontier(FrontierResponse::default()),
             };
-            Box::pin(std::future::ready(RegionResponse { result: Some(result) }))
+            Box::pin(std::future::ready(RegionResponse { result: Some(result), phases: None }))
         }
     }
 

@@ -184,5 +184,5 @@ fn lost() -> RegionResponse {
 }
 
 fn refusal_of(reason: refusal::Reason) -> RegionResponse {
-    RegionResponse { result: Some(region_response::Result::Refusal(Refusal { reason: Some(reason) })) }
+    RegionResponse { result: Some(region_response::Result::Refusal(Refusal { reason: Some(reason) })), phases: None }
 }

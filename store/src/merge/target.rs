@@ -34,6 +34,7 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
         let absorbed = has_taken(&target, &source);
         RegionResponse {
             result: Some(region_response::Result::Absorb(AbsorbResponse { target: Some(target), absorbed })),
+            phases: None,
         }
     };
     let current = region.handle().region();

@@ -86,7 +86,10 @@ struct MergedElsewhere;
 impl RegionService for MergedElsewhere {
     fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
         let absorbed = AbsorbResponse { absorbed: true, ..AbsorbResponse::default() };
-        Box::pin(std::future::ready(RegionResponse { result: Some(region_response::Result::Absorb(absorbed)) }))
+        Box::pin(std::future::ready(RegionResponse {
+            result: Some(region_response::Result::Absorb(absorbed)),
+            phases: None,
+        }))
     }
 }
 

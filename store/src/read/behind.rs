@@ -97,7 +97,7 @@ async fn ask_leader(
         cluster.router.learn(vec![(*region.handle().region()).clone()]);
     }
     let answer = cluster.ask(ask, patience).await.ok()?;
-    Some(RegionResponse { result: Some(answer) })
+    Some(RegionResponse { result: Some(answer), phases: None })
 }
 
 /// The leader's side: waits for the writes that a read at `floor` needs. Returns true if that may never end, because a lock on its keys is

@@ -13,12 +13,12 @@ use super::{RegionPeer, Reply};
 
 /// A response that is a refusal.
 pub fn refusal(refusal: Refusal) -> RegionResponse {
-    RegionResponse { result: Some(region_response::Result::Refusal(refusal)) }
+    RegionResponse { result: Some(region_response::Result::Refusal(refusal)), phases: None }
 }
 
 /// A response that is one of etcd's errors.
 pub fn etcd_error(error: EtcdStatus) -> RegionResponse {
-    RegionResponse { result: Some(region_response::Result::Error(error.into())) }
+    RegionResponse { result: Some(region_response::Result::Error(error.into())), phases: None }
 }
 
 impl RegionPeer {
@@ -34,7 +34,7 @@ impl RegionPeer {
     /// The response to a request that was routed by `epoch`, if this peer still leads `term`. What the response is based on was read before
     /// (rule Q2: check lease and term last).
     pub async fn judged(&self, term: Term, epoch: RegionEpoch, answer: region_response::Result) -> RegionResponse {
-        let mut response = RegionResponse { result: Some(answer) };
+        let mut response = RegionResponse { result: Some(answer), phases: None };
         if !self.handle.lease(term) && !world::breaks("Q2") {
             let (to, judged) = oneshot::channel();
             self.judge(to, term, response);

@@ -33,7 +33,10 @@ pub async fn read(regions: Arc<Regions>, parts: Vec<RegionRequest>, read_at: i64
     let mut responses = join_all(reads).await;
     match responses.first().and_then(|first| first.result.as_ref()) {
         Some(region_response::Result::Refusal(_)) => responses.swap_remove(0),
-        _ => RegionResponse { result: Some(region_response::Result::Together(TogetherResponse { responses })) },
+        _ => RegionResponse {
+            result: Some(region_response::Result::Together(TogetherResponse { responses })),
+            phases: None,
+        },
     }
 }
 

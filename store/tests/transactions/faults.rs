@@ -365,7 +365,7 @@ impl Failed {
             Self::Lost => refusal::Reason::Unknown(Unknown { why: CONNECTION_LOST.to_owned() }),
             Self::Refused => refusal::Reason::TooLarge(TooLarge {}),
         });
-        RegionResponse { result: Some(region_response::Result::Refusal(Refusal { reason })) }
+        RegionResponse { result: Some(region_response::Result::Refusal(Refusal { reason })), phases: None }
     }
 }
 

@@ -209,7 +209,7 @@ impl RegionService for Regions {
             (Bug::Hangs, Some(region_request::Op::Put(_))) if shows() => return Box::pin(std::future::pending()),
             (Bug::Refuses, Some(region_request::Op::Put(_))) if shows() => {
                 let result = Some(region_response::Result::Error(error::NO_LEADER.into()));
-                return Box::pin(std::future::ready(RegionResponse { result }));
+                return Box::pin(std::future::ready(RegionResponse { result, phases: None }));
             }
             _ => {}
         }
@@ -235,7 +235,10 @@ impl RegionService for Regions {
             let Some(label) = label.filter(|_| !refused) else { return answer };
             if bug == Bug::DoneTwice && shows() {
                 let reason = Some(refusal::Reason::NotLeader(NotLeader { leader: None }));
-                return RegionResponse { result: Some(region_response::Result::Refusal(Refusal { reason })) };
+                return RegionResponse {
+                    result: Some(region_response::Result::Refusal(Refusal { reason })),
+                    phases: None,
+                };
             }
             remembered.lock().insert(label, answer.clone());
             answer

@@ -83,7 +83,7 @@ impl RegionService for Store {
             }
             other => panic!("nobody asks {other:?} here"),
         };
-        Box::pin(std::future::ready(RegionResponse { result: Some(result) }))
+        Box::pin(std::future::ready(RegionResponse { result: Some(result), phases: None }))
     }
 }
 

@@ -8,22 +8,28 @@ use super::effects::Effect;
 
 /// A response that needs the lease of `term`, which is checked afterwards.
 pub fn judge<R, W>(to: R, term: Term, answer: region_response::Result) -> Effect<R, W> {
-    Effect::Judge { to, term, answer: RegionResponse { result: Some(answer) } }
+    Effect::Judge { to, term, answer: RegionResponse { result: Some(answer), phases: None } }
 }
 
 /// A response.
 pub fn reply<R, W>(to: R, result: region_response::Result) -> Effect<R, W> {
-    Effect::Reply { to, answer: RegionResponse { result: Some(result) } }
+    Effect::Reply { to, answer: RegionResponse { result: Some(result), phases: None } }
 }
 
 /// A refusal.
 pub fn refuse<R, W>(to: R, refusal: Refusal) -> Effect<R, W> {
-    Effect::Reply { to, answer: RegionResponse { result: Some(region_response::Result::Refusal(refusal)) } }
+    Effect::Reply {
+        to,
+        answer: RegionResponse { result: Some(region_response::Result::Refusal(refusal)), phases: None },
+    }
 }
 
 /// One of etcd's errors.
 pub fn error<R, W>(to: R, error: EtcdStatus) -> Effect<R, W> {
-    Effect::Reply { to, answer: RegionResponse { result: Some(region_response::Result::Error(error.into())) } }
+    Effect::Reply {
+        to,
+        answer: RegionResponse { result: Some(region_response::Result::Error(error.into())), phases: None },
+    }
 }
 
 /// Refusal: the request has to use the protocol for transactions over several regions.

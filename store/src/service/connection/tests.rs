@@ -42,7 +42,7 @@ impl RegionService for Values {
         };
         let kvs = (0..request.region_id).map(kv).collect();
         let range = RangeResponse { kvs, count: request.region_id as i64, ..RangeResponse::default() };
-        ready(RegionResponse { result: Some(region_response::Result::Range(range)) })
+        ready(RegionResponse { result: Some(region_response::Result::Range(range)), phases: None })
     }
 }
 

@@ -67,7 +67,7 @@ impl RegionStore for Frozen {
                     tokio::spawn(async move {
                         goes_on.notified().await;
                         let result = Some(region_response::Result::Frontier(FrontierResponse::default()));
-                        let response = Some(RegionResponse { result });
+                        let response = Some(RegionResponse { result, phases: None });
                         let responses = vec![TaggedResponse { id, response, ..TaggedResponse::default() }];
                         _ = sender.unbounded_send(Ok(ResponseFrame { responses }));
                     });
@@ -126,7 +126,7 @@ impl RegionService for Heir {
             }
             _ => region_response::Result::Frontier(FrontierResponse::default()),
         };
-        Box::pin(std::future::ready(RegionResponse { result: Some(result) }))
+        Box::pin(std::future::ready(RegionResponse { result: Some(result), phases: None }))
     }
 }
 
@@ -253,7 +253,7 @@ impl RegionService for Revoking {
     fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
         Box::pin(async {
             sleep(OVERDUE * 5).await;
-            RegionResponse { result: Some(region_response::Result::RevokeLease(Default::default())) }
+            RegionResponse { result: Some(region_response::Result::RevokeLease(Default::default())), phases: None }
         })
     }
 }

@@ -35,7 +35,7 @@ fn regions(frame: &[TaggedRequest]) -> Vec<u64> {
 
 fn reason(answer: Answer) -> refusal::Reason {
     match answer {
-        Answer::Whole(RegionResponse { result: Some(region_response::Result::Refusal(refusal)) }) => {
+        Answer::Whole(RegionResponse { result: Some(region_response::Result::Refusal(refusal)), .. }) => {
             refusal.reason.expect("a reason")
         }
         other => panic!("not a refusal: {other:?}"),
@@ -56,7 +56,7 @@ fn one_frame_carries_all_that_waits_and_answers_find_their_requests() {
             braid_proto::pb::EtcdError { code: regions(std::slice::from_ref(tagged))[0] as i32, ..Default::default() };
         TaggedResponse {
             id: tagged.id,
-            response: Some(RegionResponse { result: Some(region_response::Result::Error(error)) }),
+            response: Some(RegionResponse { result: Some(region_response::Result::Error(error)), phases: None }),
             ..Default::default()
         }
     };
@@ -64,7 +64,7 @@ fn one_frame_carries_all_that_waits_and_answers_find_their_requests() {
     outbox.answer(sent.iter().map(answer).collect());
     for (region, answer) in (1..=3).zip(&mut answers) {
         let answer = answer.try_recv().expect("answered");
-        let Answer::Whole(RegionResponse { result: Some(region_response::Result::Error(error)) }) = answer else {
+        let Answer::Whole(RegionResponse { result: Some(region_response::Result::Error(error)), .. }) = answer else {
             panic!("{answer:?}")
         };
         assert_eq!(error.code, region);

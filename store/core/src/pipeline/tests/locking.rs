@@ -103,9 +103,9 @@ impl Script {
             _ => false,
         })?;
         match self.effects.remove(position) {
-            Effect::Reply { answer: RegionResponse { result: Some(region_response::Result::Lock(lock)) }, .. } => {
-                Some(lock)
-            }
+            Effect::Reply {
+                answer: RegionResponse { result: Some(region_response::Result::Lock(lock)), .. }, ..
+            } => Some(lock),
             _ => unreachable!(),
         }
     }

@@ -44,9 +44,9 @@ impl Script {
         }
         let answer = self.effects.iter().position(|effect| matches!(effect, Effect::Reply { to, .. } if *to == id));
         match self.effects.remove(answer.expect("an answer")) {
-            Effect::Reply { answer: RegionResponse { result: Some(region_response::Result::Lock(lock)) }, .. } => {
-                lock.token.is_some() && !lock.conflict
-            }
+            Effect::Reply {
+                answer: RegionResponse { result: Some(region_response::Result::Lock(lock)), .. }, ..
+            } => lock.token.is_some() && !lock.conflict,
             other => panic!("{other:?}"),
         }
     }

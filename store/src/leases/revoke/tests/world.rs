@@ -210,7 +210,7 @@ impl RegionService for FakeStore {
             if !takes.is_zero() {
                 tokio::time::sleep(takes).await;
             }
-            RegionResponse { result: Some(answer) }
+            RegionResponse { result: Some(answer), phases: None }
         })
     }
 }
