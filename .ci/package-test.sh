@@ -64,9 +64,9 @@ if [ "${1:-}" = --inside ]; then
     user=$(jq -r .config.User "$config")
     # Kubernetes can only tell from a number that the user is not root.
     case $user in [1-9]*:[1-9]*) ;; *) fail "the image runs as '$user'" ;; esac
-    recipe=$(dirname "$0")/package
+    here=$(dirname "$0")
     jq -r '.config | "USER " + .User, "ENTRYPOINT " + (.Entrypoint | tojson), "CMD " + (.Cmd | tojson) | gsub(","; ", ")' "$config" |
-        grep -vxFf "$recipe/Containerfile" && fail "the Containerfile lacks these lines"
+        grep -vxFf "$here/../docs/deploy/container/Containerfile" && fail "the Containerfile lacks these lines"
     # shellcheck disable=SC2046 # a list of words
     chroot --userspec="$user" "$root" $(jq -r '.config.Entrypoint + .config.Cmd | join(" ")' "$config") >"$work/log" 2>&1 &
     serves "$root" $!
@@ -76,7 +76,7 @@ if [ "${1:-}" = --inside ]; then
         fail "the image does not trust S3's authority"
     chroot --userspec="$user" "$root" /usr/bin/braid certificates /tmp/tls --name bucket --hosts 127.0.0.1 >/dev/null
     lists() {
-        python3 "$recipe/empty_bucket.py" "$root/tmp/tls/bucket.pem" "$root/tmp/tls/bucket-key.pem" \
+        python3 "$here/empty_bucket.py" "$root/tmp/tls/bucket.pem" "$root/tmp/tls/bucket-key.pem" \
             chroot --userspec="$user" "$root" /usr/bin/braid backup list s3://bucket/braid >"$work/log" 2>&1
     }
     ! lists && grep -q "server's certificate" "$work/log" || fail "an unknown authority is not refused: $(cat "$work/log")"

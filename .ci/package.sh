@@ -53,14 +53,14 @@ bom="$out/$name.spdx"
     done
 } >"$bom"
 
-# ---- an image: the program and the public certificate authorities. package/Containerfile builds the same
+# ---- an image: the program and the public certificate authorities. docs/deploy/container/Containerfile builds the same
 
 image="$work/image"
 blobs="$image/blobs/sha256"
 # The Helm chart's pods run as the same user and group.
 user=2379
 mkdir -p "$blobs"
-.ci/package/image-root.sh "$root/usr/bin/braid" "$work/layer"
+docs/deploy/container/image-root.sh "$root/usr/bin/braid" "$work/layer"
 # Moves a file to the blobs, and says its checksum and length.
 blob() {
     sum=$(sha256sum "$1" | cut -d' ' -f1)
@@ -104,11 +104,11 @@ install -Dm644 LICENSE "$root/usr/share/doc/braid/copyright"
 install -Dm644 "$bom" "$root/usr/share/doc/braid/braid.spdx"
 pack --gzip --file "$out/$name.tar.gz" -C "$root" .
 
-install -Dm644 .ci/package/braid.service "$root/usr/lib/systemd/system/braid.service"
-install -Dm644 .ci/package/braid.toml "$root/etc/braid.toml"
+install -Dm644 docs/deploy/systemd/braid.service "$root/usr/lib/systemd/system/braid.service"
+install -Dm644 docs/deploy/systemd/braid.toml "$root/etc/braid.toml"
 install -d "$root/usr/lib/sysusers.d" "$root/DEBIAN"
 echo 'u braid - "braid" /var/lib/braid' >"$root/usr/lib/sysusers.d/braid.conf"
-install -m755 .ci/package/postinst "$root/DEBIAN/postinst"
+install -m755 docs/deploy/debian/postinst "$root/DEBIAN/postinst"
 echo /etc/braid.toml >"$root/DEBIAN/conffiles"
 cat >"$root/DEBIAN/control" <<END
 Package: braid

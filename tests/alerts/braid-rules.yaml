@@ -1,6 +1,6 @@
 # What each of braid's alert rules fires at, and what it does not: `promtool test rules tests/alerts/braid-rules.yaml`. Every case
 # begins with something that is nothing to be told, up to the limit where there is one.
-rule_files: [../../docs/kubernetes/braid/monitoring/alerts.yaml]
+rule_files: [../../docs/deploy/helm/braid/monitoring/alerts.yaml]
 evaluation_interval: 1m
 tests:
 # One server of three is away.

@@ -1,4 +1,4 @@
-//! Alert rules, braid's own (`docs/monitoring`) and those by etcd's names (`tests/alerts`), say of a cluster what is true:
+//! Alert rules, braid's own (`docs/deploy/monitoring`) and those by etcd's names (`tests/alerts`), say of a cluster what is true:
 //! nothing as long as it is well, and what is wrong with it otherwise. Prometheus's own `promtool` judges what the processes
 //! have said of themselves.
 

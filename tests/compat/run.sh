@@ -204,7 +204,7 @@ run_chart() {
     (cd chart/tools && go build -o "$work/chart/" -ldflags "-X k8s.io/component-base/version.gitVersion=$version \
         -X helm.sh/helm/v3/pkg/chartutil.k8sVersionMajor=1 -X helm.sh/helm/v3/pkg/chartutil.k8sVersionMinor=${minor%%.*}" tool)
     "$work/drive" --braid "$braid" --tls \
-        "$work/chart/chart" --braid "$braid" --tools "$work/chart" --chart "$PWD/../../docs/kubernetes/braid"
+        "$work/chart/chart" --braid "$braid" --tools "$work/chart" --chart "$PWD/../../docs/deploy/helm/braid"
 }
 
 # From a released version to this one, back, and again, under load and while regions change.

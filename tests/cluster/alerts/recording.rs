@@ -11,7 +11,7 @@ use crate::clients::output;
 use crate::harness::http_get;
 
 /// braid's own rules.
-pub const RULES: &str = "docs/kubernetes/braid/monitoring/alerts.yaml";
+pub const RULES: &str = "docs/deploy/helm/braid/monitoring/alerts.yaml";
 /// Those by etcd's names.
 const ETCDS: &str = "tests/alerts/etcd-names.yaml";
 /// Whom Prometheus asks, so that both know it for theirs.

@@ -1,4 +1,4 @@
-//! The table of `docs/monitoring`, what is made from it, its tests and its runbook belong together.
+//! The table of `docs/deploy/monitoring`, what is made from it, its tests and its runbook belong together.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,10 +20,13 @@ fn files(folder: &Path) -> BTreeMap<String, String> {
 #[test]
 fn rules_and_dashboards_are_what_their_table_says() {
     let made = tempfile::tempdir().expect("a temporary folder");
-    let ended = output(Command::new("docs/monitoring/make.sh").arg(made.path()), b"");
+    let ended = output(Command::new("docs/deploy/monitoring/make.sh").arg(made.path()), b"");
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
     let kept = Path::new(RULES).parent().expect("the rules lie in a folder");
-    assert!(files(made.path()) == files(kept), "run docs/monitoring/make.sh: it writes other files than there are");
+    assert!(
+        files(made.path()) == files(kept),
+        "run docs/deploy/monitoring/make.sh: it writes other files than there are"
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-// Command chart checks the Helm chart of docs/kubernetes/braid. A real API server takes what it makes, and the processes are
+// Command chart checks the Helm chart of docs/deploy/helm/braid. A real API server takes what it makes, and the processes are
 // started as their pods would start them: from nothing to a backup, and to a store that is emptied before it goes.
 package main
 

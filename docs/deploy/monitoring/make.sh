@@ -1,11 +1,11 @@
 #!/bin/sh
 # Writes Grafana's dashboards and Prometheus' alert rules from monitoring.txt.
 #
-#   docs/monitoring/make.sh          to where the Helm chart has them
-#   docs/monitoring/make.sh FOLDER   elsewhere, to compare
+#   docs/deploy/monitoring/make.sh          to where the Helm chart has them
+#   docs/deploy/monitoring/make.sh FOLDER   elsewhere, to compare
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
-out=${1:-$here/../kubernetes/braid/monitoring}
+out=${1:-$here/../helm/braid/monitoring}
 
 awk -F '  +' -v out="$out" '
 # Text as JSON has it, which is YAML too.
@@ -58,7 +58,7 @@ function next_row() {
 
 BEGIN {
     rules = out "/alerts.yaml"
-    print "# Written by docs/monitoring/make.sh.\ngroups:\n- name: braid\n  rules:" > rules
+    print "# Written by docs/deploy/monitoring/make.sh.\ngroups:\n- name: braid\n  rules:" > rules
     source = "\"datasource\": {\"type\": \"prometheus\", \"uid\": \"${source}\"}"
 }
 /^(#|$)/ { next }

@@ -1,4 +1,4 @@
-# Written by docs/monitoring/make.sh.
+# Written by docs/deploy/monitoring/make.sh.
 groups:
 - name: braid
   rules:

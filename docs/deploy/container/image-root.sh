@@ -1,7 +1,7 @@
 #!/bin/sh
 # Fills a folder with the files of the container image, for package.sh and the Containerfile. They add /data, which the image's user owns.
 #
-#   .ci/package/image-root.sh BINARY FOLDER
+#   docs/deploy/container/image-root.sh BINARY FOLDER
 set -eu
 umask 022
 binary=$1 root=$2
