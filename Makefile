@@ -1,4 +1,5 @@
-# make run      shows braid at work: builds it, starts a cluster in one process, walks through it with etcdctl
+# make run      shows braid at work: builds it, walks through a cluster with etcdctl, and adds a store under a running client
+#               (not with GROW=no)
 # make check    while you work: formatting, lints, and the tests of the crates with uncommitted changes, without those that
 #               start servers. With SINCE=main, also of those that have changed since you left that branch
 # make test     what CI runs: formatting, lints and tests, with the same seeds every time
@@ -10,7 +11,7 @@
 # make release  builds target/release/braid as fast as it can be: for use and for figures
 # make package  the same without any library of this machine, in packages: target/package
 # make package-test  installs them into a fresh Debian below the temporary folder, as root, and starts what is there
-# make install-test  installs the last commit by `cargo install --git`
+# make install-test  installs the last commit by `cargo install --git`, starts it, puts a key and gets it
 #
 # All first install what they need and a Debian machine with cargo, gcc and make lacks (as root), or print the command that
 # does; `make setup` does nothing else. RocksDB, three minutes of compiling, is built once and kept in $(BRAID_CACHE).
@@ -18,6 +19,7 @@
 CARGO ?= cargo
 BRAID_CACHE ?= $(HOME)/.cache/braid
 DATA_DIR ?= braid-dev-data
+GROW ?= yes
 SINCE ?= HEAD
 MINUTES ?= 60
 
@@ -40,7 +42,7 @@ help:
 
 run: setup-build
 	$(CARGO) build --locked --workspace --profile quick --bin braid
-	@docs/operations/tour.sh $(TARGET_DIR)/quick/braid $(DATA_DIR)
+	@BRAID_TOUR_GROW=$(GROW) docs/operations/tour.sh $(TARGET_DIR)/quick/braid $(DATA_DIR)
 
 release: export ROCKSDB_LIB_DIR := $(BRAID_CACHE)/rocksdb-best
 release: setup-best

@@ -6,6 +6,7 @@
 # ETCDCTL             the client, if it is not `etcdctl` on the PATH
 # BRAID_LISTEN_CLIENT_URLS  where the cluster listens, if port 2379 is taken
 # BRAID_TOUR=once     stop the cluster after the tour instead of keeping it
+# BRAID_TOUR_GROW=yes end the tour with grow.sh, which adds a store to a second, temporary cluster
 set -eu
 
 braid=$1
@@ -95,11 +96,16 @@ ctl get /registry/pods/ --prefix --keys-only
 say "Let another store lead the first region"
 admin region transfer-leader r4 --to store-2
 
+# Other processes cannot join `braid dev`, so this needs a cluster of its own.
+if [ "${BRAID_TOUR_GROW:-}" = yes ]; then
+    "$(dirname "$0")/grow.sh" "$braid"
+fi
+
 if [ "${BRAID_TOUR:-}" = once ]; then
     say "Done"
     exit 0
 fi
-say "The cluster keeps running; Ctrl-C stops it, the next start finds its data. Try it from another terminal:"
+say "The cluster in $data keeps running; Ctrl-C stops it, the next start finds its data. Try it from another terminal:"
 echo "etcdctl --endpoints=$endpoint get / --prefix"
 trap 'trap - EXIT; wait $pid; exit 0' INT
 wait $pid

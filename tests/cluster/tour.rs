@@ -1,5 +1,4 @@
-//! The guided tour of the README: the script that `make run` shows, run as it is, and every command of `braid admin`
-//! that the README has in its tour is one of the script's.
+//! The scripts that `make run` shows, run as they are. Every command of `braid admin region` in `docs/tour.md` is one of theirs.
 
 use std::path;
 use std::process::Command;
@@ -21,12 +20,23 @@ fn the_tour_works_twice_on_the_same_folder() {
         let output = output(&mut tour, b"");
         let said = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "round {round}: {said}\n{}", String::from_utf8_lossy(&output.stderr));
-        let readme = include_str!("../../README.md").split("## Three servers").next().unwrap_or_default();
-        for command in readme.lines().filter(|line| line.starts_with("$ braid admin region")) {
+        let page = include_str!("../../docs/tour.md");
+        for command in page.lines().filter(|line| line.starts_with("$ braid admin region")) {
             assert!(round > 1 || said.contains(&format!("{command}\n")), "the tour lacks {command:?}:\n{said}");
         }
         for expect in ["\nSUCCESS\n", "/registry/pods/default/e\n", "REGION  LEADER\nr4      s", "# Done"] {
             assert!(said.contains(expect), "round {round} lacks {expect:?}:\n{said}");
         }
     }
+}
+
+#[test]
+fn the_demo_of_growth_moves_regions_under_a_client() {
+    let _turn = turn();
+    let mut demo = Command::new(path::absolute("docs/operations/grow.sh").expect("a path"));
+    demo.arg(env!("CARGO_BIN_EXE_braid")).args((0..5).map(|_| free_url())).env("ETCDCTL", program());
+    let output = output(&mut demo, b"");
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{said}\n{}", String::from_utf8_lossy(&output.stderr));
+    assert!(said.contains("None failed, and all are there"), "{said}");
 }
