@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest};
 use braid_proto::world;
@@ -170,9 +171,7 @@ impl Dispatch {
             return Ok(());
         }
         let since = self.began.elapsed().as_secs();
-        Err(format!(
-            "this member has led placement for {since} s and is still waiting for reports; try again in a moment"
-        ))
+        Err(format!("this member has led placement for {since} s and is still waiting for reports; {TOO_EARLY}"))
     }
 
     /// Starts what an administrator requested.

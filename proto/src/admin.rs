@@ -4,6 +4,10 @@
 /// The admin service and its messages as one encoded `google.protobuf.FileDescriptorSet`, to write them as JSON.
 pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admin_descriptors");
 
+/// Marks the refusal of an order for which placement's leader lacks something that is on its way. Nothing was done, and `braid admin`
+/// repeats the order. Released servers use the same words.
+pub const TOO_EARLY: &str = "try again in a moment";
+
 /// Passes all calls of the admin service to the macro `$then`, each as `method(Request) -> Response: kind, repeat;` after its
 /// documentation. The messages are in [`pb`](crate::pb).
 ///

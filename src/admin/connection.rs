@@ -2,7 +2,7 @@
 //!
 //! 1. A query goes to the endpoint that answered last, and also to the next ones if that stays silent for a moment. So an endpoint that
 //!    hangs or is cut off from placement does not use up the command's time.
-//! 2. An order is sent only once, because it may have been carried out even if no response arrives. It goes to an endpoint that has just
+//! 2. An order without a response is not repeated, because it may have been carried out. It goes to an endpoint that has just
 //!    answered a query. If the response is lost, the error says that the outcome is unknown.
 
 use std::error::Error as _;
@@ -10,12 +10,13 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use braid_proto::admin::TOO_EARLY;
 use braid_proto::error;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::inspect_client::InspectClient;
 use braid_proto::pb::{CancelRemovalRequest, PlacementHeader, RegionCheckRequest, RegionCheckResponse, StatusRequest};
 use braid_tls::error_text;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Request, Response, Status};
 
@@ -32,6 +33,10 @@ const DIAL: Duration = Duration::from_secs(2);
 pub const CHANGE_PATIENCE: Duration = Duration::from_secs(20);
 /// After this time without a response, the next endpoint is asked too.
 const GO_ON: Duration = Duration::from_millis(1_500);
+/// The first pause before an order that came too early is repeated.
+const EARLY_PAUSE_MIN: Duration = Duration::from_millis(50);
+/// The longest one.
+const EARLY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The cluster's admin service.
 pub struct Connection {
@@ -150,25 +155,35 @@ impl Connection {
         }
     }
 
-    /// Has placement's leader carry out `order`; if it refuses, fails with "cannot `what`" and the reason.
+    /// Has placement's leader carry out `order`; if it refuses, fails with "cannot `what`" and the reason. An order that comes too early,
+    /// for example for a new leader, is repeated.
     pub async fn order<Q: Order>(&mut self, order: Q, what: impl fmt::Display) -> Result<Q::Answer> {
+        let (deadline, mut pause) = (Instant::now() + self.timeout.max(CHANGE_PATIENCE), EARLY_PAUSE_MIN);
+        loop {
+            let answer = self.order_once(order.clone(), &what).await?;
+            match Q::failed(&answer) {
+                "" => {
+                    self.done = Some(what.to_string());
+                    return Ok(answer);
+                }
+                why if why.contains(TOO_EARLY) && Instant::now() < deadline => sleep(pause).await,
+                why => bail!("cannot {what}: {why}"),
+            }
+            pause = (pause * 2).min(EARLY_PAUSE_MAX);
+        }
+    }
+
+    async fn order_once<Q: Order>(&mut self, order: Q, what: &impl fmt::Display) -> Result<Q::Answer> {
         let deadline = Instant::now() + self.timeout;
         let token = self.token.clone();
         let answer = self.answering().await?.ask(order, deadline, token.as_ref()).await;
-        let answer = match answer {
-            Ok(answer) => answer,
+        match answer {
+            Ok(answer) => Ok(answer),
             Err(failed) => {
                 let is_open = matches!(&failed, Failed::Status(status) if may_be_done(status));
                 let failed = self.best(vec![(self.at, failed)]);
-                if is_open { failed.with_context(|| unconfirmed(&what))? } else { failed? }
+                if is_open { failed.with_context(|| unconfirmed(what)) } else { failed }
             }
-        };
-        match Q::failed(&answer) {
-            "" => {
-                self.done = Some(what.to_string());
-                Ok(answer)
-            }
-            why => bail!("cannot {what}: {why}"),
         }
     }
 
@@ -324,10 +339,11 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use axum::Router;
-    use braid_proto::pb::StoreRemoveRequest;
+    use braid_proto::pb::{StoreRemoveRequest, StoreRemoveResponse};
     use braid_tls::Authority;
     use tokio::net::TcpListener;
     use tonic::body::Body;
+    use tonic::codec::{Codec as _, EncodeBody};
     use tonic::service::Routes;
     use tonic::transport::Server;
     use tonic::transport::server::TcpIncoming;
@@ -365,6 +381,28 @@ mod tests {
         connection.log_in("ann", "pass").await.unwrap();
         connection.reopen().await.unwrap();
         assert_eq!(logins.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test]
+    async fn an_order_is_repeated_only_while_it_comes_too_early() {
+        let orders = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&orders);
+        let answer = move || {
+            let failed =
+                [TOO_EARLY, TOO_EARLY, "", "no such store"][counted.fetch_add(1, Ordering::Relaxed)].to_owned();
+            let messages = tokio_stream::once(Ok(StoreRemoveResponse { failed, header: None }));
+            let encoder = tonic_prost::ProstCodec::<StoreRemoveResponse, ()>::default().encoder();
+            let body = EncodeBody::new_server(encoder, messages, None, Default::default(), None);
+            std::future::ready(axum::http::Response::new(Body::new(body)))
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Url::of_address(listener.local_addr().unwrap().to_string());
+        let server = Server::builder().add_routes(Routes::from(Router::new().fallback(answer)));
+        tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+        let mut connection = Connection::open(&[url], Dial::plain(), Duration::from_secs(60)).unwrap().answered();
+        connection.order(StoreRemoveRequest::default(), "remove").await.unwrap();
+        let refused = connection.order(StoreRemoveRequest::default(), "remove").await.unwrap_err();
+        assert_eq!((refused.to_string().as_str(), orders.load(Ordering::Relaxed)), ("cannot remove: no such store", 4));
     }
 
     #[tokio::test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
+use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 
 use super::Config;
@@ -190,7 +191,7 @@ impl Operators {
             self.drop_ids_up_to(map.newest_id());
         }
         if needed > self.ids_left() {
-            return Err("ids for new peers are still being fetched; try again in a moment".to_owned());
+            return Err(format!("ids for new peers are still being fetched; {TOO_EARLY}"));
         }
         let ids = &mut self.ids;
         plan.steps.iter_mut().for_each(|step| step.name(peers, &mut || take_id(ids)));

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::placement_command::Op;
@@ -259,10 +260,7 @@ fn census<'a>(shared: &Shared, memory: &'a Memory) -> Result<Census<'a>, Failed>
 }
 
 fn unsaid(shared: &Shared, stores: impl Iterator<Item = StoreId>) -> Failed {
-    format!(
-        "{} has not said yet what it holds of regions without a leader; try again in a moment",
-        titles(shared, stores)
-    )
+    format!("{} has not said yet what it holds of regions without a leader; {TOO_EARLY}", titles(shared, stores))
 }
 
 /// The stores to give up: those in the request, or all that are down; and removed ones as soon as they are silent.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::region_plan_request::Plan as Wanted;
@@ -147,7 +148,7 @@ fn takes(shared: &Shared, memory: &Memory, region: &RegionView, id: StoreId) -> 
         return Err(format!("{id} holds a peer of {} already", region.id()));
     }
     let planner = memory.dispatch.planner();
-    let store = planner.map().store(id).ok_or_else(|| format!("{id} has only just joined; try again in a moment"))?;
+    let store = planner.map().store(id).ok_or_else(|| format!("{id} has only just joined; {TOO_EARLY}"))?;
     crate::planner::choose::accepts(store, region.news.bytes, planner.config())
 }
 
