@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
+use braid_proto::batch;
 use futures::stream::FuturesUnordered;
 use futures::task::AtomicWaker;
 use futures::{FutureExt as _, StreamExt as _};
@@ -50,7 +51,8 @@ impl ConnectionExecutor {
             let mut fresh = false;
             for _ in 0..ROUNDS_MAX {
                 if bells.was_rung(WORKS) || fresh {
-                    while let Poll::Ready(Some(())) = works.poll_next_unpin(&mut Context::from_waker(&works_bell)) {}
+                    let context = &mut Context::from_waker(&works_bell);
+                    batch::run(|| while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {});
                 }
                 if bells.was_rung(CONNECTION)
                     && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_bell))

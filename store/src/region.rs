@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use braid_host::PeerHandle;
-use braid_proto::error;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::{self, Region, RegionEpoch, RegionResponse, Shortage, StoredLease, region_request};
+use braid_proto::{batch, error};
 use braid_rows::DB;
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{Effect, LeaseWork, Pipeline, Woken, Work};
@@ -43,6 +43,7 @@ pub mod renew;
 mod rounds;
 mod shared;
 mod unrest;
+mod writes;
 
 use damage::GivenUp;
 use life::Life;
@@ -183,6 +184,12 @@ impl RegionPeer {
             && let Ok(term) = self.speaks_for(RequestScope { epoch, keys: &[] })
         {
             return self.judge(reply, term, answer);
+        }
+        if matches!(work, Work::Evaluate(_))
+            && batch::is_open()
+            && let Some(me) = self.me.upgrade()
+        {
+            return writes::gather(me, writes::Write { work, epoch, span_ok, reply });
         }
         self.with(|pipeline, effects| pipeline.submit(reply, work, epoch, span_ok, effects));
     }

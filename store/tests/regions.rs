@@ -391,3 +391,26 @@ async fn a_replica_is_hashed_once_it_has_everything_and_not_before() {
     let region_response::Result::Refusal(refused) = &other_epoch else { panic!("{other_epoch:?}") };
     assert!(matches!(refused.reason, Some(refusal::Reason::EpochMismatch(_))), "{refused:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_writes_of_a_batch_are_evaluated_at_its_end_and_in_order() {
+    let cluster = Cluster::start().await;
+    let leader = cluster.store(cluster.leader().await).local();
+    let put = |key: &str, value: usize| {
+        let put = PutRequest { key: bytes(key), value: bytes(&value.to_string()), ..Default::default() };
+        let op = Some(region_request::Op::Put(put));
+        leader.call(RegionRequest { region_id: 1, epoch: Some(EPOCH), timeout_ms: 5_000, op, ..Default::default() })
+    };
+    // More than are gathered at a time.
+    let answers: Vec<_> = braid_proto::batch::run(|| {
+        drop(put("abandoned", 0));
+        (1..=150).map(|value| put("k", value)).collect()
+    });
+    let mut last = 0;
+    for answer in answers {
+        let Some(region_response::Result::Put(put)) = answer.await.result else { panic!("refused after {last}") };
+        let revision = put.header.expect("a header").revision;
+        assert!(revision > std::mem::replace(&mut last, revision));
+    }
+    assert_eq!((cluster.get("k").await.as_deref(), cluster.get("abandoned").await), (Some("150"), None));
+}

@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use braid_proto::elections;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest, request_op};
 use braid_proto::pb::{ReadRequest, region_request};
 use braid_proto::range::{Fetch, fetch};
+use braid_proto::{batch, elections};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
@@ -96,7 +96,7 @@ impl Patience {
 
     /// For a request that comes from this process.
     pub fn within(timeout: Duration) -> Self {
-        let deadline = Instant::now() + timeout;
+        let deadline = batch::now() + timeout;
         Self {
             deadline,
             require_leader: false,
@@ -188,7 +188,7 @@ impl Patience {
 
     /// Milliseconds left, but at least 1, because a store takes 0 as "no time at all".
     pub fn left_ms(&self) -> u32 {
-        millis(self.deadline.saturating_duration_since(Instant::now())).max(1)
+        millis(self.deadline.saturating_duration_since(batch::now())).max(1)
     }
 
     /// Whether the time is up.

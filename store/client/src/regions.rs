@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use braid_placement_client::{Detours, PlacementClient};
 use braid_proto::elections::reach;
-use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
@@ -28,6 +27,7 @@ use braid_proto::pb::{
     region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
+use braid_proto::{batch, error};
 use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
@@ -143,12 +143,15 @@ impl RegionClient {
         let mut attempts = Attempts::default();
         let Rule { kind, any_replica } = rule(ask.op);
         loop {
-            let route = self.find(ask.anchor, patience).await.map_err(NoAnswer::Failed)?;
+            let route = match self.router.known(ask.anchor) {
+                Some(route) => route,
+                None => self.find(ask.anchor, patience).await.map_err(NoAnswer::Failed)?,
+            };
             if !(ask.within)(&route.range) {
                 return Err(NoAnswer::Spread);
             }
             let store = self.choose(&route, &attempts, any_replica);
-            let begun = Instant::now();
+            let begun = batch::now();
             let question = Question { key: ask.anchor, op: ask.op, kind };
             let refusal = match self.attempt(&route, store, question, &mut attempts.in_hand, patience).await {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,

@@ -7,15 +7,18 @@ pub mod remote;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use braid_placement_client::Detours;
+use braid_proto::batch;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{NotLeader, Refusal, RegionRequest, RegionResponse, Store, Unknown, refusal, region_response};
 use braid_proto::service::{BoxFuture, RegionService};
+use futures::FutureExt as _;
 use parking_lot::RwLock;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::retry::CONNECTION_LOST;
 use outbox::Answer;
@@ -161,16 +164,25 @@ impl Answering {
     /// The same, but also returns when the store falls silent, so that the caller can ask another one.
     pub async fn word(mut self, deadline: Instant) -> Word {
         let answer = match &mut self {
-            Self::Here(answer) => timeout_at(deadline, answer).await.ok(),
-            Self::There(answer) => match timeout_at(deadline, answer).await {
-                Ok(Ok(Answer::Whole(answer))) => Some(answer),
-                Ok(Ok(Answer::Late(rest))) => return Word::Silence(Self::There(rest)),
-                Ok(begun) => Some(Box::pin(remote::whole(begun)).await),
-                Err(_) => None,
+            Self::Here(answer) => before(deadline, answer).await,
+            Self::There(answer) => match before(deadline, answer).await {
+                Some(Ok(Answer::Whole(answer))) => Some(answer),
+                Some(Ok(Answer::Late(rest))) => return Word::Silence(Self::There(rest)),
+                Some(begun) => Some(Box::pin(remote::whole(begun)).await),
+                None => None,
             },
         };
         answer.map_or(Word::Overdue(self), Word::Answer)
     }
+}
+
+/// `answer`, if it comes before `deadline`. One that is there at once needs no timer.
+fn before<F: Future + Unpin>(deadline: Instant, mut answer: F) -> impl Future<Output = Option<F::Output>> {
+    let mut timer = None;
+    std::future::poll_fn(move |context| match answer.poll_unpin(context) {
+        Poll::Ready(answer) => Poll::Ready(Some(answer)),
+        Poll::Pending => timer.get_or_insert_with(|| batch::sleep_until(deadline)).poll_unpin(context).map(|()| None),
+    })
 }
 
 /// The request was never sent. So it was certainly not executed, and the caller should ask another store.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use braid_proto::pb::{RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse};
 use braid_proto::room::{Full, RESERVE, Reserve, Room};
 use braid_proto::service::RegionService;
-use braid_proto::world;
+use braid_proto::{batch, world};
 use braid_store_core::pipeline::busy;
 use futures::stream::Stream;
 use futures::{FutureExt as _, StreamExt as _};
@@ -85,16 +85,18 @@ async fn answer(
                 let now = Instant::now();
                 in_progress.give_up(now);
                 in_progress.abandon(frame.abandoned);
-                for TaggedRequest { id, request } in frame.requests {
-                    let request = request.unwrap_or_default();
-                    let timeout_ms = request.timeout_ms;
-                    let answer = match reserve.admit(&request, in_progress.len()) {
-                        Ok(None) => local.call(request),
-                        Ok(Some(place)) => local.call(request).inspect(move |_| drop(place)).boxed(),
-                        Err(Full) => ready(refusal(busy("too many requests of this connection are in progress"))),
-                    };
-                    in_progress.push(id, timeout_ms, now, answer);
-                }
+                batch::run(|| {
+                    for TaggedRequest { id, request } in frame.requests {
+                        let request = request.unwrap_or_default();
+                        let timeout_ms = request.timeout_ms;
+                        let answer = match reserve.admit(&request, in_progress.len()) {
+                            Ok(None) => local.call(request),
+                            Ok(Some(place)) => local.call(request).inspect(move |_| drop(place)).boxed(),
+                            Err(Full) => ready(refusal(busy("too many requests of this connection are in progress"))),
+                        };
+                        in_progress.push(id, timeout_ms, now, answer);
+                    }
+                });
             }
             else => break,
         }

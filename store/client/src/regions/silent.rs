@@ -8,11 +8,12 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use braid_proto::batch;
 use braid_proto::elections::reach;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{FrontierRequest, RegionResponse, Unknown, refusal, region_request, region_response};
 use futures::future::{BoxFuture, Either, select};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::overdue::OVERDUE;
 use super::{Ask, NoAnswer, RegionClient, refusal_for, result_of, unknown_store};
@@ -87,7 +88,7 @@ impl RegionClient {
     ) -> Result<region_response::Result, NoAnswer> {
         let patience = patience.for_answer(question.op);
         let Some(answering) = self.send(route, store, question.op, patience) else { return Ok(unknown_store()) };
-        let late = match answering.word(patience.deadline.min(Instant::now() + reach(OVERDUE))).await {
+        let late = match answering.word(patience.deadline.min(batch::now() + reach(OVERDUE))).await {
             Word::Answer(answer) => return result_of(Some(answer)),
             // Boxed, because few requests get here.
             word => Box::pin(self.await_late(word, store, question, in_hand, patience)),

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use braid_proto::batch;
 use braid_proto::pb::{Busy, RegionRequest, RegionResponse, TaggedRequest, TaggedResponse, TooLarge, refusal};
 use braid_proto::room::{Full, Place, Reserve};
 use bytes::Bytes;
@@ -158,7 +159,7 @@ impl Outbox {
         let writer = state.writer.take();
         drop(state);
         if let Some(writer) = writer {
-            writer.wake();
+            batch::wake(writer);
         }
         answer
     }
