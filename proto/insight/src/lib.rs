@@ -1,6 +1,9 @@
 //! The last hour of a cluster, in bounded memory. Proxies, stores and placement's members record their own hour in steps, and report it to
 //! placement's leader, which merges the reports. This crate has no clock, thread or socket.
 
+pub mod suspects;
+pub mod vitals;
+
 /// The length of a step.
 pub const STEP_MS: u64 = 10_000;
 /// How many steps are kept: an hour.
