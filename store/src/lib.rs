@@ -50,6 +50,7 @@ mod machine;
 mod merge;
 mod multi;
 mod orders;
+mod process;
 mod read;
 pub mod readiness;
 mod reclaim;
@@ -65,6 +66,7 @@ mod store;
 mod sync;
 #[cfg(test)]
 mod test_store;
+mod vitals;
 mod watch;
 
 pub use aside::export;

@@ -12,7 +12,7 @@ use braid_placement_client::{ClientError, Numbers, PlacementClient};
 use braid_proto::clocks::Now;
 use braid_proto::elections;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
+use braid_proto::pb::{Domain, Region, RegisterStoreRequest, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
 use thiserror::Error;
@@ -37,6 +37,7 @@ use crate::regions::Regions;
 use crate::reports::Reports;
 use crate::service::{LocalRegions, RegionStoreService};
 use crate::space::{Space, SpaceLimits};
+use crate::vitals::VitalsMeter;
 use crate::watch::{self, Following, Publisher, RegionWatchService};
 use braid_proto::world;
 
@@ -306,6 +307,12 @@ impl Store {
                 unfit: host.vitals().stalled(Now::monotonic()).map(Part::complaint),
             }
         }
+    }
+
+    /// Returns a function that measures the store since its last call, without keeping the store open. After a stop it returns `None`.
+    pub fn vitals(&self) -> impl FnMut() -> Option<StoreVitals> + Send + use<> {
+        let (host, mut meter) = (Arc::downgrade(&self.host), VitalsMeter::start(self.config.store_id));
+        move || host.upgrade().map(|host| meter.take(&host))
     }
 
     /// Returns a function that lists the regions of which the peer here has a leader lease, without keeping the store open. No other store may

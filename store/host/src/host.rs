@@ -342,6 +342,11 @@ impl Host {
         self.core.env.support.tempo().pace(Now::monotonic())
     }
 
+    /// The same in more detail, since the last call; and the round trips to other hosts, the slowest first.
+    pub fn take_timings(&self) -> (braid_proto::pb::StoreFigures, Vec<braid_proto::pb::RoundTrip>) {
+        self.core.env.support.tempo().take_timings(Now::monotonic())
+    }
+
     /// The longest election timeout of this host and of those that it has heard since it was opened.
     pub fn election_max(&self) -> Duration {
         let (timing, support) = (&self.core.env.timing, &self.core.env.support);

@@ -13,6 +13,7 @@ mod base;
 mod batch;
 mod buffer;
 mod files;
+mod hits;
 pub mod memory;
 mod merged;
 mod no_space;
@@ -35,6 +36,8 @@ use buffer::Buffer;
 pub use buffer::{BufferOptions, Buffered};
 use files::PASSING;
 pub use files::TableWriter;
+pub use hits::CacheHits;
+use hits::HitSampler;
 pub use merged::{IteratorMode, RawRows};
 pub use no_space::{is_no_space, until_it_fits, writes_wait_for_space};
 use read::PinnedKind;
@@ -54,6 +57,7 @@ pub struct DB {
     base: Base,
     buffer: Buffer,
     waits: DiskWaits,
+    hits: HitSampler,
     writes: AtomicU64,
 }
 
@@ -93,7 +97,7 @@ impl DB {
 
     fn over(base: Base) -> Self {
         let waits = DiskWaits::new(matches!(base, Base::Disk(_)));
-        Self { base, buffer: Buffer::default(), waits, writes: AtomicU64::new(1) }
+        Self { base, buffer: Buffer::default(), waits, hits: HitSampler::default(), writes: AtomicU64::new(1) }
     }
 
     /// Opens the database on `disk`, like a process that starts: those that had it open before can no longer write. `path` is only its
@@ -122,6 +126,11 @@ impl DB {
     /// Whether its reads wait for the disk.
     pub fn waits(&self) -> &DiskWaits {
         &self.waits
+    }
+
+    /// The lookups since the last call.
+    pub fn take_cache_hits(&self) -> CacheHits {
+        self.hits.take()
     }
 
     /// The database's folder.
@@ -172,10 +181,10 @@ impl DB {
             Some(snapshot) => snapshot.layers.iter().find_map(|layer| layer.get(family, key)),
             None => self.buffer.get(family, key),
         };
-        match buffered {
+        self.hits.observe(|| match buffered {
             Some(value) => Ok(value.map(|value| Pinned(PinnedKind::Buffer(value)))),
             None => self.base.get(family, key, options, &self.waits),
-        }
+        })
     }
 
     /// Puts one row.

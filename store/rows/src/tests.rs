@@ -148,3 +148,17 @@ fn a_power_failure_takes_the_newest_of_what_was_not_synced() {
     // The end of a process alone loses nothing.
     assert_eq!(rows(&DB::open_memory(&disk, "memory")), ["b1"]);
 }
+
+#[test]
+fn a_lookup_is_a_cache_hit_unless_it_reads_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = on_disk(&dir);
+    let (family, lookups) = (db.cf_handle("one").unwrap(), 2 * hits::SAMPLED);
+    // Each row fills a block.
+    (0..lookups).for_each(|key| db.put_cf(family, key.to_be_bytes(), [7; 5_000]).unwrap());
+    db.flush_cf(family).unwrap();
+    for hits in [0, lookups] {
+        (0..lookups).for_each(|key| assert!(db.get_cf(family, key.to_be_bytes()).unwrap().is_some()));
+        assert_eq!(db.take_cache_hits(), CacheHits { lookups, hits });
+    }
+}

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use crate::process;
 
 /// Shorter times say little. The kernel counts in hundredths of a second.
 const MEASURED_MIN: Duration = Duration::from_millis(1_900);
@@ -31,7 +32,7 @@ impl CpuMeter {
         if braid_proto::world::is_simulated() || self.last.as_ref().is_some_and(|(at, _)| now - *at < MEASURED_MIN) {
             return self.percent;
         }
-        let times = times(Path::new("/proc/self"));
+        let times = times();
         if let Some((at, before)) = &self.last {
             self.percent = percent(before, &times, (now - *at).as_secs_f64(), braid_proto::machine::cores());
         } else {
@@ -61,22 +62,12 @@ fn parse_machine(stat: &str) -> Option<(u64, u64)> {
 }
 
 /// The times of the threads that work more at a leader, and under the empty name that of the whole process.
-fn times(process: &Path) -> Times {
-    let read = |folder: &Path| parse(&std::fs::read_to_string(folder.join("stat")).ok()?);
-    let threads = std::fs::read_dir(process.join("task")).into_iter().flatten().flatten();
-    let leading = threads.filter_map(|thread| {
-        let (name, time) = read(&thread.path())?;
+fn times() -> Times {
+    let leading = process::threads().into_iter().filter_map(|(id, process::Task { name, cpu_ticks })| {
         let is_raft = name.strip_prefix("raft-").is_some_and(|number| number.parse::<u32>().is_ok());
-        (is_raft || name.starts_with("apply") || name.starts_with("tokio")).then(|| (thread.file_name(), time))
+        (is_raft || name.starts_with("apply") || name.starts_with("tokio")).then_some((id, cpu_ticks))
     });
-    leading.chain(read(process).map(|(_, time)| (OsString::new(), time))).collect()
-}
-
-/// The name and the CPU time in a `stat` file.
-fn parse(stat: &str) -> Option<(String, u64)> {
-    let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
-    let mut times = fields.split(' ').skip(11).map(|field| field.parse::<u64>().ok());
-    Some((name.to_owned(), times.next()?? + times.next()??))
+    leading.chain(process::cpu_ticks().map(|ticks| (OsString::new(), ticks))).collect()
 }
 
 fn percent(before: &Times, after: &Times, seconds: f64, cores: f64) -> u32 {
@@ -98,6 +89,5 @@ mod tests {
         assert_eq!([of(times(200, 140), 8.0), of(times(90, 20), 0.5), of(times(0, 0), 2.0)], [70, 90, 1]);
         assert_eq!(of(Times::new(), 2.0), 0);
         assert_eq!(parse_machine("cpu  50 1 9 30 5 0 2 3 7 0\ncpu0 1"), Some((65, 100)));
-        assert_eq!(parse("7 (a) b) S 1 7 7 0 -1 64 9 0 0 0 30 12 0 0 20"), Some(("a) b".to_owned(), 42)));
     }
 }

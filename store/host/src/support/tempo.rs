@@ -12,10 +12,11 @@
 //!
 //! Pure: time comes from the caller.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use braid_proto::pb::StorePace;
+use braid_proto::pb::{RoundTrip, StoreFigures, StorePace};
 use parking_lot::Mutex;
 
 use super::Now;
@@ -24,6 +25,8 @@ use super::Now;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Intervals that are used, and round trips for each host.
 const KEPT: usize = 5;
+/// Intervals that wait for [`Tempo::take_timings`]. Older ones are dropped.
+const UNTAKEN_MAX: usize = 16;
 /// With fewer, there is no result.
 const ENOUGH: usize = 3;
 /// A write that has been running for this long is not a hiccup.
@@ -94,19 +97,49 @@ impl Tempo {
     /// The current measurements.
     pub fn pace(&self, now: Now) -> StorePace {
         let state = self.0.lock();
-        let hangs = state.writing.map(|begun| now.since(begun)).filter(|takes| *takes >= HANGS);
-        let trips = state.trips.values().filter(|(_, newest)| now.since(*newest) < SILENT);
-        let mut trips: Vec<Duration> = trips.filter_map(|(trips, _)| median(trips)).collect();
-        trips.sort_unstable();
-        // For an even number, the lower one of the two in the middle: a single slow host says nothing about this one.
-        let half = trips.get(trips.len().saturating_sub(1) / 2);
         StorePace {
-            sync_ms: millis(hangs.max(median(&state.writes.closed))),
+            sync_ms: millis(state.hanging_write(now).max(median(&state.writes.closed))),
             late_ms: millis(median(&state.ticks.closed)),
-            round_trip_ms: millis(half.copied()),
+            round_trip_ms: usual_micros(&state.round_trips(now)) / 1_000,
             ..StorePace::default()
         }
     }
+
+    /// The times of syncs and ticks since the last call, and the current round trips, the slowest first.
+    pub fn take_timings(&self, now: Now) -> (StoreFigures, Vec<RoundTrip>) {
+        let mut state = self.0.lock();
+        let (hanging, trips) = (state.hanging_write(now).unwrap_or_default(), state.round_trips(now));
+        let (sync, sync_max) = state.writes.take();
+        let figures = StoreFigures {
+            sync_micros: micros(sync.max(hanging)),
+            sync_micros_max: micros(sync_max.max(hanging)),
+            late_micros: micros(state.ticks.take().0),
+            round_trip_micros: usual_micros(&trips),
+            ..StoreFigures::default()
+        };
+        (figures, trips)
+    }
+}
+
+impl State {
+    fn hanging_write(&self, now: Now) -> Option<Duration> {
+        self.writing.map(|begun| now.since(begun)).filter(|takes| *takes >= HANGS)
+    }
+
+    /// To the hosts that respond, the slowest first.
+    fn round_trips(&self, now: Now) -> Vec<RoundTrip> {
+        let hosts = self.trips.iter().filter(|(_, (_, newest))| now.since(*newest) < SILENT);
+        let trips =
+            hosts.filter_map(|(host, (trips, _))| Some(RoundTrip { store_id: *host, micros: micros(median(trips)?) }));
+        let mut trips: Vec<RoundTrip> = trips.collect();
+        trips.sort_by_key(|trip| Reverse(trip.micros));
+        trips
+    }
+}
+
+/// The median. For an even number, the lower one of the two in the middle: a single slow host says nothing about this one.
+fn usual_micros(slowest_first: &[RoundTrip]) -> u32 {
+    slowest_first.get(slowest_first.len() / 2).map_or(0, |trip| trip.micros)
 }
 
 /// How long operations took, one after the other.
@@ -122,6 +155,9 @@ struct Series {
     closed: VecDeque<Duration>,
     /// When the last operation ended.
     newest: Now,
+    /// The results of intervals since the last [`Self::take`], and the longest operation.
+    untaken: VecDeque<Duration>,
+    longest: Duration,
 }
 
 impl Series {
@@ -130,6 +166,7 @@ impl Series {
         self.sum += took;
         self.squares += took.as_secs_f64().powi(2);
         self.newest = now;
+        self.longest = self.longest.max(took);
         let length = now.since(self.began).max(self.sum);
         if length < INTERVAL {
             return;
@@ -142,7 +179,20 @@ impl Series {
             self.closed.pop_front();
         }
         self.closed.push_back(value);
+        if self.untaken.len() == UNTAKEN_MAX {
+            self.untaken.pop_front();
+        }
+        self.untaken.push_back(value);
         (self.began, self.count, self.sum, self.squares) = (now, 0, Duration::ZERO, 0.0);
+    }
+
+    /// The usual and the longest time since the last call; zero without operations.
+    fn take(&mut self) -> (Duration, Duration) {
+        let mut results: Vec<Duration> = self.untaken.drain(..).collect();
+        results.sort_unstable();
+        let longest = std::mem::take(&mut self.longest);
+        // An interval may have begun before the last call.
+        (results.get(results.len() / 2).map_or(longest, |usual| longest.min(*usual)), longest)
     }
 }
 
@@ -151,6 +201,10 @@ fn median(of: &VecDeque<Duration>) -> Option<Duration> {
     let mut sorted: Vec<Duration> = of.iter().copied().collect();
     sorted.sort_unstable();
     sorted.get(sorted.len() / 2).copied().filter(|_| sorted.len() >= ENOUGH)
+}
+
+fn micros(time: Duration) -> u32 {
+    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 
 fn millis(time: Option<Duration>) -> u32 {
@@ -177,6 +231,19 @@ mod tests {
 
     fn sync_ms(tempo: &Tempo, now: u64) -> u32 {
         tempo.pace(at(now)).sync_ms
+    }
+
+    #[test]
+    fn timings_cover_the_time_since_they_were_last_taken() {
+        let tempo = Tempo::default();
+        let syncs = |now| {
+            let figures = tempo.take_timings(at(now)).0;
+            [figures.sync_micros, figures.sync_micros_max]
+        };
+        write(&tempo, 0, 10_000, |now| if now == 5_000 { 800 } else { 2 });
+        assert_eq!([syncs(10_000), syncs(20_000)], [[2_000, 800_000], [0, 0]]);
+        tempo.write_begins(at(25_000));
+        assert_eq!(syncs(30_000), [5_000_000; 2]);
     }
 
     #[test]
