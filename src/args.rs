@@ -23,6 +23,7 @@ pub mod auth;
 pub mod backup;
 pub mod compaction;
 pub mod discovery;
+pub mod effective;
 pub mod elections;
 pub mod etcd;
 mod file;
@@ -42,6 +43,7 @@ mod url;
 pub mod usage;
 mod variables;
 
+use effective::Effective;
 use etcd::Remark;
 use file::File;
 use usage::Exit;
@@ -158,6 +160,7 @@ fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -
         return Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None));
     };
     let strays = variables.strays(&command);
+    let flags = command.find_subcommand(&role).expect("a role is a command").clone();
     let (matches, mut remarks) = read_role(command, &role, &argv, variables)?;
     remarks.extend(strays);
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| Exit::of(&error, None))?;
@@ -170,6 +173,7 @@ fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -
         remarks.extend(process.protocol.leave_out_old_suites());
         remarks.extend(process.elections.read().1);
         process.remarks = remarks;
+        process.effective = Effective::of(&flags, matches.subcommand_matches(&role).expect("it is the command"));
     }
     Ok(cli)
 }

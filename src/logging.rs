@@ -17,11 +17,15 @@ use thiserror::Error;
 use tracing::{Level, Metadata, error};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::args::types::{LogFormat, LogOutput};
 use outlet::{Out, Outlet};
+use recent::RecentLog;
 
 mod outlet;
+pub mod recent;
 mod repeats;
 
 /// All log lines of the process pass through it.
@@ -43,8 +47,8 @@ pub enum LogError {
     Thread(#[from] io::Error),
 }
 
-/// Starts logging for the whole process. Call it once.
-pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput]) -> Result<(), LogError> {
+/// Starts logging for the whole process, also to `recent`. Call it once.
+pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput], recent: RecentLog) -> Result<(), LogError> {
     let filter = filter(level)?;
     let is_new = |(at, output): &(usize, &LogOutput)| !outputs[..*at].contains(output);
     let outs = outputs.iter().enumerate().filter(is_new).map(|(_, output)| open(output));
@@ -56,10 +60,16 @@ pub fn start(level: &str, format: LogFormat, outputs: &[LogOutput]) -> Result<()
     _ = FILES.set(outputs.iter().filter_map(file).collect());
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Lines);
     match format {
-        LogFormat::Text => lines.with_ansi(false).init(),
-        LogFormat::Json => lines.json().flatten_event(true).init(),
+        LogFormat::Text => lines.with_ansi(false).finish().with(recent.clone()).init(),
+        LogFormat::Json => lines.json().flatten_event(true).finish().with(recent.clone()).init(),
     }
-    std::panic::set_hook(Box::new(move |panic| say_panic(panic, format)));
+    std::panic::set_hook(Box::new(move |panic| {
+        say_panic(panic, format);
+        // Its message can show data in any form.
+        if let Some(place) = panic.location() {
+            recent.add("panic", Level::ERROR, &format!("braid: panicked at {place}"));
+        }
+    }));
     Ok(())
 }
 

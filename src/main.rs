@@ -29,6 +29,7 @@ mod migrate;
 mod notify;
 mod open_files;
 mod reach;
+mod redact;
 mod restore;
 mod roles;
 mod security;

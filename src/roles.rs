@@ -12,6 +12,7 @@
 //!
 //! They stop in reverse order, the cluster port last, so that every part can answer until it has stopped.
 
+mod description;
 pub mod dev;
 mod fabric;
 mod links;

@@ -48,6 +48,9 @@ use tokens::{Refused, Tokens};
 /// How long a token waits if this proxy does not know its key yet.
 const NEW_KEY_PATIENCE: Duration = Duration::from_secs(1);
 
+/// The target of log lines about logins and changes of users. `--log-level` may name it.
+pub(crate) const LOG_TARGET: &str = "braid_proxy::auth::service";
+
 /// The header in which etcd's clients send their token.
 static TOKEN: HeaderName = HeaderName::from_static("token");
 
@@ -205,6 +208,26 @@ impl Auth {
             Err(Refused::NewKey) => None,
             name => Some(self.named(name.map(Some))),
         }
+    }
+
+    /// Checks a password against the users that this proxy knows. Returns the revision of their book.
+    pub(crate) async fn check_password(&self, name: &str, password: String) -> Result<u64, Status> {
+        let known =
+            self.read(|book| book.user(name).map(|user| (user.no_password, user.password.clone(), book.revision())));
+        let (no_password, hash, revision) = known.ok_or(error::AUTH_FAILED)?;
+        if no_password {
+            return Err(error::NO_PASSWORD_USER.into());
+        }
+        self.passwords().check(name, password, &hash).await.inspect_err(|why| {
+            tracing::info!(target: LOG_TARGET, user = name, why = why.message(), "a login was refused");
+        })?;
+        Ok(revision)
+    }
+
+    /// Identifies a caller without a token, with [`RightsAge::Known`].
+    pub(crate) async fn caller_by_password(self: &Arc<Self>, name: &str, password: String) -> Result<Caller, Status> {
+        self.check_password(name, password).await?;
+        self.named(Ok(Some(name.into())))
     }
 
     fn named(self: &Arc<Self>, name: Result<Option<Arc<str>>, Refused>) -> Result<Caller, Status> {

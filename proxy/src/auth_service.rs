@@ -19,11 +19,8 @@ use braid_store_client::deadline::Patience;
 use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
-use crate::auth::{Caller, RightsAge, too_old};
+use crate::auth::{Caller, LOG_TARGET, RightsAge, too_old};
 use crate::shared::Shared;
-
-/// Logs show this, and filters select by it.
-const LOG_TARGET: &str = "braid_proxy::auth::service";
 
 /// The Auth service of one proxy.
 pub struct AuthService {
@@ -137,15 +134,7 @@ impl EtcdAuth for AuthService {
             return Err(error::AUTH_NOT_ENABLED.into());
         }
         let AuthenticateRequest { name, password } = request.into_inner();
-        let known =
-            auth.read(|book| book.user(&name).map(|user| (user.no_password, user.password.clone(), book.revision())));
-        let (no_password, hash, revision) = known.ok_or(error::AUTH_FAILED)?;
-        if no_password {
-            return Err(error::NO_PASSWORD_USER.into());
-        }
-        auth.passwords().check(&name, password, &hash).await.inspect_err(|why| {
-            tracing::info!(target: LOG_TARGET, user = name, why = why.message(), "a login was refused");
-        })?;
+        let revision = auth.check_password(&name, password).await?;
         // If the password has changed in the meantime, the token belongs to the old password and is void.
         let token = auth.issue(&name, revision)?;
         Ok(Response::new(AuthenticateResponse { header: self.header().await, token }))

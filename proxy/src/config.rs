@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::id::ClusterId;
-use braid_proto::pb::ProxyMember;
+use braid_proto::pb::{DescribeResponse, ProxyMember};
 use braid_proto::service::BoxFuture;
 use braid_store_client::deadline::request_timeout;
 
@@ -49,6 +49,9 @@ pub struct Database {
 
 /// Checks whether a placement member takes part in its group; the error says why not.
 pub type MemberCheck = Arc<dyn Fn() -> BoxFuture<Result<(), String>> + Send + Sync>;
+
+/// Describes the process for a bundle, with at most this many bytes of its log.
+pub type Describe = Arc<dyn Fn(u32) -> DescribeResponse + Send + Sync>;
 
 /// The configuration of a proxy. A maximum of 0 allows nothing.
 #[derive(Clone)]
@@ -105,6 +108,8 @@ pub struct ProxyConfig {
     pub auth: AuthConfig,
     /// What is served over HTTP, and to which clients.
     pub door: Door,
+    /// Describes the process.
+    pub describe: Describe,
     /// Renders `/metrics`.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
 }
@@ -139,6 +144,7 @@ impl ProxyConfig {
             max_learners: 1,
             auth: AuthConfig::default(),
             door: Door::default(),
+            describe: Arc::new(|_| DescribeResponse::default()),
             metrics: Arc::new(String::new),
         }
     }

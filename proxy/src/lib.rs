@@ -61,6 +61,7 @@ pub mod watch;
 mod admin;
 mod auth_service;
 mod authority;
+mod bundle;
 mod byte_counter;
 mod call_metrics;
 mod cluster;

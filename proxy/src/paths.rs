@@ -102,6 +102,7 @@ pub const ROWS: &[Row] = &[
     row("/grpc.health.v1.Health/", &[Clients], Refused, Nothing),
     row("/braid.Admin/", &[Clients, Cluster], Refused, Administrator),
     row("/braid.Inspect/", &[Clients], Refused, Administrator),
+    row("/braid.Bundle/", &[Clients, Cluster], Refused, Root),
     row("/braid.Archival/", &[Clients], Refused, Root),
     row("/braid.Restoration/", &[Clients], Refused, Root),
     row("/braid.Raft/", &[Cluster], Refused, Nothing),

@@ -13,6 +13,7 @@ use braid_proto::etcd::v3electionpb::election_server::ElectionServer;
 use braid_proto::etcd::v3lockpb::lock_server::LockServer;
 use braid_proto::pb::admin_server::AdminServer;
 use braid_proto::pb::archival_server::ArchivalServer;
+use braid_proto::pb::bundle_server::BundleServer;
 use braid_proto::pb::inspect_server::InspectServer;
 use braid_proto::pb::restoration_server::RestorationServer;
 use hyper_util::server::graceful::GracefulShutdown;
@@ -28,6 +29,7 @@ use crate::admin::AdminService;
 use crate::auth::Auth;
 use crate::auth_service::AuthService;
 use crate::backup::archival::ArchivalService;
+use crate::bundle::BundleService;
 use crate::cluster::ClusterService;
 use crate::config::ProxyConfig;
 use crate::console;
@@ -191,6 +193,7 @@ fn rest(shared: &Arc<Shared>, placement: Arc<PlacementClient>, watch: WatchServi
         .add_service(ElectionServer::new(ElectionService::new(recipes)).accept_compressed(GZIP))
         .add_service(AdminServer::new(AdminService::new(Arc::clone(shared), placement)).accept_compressed(GZIP))
         .add_service(InspectServer::new(InspectService::new(Arc::clone(shared))).accept_compressed(GZIP))
+        .add_service(BundleServer::new(BundleService::new(Arc::clone(shared))).accept_compressed(GZIP))
         .add_service(ArchivalServer::new(ArchivalService::new(Arc::clone(shared))).accept_compressed(GZIP))
         .add_service(
             RestorationServer::new(RestoreService::new(Arc::clone(shared)))

@@ -9,6 +9,7 @@ use clap::{ArgAction, Args};
 
 use super::auth::Tokens;
 use super::discovery::DiscoveryArgs;
+use super::effective::Effective;
 use super::elections::ElectionArgs;
 use super::etcd::Remark;
 use super::http::HttpArgs;
@@ -70,6 +71,10 @@ pub struct ProcessArgs {
     /// Messages about the settings, for the log.
     #[arg(skip)]
     pub remarks: Vec<Remark>,
+
+    /// All settings of the process, for a bundle.
+    #[arg(skip)]
+    pub effective: Effective,
 }
 
 /// How clients reach the process, and what they may do.

@@ -20,6 +20,7 @@ use tokio::task::JoinHandle;
 use tonic::Status;
 use tonic::service::Routes;
 
+use super::description::OwnDescription;
 use super::process::Process;
 use super::process_health::StorePage;
 use crate::args::groups::REQUEST_BYTES_MAX;
@@ -107,6 +108,7 @@ impl Fabric {
         let (stop, wish) = Stop::by_hand();
         let ours = self.cluster_id;
         let turn_away = middleware::from_fn(move |request, next| turn_strangers_away(ours, request, next));
+        let routes = routes.add_service(OwnDescription::server(&process.describe, self.addresses.clone()));
         let routes = Routes::from(routes.into_axum_router().layer(turn_away));
         let serving = ports.serve(process.with_pages(routes), wish, GRACE);
         PeerPort { stop, raft: self.raft.clone(), serving: tokio::spawn(serving) }

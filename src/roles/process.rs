@@ -14,14 +14,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use braid_proto::id::ClusterId;
 use braid_proto::service::BoxFuture;
+use braid_proxy::config::Describe;
 use serde_json::json;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
-use super::process_health;
+use super::{description, process_health};
 use crate::args::etcd::Remark;
 use crate::args::groups::ProcessArgs;
 use crate::listen::{self, Ports, Waiting};
+use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
 use crate::security::Security;
 use crate::stop::Stop;
@@ -52,6 +54,8 @@ enum Health {
 pub struct Process {
     /// Its metrics.
     pub metrics: Metrics,
+    /// Describes it for a bundle.
+    pub describe: Describe,
     /// Requests to stop.
     pub stop: Stop,
     health: Arc<OnceLock<Health>>,
@@ -62,7 +66,8 @@ pub struct Process {
 impl Process {
     /// Starts logging, metrics, TLS and signal handling. Call it once per process.
     pub fn begin(args: &ProcessArgs, security: &Security) -> Result<Self> {
-        logging::start(&args.log_level, args.log_format, &args.log_outputs)?;
+        let log = RecentLog::new(&args.effective.secrets);
+        logging::start(&args.log_level, args.log_format, &args.log_outputs, log.clone())?;
         tracing::info!(version = VERSION, "braid is starting");
         args.remarks.iter().for_each(Remark::say);
         if args.socket_reuse_port {
@@ -75,7 +80,8 @@ impl Process {
         let stop = Stop::on_signals().context("cannot watch for signals")?;
         // The flags, the environment and the data folder have everything that a restart needs.
         braid_host::let_start_again();
-        Ok(Self { metrics, stop, health: Arc::default(), services: Mutex::default() })
+        let describe = description::describer(&args.effective, metrics.clone(), log);
+        Ok(Self { metrics, describe, stop, health: Arc::default(), services: Mutex::default() })
     }
 
     /// Declares the process complete, without a proxy. Its cluster port is being served.

@@ -121,6 +121,7 @@ impl ProxyPart {
                 by_certificate: client.tls.client_cert_auth,
             },
             door: client.http.door(),
+            describe: Arc::clone(&process.describe),
             metrics: process.render(),
             ..ProxyConfig::new(identity.cluster_id, identity.member_id, identity.name)
         };

@@ -34,6 +34,7 @@ use crate::cluster::{Listed, Membership};
 use crate::folder::Folder;
 use crate::folder::identity::{Claim, Role};
 use crate::listen::Ports;
+use crate::roles::description::OwnDescription;
 use crate::roles::process::Process;
 use crate::roles::waiting::drawn_id;
 use crate::stop::Stop;
@@ -108,7 +109,8 @@ pub async fn settle(
         Found::Roster(roster) => (roster, ports),
         Found::Waits(known) => {
             let (stop, wish) = Stop::by_hand();
-            let mut serving = tokio::spawn(ports.serve(process.with_pages(hall.routes()), wish, GRACE));
+            let routes = hall.routes().add_service(OwnDescription::server(&process.describe, Default::default()));
+            let mut serving = tokio::spawn(ports.serve(process.with_pages(routes), wish, GRACE));
             let roster = tokio::select! {
                 roster = hall.wait(known, |listed, roster| write(args, role, listed, folder, roster)) => roster?,
                 () = process.stop.wanted() => return Ok(None),

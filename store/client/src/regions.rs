@@ -311,6 +311,11 @@ impl RegionClient {
         self.stores.address(store)
     }
 
+    /// The addresses of all stores that placement has reported.
+    pub fn addresses(&self) -> Vec<(StoreId, String)> {
+        self.stores.addresses()
+    }
+
     /// The ways around broken links.
     pub fn detours(&self) -> Arc<Detours> {
         Arc::clone(&self.stores.detours)

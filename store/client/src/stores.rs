@@ -78,6 +78,14 @@ impl Stores {
         self.local_addresses.read().get(&store).cloned()
     }
 
+    /// All addresses that placement has reported.
+    pub fn addresses(&self) -> Vec<(StoreId, String)> {
+        let mut all: Vec<_> =
+            self.remote.read().iter().map(|(id, remote)| (*id, remote.address().to_owned())).collect();
+        all.extend(self.local_addresses.read().clone());
+        all
+    }
+
     /// Stores in other processes that have answered nothing for at least `patience`, although they were asked.
     pub fn unanswering(&self, patience: Duration) -> Vec<StoreId> {
         let remotes = self.remote.read();

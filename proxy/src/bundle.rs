@@ -1,0 +1,119 @@
+//! braid's Bundle service on the client port: describes this process to root, or asks another one of the cluster for its description.
+//!
+//! It is needed most when placement has no leader. So it goes by the rights and the processes that this proxy last heard of.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_placement_client::CLUSTER_KEY;
+use braid_proto::address::host_port;
+use braid_proto::pb::bundle_client::BundleClient;
+use braid_proto::pb::bundle_server::Bundle;
+use braid_proto::pb::{DescribeRequest, DescribeResponse, HealthRequest, KnownProcess, StoreListRequest, StoreState};
+use braid_proto::world;
+use braid_store_client::deadline::Patience;
+use tokio::time::{Instant, timeout_at};
+use tonic::transport::Endpoint;
+use tonic::{Request, Response, Status};
+
+use crate::auth::RightsAge;
+use crate::shared::Shared;
+
+/// The longest wait for another process. The caller's timeout is usually shorter.
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The Bundle service of one proxy.
+pub struct BundleService {
+    shared: Arc<Shared>,
+}
+
+impl BundleService {
+    /// Creates the service.
+    pub fn new(shared: Arc<Shared>) -> Self {
+        Self { shared }
+    }
+
+    async fn require_root(&self, request: &Request<DescribeRequest>, patience: Patience) -> Result<(), Status> {
+        let (auth, DescribeRequest { user, password, .. }) = (&self.shared.auth, request.get_ref());
+        auth.heard(RightsAge::Known, patience).await.map_err(|_| {
+            Status::unavailable(
+                "braid: this server has not heard from a leader since it started, so it cannot check rights; give \
+                 --endpoints its --listen-peer-urls instead",
+            )
+        })?;
+        if user.is_empty() || auth.is_off() {
+            return self.shared.caller(request, RightsAge::Known, patience).await?.root();
+        }
+        auth.caller_by_password(user, password.clone()).await?.root()
+    }
+
+    /// All processes, some of them several times. `listed`: the stores, if placement's leader has answered.
+    fn known(&self, listed: Option<Vec<StoreState>>) -> Vec<KnownProcess> {
+        let at = |name: String, peer_addr: String| KnownProcess { name, peer_addr, ..KnownProcess::default() };
+        let mut known = Vec::new();
+        for member in self.shared.presence.status().members.clone() {
+            let peer = member.peer_urls.first().and_then(|url| host_port(url).ok());
+            known.push(KnownProcess {
+                name: member.name,
+                peer_addr: peer.map(|(_, address)| address).unwrap_or_default(),
+                member_id: member.member_id,
+                client_urls: member.client_urls,
+            });
+        }
+        let regions = &self.shared.regions;
+        match listed {
+            Some(listed) => {
+                let there = listed.into_iter().filter(|state| state.state != "removed");
+                for (name, store) in there.filter_map(|state| Some((state.name, state.store?))) {
+                    regions.learn_stores(std::slice::from_ref(&store));
+                    known.push(at(name, store.peer_addr));
+                }
+            }
+            None => known.extend(regions.addresses().into_iter().map(|(id, addr)| at(id.to_string(), addr))),
+        }
+        known.extend(self.shared.placement.endpoints().into_iter().map(|address| at(String::new(), address)));
+        known
+    }
+
+    async fn describe_own(&self, request: &DescribeRequest, patience: Patience) -> DescribeResponse {
+        let Shared { config, placement, .. } = &*self.shared;
+        let mut own = DescribeResponse { member_id: config.member_id, ..(config.describe)(request.log_bytes_max) };
+        if request.with_cluster {
+            // Without a leader this time runs out, and the response must still arrive.
+            let deadline = Instant::now() + patience.deadline.saturating_duration_since(Instant::now()) / 2;
+            let stores = Box::pin(placement.store_list(StoreListRequest {}, deadline));
+            let (stores, health) = tokio::join!(stores, Box::pin(placement.health(HealthRequest {}, deadline)));
+            own.known = self.known(stores.ok().map(|answer| answer.stores));
+            own.health = health.ok();
+        }
+        own
+    }
+
+    async fn describe_other(&self, request: &DescribeRequest, patience: Patience) -> Result<DescribeResponse, Status> {
+        let address = &request.peer_addr;
+        // Callers must not make this process dial whatever they like.
+        if self.known(None).iter().all(|known| known.peer_addr != *address) {
+            return Err(Status::not_found("braid: this server knows no process at that address"));
+        }
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .map_err(|error| Status::internal(format!("braid: {address}: {error}")))?;
+        let mut ask = Request::new(DescribeRequest { log_bytes_max: request.log_bytes_max, ..Default::default() });
+        let cluster = self.shared.config.cluster_id.to_string().parse().expect("an id is ASCII");
+        ask.metadata_mut().insert(CLUSTER_KEY, cluster);
+        let mut client = BundleClient::new(world::connect_lazily(endpoint));
+        let answer = timeout_at(patience.deadline, Box::pin(client.describe(ask))).await;
+        answer.map_err(|_| Status::deadline_exceeded("braid: it does not answer"))?.map(Response::into_inner)
+    }
+}
+
+#[tonic::async_trait]
+impl Bundle for BundleService {
+    async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
+        self.require_root(&request, self.shared.patience(request.metadata())).await?;
+        let (patience, request) = (Patience::of(request.metadata(), TIMEOUT_MAX), request.get_ref());
+        match request.peer_addr.is_empty() {
+            true => Ok(Response::new(self.describe_own(request, patience).await)),
+            false => self.describe_other(request, patience).await.map(Response::new),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! What a process says about itself for `braid admin bundle`, and the Bundle service of its cluster port.
+
+use std::sync::Arc;
+
+use braid_host::transport::AddressBook;
+use braid_proto::id::StoreId;
+use braid_proto::pb::bundle_server::{Bundle, BundleServer};
+use braid_proto::pb::{DescribeRequest, DescribeResponse, Domain, KnownProcess};
+use braid_proto::world;
+use braid_proxy::config::Describe;
+use tonic::{Request, Response, Status};
+
+use crate::VERSION;
+use crate::args::effective::Effective;
+use crate::logging::recent::RecentLog;
+use crate::metrics::Metrics;
+
+/// Further metrics are left out. With the log, a description stays below gRPC's usual limit of 4 MiB.
+const METRICS_BYTES_MAX: usize = 2 << 20;
+
+/// Returns the function that describes this process.
+pub fn describer(settings: &Effective, metrics: Metrics, log: RecentLog) -> Describe {
+    let constant = DescribeResponse {
+        process_id: world::draw(),
+        name: settings.shown.get("name").unwrap_or(&settings.role).clone(),
+        role: settings.role.clone(),
+        version: VERSION.to_owned(),
+        settings: settings.shown.clone(),
+        ..DescribeResponse::default()
+    };
+    Arc::new(move |log_bytes_max: u32| DescribeResponse {
+        unix_ms: world::unix_ms(),
+        metrics: samples(&metrics.render()),
+        log: log.newest(log_bytes_max as usize),
+        ..constant.clone()
+    })
+}
+
+/// The page without its comments, which are the same for every process.
+fn samples(page: &str) -> String {
+    let mut samples = String::new();
+    for line in page.split_inclusive('\n').filter(|line| !line.starts_with(['#', '\n'])) {
+        if samples.len() + line.len() > METRICS_BYTES_MAX {
+            return samples + "# There are more metrics than a bundle takes.\n";
+        }
+        samples.push_str(line);
+    }
+    samples
+}
+
+/// The Bundle service of a cluster port. It asks nobody else: its caller can reach cluster ports.
+pub struct OwnDescription {
+    describe: Describe,
+    addresses: AddressBook,
+}
+
+impl OwnDescription {
+    /// The service of a process that knows the others by `addresses`.
+    pub fn server(describe: &Describe, addresses: AddressBook) -> BundleServer<Self> {
+        BundleServer::new(Self { describe: Arc::clone(describe), addresses })
+    }
+}
+
+#[tonic::async_trait]
+impl Bundle for OwnDescription {
+    async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
+        let request = request.into_inner();
+        if !request.peer_addr.is_empty() {
+            return Err(Status::invalid_argument("braid: a cluster port describes only its own process"));
+        }
+        let mut own = (self.describe)(request.log_bytes_max);
+        if request.with_cluster {
+            let stores = self.addresses.all(Domain::Store).into_iter().map(|(id, at)| (StoreId(id).to_string(), at));
+            let members = self.addresses.all(Domain::Placement).into_iter().map(|(_, at)| (String::new(), at));
+            let all = stores.chain(members);
+            own.known =
+                all.map(|(name, at)| KnownProcess { name, peer_addr: at.to_string(), ..Default::default() }).collect();
+        }
+        Ok(Response::new(own))
+    }
+}
