@@ -1,7 +1,10 @@
-//! The last hour of a cluster, in bounded memory. Proxies, stores and placement's members record their own hour in steps, and report it to
+//! The last hour of a cluster, in bounded memory. Proxies and stores record their own hour in steps, and report it to
 //! placement's leader, which merges the reports. This crate has no clock, thread or socket.
 
+pub mod calls;
+pub mod journal;
 pub mod suspects;
+pub mod view;
 pub mod vitals;
 
 /// The length of a step.
