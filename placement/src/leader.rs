@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use crate::bootstrap::Plan;
 use crate::dispatch::{Dispatch, Setup};
 use crate::heat::Heat;
+use crate::last_hour::LastHour;
 use crate::local_sequencer::LocalSequencer;
 use crate::machine::{ProposeError, REGION, Replica, Role};
 use crate::membership::ask::{Others, Says};
@@ -127,6 +128,8 @@ pub struct Shared {
     pub replica: Arc<Replica>,
     /// The sequencer.
     pub sequencer: Arc<LocalSequencer>,
+    /// What proxies and stores have reported about the last hour.
+    pub last_hour: LastHour,
     /// Sends orders to stores.
     pub orders: Arc<dyn StoreOrders>,
     /// This member's folder.
@@ -183,6 +186,7 @@ impl Shared {
             setup,
             replica,
             sequencer,
+            last_hour: LastHour::default(),
             orders,
             folder,
             is_forced: AtomicBool::default(),

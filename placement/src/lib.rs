@@ -13,6 +13,7 @@
 //!                                                  compaction  the boundary below which history may be discarded
 //!                                                  leader      what the modules above share
 //!                                                  planning    the thread that uses the leader's memory
+//!                                                  last_hour   what proxies and stores report about calls, load and vitals
 //!                                                  proxies     the member list that clients see
 //!  roll         the list of members           ◄──  roll::*     adding and removing members, alarms raised by administrators
 //!  recovery     from which replicas to continue after a quorum is lost for good: of a region, or of placement's group
@@ -37,6 +38,7 @@ mod dispatch;
 mod error;
 mod founding;
 mod heat;
+mod last_hour;
 mod leader;
 mod local_sequencer;
 mod machine;

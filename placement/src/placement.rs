@@ -12,6 +12,7 @@ use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, Transport};
 use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
+use braid_proto::pb::insight_server::InsightServer;
 use braid_proto::pb::members_server::MembersServer;
 use braid_proto::pb::placement_server::PlacementServer;
 use braid_proto::pb::sequencer_server::SequencerServer;
@@ -39,7 +40,9 @@ use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::planning::Planning;
 use crate::recovery::alone;
 use crate::roll::{self, MEMBERS_MAX, MemberConfig};
-use crate::service::{AdminService, MembersService, PlacementService, RelayService, SequencerService, UsersService};
+use crate::service::{
+    AdminService, InsightService, MembersService, PlacementService, RelayService, SequencerService, UsersService,
+};
 use crate::users;
 
 #[cfg(test)]
@@ -204,6 +207,7 @@ impl Placement {
                 // Stores of an older version report all their regions in one message.
                 placement.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX),
             ))
+            .add_service(self.shared.last_hour.thread().serve(InsightServer::new(InsightService::new(shared()))))
             .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.shared.sequencer))))
             .add_service(self.planning.serve(UsersServer::new(UsersService::new(shared()))))
             .add_service(self.planning.serve(admin.max_encoding_message_size(MESSAGE_BYTES_MAX)))

@@ -4,7 +4,7 @@
 //! so would each request that waits for the mutex. Here it delays only its own kind.
 //!
 //! The thread only polls futures. Timers, connections and spawned tasks stay on the process's runtime. A simulation has no other threads,
-//! so there the callers poll their own futures.
+//! so there the callers poll their own futures. [`crate::last_hour`] has a second such thread.
 
 use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, resume_unwind};

@@ -2,6 +2,7 @@
 //! address.
 
 pub(crate) mod admin;
+mod insight;
 mod members;
 mod placement;
 mod relay;
@@ -9,6 +10,7 @@ mod sequencer;
 mod users;
 
 pub use admin::AdminService;
+pub use insight::InsightService;
 pub use members::MembersService;
 pub use placement::PlacementService;
 pub use relay::RelayService;

@@ -5,10 +5,13 @@ use std::sync::Arc;
 use braid_placement_client::{ClientError, PlacementClient};
 use braid_proto::pb;
 use braid_proto::pb::admin_server::Admin;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::auth::RightsAge;
 use crate::shared::Shared;
+use redact::Redact as _;
+
+mod redact;
 
 /// The Admin service of one proxy.
 pub struct AdminService {
@@ -39,6 +42,14 @@ macro_rules! hand_on {
         }
         Ok(Response::new(answer))
     }};
+    (recent: $self:ident, $request:ident, $method:ident) => {{
+        let patience = $self.shared.patience($request.metadata());
+        let caller = $self.shared.caller(&$request, RightsAge::Newest, patience).await?;
+        caller.administers()?;
+        let mut answer = $self.placement.$method($request.into_inner(), patience.deadline).await.map_err(no_hour)?;
+        answer.redact(&caller);
+        Ok(Response::new(answer))
+    }};
     ($kind:ident: $self:ident, $request:ident, $method:ident) => {{
         let patience = $self.shared.administrator(&$request).await?;
         let answer = $self.placement.$method($request.into_inner(), patience.deadline).await;
@@ -64,5 +75,15 @@ pub fn refusal(error: ClientError) -> Status {
     match error {
         ClientError::Refused(status) => status,
         unreachable @ ClientError::Unreachable { .. } => Status::unavailable(format!("braid: {unreachable}")),
+    }
+}
+
+/// The same for a question about the last hour.
+fn no_hour(error: ClientError) -> Status {
+    match refusal(error) {
+        status if status.code() == Code::Unimplemented => Status::unimplemented(
+            "braid: placement's leader runs version 0.1.0, which does not keep the last hour: upgrade it",
+        ),
+        status => status,
     }
 }

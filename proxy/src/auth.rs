@@ -403,6 +403,11 @@ impl Caller {
         if may { Ok(()) } else { Err(error::PERMISSION_DENIED.into()) }
     }
 
+    /// Whether the caller may read all keys of etcd's `(key, range_end)`.
+    pub fn may_read(&self, key: &[u8], range_end: &[u8]) -> bool {
+        self.0.as_ref().is_none_or(|known| known.auth.state.read().book.may(&known.name, Access::Read, key, range_end))
+    }
+
     /// Whether authentication is off for this caller.
     pub fn is_anybody(&self) -> bool {
         self.0.is_none()

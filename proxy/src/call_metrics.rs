@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
+use braid_insight::calls::{CallKind, CallRecorder};
 use metrics::{Counter, Label};
 use prometheus::{Histogram, HistogramVec, register_histogram_vec};
 use tokio::time::Instant;
@@ -119,6 +120,12 @@ const METHODS: [(&str, &[&str]); 9] = [
             "OperatorList",
             "OperatorCancel",
             "Balance",
+            "Heat",
+            "Calls",
+            "SlowRequests",
+            "Load",
+            "Events",
+            "Vitals",
             "Health",
             "Status",
         ],
@@ -130,6 +137,8 @@ pub struct CallMetrics {
     methods: Vec<Method>,
     /// Indexes into `methods`, by path.
     paths: HashMap<String, usize>,
+    /// The current step of the last hour.
+    pub recent: CallRecorder,
 }
 
 /// A call in progress. It is counted once: with its code or, if this is dropped, as cancelled.
@@ -147,6 +156,8 @@ struct Method {
     service: &'static str,
     name: &'static str,
     kind: Kind,
+    /// Its series in the last hour.
+    series: Option<CallKind>,
     /// See [`Call::rests`].
     rests: bool,
     started: OnceLock<Counter>,
@@ -168,7 +179,7 @@ impl CallMetrics {
             }
         }
         methods.iter().filter(|method| method.is_usual()).for_each(Method::show);
-        Self { methods, paths }
+        Self { methods, paths, recent: CallRecorder::default() }
     }
 
     /// Counts the start of a call of `path`.
@@ -228,7 +239,17 @@ impl Call {
         if code == Code::Ok && method.kind == Kind::Unary {
             method.sent().increment(1);
         }
-        method.handling().observe(self.took().as_secs_f64());
+        let took = self.took();
+        method.handling().observe(took.as_secs_f64());
+        if let Some(series) = method.series {
+            let has_failed = match code {
+                Code::Ok => false,
+                // That is how watches end, and how a client's timeout looks.
+                Code::Cancelled | Code::DeadlineExceeded => !method.rests,
+                _ => WATCHED.contains(&code),
+            };
+            self.all.recent.record(series, (!method.rests).then_some(took), has_failed);
+        }
     }
 }
 
@@ -277,7 +298,8 @@ impl Method {
     fn new(service: &'static str, name: &'static str) -> Self {
         let (kind, rests) = (Kind::of(name), RESTING.contains(&name));
         let (started, received, sent, handling) = Default::default();
-        Self { service, name, kind, rests, started, received, sent, handling, handled: Default::default() }
+        let series = CallKind::of(service, name);
+        Self { service, name, kind, series, rests, started, received, sent, handling, handled: Default::default() }
     }
 
     fn is_usual(&self) -> bool {
@@ -335,6 +357,18 @@ mod tests {
         assert_eq!(name("/etcdserverpb.KV/Put"), ("etcdserverpb.KV", "Put"));
         assert_eq!(name("/braid.Admin/RegionSplit"), ("braid.Admin", "RegionSplit"));
         assert_eq!(name("/etcdserverpb.KV/Invented"), ("unknown", "unknown"));
+    }
+
+    #[test]
+    fn the_last_hour_counts_timeouts_as_errors_but_not_refusals_or_ends_of_watches() {
+        let calls = Arc::new(CallMetrics::new());
+        for code in [Code::Ok, Code::PermissionDenied, Code::Unavailable, Code::Cancelled] {
+            calls.start("/etcdserverpb.KV/Put").end(code);
+        }
+        drop(calls.start("/etcdserverpb.Watch/Watch"));
+        calls.start("/braid.Admin/Calls").end(Code::Ok);
+        let counted = calls.recent.take().into_iter().map(|it| (it.requests, it.errors, it.buckets.is_empty()));
+        assert_eq!(counted.collect::<Vec<_>>(), [(4, 2, false), (1, 0, true)]);
     }
 
     #[test]

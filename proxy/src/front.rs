@@ -89,6 +89,11 @@ impl Front {
         Self { kv, lease, rest, shared, call_metrics, client, caller: None, is_secure: false, next }
     }
 
+    /// The metrics of the calls of all connections.
+    pub fn call_metrics(&self) -> Arc<CallMetrics> {
+        Arc::clone(&self.call_metrics)
+    }
+
     /// A copy for a new connection from `from`.
     pub fn for_client(&self, from: String) -> Self {
         Self { client: Client::new(&self.shared.config, from), ..self.clone() }

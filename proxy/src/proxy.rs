@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use braid_placement_client::{Numbers, PlacementClient};
+use braid_placement_client::{Numbers, PlacementClient, report_steps};
 use braid_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use braid_proto::etcd::etcdserverpb::cluster_server::ClusterServer;
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
@@ -16,6 +16,7 @@ use braid_proto::pb::archival_server::ArchivalServer;
 use braid_proto::pb::bundle_server::BundleServer;
 use braid_proto::pb::inspect_server::InspectServer;
 use braid_proto::pb::restoration_server::RestorationServer;
+use braid_proto::pb::{InsightStep, Reporter};
 use hyper_util::server::graceful::GracefulShutdown;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -30,6 +31,7 @@ use crate::auth::Auth;
 use crate::auth_service::AuthService;
 use crate::backup::archival::ArchivalService;
 use crate::bundle::BundleService;
+use crate::call_metrics::CallMetrics;
 use crate::cluster::ClusterService;
 use crate::config::ProxyConfig;
 use crate::console;
@@ -69,6 +71,8 @@ pub struct Proxy {
     heartbeat: JoinHandle<()>,
     /// Keeps users and roles up to date.
     following: JoinHandle<()>,
+    /// Reports the last hour.
+    reporting: JoinHandle<()>,
 }
 
 impl Proxy {
@@ -112,7 +116,8 @@ impl Proxy {
         let heartbeat = tokio::spawn(async move { beating.presence.run(stopped).await });
         let (auth, placement) = (Arc::clone(&shared.auth), Arc::clone(&shared.placement));
         let following = tokio::spawn(auth.follow(placement, shared.config.cluster_id, shared.config.member_id));
-        Self { shared, watches, front, stop, heartbeat, following }
+        let reporting = tokio::spawn(report(Arc::clone(&shared), front.call_metrics()));
+        Self { shared, watches, front, stop, heartbeat, following, reporting }
     }
 
     /// Serves all connections to a port until [`Proxy::stop`]. May be called for several ports. When it stops, running requests have
@@ -159,6 +164,7 @@ impl Proxy {
         self.watches.stop();
         self.heartbeat.abort();
         self.following.abort();
+        self.reporting.abort();
     }
 }
 
@@ -167,7 +173,14 @@ impl Drop for Proxy {
         self.watches.stop();
         self.heartbeat.abort();
         self.following.abort();
+        self.reporting.abort();
     }
+}
+
+async fn report(shared: Arc<Shared>, calls: Arc<CallMetrics>) {
+    let reporter = Reporter { store_id: 0, member_id: shared.config.member_id, name: shared.config.name.clone() };
+    let take = || InsightStep { calls: calls.recent.take(), ..InsightStep::default() };
+    report_steps(Arc::clone(&shared.placement), shared.config.cluster_id, reporter, take).await;
 }
 
 fn front(

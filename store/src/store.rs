@@ -8,11 +8,11 @@ use braid_host::config::HostConfig;
 use braid_host::fitness::Part;
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, PeerHandle, Transport};
-use braid_placement_client::{ClientError, Numbers, PlacementClient};
+use braid_placement_client::{ClientError, Numbers, PlacementClient, report_steps};
 use braid_proto::clocks::Now;
 use braid_proto::elections;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::{Domain, Region, RegisterStoreRequest, StoreVitals};
+use braid_proto::pb::{Domain, InsightStep, Region, RegisterStoreRequest, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
 use thiserror::Error;
@@ -222,7 +222,7 @@ impl Store {
             shared,
             compaction: Arc::clone(&compaction),
             news,
-            placement,
+            placement: Arc::clone(&placement),
             addresses,
             reports: Reports::default(),
             reclaimer: Arc::default(),
@@ -240,7 +240,25 @@ impl Store {
         if config.snapshot_bytes_per_second.is_none() {
             tasks.push(tokio::spawn(crate::copy_rate::run(Arc::clone(&host), stopped)));
         }
-        Ok(Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space })
+        let mut store =
+            Self { config, host, regions, local, orders, cluster, compaction, stop, refused, tasks, publisher, space };
+        store.report_vitals(placement);
+        Ok(store)
+    }
+
+    /// Starts the task that reports the store's last hour.
+    fn report_vitals(&mut self, placement: Arc<PlacementClient>) {
+        let (mut vitals, mut stopped) = (self.vitals(), self.stop.subscribe());
+        let reporter = Reporter { store_id: self.config.store_id.0, ..Reporter::default() };
+        let take = move || InsightStep { vitals: vitals(), ..InsightStep::default() };
+        let reports = report_steps(placement, self.config.cluster_id, reporter, take);
+        self.tasks.push(tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = stopped.changed() => {}
+                () = reports => {}
+            }
+        }));
     }
 
     /// Its id.

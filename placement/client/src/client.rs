@@ -13,6 +13,7 @@ use std::time::Duration;
 use braid_proto::elections::reach;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
+use braid_proto::pb::insight_client::InsightClient;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::placement_client::PlacementClient as Grpc;
 use braid_proto::pb::users_client::UsersClient;
@@ -83,6 +84,8 @@ pub struct PlacementClient {
     state: Mutex<State>,
     detours: Arc<Detours>,
     answers: AtomicU64,
+    /// The member that last answered as the leader.
+    leader: watch::Sender<u64>,
     /// Identifies this start of the process. Every other start has another value, also that of a process with a copy of its folder.
     life: u64,
     /// Set when placement reports that another process runs this process's store.
@@ -138,6 +141,7 @@ impl PlacementClient {
             state: Mutex::new(state),
             detours,
             answers: AtomicU64::new(0),
+            leader: watch::Sender::new(0),
             life: world::draw().max(1),
             is_copy: watch::Sender::new(false),
             listed_at: watch::Sender::new(None),
@@ -203,6 +207,8 @@ impl PlacementClient {
         store_heartbeat(Grpc, StoreHeartbeatRequest, Freely, life) -> StoreHeartbeatResponse;
         /// Sends a proxy's report.
         proxy_heartbeat(Grpc, ProxyHeartbeatRequest, Freely) -> ProxyHeartbeatResponse;
+        /// Sends steps of the last hour.
+        report(InsightClient, pb::InsightReportRequest, Freely) -> pb::InsightReportResponse;
         /// Returns regions, starting with the one that holds a key.
         get_routes(Grpc, RouteRequest, Freely) -> RouteResponse;
         /// Raises the compacted revision. Not repeated once it may have been executed, because the second time it is an error.
@@ -268,6 +274,11 @@ impl PlacementClient {
         self.answers.load(Ordering::Relaxed)
     }
 
+    /// Notifies when another member answers as the leader.
+    pub(crate) fn leaders(&self) -> watch::Receiver<u64> {
+        self.leader.subscribe()
+    }
+
     /// Updates the addresses of placement's members. An empty list means that they are not known, and changes nothing.
     pub fn know(&self, addresses: &[String]) {
         if !addresses.is_empty() {
@@ -297,6 +308,9 @@ impl PlacementClient {
     /// If it belongs to another cluster.
     fn see(&self, member: &str, header: &PlacementHeader) -> Result<(), String> {
         self.state.lock().faces.see(member, header)?;
+        if !header.refused && header.leader != 0 {
+            self.leader.send_if_modified(|known| std::mem::replace(known, header.leader) != header.leader);
+        }
         if header.copy {
             self.is_copy.send_replace(true);
         }

@@ -3,6 +3,7 @@
 //! - [`PlacementClient`]: one method per call. It finds the leader, follows hints to a new one, and retries until the caller's deadline.
 //! - [`Numbers`]: gets revisions for this process. It batches, repeats and orders numbering requests (rules N2, N5, N6, Q1).
 //! - [`Detours`]: reaches members and stores through another member while the link to them is broken.
+//! - [`report_steps`]: reports a proxy's or a store's last hour.
 //!
 //! This crate does not depend on the placement service, only on its messages.
 
@@ -16,9 +17,11 @@ mod link;
 mod members;
 mod numbers;
 mod numbers_core;
+mod reporter;
 
 pub use client::{CLUSTER_KEY, ClientError, PlacementClient};
 pub use detours::Detours;
 pub use link::Link;
 pub use numbers::{Done, Numbers, NumbersConfig};
 pub use numbers_core::{Block, NumberError};
+pub use reporter::report_steps;

@@ -9,6 +9,7 @@ use braid_proto::pb::*;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::insight;
 use crate::leader::{CommitError, Shared};
 
 mod balance;
@@ -53,6 +54,18 @@ macro_rules! answer {
             $do;
         }
         Ok(Response::new($answer))
+    }};
+}
+
+/// The same for a question about the last hour.
+macro_rules! recent {
+    ($self:ident, $response:ident, $question:expr) => {{
+        let (header, term) = $self.shared.header();
+        let found = match term {
+            Some(term) => insight::ask(&$self.shared, term, $question).await?,
+            None => $response::default(),
+        };
+        Ok(Response::new($response { header: Some(header), ..found }))
     }};
 }
 
@@ -202,6 +215,30 @@ impl Admin for AdminService {
             let memory = shared.memory(term);
             answer.looks = memory.heat.samples(memory.map(), memory.dispatch.now_ms());
         })
+    }
+
+    async fn calls(&self, request: Request<CallsRequest>) -> Result<Response<CallsResponse>, Status> {
+        recent!(self, CallsResponse, move |answers| answers.calls(request.get_ref()))
+    }
+
+    async fn slow_requests(
+        &self,
+        request: Request<SlowRequestsRequest>,
+    ) -> Result<Response<SlowRequestsResponse>, Status> {
+        recent!(self, SlowRequestsResponse, move |answers| answers.slow_requests(request.get_ref()))
+    }
+
+    async fn load(&self, request: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
+        recent!(self, LoadResponse, move |answers| answers.load(request.get_ref()))
+    }
+
+    async fn events(&self, request: Request<EventsRequest>) -> Result<Response<EventsResponse>, Status> {
+        let events = self.shared.chronicle.events(0);
+        recent!(self, EventsResponse, move |answers| answers.events(request.get_ref(), events))
+    }
+
+    async fn vitals(&self, request: Request<VitalsRequest>) -> Result<Response<VitalsResponse>, Status> {
+        recent!(self, VitalsResponse, move |answers| answers.vitals(request.get_ref()))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {

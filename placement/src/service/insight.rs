@@ -1,0 +1,63 @@
+//! Takes in reports of the last hour, and answers questions about it.
+
+use std::sync::Arc;
+
+use braid_insight::view::Answers;
+use braid_proto::id::{ClusterId, StoreId, Term};
+use braid_proto::pb::insight_server::Insight;
+use braid_proto::pb::{InsightReportRequest, InsightReportResponse, Reporter};
+use tonic::{Request, Response, Status};
+
+use crate::leader::Shared;
+use crate::state::State;
+
+/// See the module's documentation.
+pub struct InsightService {
+    shared: Arc<Shared>,
+}
+
+impl InsightService {
+    /// Creates the service of a member.
+    pub fn new(shared: Arc<Shared>) -> Self {
+        Self { shared }
+    }
+}
+
+#[tonic::async_trait]
+impl Insight for InsightService {
+    async fn report(&self, request: Request<InsightReportRequest>) -> Result<Response<InsightReportResponse>, Status> {
+        let (shared, report) = (&self.shared, request.into_inner());
+        let (theirs, ours) = (ClusterId(report.cluster_id), shared.cluster_id);
+        if theirs != ours {
+            return Err(Status::failed_precondition(format!("the report is of cluster {theirs}, this is {ours}")));
+        }
+        let (header, term) = shared.header();
+        let response = term.map(|term| shared.last_hour.with(term, |view, now_ms| view.add(&report, now_ms)));
+        Ok(Response::new(InsightReportResponse { header: Some(header), ..response.unwrap_or_default() }))
+    }
+}
+
+/// Answers a question on the view's thread.
+///
+/// # Errors
+/// The process is stopping.
+pub async fn ask<T: Send + 'static>(
+    shared: &Arc<Shared>,
+    term: Term,
+    question: impl FnOnce(Answers<'_>) -> T + Send + 'static,
+) -> Result<T, Status> {
+    let (leader, expected) = (Arc::clone(shared), shared.replica.read(reporters));
+    let job = async move {
+        leader.last_hour.with(term, |view, now_ms| question(Answers { view, expected: &expected, now_ms }))
+    };
+    let answer = shared.last_hour.thread().run::<T>(Box::pin(job)).await;
+    answer.ok_or_else(|| Status::unavailable("this placement member is stopping"))
+}
+
+/// All that should report.
+fn reporters(state: &State) -> Vec<Reporter> {
+    let proxies =
+        state.proxies().map(|proxy| Reporter { store_id: 0, member_id: proxy.member_id, name: proxy.name.clone() });
+    let stores = state.present_stores().map(|record| StoreId(record.store.id));
+    proxies.chain(stores.map(|id| Reporter { store_id: id.0, member_id: 0, name: id.to_string() })).collect()
+}

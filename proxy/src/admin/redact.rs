@@ -1,0 +1,81 @@
+//! Removes from answers about the last hour what their caller may not see. The role `braid-admin` gives no access to keys, and only root
+//! may list users. The figures stay, so that they still add up.
+
+use braid_proto::key::prefix_end;
+use braid_proto::pb::{CallsResponse, EventsResponse, LoadResponse, LoadSource, SlowRequestsResponse, VitalsResponse};
+use bytes::Bytes;
+
+use crate::auth::Caller;
+
+/// A key of this length may be the beginning of a longer one.
+const CUT_BYTES: usize = 256;
+
+/// An answer that may contain keys or names of users.
+pub trait Redact {
+    /// Empties those that `caller` may not see.
+    fn redact(&mut self, _caller: &Caller) {}
+}
+
+impl Redact for EventsResponse {}
+impl Redact for VitalsResponse {}
+
+impl Redact for CallsResponse {
+    fn redact(&mut self, caller: &Caller) {
+        for suspect in &mut self.suspects {
+            self.redacted |= hide_range(caller, &mut suspect.key, &mut Bytes::new());
+        }
+    }
+}
+
+impl Redact for SlowRequestsResponse {
+    fn redact(&mut self, caller: &Caller) {
+        for slow in &mut self.requests {
+            slow.hidden = hide_range(caller, &mut slow.key, &mut slow.range_end);
+            self.redacted |= slow.hidden;
+            if !may_see_user(caller, slow.user.as_bytes()) {
+                slow.user.clear();
+                self.redacted = true;
+            }
+        }
+    }
+}
+
+impl Redact for LoadResponse {
+    fn redact(&mut self, caller: &Caller) {
+        let Some(sources) = &mut self.sources else { return };
+        let mut hide_unless = |may_see: bool, source: &mut LoadSource| {
+            if !may_see {
+                (source.name, source.range_end, source.hidden) = (Bytes::new(), Bytes::new(), true);
+                self.redacted = true;
+            }
+        };
+        for user in &mut sources.users {
+            hide_unless(may_see_user(caller, &user.name), user);
+        }
+        for prefix in &mut sources.prefixes {
+            hide_unless(caller.may_read(&prefix.name, &prefix_end(&prefix.name)), prefix);
+        }
+        for range in sources.keys.iter_mut().chain(&mut sources.watches) {
+            hide_unless(may_see_range(caller, &range.name, &range.range_end), range);
+        }
+    }
+}
+
+/// Returns whether it has emptied the range.
+fn hide_range(caller: &Caller, key: &mut Bytes, range_end: &mut Bytes) -> bool {
+    let may_see = key.is_empty() && range_end.is_empty() || may_see_range(caller, key, range_end);
+    if !may_see {
+        key.clear();
+        range_end.clear();
+    }
+    !may_see
+}
+
+fn may_see_range(caller: &Caller, key: &[u8], range_end: &[u8]) -> bool {
+    let covers_rest = |bound: &[u8]| bound.len() < CUT_BYTES || caller.may_read(bound, &prefix_end(bound));
+    caller.may_read(key, range_end) && covers_rest(key) && covers_rest(range_end)
+}
+
+fn may_see_user(caller: &Caller, user: &[u8]) -> bool {
+    user.is_empty() || caller.name().is_some_and(|name| name.as_bytes() == user) || caller.root().is_ok()
+}
