@@ -63,6 +63,7 @@ async function post(path, body, mayAsk = true) {
       : `Cannot read the response: ${text.slice(0, 200)}`, 2);
   }
   if (response.ok) return answer;
+  if (answer.code === 12 && !answer.message) throw new Refusal("Placement's leader has an older version, which cannot answer this.", 12);
   const refusal = new Refusal(answer.message || answer.error || response.statusText, answer.code);
   if (mayAsk && refusal.wantsUser && (user.token !== token || await logIn())) return post(path, body);
   throw refusal;
@@ -86,9 +87,12 @@ export async function range(body, isShown) {
   }
 }
 
-// The admin API: `admin("StoreList")`. Throws the reason if a change is refused.
-export async function admin(method, body = {}) {
-  const answer = await post(`/console/api/${method}`, body);
+/**
+ * The admin API: `admin("StoreList")`. Throws the reason if a change is refused. `.ci/console-types.py` makes the types from the .proto files.
+ * @template {keyof Admin} Method @param {Method} method @param {Admin[Method]["request"]} [body] @returns {Promise<Admin[Method]["response"]>}
+ */
+export async function admin(method, body) {
+  const answer = await post(`/console/api/${method}`, body || {});
   if (answer.failed) throw new Refusal(answer.failed, 9);
   return answer;
 }

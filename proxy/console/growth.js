@@ -1,8 +1,8 @@
 // Shows what grows: prefixes with their number of keys, their approximate size, and how often their keys are written.
 
-import { range } from "./api.js";
 import { el, table } from "./page.js";
-import { behind, count, fromBase64, keyBytes, keyText, size, toBase64 } from "./text.js";
+import { countKeys, firstKeys } from "./scan.js";
+import { behind, count, fromBase64, keyBytes, keyText, size } from "./text.js";
 
 // Prefixes per page, and keys that are sampled from each.
 const PREFIXES = 100;
@@ -15,7 +15,7 @@ export async function show(path, { redraw, isShown }) {
   const list = el("div");
   const draw = (nothing, note) => list.replaceChildren(table([
     ["Prefix", (row) => el("a", { class: "key", href: `#/${row.ends ? "growth/" : "keys/="}${encodeURIComponent(keyText(row.prefix))}` }, keyText(row.prefix)), "wide"],
-    ["Keys", (row) => count(row.keys), "number"],
+    ["Keys", (row) => (row.isCounted ? "" : "at least ") + count(row.keys), "number"],
     ["Size (estimate)", (row) => size(row.keys * row.bytes), "number"],
     ["Writes per key", (row) => (row.writes < 10 ? row.writes.toFixed(1) : count(Math.round(row.writes))), "number"],
   ], [...found].sort((a, b) => b.keys * b.bytes - a.keys * a.bytes), nothing), el("p", { class: "soft" }, note || ""));
@@ -29,12 +29,24 @@ export async function show(path, { redraw, isShown }) {
     el("p", { class: "soft" }, `Sizes and writes are estimated from ${SAMPLE} keys of each prefix. `, up), path && el("p", { class: "key" }, path), list];
 }
 
-// Finds the children of `prefix`, each up to the next slash. Returns whether those are all.
+// Counts the children of `prefix`; those with many regions last. Returns whether those are all.
 async function countAll(prefix, found, news, isShown) {
+  const areAll = await findChildren(prefix, found, news, isShown);
+  for (const row of found) {
+    if (row.isCounted || !isShown()) continue;
+    row.keys = await countKeys(row.prefix, behind(row.prefix), isShown);
+    row.isCounted = true;
+    news();
+  }
+  return areAll;
+}
+
+// Finds the children of `prefix`, each up to the next slash. Returns whether those are all.
+async function findChildren(prefix, found, news, isShown) {
   const end = prefix.length ? behind(prefix) : Uint8Array.of(0);
   let start = prefix.length ? prefix : Uint8Array.of(0);
   while (found.length < PREFIXES && isShown()) {
-    const { kvs = [] } = await range({ key: toBase64(start), range_end: toBase64(end), limit: 1, keys_only: true }, isShown);
+    const { kvs } = await firstKeys(start, end, { limit: 1, keys_only: true }, isShown);
     if (!kvs.length) return true;
     const key = fromBase64(kvs[0].key);
     const slash = key.indexOf(SLASH, prefix.length + 1);
@@ -48,10 +60,10 @@ async function countAll(prefix, found, news, isShown) {
 }
 
 async function measure(prefix, ends, isShown) {
-  const end = ends ? { range_end: toBase64(behind(prefix)) } : {};
-  const { kvs = [], count: keys } = await range({ key: toBase64(prefix), ...end, limit: SAMPLE }, isShown);
+  const end = ends ? behind(prefix) : Uint8Array.from([...prefix, 0]);
+  const { kvs, count: keys, isCounted } = await firstKeys(prefix, end, { limit: SAMPLE }, isShown);
   const mean = (of) => kvs.reduce((sum, kv) => sum + of(kv), 0) / Math.max(1, kvs.length);
   // Base64 turns three bytes into four.
   const bytes = mean((kv) => ((kv.key.length + (kv.value || "").length) * 3) / 4);
-  return { prefix, ends, keys: Number(keys || 0), bytes, writes: mean((kv) => Number(kv.version)) };
+  return { prefix, ends, keys, isCounted, bytes, writes: mean((kv) => Number(kv.version)) };
 }

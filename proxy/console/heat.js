@@ -1,13 +1,15 @@
 // Shows which keys are hot, and since when. Time runs to the right, keys downwards.
 
 import { admin } from "./api.js";
-import { el, table } from "./page.js";
-import { ago, bound, count, fromBase64, size } from "./text.js";
+import { el, styled, table } from "./page.js";
+import { ago, bound, count, size } from "./text.js";
 
 export const live = true;
 
 // Maximum number of rows in the picture.
 const ROWS = 400;
+const KEY_LABELS = 14;
+const SHADES = 64;
 const HOTTEST = 10;
 // Less than this is never shown as hot.
 const HOT_MIN = { ops_per_second: 1000, written_per_second: 1 << 20 };
@@ -16,17 +18,18 @@ let measure = "ops_per_second";
 
 export async function show(_, { redraw }) {
   const { looks = [] } = await admin("Heat");
-  if (!looks.length) return el("p", {}, "No measurements yet. Try again in a minute.");
+  if (!looks.at(-1)?.spans) return el("p", {}, "No measurements yet. Try again in a minute.");
   const starts = axis(looks);
   const place = el("p", { class: "soft", "aria-live": "polite" }, "Point at the picture to see the keys.");
   const canvas = el("canvas", { width: looks.length, height: starts.length, role: "img",
     "aria-label": `${MEASURES[measure]} by key and time; the table below lists the hottest keys` });
-  paint(canvas, looks, starts);
+  const most = Math.max(HOT_MIN[measure], ...looks.map((look) => Math.max(...look.spans.map(heat))));
+  paint(canvas, looks, starts, most);
   canvas.addEventListener("pointermove", (event) => {
     const box = canvas.getBoundingClientRect();
     const look = looks[Math.min(looks.length - 1, Math.floor(((event.clientX - box.left) / box.width) * looks.length))];
     const row = Math.min(starts.length - 1, Math.floor(((event.clientY - box.top) / box.height) * starts.length));
-    const at = spanAt(look, starts[row]);
+    const at = spansOfRows(look, starts)[row];
     place.textContent = `${ago(look.seconds_ago)} ago, ${range(look, at)}: ${told(look.spans[at])}`;
   });
   const choice = el("select", { "aria-label": "Measure", onchange: (event) => { measure = event.target.value; event.target.blur(); redraw(); } },
@@ -35,8 +38,8 @@ export async function show(_, { redraw }) {
   const hottest = newest.spans.map((span, at) => ({ span, at })).filter(({ span }) => heat(span) > 0)
     .sort((a, b) => heat(b.span) - heat(a.span)).slice(0, HOTTEST);
   return [
-    el("div", { class: "row" }, el("h1", {}, "Heat"), choice),
-    canvas, el("div", { class: "ends soft" }, el("span", {}, `${ago(looks[0].seconds_ago)} ago`), el("span", {}, "now")), place,
+    el("div", { class: "heading" }, el("h1", {}, "Heat"), choice, legend(most)),
+    el("div", { class: "heat" }, keyLabels(starts), canvas, timeLabels(looks)), place,
     el("h2", {}, "Hottest now"),
     table([
       ["Keys", ({ at }) => el("span", { class: "key" }, range(newest, at)), "wide"],
@@ -50,7 +53,7 @@ export async function show(_, { redraw }) {
 
 const heat = (span) => Number(span[measure] || 0);
 const told = (span) => `${count(span.ops_per_second)} operations and ${size(span.written_per_second)} written per second`;
-const raw = (span) => String.fromCharCode(...fromBase64(span.start));
+const raw = (span) => atob(span.start || "");
 
 // The rows: all keys at which a span has ever started, in order.
 function axis(looks) {
@@ -84,14 +87,56 @@ function since(looks, span) {
   return first === looks[0] ? `more than ${ago(first.seconds_ago)}` : ago(first.seconds_ago);
 }
 
-function paint(canvas, looks, starts) {
-  const context = canvas.getContext("2d");
-  const most = Math.max(HOT_MIN[measure], ...looks.flatMap((look) => look.spans.map(heat)));
-  looks.forEach((look, x) => starts.forEach((start, y) => {
-    const value = heat(look.spans[spanAt(look, start)]);
-    if (!value) return;
-    const share = Math.log1p(value) / Math.log1p(most);
-    context.fillStyle = `hsl(${200 - 190 * share} 80% ${40 + 15 * share}% / ${0.15 + 0.85 * share})`;
-    context.fillRect(x, y, 1, 1);
+// The first key of some rows. A long key loses its beginning, which it shares with its neighbours.
+function keyLabels(starts) {
+  const apart = Math.ceil(starts.length / KEY_LABELS);
+  return el("div", { class: "keys" }, starts.map((start, row) => {
+    if (row % apart || row + apart / 2 > starts.length) return null;
+    const text = bound(btoa(start), "(first)");
+    return styled(el("span", { class: "key", title: text }, el("bdi", { dir: "ltr" }, text)), { top: `${(100 * row) / starts.length}%` });
   }));
+}
+
+// Older samples are further apart, so the middle of the picture is not the middle of its time.
+function timeLabels(looks) {
+  const labelled = looks.length > 4 ? [looks[0], looks[looks.length >> 1]] : [looks[0]];
+  return el("div", { class: "ends soft" }, labelled.map((look) => el("span", {}, `${ago(look.seconds_ago)} ago`)), el("span", {}, "now"));
+}
+
+// From cold to hot, on a logarithmic scale.
+const COLOURS = Array.from({ length: SHADES + 1 }, (_, shade) => shade / SHADES)
+  .map((share) => `hsl(${200 - 190 * share} 80% ${40 + 15 * share}% / ${0.15 + 0.85 * share})`);
+
+function legend(most) {
+  const format = measure === "ops_per_second" ? count : size;
+  return el("div", { class: "scale soft" }, styled(el("div", { class: "stack" }), { background: `linear-gradient(to right, ${COLOURS.join()})` }),
+    el("div", { class: "ends" }, [0, 0.5, 1].map((share) => el("span", {}, `${format(Math.round(Math.expm1(share * Math.log1p(most))))}/s`))));
+}
+
+// The span that each row shows: the hottest with keys in it, or a hot region between two rows would be lost.
+function spansOfRows(look, starts) {
+  let at = 0;
+  return starts.map((start, row) => {
+    while (look.starts[at + 1] <= start) at++;
+    let hottest = at;
+    while (at + 1 < look.starts.length && (row + 1 === starts.length || look.starts[at + 1] < starts[row + 1])) {
+      if (heat(look.spans[++at]) > heat(look.spans[hottest])) hottest = at;
+    }
+    return hottest;
+  });
+}
+
+// Rows that show the same span share a rectangle.
+function paint(canvas, looks, starts, most) {
+  const context = canvas.getContext("2d");
+  looks.forEach((look, x) => {
+    const spans = spansOfRows(look, starts);
+    for (let top = 0, bottom = 1; top < spans.length; top = bottom++) {
+      while (spans[bottom] === spans[top]) bottom++;
+      const value = heat(look.spans[spans[top]]);
+      if (!value) continue;
+      context.fillStyle = COLOURS[Math.round((SHADES * Math.log1p(value)) / Math.log1p(most))];
+      context.fillRect(x, top, 1, bottom - top);
+    }
+  });
 }

@@ -1,8 +1,9 @@
 // Lists keys, page by page. `value` shows a single one.
 
-import { range, rights } from "./api.js";
-import { el, table } from "./page.js";
-import { behind, count, fromBase64, keyBytes, keyText, toBase64 } from "./text.js";
+import { rights } from "./api.js";
+import { el, later, table } from "./page.js";
+import { countKeys, firstKeys } from "./scan.js";
+import { behind, count, fromBase64, keyBytes, keyText } from "./text.js";
 import * as value from "./value.js";
 
 const PAGE = 100;
@@ -16,10 +17,13 @@ export async function show(path, page) {
   const [prefix, from, to] = path.split("\n");
   const first = keyBytes(from || prefix || "\\x00");
   const end = to ? keyBytes(to) : prefix ? behind(keyBytes(prefix)) : Uint8Array.of(0);
-  const { kvs = [], count: left } = await range({ key: toBase64(first), range_end: toBase64(end), limit: PAGE + 1, keys_only: true }, page.isShown);
+  const { kvs, count: left, isCounted } = await firstKeys(first, end, { limit: PAGE + 1, keys_only: true }, page.isShown);
+  const total = (keys) => `${count(keys)} keys${from ? " from here on" : ""}`;
+  const countAll = () => note.replaceChildren(later(countKeys(first, end, page.isShown).then(total)).place);
+  const note = el("div", { class: "row soft" }, isCounted ? total(left) : [`At least ${total(left)}`, el("button", { onclick: countAll }, "Count")]);
   return [
     search(prefix),
-    el("p", { class: "soft" }, `${count(left)} keys${from ? " from here on" : ""}`),
+    note,
     table([
       ["Key", (kv) => el("a", { class: "key", href: link(`=${keyText(fromBase64(kv.key))}`) }, keyText(fromBase64(kv.key))), "wide"],
       ["Writes", (kv) => count(kv.version), "number"],
@@ -35,7 +39,7 @@ const link = (path) => `#/keys/${encodeURIComponent(path)}`;
 function search(prefix) {
   const find = (event) => {
     event.preventDefault();
-    location.hash = link(new FormData(event.target).get("prefix").replace(/^=/, "\\x3d"));
+    location.hash = link(event.target.elements.prefix.value.replace(/^=/, "\\x3d"));
   };
   return el("form", { class: "row", onsubmit: find },
     el("input", { name: "prefix", value: prefix, placeholder: "Keys that start with ...", "aria-label": "Keys that start with" }), el("button", {}, "Show"));

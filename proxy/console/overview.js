@@ -1,17 +1,20 @@
-// Shows whether the cluster is healthy, and if not, the most important problem and what to do.
+// Shows whether the cluster is healthy and quick. If not, shows the most important problem and what to do, and what may slow it down.
 
+import { paged, period } from "./address.js";
 import { Refusal, admin, etcd, get } from "./api.js";
-import { el, facts, table, tag } from "./page.js";
+import { callCharts } from "./calls.js";
+import { readEvents } from "./events.js";
+import { suspectList } from "./insight.js";
+import { el, facts, later, table, tag } from "./page.js";
 import { ago, count, size } from "./text.js";
 
 export const live = true;
 
-// How long the verdict waits for the figures, in milliseconds.
-const PATIENCE = 500;
-
 // Any placement member reports the health of the cluster. Only the leader has the rest, so without one it comes late, or not at all.
-export async function show() {
-  const [figures, served] = [later(readFigures()), later(readServed())];
+export async function show(_, { awaitBriefly }) {
+  const [listing, calls] = [admin("StoreList"), admin("Calls", { period: period() })];
+  const [figures, served] = [later(readFigures(listing)), later(readServed())];
+  const hour = later(Promise.all([calls, readEvents()]).then((answers) => callCharts(...answers)));
   let health;
   try {
     health = await admin("Health");
@@ -20,10 +23,18 @@ export async function show() {
     throw error;
   }
   const { findings = [], members = [] } = health;
-  await Promise.race([Promise.all([figures.done, served.done]), new Promise((done) => setTimeout(done, PATIENCE))]);
+  const top = el("div", {}, verdict(findings));
+  // `figures` and `hour` show the errors of these two.
+  const done = Promise.allSettled([calls, listing]).then(([found, listed]) => {
+    if (found.status === "rejected" || !found.value.suspects) return;
+    const stores = listed.status === "fulfilled" ? listed.value.stores : [];
+    top.replaceChildren(el("div", {}, verdict(findings, suspectList(found.value.suspects, stores))));
+  });
+  await awaitBriefly(figures, served, hour, { done });
   return [
-    verdict(findings),
+    top,
     figures.place,
+    hour.place,
     el("h2", {}, "Placement members"),
     table([
       ["Name", (member) => member.name],
@@ -36,16 +47,9 @@ export async function show() {
   ];
 }
 
-// A part of the page that is filled with the result of `reading`, or with its error, as soon as that is available.
-function later(reading) {
-  const place = el("div", {}, el("p", { class: "soft" }, "Loading ..."));
-  const done = reading.then((found) => place.replaceChildren(found),
-    (error) => place.replaceChildren(el("p", { class: "soft" }, `Not available: ${error.message}`)));
-  return { place, done };
-}
-
-async function readFigures() {
-  const [{ stores = [] }, status, balance] = await Promise.all([admin("StoreList"), admin("Status"), admin("Balance")]);
+/** @param {Promise<StoreListResponse>} listing */
+async function readFigures(listing) {
+  const [{ stores = [] }, status, balance] = await Promise.all([listing, admin("Status"), admin("Balance")]);
   const there = stores.filter((store) => store.state !== "removed");
   const sum = (of) => there.reduce((all, store) => all + Number(of(store) || 0), 0);
   return facts([
@@ -60,23 +64,26 @@ async function readFigures() {
 
 async function readServed() {
   const { members = [] } = await etcd("cluster/member/list");
-  return table([
+  return paged(members, (page) => table([
     ["Name", (member) => member.name],
     ["Endpoints", (member) => (member.clientURLs || []).join(", "), "wide"],
-  ], members);
+  ], page), { name: "endpoints", length: 10 });
 }
 
 // Placement sends the worst problem first, and that one is shown in full.
-function verdict(findings) {
+function verdict(findings, suspects) {
   if (!findings.length) {
-    return el("section", { class: "verdict good" }, el("h1", {}, "All is well"), el("p", {}, "All stores, regions and members are healthy."));
+    return [el("section", { class: `verdict ${suspects ? "warning" : "good"}` },
+      el("h1", {}, suspects ? "Something may slow it down" : "All is well"), el("p", {}, "All stores, regions and members are healthy.")), suspects];
   }
   const [first, ...others] = findings;
   return [
     el("section", { class: `verdict ${first.severity}` },
       el("h1", {}, first.severity === "error" ? "Something is wrong" : "Something needs attention"), el("p", {}, first.text)),
+    suspects,
     others.length ? el("h2", {}, `And ${others.length} more`) : null,
-    others.length ? table([["", (one) => tag(one.severity, one.severity)], ["", (one) => one.text, "wide"]], others) : null,
+    others.length > 0 && paged(others, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => one.text, "wide"]], page),
+      { name: "findings", length: 5 }),
   ];
 }
 

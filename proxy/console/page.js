@@ -1,6 +1,9 @@
 // Building blocks of pages. Data is always inserted as text, never as markup.
 
-// Creates an element: `el("a", { href: "#/" }, "text", other)`. Attributes that start with "on" are event listeners.
+/**
+ * Creates an element: `el("a", { href: "#/" }, "text", other)`. Attributes that start with "on" are event listeners.
+ * @template {keyof HTMLElementTagNameMap} Name @param {Name} name
+ */
 export function el(name, attributes = {}, ...children) {
   const element = document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) {
@@ -12,13 +15,37 @@ export function el(name, attributes = {}, ...children) {
   return element;
 }
 
-// Columns are [title, function from row to content, class]. Without any title there is no header.
-export function table(columns, rows, nothing = "Nothing") {
+/**
+ * Sets styles. The page's security policy forbids the attribute `style`.
+ * @template {ElementCSSInlineStyle} Styled @param {Styled} element @param {Partial<CSSStyleDeclaration>} styles
+ */
+export function styled(element, styles) {
+  Object.assign(element.style, styles);
+  return element;
+}
+
+/** @template Row @typedef {[title: string | Element, content: (row: Row) => unknown, kind?: string]} Column */
+
+/**
+ * Without any title there is no header. With the layout "cards", each row becomes a card on a narrow screen.
+ * @template Row @param {Column<NoInfer<Row>>[]} columns @param {Row[]} rows
+ */
+export function table(columns, rows, nothing = "Nothing", layout = "") {
   if (!rows.length) return el("p", { class: "soft" }, nothing);
-  const kind = (column) => ({ class: column[2] });
-  return el("div", { class: "table", tabindex: "0" }, el("table", {},
-    columns.some(([title]) => title) && el("thead", {}, el("tr", {}, columns.map((column) => el("th", kind(column), column[0])))),
-    el("tbody", {}, rows.map((row) => el("tr", {}, columns.map((column) => el("td", kind(column), column[1](row) ?? "")))))));
+  const cells = (row) => columns.map(([title, content, kind]) => el("td", { class: kind, "data-title": (layout && title) || null }, content(row)));
+  return el("div", { class: `table ${layout}`, tabindex: "0" }, el("table", {},
+    columns.some(([title]) => title) && el("thead", {}, el("tr", {}, columns.map(([title, , kind]) => el("th", { class: kind }, title)))),
+    el("tbody", {}, rows.map((row) => el("tr", {}, cells(row))))));
+}
+
+export const section = (title, ...content) => el("section", {}, el("h2", {}, title), content);
+
+/** A part of the page that is filled with the result of `reading`, or with its error, as soon as that is available. */
+export function later(reading) {
+  const place = el("div", {}, el("p", { class: "soft" }, "Loading ..."));
+  const done = reading.then((found) => place.replaceChildren(found),
+    (error) => place.replaceChildren(el("p", { class: "soft" }, `Not available: ${error.message}`)));
+  return { place, done };
 }
 
 export const tag = (text, kind = "") => el("span", { class: `tag ${kind}` }, text);

@@ -1,8 +1,9 @@
 // Shows where regions are, and what is moving.
 
+import { address, filter, link, paged } from "./address.js";
 import { admin } from "./api.js";
 import * as actions from "./actions.js";
-import { bar, el, table, tag } from "./page.js";
+import { el, table, tag } from "./page.js";
 import { ago, bound, count, internal, keyBytes, size } from "./text.js";
 
 // Stores count the keys of regions up to this size, and estimate those of larger ones.
@@ -10,42 +11,31 @@ const COUNTED_BYTES_MAX = 16 << 20;
 
 export const live = true;
 
-// Regions per page, because a cluster may have ten thousand.
+// Regions per page, because a cluster may have a hundred thousand.
 const PAGE = 50;
 
 // The path is the first key. After a newline, it is the start of a region, which may not be a user's key.
 export async function show(path, { redraw }) {
   const [from, given] = path.split("\n");
   const start = given || (from && internal(keyBytes(from)));
-  const [{ stores = [] }, { regions = [] }, { operators = [] }, { schedulers = [], settings = [] }] = await Promise.all([
-    admin("StoreList"), admin("RegionList", { start, limit: PAGE + 1 }), admin("OperatorList"), admin("SchedulerList")]);
-  const there = stores.filter((store) => store.state !== "removed");
-  const replicas = Number(settings.find((setting) => setting.name === "replicas").value);
+  const { id, store } = address().query;
+  const [{ stores = [] }, { regions = [] }, { operators = [] }, { schedulers = [] }] = await Promise.all([admin("StoreList"),
+    admin("RegionList", { start, limit: PAGE + 1, region_id: id, store_id: store }), admin("OperatorList", { region_id: id }), admin("SchedulerList")]);
+  const there = stores.filter((one) => one.state !== "removed");
   return [
-    el("h1", {}, "Stores"),
-    table([
-      ["Store", actions.title],
-      ["", state],
-      ["Leaders", (store) => count(store.leaders), "number"],
-      ["Replicas", (store) => count(store.replicas), "number"],
-      ["Operations/s", (store) => count(store.ops_per_second), "number"],
-      ["Data", ({ stats = {} }) => [bar(Number(stats.used_bytes), Number(stats.capacity_bytes), stats.full && "error"), size(stats.used_bytes)]],
-      ["Free", (store) => size(store.stats?.available_bytes), "number"],
-      ["", (store) => storeButtons(store, there, replicas, redraw)],
-    ], there),
+    el("div", { class: "heading" }, el("h1", {}, "Regions"), id && filter(`r${id}`, "id"), store && filter(actions.titleOf(store, stores), "store")),
+    el("form", { class: "row", onsubmit: find }, el("input", { name: "key", value: from, "aria-label": "Key", placeholder: "From this key on" }),
+      el("button", {}, "Show"), el("button", { type: "button", onclick: () => actions.scatter(redraw) }, "Scatter")),
+    regionTable(regions, there, redraw),
+    next(regions),
     el("h2", {}, "Moving"),
-    table([
+    paged(operators, (page) => table([
       ["Region", (operator) => `r${operator.region_id}`],
       ["By", (operator) => operator.by],
       ["Why", (operator) => operator.why, "wide"],
       ["Step", (operator) => `${operator.at || 0} of ${(operator.steps || []).length}: ${operator.said || (operator.steps || [])[operator.at || 0] || ""}`, "wide"],
       ["Running for", (operator) => ago(operator.seconds)],
-    ], operators, "Nothing is moving."),
-    el("h2", {}, "Regions"),
-    el("form", { class: "row", onsubmit: find }, el("input", { name: "key", value: from, "aria-label": "Key", placeholder: "From this key on" }),
-      el("button", {}, "Show"), el("button", { type: "button", onclick: () => actions.scatter(redraw) }, "Scatter")),
-    regionTable(regions, there, redraw),
-    next(regions),
+    ], page, "Nothing is moving."), { length: 10 }),
     el("h2", {}, "Schedulers"),
     table([
       ["Scheduler", (scheduler) => scheduler.name],
@@ -57,23 +47,10 @@ export async function show(path, { redraw }) {
 
 function find(event) {
   event.preventDefault();
-  location.hash = `#/regions/${encodeURIComponent(new FormData(event.target).get("key"))}`;
+  location.hash = pathLink(event.target.elements.key.value);
 }
 
-function state(store) {
-  return [
-    store.state === "up" ? tag("up", "good") : tag(`${store.state} for ${ago(store.seconds_since_heartbeat)}`, "error"),
-    store.stats?.full && [" ", tag("full", "error")],
-    store.drain && [" ", tag(`draining, ${count(store.drain.replicas_left)} left`, "warning")],
-  ].flat().filter(Boolean);
-}
-
-function storeButtons(store, stores, replicas, redraw) {
-  const drain = () => actions.drain(store, stores, replicas, redraw);
-  const button = (text, act, danger) => [el("button", { class: danger && "danger", onclick: () => act(store, redraw) }, text), " "];
-  return [store.drain ? button("Stop draining", actions.keep) : button("Drain", drain),
-    (store.state !== "up" || !store.replicas) && button("Remove", actions.remove, true)].flat().filter(Boolean);
-}
+const pathLink = (path) => `${link("regions", { store: address().query.store })}/${encodeURIComponent(path)}`;
 
 function regionTable(listed, stores, redraw) {
   const regions = listed.slice(0, PAGE).map((state, at) => ({ ...state, ...state.report, next: listed[at + 1]?.report.region }));
@@ -85,7 +62,7 @@ function regionTable(listed, stores, redraw) {
     ["Split", () => actions.split(row.region, redraw)],
     ["Transfer leader", () => actions.lead(row.region, row.leader_store, stores, redraw)],
     ["Move", () => actions.move(row.region, row.approximate_bytes, stores, redraw)],
-    row.next && ["Merge", () => actions.merge(row.region, row.next, redraw)],
+    row.next && row.next.start === row.region.end && ["Merge", () => actions.merge(row.region, row.next, redraw)],
   ].filter(Boolean).flatMap(([text, act]) => [el("button", { onclick: act }, text), " "]);
   return table([
     ["Region", (row) => `r${row.region.id}`],
@@ -95,10 +72,10 @@ function regionTable(listed, stores, redraw) {
     ["Keys", (row) => (row.approximate_bytes > COUNTED_BYTES_MAX ? "~" : "") + count(row.approximate_keys), "number"],
     ["Operations/s", (row) => count(row.ops_per_second), "number"],
     ["", (row) => (row.operator ? tag(row.operator.why || "in progress", "warning") : buttons(row))],
-  ], regions, "No regions have been reported yet.");
+  ], regions, "No such region has been reported.");
 }
 
 function next(regions) {
   const first = regions[PAGE]?.report.region.start;
-  return first && el("p", {}, el("a", { href: `#/regions/${encodeURIComponent(`\n${first}`)}` }, "Next regions"));
+  return first && el("p", {}, el("a", { href: pathLink(`\n${first}`) }, "Next regions"));
 }

@@ -85,3 +85,31 @@ export function ago(seconds) {
   if (value < 7200) return `${Math.round(value / 60)} min`;
   return value < 172800 ? `${Math.round(value / 3600)} h` : `${Math.round(value / 86400)} days`;
 }
+
+/** A key or a range as in etcd's requests. A prefix ends with a star. @param {string} [key] @param {string} [end] */
+export function rangeText(key, end) {
+  const first = keyText(fromBase64(key));
+  if (!end) return first;
+  if (end === "AA==") return key === end ? "(all keys)" : `${first} to (last)`;
+  return end === toBase64(behind(fromBase64(key))) ? `${first}*` : `${first} to ${keyText(fromBase64(end))}`;
+}
+
+/** Escapes characters that cannot be seen, or that turn the text around them. */
+export function visible(text = "") {
+  return text.replace(/[\p{Cc}\p{Cf}]/gu, (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
+}
+
+/** @param {number} value */
+export const rate = (value) => (value < 10 ? String(Number(value.toPrecision(2))) : count(Math.round(value)));
+
+export const percent = (value = 0) => `${value < 10 ? Number(value.toFixed(1)) : Math.round(value)} %`;
+
+/** 0 means that nothing was measured. @param {number | string} [micros] */
+export function duration(micros) {
+  const ms = Number(micros || 0) / 1000;
+  if (!ms) return "–";
+  return ms < 1000 ? `${rate(ms)} ms` : `${rate(ms / 1000)} s`;
+}
+
+/** The time of day in the browser's zone. @param {number | string} ms Since 1970. */
+export const clock = (ms) => new Date(Number(ms)).toTimeString().slice(0, 8);

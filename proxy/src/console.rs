@@ -34,7 +34,8 @@ macro_rules! files {
 /// All files of the console.
 const FILES: &[(&str, &str)] = files! {
     "index.html" "style.css" "icon.svg" "main.js" "api.js" "page.js" "text.js" "overview.js" "regions.js" "actions.js" "heat.js"
-    "growth.js" "lag.js" "keys.js" "value.js" "decode.js"
+    "growth.js" "lag.js" "keys.js" "value.js" "decode.js" "scan.js" "address.js" "chart.js" "insight.js" "calls.js" "events.js"
+    "slow.js" "load.js" "stores.js" "store.js"
 };
 
 /// The routes of the console.

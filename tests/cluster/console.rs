@@ -2,9 +2,13 @@
 
 use std::process::Command;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::json;
+
 use crate::clients::output;
 use crate::gateway::Client;
-use crate::harness::{Cluster, http_get};
+use crate::harness::{Cluster, http_get, wait_for};
 use crate::kill::wait_whole;
 use browser::Browser;
 
@@ -42,20 +46,27 @@ fn every_screen_answers_its_question() {
     let screen = |name: &str| browser.click(&format!("//nav/a[text()='{name}']"));
     let button = |text: &str| browser.click(&format!("//button[text()='{text}']"));
 
-    browser.open(&format!("{}/console/", cluster.endpoints[0]));
-    browser.reads("All is well");
+    assert_eq!(http_get(&cluster.endpoints[0], "/").expect("an answer").0, 404, "programs are not redirected");
+    browser.open(&cluster.endpoints[0]);
+    browser.reads("All stores, regions and members are healthy.");
+    browser.shows(&way::chart("Latency"));
     // Several clusters look the same.
     let host = cluster.endpoints[0].trim_start_matches("http://");
     browser.click(&format!("//span[@id='where'][text()='{host}']"));
     browser.save_pictures("console");
 
+    screen("Stores");
+    browser.click("//td/a[starts-with(text(), 'n3 (s')]");
+    browser.shows(&way::chart("Memory"));
+    browser.reads("CPU by thread");
+    button("Drain");
+    browser.reads("there are 2 stores for 3 replicas of each region. Add a store first.");
+    button("Cancel");
+
     screen("Regions");
     browser.reads("Schedulers");
     // Stores have their names in the table of regions, too.
     browser.click("//td/span[contains(@class, 'tag')][starts-with(text(), 'n3 (s')]");
-    button("Drain");
-    browser.reads("there are 2 stores for 3 replicas of each region. Add a store first.");
-    button("Cancel");
     button("Split");
     browser.types("//dialog//input[@name='key']", "config/");
     browser.click("//dialog//button[text()='Split']");
@@ -66,8 +77,15 @@ fn every_screen_answers_its_question() {
     browser.click("//dialog//button[text()='Split']");
     browser.reads("config/");
 
+    // An event's mark below the charts leads to its text.
+    screen("Health");
+    browser.click("//div[@class='lane'][span='Regions']/a");
+    browser.shows("//td/span[text()='split']");
+
     screen("Heat");
     browser.reads("Hottest now");
+    browser.shows("//div[@class='heat']//bdi[text()='(first)']");
+    browser.shows("//div[contains(@class, 'scale')]//span[text()='0/s']");
     screen("Growth");
     browser.reads("/registry/");
     screen("Lag");
@@ -235,4 +253,44 @@ fn without_a_majority_it_says_what_is_wrong() {
     browser.reads("Something is wrong");
     browser.reads("n2");
     browser.reads("Not available: ");
+}
+
+#[test]
+fn slow_requests_and_load_show_keys_as_text() {
+    let cluster = Cluster::dev(&["--slow-request-threshold", "1ms"]);
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let browser = Browser::start(dir.path());
+    let (key, value) = ("<img src=x>/<b>key", "v".repeat(100_000));
+    for screen in ["slow", "load"] {
+        browser.open(&format!("{}/console/#/{screen}", cluster.endpoints[0]));
+        // Load is sampled, and a put may be quick.
+        wait_for("the key on the screen", || {
+            etcdctl(&cluster, &["put", key, &value]);
+            browser.find(&format!("//td/*[text()='{key}']"))
+        });
+    }
+    browser.click(&format!("//td/a[text()='{key}']"));
+    browser.shows(&format!("//h1/span[text()='{key}']"));
+}
+
+#[test]
+fn keys_of_many_regions_are_listed_before_they_are_counted() {
+    let splits: Vec<String> = (10..90).map(|number| format!("k/{number}")).collect();
+    let cluster = Cluster::dev(&["--initial-split-keys", &splits.join(",")]);
+    // The first regions are empty, the next one fills a page, and the last one has one more key.
+    let keys = (100..210).map(|number| format!("k/12/{number}")).chain(["k/99".to_owned()]);
+    let puts: Vec<_> = keys.map(|key| json!({"request_put": {"key": STANDARD.encode(key)}})).collect();
+    let body = json!({"success": puts}).to_string();
+    let client = Client::new(&cluster.endpoints[0]);
+    wait_for("the keys", || (client.ask("POST /v3/kv/txn", "", &body, None).0 == "200").then_some(()));
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let browser = Browser::start(dir.path());
+    browser.open(&format!("{}/console/#/keys", cluster.endpoints[0]));
+    browser.reads("At least 110 keys");
+    browser.click("//button[text()='Count']");
+    browser.reads("111 keys");
+    browser.click("//a[text()='Next keys']");
+    browser.reads("k/99");
+    browser.click("//nav/a[text()='Growth']");
+    browser.shows("//tr[td='k/'][td='111']");
 }

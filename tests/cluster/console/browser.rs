@@ -105,7 +105,8 @@ impl Browser {
         }
     }
 
-    fn find(&self, path: &str) -> Option<String> {
+    /// The first element that this XPath finds now.
+    pub fn find(&self, path: &str) -> Option<String> {
         let found = self.call("POST", &format!("{}/element", self.session), &json!({"using": "xpath", "value": path}));
         Some(format!("{}/element/{}", self.session, found.ok()?[ELEMENT].as_str()?))
     }

@@ -1,0 +1,67 @@
+// The address of a screen: `#/screen?query/path`. It holds all choices, so they survive a refresh and can be sent to a colleague.
+
+import { el } from "./page.js";
+import { clock, count } from "./text.js";
+
+/** @typedef {Record<string, string | number | null | undefined>} Choices Empty ones are left out. */
+
+export function address() {
+  const [head, ...rest] = location.hash.replace(/^#\//, "").split("/");
+  const [screen, query] = head.split("?");
+  return { screen, query: Object.fromEntries(new URLSearchParams(query)), path: rest.join("/") };
+}
+
+/** @param {string} screen @param {Choices} choices */
+export function link(screen, choices = {}) {
+  const query = new URLSearchParams(Object.entries(choices).filter(([, value]) => value).map(([name, value]) => [name, String(value)])).toString();
+  return `#/${screen}${query && `?${query}`}`;
+}
+
+/** The current address with other choices. @param {Choices} choices */
+export function changed(choices) {
+  const { screen, query, path } = address();
+  return link(screen, { ...query, ...choices }) + (path && `/${path}`);
+}
+
+/** Links of which one is chosen. @param {string} name @param {string[][]} options Values with their texts; the default's value is empty. */
+export function choice(name, options) {
+  const chosen = address().query[name] || "";
+  return el("span", { class: "choice" },
+    options.map(([value, text]) => el("a", { href: changed({ [name]: value, page: null }), "aria-current": value === chosen && "true" }, text)));
+}
+
+/** A choice that narrows the screen; a click drops it. @param {string} text @param {string[]} names */
+export const filter = (text, ...names) => el("a",
+  { class: "filter", title: "Remove this filter", href: changed(Object.fromEntries(names.map((name) => [name, null]))) }, text, " ×");
+
+/** The chosen time. @returns {Period} */
+export function period() {
+  const { seconds, until } = address().query;
+  return { seconds: Number(seconds || 0), until_ms: until };
+}
+
+/** Lets the user choose the time. At a moment in the past, leads to the other screens for that moment. */
+export function periodChoice(options = [["300", "5 min"], ["900", "15 min"], ["", "1 h"]]) {
+  const { seconds, until } = address().query;
+  if (!until) return [choice("seconds", options)];
+  const others = [["slow", "Slow requests then"], ["load", "Load then"], ["events", "Events then"]].filter(([screen]) => screen !== address().screen);
+  return [filter(`${seconds ? `${clock(Number(until) - 1000 * Number(seconds))} to` : "until"} ${clock(until)}`, "seconds", "until"),
+    ...others.map(([screen, text]) => el("a", { href: link(screen, { seconds, until }) }, text))];
+}
+
+/** The choices for the minute around a time. @param {number} ms */
+export const minuteAround = (ms) => ({ seconds: 60, until: Math.round(ms / 10000) * 10000 + 30000 });
+
+/**
+ * Draws one page of a long list, with links to its neighbours.
+ * @template Row @param {Row[]} rows @param {(rows: Row[]) => Element} draw
+ */
+export function paged(rows, draw, { name = "page", length = 50 } = {}) {
+  const last = Math.max(0, Math.ceil(rows.length / length) - 1);
+  const page = Math.min(last, Math.max(0, parseInt(address().query[name], 10) || 0));
+  const shown = rows.slice(page * length, (page + 1) * length);
+  return el("div", {}, draw(shown), last > 0 && el("div", { class: "row soft" },
+    `${count(page * length + 1)} to ${count(page * length + shown.length)} of ${count(rows.length)}`,
+    page > 0 && el("a", { href: changed({ [name]: page - 1 }) }, "Previous"),
+    page < last && el("a", { href: changed({ [name]: page + 1 }) }, "Next")));
+}

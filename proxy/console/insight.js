@@ -1,0 +1,54 @@
+// What the screens about the last hour share: suspects, links to stores and clients, and notes on what an answer lacks.
+
+import { titleOf } from "./actions.js";
+import { link } from "./address.js";
+import { el } from "./page.js";
+import { clock, count, fromBase64, keyText, visible } from "./text.js";
+
+export const HIDDEN = "(hidden)";
+
+const SUSPECTS = {
+  SLOW_DISK: "Slow disk",
+  SLOW_NETWORK: "Slow network",
+  SHORT_OF_CPU: "Short of CPU",
+  HEAVY_CLIENT: "Heavy client",
+  CONTENDED_KEY: "Contended key",
+};
+
+/** Each suspect links to the screen with its figures. @param {Suspect[]} suspects @param {StoreState[]} stores */
+export function suspectList(suspects, stores) {
+  return suspects.length > 0 && el("div", { class: "suspects" }, suspects.map((suspect) => {
+    const [name, href] = culprit(suspect, stores);
+    return el("a", { class: "suspect", href }, el("b", {}, SUSPECTS[suspect.kind] || "Suspect"), " ", el("span", { class: "key" }, name),
+      el("span", { class: "evidence" }, suspect.evidence));
+  }));
+}
+
+/** @param {Suspect} suspect @param {StoreState[]} stores */
+function culprit({ kind, store_id, client, key }, stores) {
+  if (kind === "CONTENDED_KEY") return [keyText(fromBase64(key)) || HIDDEN, link("load", { key: keyText(fromBase64(key)) })];
+  if (store_id) return [titleOf(store_id, stores), link("stores", { id: store_id })];
+  return [visible(client), link("load", { client })];
+}
+
+/** @param {string} id @param {StoreState[]} stores */
+export const storeLink = (id, stores) => id && el("a", { href: link("stores", { id }) }, titleOf(id, stores));
+
+/** @param {string} id */
+export const regionLink = (id) => id && el("a", { href: link("regions", { id }) }, `r${id}`);
+
+/** @param {string} client @param {import("./address.js").Choices} when */
+export const clientLink = (client, when) => client && el("a", { class: "key", href: link("load", { client, ...when }) }, visible(client));
+
+/** Says what an answer lacks. @param {{coverage?: Coverage, redacted?: boolean}} answer */
+export function gaps({ coverage = {}, redacted }) {
+  const { missing = [], missing_count = 0, complete_from_ms, from_ms } = coverage;
+  const names = missing.map(({ store_id, name }) => (store_id ? `store ${visible(name)} (s${store_id})` : `proxy ${visible(name)}`)).join(", ");
+  const more = missing_count > missing.length ? ` and ${count(missing_count - missing.length)} more` : "";
+  const notes = [
+    missing_count > 0 && `No reports from ${names}${more}: down, cut off, or version 0.1.0.`,
+    Number(complete_from_ms) > Number(from_ms) && `Figures before ${clock(complete_from_ms)} may be incomplete.`,
+    redacted && "Keys and users that your roles do not allow are hidden.",
+  ].filter(Boolean);
+  return notes.length > 0 && el("p", { class: "note" }, notes.join(" "));
+}

@@ -1,0 +1,91 @@
+// Shows who causes the load: the busiest clients, users, prefixes, keys and watches; or all about one client or key.
+
+import { address, link, paged, period, periodChoice } from "./address.js";
+import { admin } from "./api.js";
+import { HIDDEN, clientLink, gaps, suspectList } from "./insight.js";
+import { bar, el, facts, section, table } from "./page.js";
+import { REQUESTS_MAX, slowTable } from "./slow.js";
+import { fromBase64, keyText, percent, rangeText, rate, size, visible } from "./text.js";
+
+export const live = true;
+
+const PERIODS = [["", "30 s"], ["300", "5 min"], ["900", "15 min"], ["3600", "1 h"]];
+const ROWS = 10;
+
+/** @param {LoadSource} source */
+const keyOf = ({ name }) => keyText(fromBase64(name));
+/** @param {LoadSource} source */
+const nameOf = ({ name }) => new TextDecoder().decode(fromBase64(name));
+/** @param {LoadResponse} answer @param {string} [sum] */
+const perSecond = ({ coverage }, sum) => (1000 * Number(sum || 0)) / Math.max(1, Number(coverage.until_ms) - Number(coverage.from_ms));
+/** @param {LoadResponse} answer @param {LoadSource} source */
+const loadPercent = ({ sources }, { cost }) => (100 * Number(cost || 0)) / Number(sources?.total?.cost || 1);
+
+export async function show() {
+  const { client, key } = address().query;
+  if (client || key) return showOne(client, key);
+  const answer = await admin("Load", { period: period() });
+  return [heading("Who causes the load"), gaps(answer), figures(answer, answer.sources?.total), lists(answer, answer.sources || {}),
+    el("p", { class: "note" }, "Estimated from a sample. The share is that of the work, so a long list counts more than a get.")];
+}
+
+/** @param {string} [client] @param {string} [key] */
+async function showOne(client, key) {
+  const [answer, { suspects = [] }, { requests = [] }, { stores = [] }] = await Promise.all([
+    admin("Load", { period: period() }), admin("Calls", { period: { seconds: 10 } }),
+    admin("SlowRequests", { period: period(), limit: REQUESTS_MAX }), admin("StoreList")]);
+  const { clients = [], users = [], prefixes = [], keys = [], watches = [] } = answer.sources || {};
+  const isAbout = (/** @type {{client?: string, key?: string}} */ one) => (client ? one.client === client : keyText(fromBase64(one.key)) === key);
+  const source = client ? clients.find((one) => nameOf(one) === client) : keys.find((one) => keyOf(one) === key);
+  return [
+    heading(client ? "Client " : "Key ", el("span", { class: "key" }, visible(client || key))),
+    suspectList(suspects.filter(isAbout), stores),
+    gaps(answer),
+    source ? figures(answer, source) : el("p", {}, "It was not among the busiest in this time."),
+    el("div", { class: "row" }, key && el("a", { href: `#/keys/${encodeURIComponent(`=${key}`)}` }, "Its value"),
+      el("a", { href: link("load", chosenTime()) }, "All sources of load")),
+    client && lists(answer, { users: users.filter(isAbout), prefixes: prefixes.filter(isAbout), keys: keys.filter(isAbout), watches: watches.filter(isAbout) }),
+    key && lists(answer, { clients: clients.filter((one) => one.conflicts || nameOf(one) === source?.client) }, "Clients that write it most, or have conflicts"),
+    section("Its slow requests", paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS })),
+  ];
+}
+
+/** @param {...unknown} title */
+const heading = (...title) => el("div", { class: "heading" }, el("h1", {}, title), periodChoice(PERIODS));
+
+function chosenTime() {
+  const { seconds, until } = address().query;
+  return { seconds, until };
+}
+
+/** @param {LoadResponse} answer @param {LoadSource} source */
+const figures = (answer, source = {}) => facts([
+  source.name && ["of all load", percent(loadPercent(answer, source))],
+  ["requests per second", rate(perSecond(answer, source.requests))],
+  ["writes per second", rate(perSecond(answer, source.writes))],
+  ["conflicts per second", rate(perSecond(answer, source.conflicts))],
+  ["keys per second", rate(perSecond(answer, source.keys))],
+  ["per second", size(perSecond(answer, source.bytes))],
+].filter(Boolean));
+
+/** A table for each list that is not empty. @param {LoadResponse} answer @param {LoadSources} sources */
+function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle = "Clients") {
+  const keyLink = (/** @type {string} */ text, /** @type {string} */ href) => text && el("a", { class: "key", href }, text);
+  /** @type {[string, string, LoadSource[], (source: LoadSource) => unknown][]} */
+  const kinds = [
+    [clientsTitle, "clients", clients, (source) => clientLink(nameOf(source), chosenTime())],
+    ["Users", "users", users, (source) => visible(nameOf(source))],
+    ["Prefixes", "prefixes", prefixes, (source) => keyLink(keyOf(source), `#/keys/${encodeURIComponent(keyOf(source).replace(/^=/, "\\x3d"))}`)],
+    ["Written keys", "keys", keys, (source) => keyLink(keyOf(source), link("load", { key: keyOf(source), ...chosenTime() }))],
+    ["Watches", "watches", watches, (source) => source.name && el("span", { class: "key" }, rangeText(source.name, source.range_end))],
+  ];
+  return kinds.map(([title, name, rows = [], label]) => rows.length > 0 && section(title, paged(rows, (page) => table([
+    ["", (source) => label(source) || (answer.redacted ? HIDDEN : "(none)"), "wide name"],
+    ["Share", (source) => [bar(loadPercent(answer, source), 100), percent(loadPercent(answer, source))]],
+    [rows === watches ? "Responses/s" : "Requests/s", (source) => rate(perSecond(answer, source.requests)), "number"],
+    ["Conflicts/s", (source) => source.conflicts && rate(perSecond(answer, source.conflicts)), "number"],
+    [rows === watches ? "Events/s" : "Keys/s", (source) => source.keys && rate(perSecond(answer, source.keys)), "number"],
+    ["Bytes/s", (source) => size(perSecond(answer, source.bytes)), "number"],
+    ["Typically", (source) => [source.method, " ", rows !== clients && clientLink(source.client, chosenTime())], "name"],
+  ], page, "", "cards"), { name, length: ROWS })));
+}

@@ -1,0 +1,87 @@
+// Shows slow requests, and where their time went.
+
+import { titleOf } from "./actions.js";
+import { address, changed, choice, filter, minuteAround, paged, period, periodChoice } from "./address.js";
+import { admin } from "./api.js";
+import { swatch } from "./chart.js";
+import { clientLink, gaps, regionLink, storeLink } from "./insight.js";
+import { el, styled, table, tag } from "./page.js";
+import { clock, count, duration, percent, rangeText, size, visible } from "./text.js";
+
+export const live = true;
+
+// The most that placement returns.
+export const REQUESTS_MAX = 1000;
+
+/** @type {Record<keyof Phases, string>} */
+const PHASES = {
+  read_micros: "reading",
+  log_sync_micros: "sync of the log",
+  replicas_micros: "other replicas",
+  lock_micros: "locks and earlier writes",
+  network_micros: "network",
+  number_micros: "revision number",
+  throttle_micros: "throttled by compaction",
+  retry_micros: "finding the leader",
+  store_micros: "other time in the store",
+  proxy_micros: "other time in the proxy",
+};
+
+export async function show() {
+  const { store, method, order } = address().query;
+  const [answer, { stores = [] }] = await Promise.all([
+    admin("SlowRequests", { period: period(), limit: REQUESTS_MAX, store_id: store, method, slowest_first: order === "slowest" }), admin("StoreList")]);
+  const { requests = [], omitted } = answer;
+  const methods = [...new Set(requests.map((request) => request.method))].sort();
+  return [
+    el("div", { class: "heading" }, el("h1", {}, "Slow requests"), store && filter(titleOf(store, stores), "store"),
+      method && filter(method, "method"), choice("order", [["", "Newest"], ["slowest", "Slowest"]]), periodChoice()),
+    gaps(answer),
+    requests.length > 0 && summary(requests),
+    methods.length > 1 && el("div", { class: "row soft" }, "Only", methods.map((name) => el("a", { href: changed({ method: name, page: null }) }, name))),
+    paged(requests, (page) => slowTable(page, stores)),
+    el("p", { class: "note" }, "Of every ten seconds, only the slowest are kept.", omitted > 0 && ` Choose a shorter time to see the other ${count(omitted)}.`),
+  ];
+}
+
+/** @param {SlowRequest[]} requests @param {StoreState[]} stores */
+export const slowTable = (requests, stores) => table([
+  ["Time", (request) => clock(request.unix_ms)],
+  ["Call", ({ method, code }) => [method, code !== "OK" && el("div", {}, tag(code, "error"))]],
+  ["Took", (request) => el("b", {}, duration(request.duration_micros)), "number"],
+  ["Spent on", spentOn, "phases"],
+  ["Keys", (request) => [el("span", { class: "key" }, rangeText(request.key, request.range_end), request.is_key_cut && " (cut)"),
+    Number(request.response_keys) > 1 && detail(`${count(request.response_keys)} keys, ${size(request.response_bytes)}`)], "wide"],
+  ["Client", (request) => [clientLink(request.client, minuteAround(Number(request.unix_ms))),
+    detail(`${visible(request.user)} through ${visible(request.proxy)}`)]],
+  ["Waited for", (request) => [storeLink(request.store_id, stores),
+    detail(regionLink(request.region_id), request.region_requests > 1 && ` (of ${count(request.region_requests)} asked)`)]],
+], requests, "No request was slow in this time.", "cards");
+
+/** @param {...unknown} content */
+const detail = (...content) => el("div", { class: "detail" }, content);
+
+/** The phases in which these requests spent time, the longest first. @param {SlowRequest[]} requests */
+function phasesOf(requests) {
+  return Object.entries(PHASES)
+    .map(([field, name], at) => ({ name, colour: `var(--series-${at})`, micros: requests.reduce((sum, { phases }) => sum + Number(phases?.[field] || 0), 0) }))
+    .filter(({ micros }) => micros > 0).sort((a, b) => b.micros - a.micros);
+}
+
+/** @param {ReturnType<typeof phasesOf>} phases */
+const stack = (phases) => el("div", { class: "stack", title: phases.map(({ name, micros }) => `${name}: ${duration(micros)}`).join("\n") },
+  phases.map(({ colour, micros }) => styled(el("i"), { background: colour, flexGrow: String(micros) })));
+
+/** Names the longest phase, and others that come near it. @param {SlowRequest} request */
+function spentOn(request) {
+  const phases = phasesOf([request]);
+  return [stack(phases), ...phases.filter(({ micros }) => micros >= phases[0].micros / 3).map(({ name, micros }) => detail(`${name} ${duration(micros)}`))];
+}
+
+/** @param {SlowRequest[]} requests */
+function summary(requests) {
+  const phases = phasesOf(requests);
+  const all = phases.reduce((sum, { micros }) => sum + micros, 0);
+  return el("div", { class: "summary" }, el("b", {}, "Where their time went"), stack(phases), el("div", { class: "legend" },
+    phases.filter(({ micros }) => micros >= all / 100).map(({ name, colour, micros }) => swatch(colour, `${name} ${percent((100 * micros) / all)}`))));
+}

@@ -1,0 +1,114 @@
+// Shows one store: its last hour, its threads, its round trips to the others, and the requests that waited for it.
+
+import * as actions from "./actions.js";
+import { link, period, periodChoice } from "./address.js";
+import { Refusal, admin } from "./api.js";
+import { axisOf, stepsOf, timeline } from "./chart.js";
+import { eventTable, lanes, readEvents } from "./events.js";
+import { storeLink, suspectList } from "./insight.js";
+import { bar, el, facts, later, section, table, tag } from "./page.js";
+import { slowTable } from "./slow.js";
+import { ago, count, duration, percent, size, visible } from "./text.js";
+
+// Slow requests and events that are shown here.
+const ROWS = 5;
+
+/** @param {string} id @param {import("./main.js").Page} page */
+export async function showStore(id, { redraw }) {
+  const listing = admin("StoreList");
+  const hour = later(readHour(id, listing));
+  const [{ stores = [] }, { settings = [] }] = await Promise.all([listing, admin("SchedulerList"), hour.done]);
+  const store = stores.find((one) => one.store.id === id);
+  if (!store) throw new Refusal(`There is no store s${id}.`, 5);
+  const replicas = Number(settings.find((setting) => setting.name === "replicas").value);
+  return [
+    el("div", { class: "heading" }, el("h1", {}, actions.title(store), " ", stateOf(store)),
+      store.state !== "removed" && buttons(store, stores.filter((one) => one.state !== "removed"), replicas, redraw), periodChoice()),
+    el("div", { class: "row soft" }, el("span", {}, visible(store.store.peer_addr)), el("span", {}, `version ${visible(store.store.version) || "unknown"}`),
+      labelsOf(store).map((label) => tag(label)),
+      el("a", { href: link("regions", { store: id }) }, `${count(store.replicas)} replicas, ${count(store.leaders)} leaders`),
+      el("span", {}, `${size(store.stats?.used_bytes)} of data, ${size(store.stats?.available_bytes)} free`)),
+    hour.place,
+  ];
+}
+
+/** @param {StoreState} store */
+export const labelsOf = ({ store }) => Object.entries(store.labels || {}).map(([name, value]) => visible(`${name}=${value}`)).sort();
+
+/** @param {StoreState} store */
+export function stateOf(store) {
+  if (store.state === "removed") return [tag("removed")];
+  return [
+    store.state === "up" ? tag("up", "good") : tag(`${store.state} for ${ago(store.seconds_since_heartbeat)}`, "error"),
+    store.stats?.full && [" ", tag("full", "error")],
+    store.drain && [" ", tag(`draining, ${count(store.drain.replicas_left)} left`, "warning")],
+  ].flat().filter(Boolean);
+}
+
+/** @param {StoreState} store @param {StoreState[]} stores @param {number} replicas @param {() => void} redraw */
+const buttons = (store, stores, replicas, redraw) => [
+  store.drain ? el("button", { onclick: () => actions.keep(store, redraw) }, "Stop draining")
+    : el("button", { onclick: () => actions.drain(store, stores, replicas, redraw) }, "Drain"),
+  (store.state !== "up" || !store.replicas) && el("button", { class: "danger", onclick: () => actions.remove(store, redraw) }, "Remove"),
+];
+
+/** @param {string} store_id @param {Promise<StoreListResponse>} listing */
+async function readHour(store_id, listing) {
+  const [{ stores = [] }, { stores: [vitals] = [], history = [], coverage }, calls, { requests = [] }, events] = await Promise.all([
+    listing, admin("Vitals", { store_id, period: period() }), admin("Calls", { period: { seconds: 10 } }),
+    admin("SlowRequests", { store_id, period: period(), limit: ROWS }), readEvents(store_id)]);
+  const step = Number(calls.step_ms);
+  const axis = axisOf(coverage, step, Number(history[0]?.unix_ms || 0) - step);
+  const all = (/** @type {string} */ screen) => el("p", {}, el("a", { href: link(screen, { store: store_id }) }, "Show all"));
+  return el("div", {},
+    suspectList((calls.suspects || []).filter((suspect) => suspect.store_id === store_id), stores),
+    vitals ? newest(vitals) : el("p", {}, "This store does not report its figures: it has just started, is down or cut off, or has version 0.1.0."),
+    el("div", { class: "beside" }, history.length > 0 && timeline(axis, charts(axis, history), lanes(axis, events)),
+      vitals && el("div", {}, roundTrips(vitals, stores), threads(vitals))),
+    section("Slow requests that waited for it", slowTable(requests, stores), requests.length > 0 && all("slow")),
+    section("Its events", eventTable((events.events || []).slice(0, ROWS), stores), events.events && all("events")));
+}
+
+/** @param {StoreFigures} figures */
+const hitPercent = ({ cache_lookups, cache_hits = 0 }) => (cache_lookups ? (100 * cache_hits) / cache_lookups : null);
+
+/** @param {StoreVitals} vitals */
+const newest = ({ figures = {}, cpu_percent_limit, memory_bytes_limit }) => facts([
+  ["sync of the log", duration(figures.sync_micros)],
+  ["round trip", duration(figures.round_trip_micros)],
+  [cpu_percent_limit ? `CPU, of ${percent(cpu_percent_limit)}` : "CPU", percent(figures.cpu_percent)],
+  [memory_bytes_limit ? `memory, of ${size(memory_bytes_limit)}` : "memory", size(figures.memory_bytes)],
+  ["written per second", size(figures.disk_written_bytes_per_second)],
+  ["cache hits", figures.cache_lookups ? percent(hitPercent(figures)) : "–"],
+]);
+
+/** @param {import("./chart.js").Axis} axis @param {StoreFigures[]} history @returns {import("./chart.js").Chart[]} */
+function charts(axis, history) {
+  // Figures have the time at which their step ended.
+  const byStep = new Map(history.map((figures) => [Math.round((Number(figures.unix_ms) - axis.from) / axis.step) - 1, figures]));
+  const line = (/** @type {string} */ name, /** @type {(figures: StoreFigures) => number | null} */ value) => (
+    { name, values: Array.from({ length: stepsOf(axis) }, (_, at) => (byStep.has(at) ? value(byStep.get(at)) ?? null : null)) });
+  return [
+    { title: "Sync of the log", format: duration, logarithmic: true,
+      lines: [line("usual", (step) => step.sync_micros), line("longest", (step) => step.sync_micros_max)] },
+    { title: "Round trip", format: duration, low: true, lines: [line("median", (step) => step.round_trip_micros)] },
+    { title: "CPU", format: percent, low: true, lines: [line("used", (step) => step.cpu_percent || 0)] },
+    { title: "Wait for a CPU", format: duration, low: true, lines: [line("usual", (step) => step.late_micros)] },
+    { title: "Memory", format: size, low: true, lines: [line("resident", (step) => Number(step.memory_bytes || 0))] },
+    { title: "Disk, per second", format: size, low: true, lines: [
+      line("read", (step) => Number(step.disk_read_bytes_per_second || 0)), line("written", (step) => Number(step.disk_written_bytes_per_second || 0))] },
+    { title: "Cache", format: percent, low: true, lines: [line("hits", hitPercent)] },
+  ];
+}
+
+/** @param {StoreVitals} vitals @param {StoreState[]} stores */
+const roundTrips = ({ round_trips = [], answering_stores }, stores) => section("Round trips",
+  table([["To", (trip) => storeLink(trip.store_id, stores)], ["Time", (trip) => duration(trip.micros), "number"]], round_trips, "No other store answers it."),
+  answering_stores > round_trips.length && el("p", { class: "note" }, `The slowest of ${count(answering_stores)}.`));
+
+/** @param {StoreVitals} vitals */
+const threads = (vitals) => section("CPU by thread", table([
+  ["Threads", (group) => [group.name, group.threads > 1 && el("span", { class: "soft" }, ` × ${group.threads}`)]],
+  ["All", (group) => percent(group.cpu_percent), "number"],
+  ["Busiest", (group) => bar(group.busiest_percent || 0, 100)],
+], vitals.threads || [], "No figures."));

@@ -1,0 +1,68 @@
+// Lists the stores with their newest figures. `store` shows a single one.
+
+import { title } from "./actions.js";
+import { address, changed, paged } from "./address.js";
+import { admin } from "./api.js";
+import { gaps, storeLink } from "./insight.js";
+import { bar, el, table } from "./page.js";
+import { labelsOf, showStore, stateOf } from "./store.js";
+import { count, duration, percent, size } from "./text.js";
+
+export const live = true;
+
+/** @typedef {StoreState & {figures?: StoreFigures}} Row */
+
+/** The columns to sort by. @type {[string, (row: Row) => string | number | undefined, (value: number) => string][]} */
+const FIGURES = [
+  ["Leaders", (row) => row.leaders || 0, count],
+  ["Replicas", (row) => row.replicas || 0, count],
+  ["Operations/s", (row) => row.ops_per_second || 0, count],
+  ["CPU", ({ figures }) => figures && (figures.cpu_percent || 0), percent],
+  ["Memory", ({ figures }) => figures?.memory_bytes, size],
+  ["Sync", ({ figures }) => figures?.sync_micros, duration],
+  ["Round trip", ({ figures }) => figures?.round_trip_micros, duration],
+  ["Data", ({ stats }) => stats?.used_bytes, size],
+];
+
+/** @param {string} _ @param {import("./main.js").Page} page */
+export async function show(_, page) {
+  const { id, sort, search = "" } = address().query;
+  if (id) return showStore(id, page);
+  // A leader of version 0.1.0 has no figures, but its stores can be listed.
+  const [{ stores = [] }, vitals] = await Promise.all([admin("StoreList"), admin("Vitals").catch((/** @type {Error} */ error) => error)]);
+  const figures = new Map(vitals instanceof Error ? [] : vitals.stores?.map((one) => [one.store_id, one.figures]));
+  const order = FIGURES.find(([name]) => name === sort)?.[1] || ((/** @type {Row} */ row) => row.state !== "up" || Boolean(row.drain || row.stats?.full));
+  const rows = stores.filter((store) => store.state !== "removed" && matches(store, search))
+    .map((store) => ({ ...store, figures: figures.get(store.store.id) }))
+    .sort((a, b) => Number(order(b) || 0) - Number(order(a) || 0));
+  return [
+    el("h1", {}, "Stores"),
+    searchForm(search),
+    paged(rows, (shown) => table([
+      ["Store", (row) => storeLink(row.store.id, shown)],
+      ["", stateOf],
+      ...FIGURES.map((figure) => sortable(figure, sort)),
+      ["Free", ({ stats = {} }) => [bar(Number(stats.used_bytes || 0), Number(stats.capacity_bytes), stats.full && "error"), size(stats.available_bytes)]],
+    ], shown, "No store matches.")),
+    vitals instanceof Error ? el("p", { class: "note" }, `Figures are not available: ${vitals.message}`) : gaps(vitals),
+  ];
+}
+
+/** @param {typeof FIGURES[0]} figure @param {string} sort @returns {import("./page.js").Column<Row>} */
+const sortable = ([name, value, format], sort) => [
+  el("a", { href: changed({ sort: name === sort ? null : name, page: null }), title: "Highest first" }, name, name === sort && " ↓"),
+  (row) => (value(row) === undefined ? "–" : format(Number(value(row)))), "number"];
+
+/** @param {StoreState} store @param {string} search */
+const matches = (store, search) => [title(store), store.state, store.store.peer_addr, store.store.version, ...labelsOf(store)]
+  .join(" ").toLowerCase().includes(search.toLowerCase());
+
+/** @param {string} search */
+function searchForm(search) {
+  const input = el("input", { name: "search", value: search, "aria-label": "Search", placeholder: "Name, address, label, version or state" });
+  const onsubmit = (/** @type {Event} */ event) => {
+    event.preventDefault();
+    location.hash = changed({ search: input.value.trim(), page: null });
+  };
+  return el("form", { class: "row", onsubmit }, input, el("button", {}, "Show"));
+}
