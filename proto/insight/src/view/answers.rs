@@ -10,7 +10,7 @@ use braid_proto::pb::{
 };
 
 use super::{View, hour_start, id_of, reported_until, step_start};
-use crate::{STEP_MS, STEPS, calls, load, suspects};
+use crate::{STEP_MS, STEPS, calls, events, load, suspects};
 
 const HOUR_MS: u64 = STEPS * STEP_MS;
 /// A reporter is missing after this time, in which two reports were due.
@@ -53,8 +53,8 @@ impl Answers<'_> {
         found.retain(|slow| request.store_id == 0 || slow.store_id == request.store_id);
         found.retain(|slow| request.method.is_empty() || slow.method.eq_ignore_ascii_case(&request.method));
         found.sort_by_key(|slow| Reverse(if request.slowest_first { slow.took_us } else { slow.unix_ms }));
-        let omitted = truncate(&mut found, request.limit);
-        let requests = found.into_iter().cloned().collect();
+        let omitted = found.len().saturating_sub(limit(request.limit)) as u32;
+        let requests = found.into_iter().take(limit(request.limit)).cloned().collect();
         SlowRequestsResponse { coverage: Some(self.coverage(&period)), requests, omitted, ..Default::default() }
     }
 
@@ -65,7 +65,7 @@ impl Answers<'_> {
         LoadResponse { coverage, sources, ..LoadResponse::default() }
     }
 
-    /// Chooses among `events`, which begin with the oldest. They come from placement itself, so they wait for no report.
+    /// Chooses among `events`. They come from placement itself, so they wait for no report.
     pub fn events(&self, request: &EventsRequest, mut events: Vec<ClusterEvent>) -> EventsResponse {
         let mut period = self.period(request.period, HOUR_MS);
         let until_ms = request.period.unwrap_or_default().until_ms;
@@ -76,8 +76,8 @@ impl Answers<'_> {
             events.retain(|event| period.contains(&event.at_ms));
         }
         events.retain(|event| [0, event.store_id, event.other_store_id].contains(&request.store_id));
-        events.reverse();
-        let omitted = truncate(&mut events, request.limit);
+        let omitted = events.len().saturating_sub(limit(request.limit)) as u32;
+        let events = events::newest(events, limit(request.limit));
         EventsResponse { header: None, coverage: Some(self.coverage(&period)), events, omitted }
     }
 
@@ -145,9 +145,6 @@ impl Answers<'_> {
     }
 }
 
-/// Cuts `list` to a question's limit, and returns how much that cut off.
-fn truncate<T>(list: &mut Vec<T>, limit: u32) -> u32 {
-    let before = list.len();
-    list.truncate(if limit == 0 { LIMIT } else { LIMIT_MAX.min(limit as usize) });
-    (before - list.len()) as u32
+fn limit(asked: u32) -> usize {
+    if asked == 0 { LIMIT } else { LIMIT_MAX.min(asked as usize) }
 }

@@ -223,7 +223,8 @@ fn any_period_is_cut_to_whole_steps_of_the_last_hour() {
 fn events_of_a_store_come_newest_first_and_wait_for_no_step() {
     let mut cluster = Cluster::new(0, 0);
     cluster.run(35);
-    let event = |(at_ms, store_id): (u64, u64)| ClusterEvent { at_ms, store_id, ..ClusterEvent::default() };
+    let event =
+        |(at_ms, store_id): (u64, u64)| ClusterEvent { at_ms, store_id, number: at_ms, ..ClusterEvent::default() };
     let all = [(1, 1), (EPOCH_MS, 1), (EPOCH_MS + 34_000, 1), (EPOCH_MS + 35_000, 2)].map(event);
     let found = cluster.answers().events(&EventsRequest { period: None, limit: 1, store_id: 1 }, all.to_vec());
     assert_eq!((found.events.as_slice(), found.omitted), (&all[2..3], 1));
