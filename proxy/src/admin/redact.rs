@@ -2,6 +2,7 @@
 //! may list users. The figures stay, so that they still add up.
 
 use braid_proto::key::prefix_end;
+use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{CallsResponse, EventsResponse, LoadResponse, LoadSource, SlowRequestsResponse, VitalsResponse};
 use bytes::Bytes;
 
@@ -22,7 +23,9 @@ impl Redact for VitalsResponse {}
 impl Redact for CallsResponse {
     fn redact(&mut self, caller: &Caller) {
         for suspect in &mut self.suspects {
-            self.redacted |= hide_range(caller, &mut suspect.key, &mut Bytes::new());
+            let is_prefix = suspect.kind() == Kind::HeavyClient && !suspect.key.is_empty();
+            let mut range_end = if is_prefix { prefix_end(&suspect.key) } else { Bytes::new() };
+            self.redacted |= hide_range(caller, &mut suspect.key, &mut range_end);
         }
     }
 }
