@@ -16,6 +16,7 @@
 //! - `admin`: `braid admin` against a running cluster.
 //! - `console`: the pages for administrators, in a real browser.
 //! - `top`: the same in a terminal.
+//! - `last_hour`: calls, slow requests and load of the whole cluster, through failures and by rights.
 //! - `auth`: users, roles and permissions, compared with etcd.
 //! - `backup`: what braid saves is an etcd's, and what either has saved fills a new cluster.
 //! - `pairs`: two commands of administrators at once: what each said it did is true afterwards.
@@ -73,6 +74,7 @@ mod harness;
 mod health;
 mod joining;
 mod kill;
+mod last_hour;
 mod leases;
 mod limits;
 mod lost_region;
