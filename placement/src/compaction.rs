@@ -17,12 +17,14 @@ use braid_proto::alarm;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{Revision, StoreId, Term};
 use braid_proto::pb::Compact;
+use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::world;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::chronicle::event;
 use crate::leader::Shared;
 use crate::machine::ProposeError;
 use crate::state::Applied;
@@ -90,6 +92,8 @@ pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<
         Ok(Ok(Ok(Applied::Done))) => {
             metrics::counter!("braid_compactions_total").increment(1);
             tracing::info!(%revision, "compacted");
+            let text = || format!("the history before revision {} was compacted", revision.0);
+            shared.chronicle.record(event(term, Kind::Compaction), text);
             Ok(newest)
         }
         // Another compaction was faster.

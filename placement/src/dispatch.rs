@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use crate::planner::plan::missing_folders::Namesakes;
 use crate::planner::{
-    Answer, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
+    Answer, Change, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
 };
 use crate::presence::Presence;
 use crate::roll;
@@ -236,6 +236,11 @@ impl Dispatch {
     pub fn doubted(&mut self) -> Vec<u64> {
         let now_ms = self.now_ms();
         self.planner.map_mut().doubted(now_ms).into_iter().map(|id| id.0).collect()
+    }
+
+    /// What has happened to regions since the last call.
+    pub fn take_changes(&mut self) -> Vec<(RegionId, Change)> {
+        self.planner.map_mut().take_changes()
     }
 
     /// Takes what is known about a region from another source than its leader's report.

@@ -1,5 +1,6 @@
 //! What the services of a member share: configuration, replicated state, sequencer, and the leader's memory.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::bootstrap::Plan;
+use crate::chronicle::Chronicle;
 use crate::dispatch::{Dispatch, Setup};
 use crate::heat::Heat;
 use crate::last_hour::LastHour;
@@ -65,6 +67,8 @@ pub struct Memory {
     addresses: Addresses,
     /// What the stores hold, for recoveries.
     pub census: CensusTaker,
+    /// The process that has last registered for each store.
+    pub registered_lives: BTreeMap<StoreId, u64>,
 }
 
 impl Memory {
@@ -81,6 +85,7 @@ impl Memory {
             overview: Overview::default(),
             addresses: Addresses::default(),
             census: CensusTaker::default(),
+            registered_lives: BTreeMap::new(),
         }
     }
 
@@ -130,6 +135,8 @@ pub struct Shared {
     pub sequencer: Arc<LocalSequencer>,
     /// What proxies and stores have reported about the last hour.
     pub last_hour: LastHour,
+    /// Events, and how far replicas have been compared.
+    pub chronicle: Chronicle,
     /// Sends orders to stores.
     pub orders: Arc<dyn StoreOrders>,
     /// This member's folder.
@@ -187,6 +194,7 @@ impl Shared {
             replica,
             sequencer,
             last_hour: LastHour::default(),
+            chronicle: Chronicle::default(),
             orders,
             folder,
             is_forced: AtomicBool::default(),

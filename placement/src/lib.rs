@@ -11,6 +11,7 @@
 //!  overview     what heartbeats need to know about all stores
 //!  readiness    whether a server has its data
 //!                                                  compaction  the boundary below which history may be discarded
+//!                                                  chronicle   events, copied to all members
 //!                                                  leader      what the modules above share
 //!                                                  planning    the thread that uses the leader's memory
 //!                                                  last_hour   what proxies and stores report about calls, load and vitals
@@ -31,6 +32,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
 pub mod bootstrap;
+mod chronicle;
 mod compaction;
 #[cfg(test)]
 mod dice;

@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
 use crate::bootstrap::Plan;
+use crate::chronicle::{observe, share};
 use crate::compaction::{self, AutoCompaction};
 use crate::dispatch::{self, Setup};
 use crate::error::PlacementError;
@@ -491,9 +492,14 @@ async fn take_roles(shared: &Shared) {
                 }
             }
             Role::Follows(term, leader) => {
+                let fetch = share::follow(shared, leader);
                 let leader = leader.map(|leader| format!("{leader:016x}"));
                 tracing::info!(%term, leader, "this member follows in placement's group");
-                roles.changed().await
+                tokio::select! {
+                    biased;
+                    changed = roles.changed() => changed,
+                    () = fetch => unreachable!("a follower waits until its role changes"),
+                }
             }
         };
         if changed.is_err() {
@@ -504,10 +510,22 @@ async fn take_roles(shared: &Shared) {
 
 async fn lead(shared: &Shared, term: Term) {
     tokio::join!(
+        keep_chronicle(shared, term),
         founding::found(shared, term),
         dispatch::run::run(shared, term),
         roll::leave::run(shared, term),
         crate::service::admin::recovery::tend(shared, term),
         users::renew_keys(shared, term)
     );
+}
+
+async fn keep_chronicle(shared: &Shared, term: Term) {
+    observe::elected(shared, term);
+    let continued = async {
+        // Another member may know more of the previous leader's work.
+        let mut copies = share::Copies::default();
+        copies.update(shared).await;
+        copies.keep_updated(shared).await;
+    };
+    tokio::join!(observe::run(shared, term), continued);
 }

@@ -63,7 +63,7 @@ pub mod zones;
 
 pub use answer::Answer;
 pub use config::Config;
-pub use map::{Drain, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, StoreState, StoreView, Whole};
+pub use map::{Change, Drain, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, StoreState, StoreView, Whole};
 pub use operator::{Operator, OperatorId, Order};
 pub use operators::{Ended, OperatorOutcome, Operators, Tally};
 pub use plan::{By, Plan, Priority};

@@ -107,6 +107,7 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     // With the code UNAVAILABLE, etcd's clients would repeat the request for ever.
     must_be_whole(shared).await.map_err(|why| Status::failed_precondition(why.message()))?;
     let bound = bound::take(&shared.numbers, patience()).await?;
+    shared.presence.begin_backup(bound.revision);
     let read = async {
         // Leases and users have no revisions, so they are read as close to the bound as possible.
         let (leases, users) = (leases(shared, HashSet::new()).await?, users(shared).await?);

@@ -120,6 +120,7 @@ async fn hash_piece(shared: &Shared, piece: KeyRange, revision: i64, patience: P
         start: piece.start.clone(),
         end: piece.end.clone(),
         catch_up_ms: 0,
+        piece_bytes: 0,
     });
     let within = |range: &KeyRange| range.contains_range(&piece);
     let ask = Ask { anchor: &piece.start, within, op: &op };

@@ -39,6 +39,8 @@ const UNANSWERED_MIN: u32 = 2;
 
 /// Placement is told about a store that has answered nothing for this long. Restarts are shorter.
 const UNANSWERED_FOR: Duration = Duration::from_secs(5);
+/// How long heartbeats mention the start of a backup. Some of them may be lost.
+const BACKUP_REPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// How long a new stream that requires a leader looks for one.
 const LEADER_PATIENCE: Duration = Duration::from_millis(500);
@@ -120,6 +122,8 @@ pub struct Presence {
     held_back: OnceLock<Box<dyn Fn() -> Option<HeldBack> + Send + Sync>>,
     regions: Arc<RegionClient>,
     backups: Mutex<Backups>,
+    /// The revision of the last backup through this proxy, and when it began.
+    last_backup: Mutex<Option<(i64, Instant)>>,
     /// Restores through this proxy.
     restores: AtomicUsize,
     /// Locked while a client's request asks placement.
@@ -154,6 +158,7 @@ impl Presence {
             held_back: OnceLock::new(),
             regions,
             backups: Mutex::default(),
+            last_backup: Mutex::default(),
             restores: AtomicUsize::new(0),
             asking: tokio::sync::Mutex::default(),
         }
@@ -167,6 +172,11 @@ impl Presence {
     /// Records the progress of a backup that follows the cluster. Placement learns of it with the next heartbeat.
     pub fn followed(&self, backup: FollowingBackup) {
         self.backups.lock().hear(&[backup], Instant::now());
+    }
+
+    /// Records that a backup begins to read all keys at `revision`. Placement makes an event of it.
+    pub fn begin_backup(&self, revision: i64) {
+        *self.last_backup.lock() = Some((revision, Instant::now()));
     }
 
     /// Records that a restore begins. Other proxies learn of it from placement.
@@ -282,7 +292,9 @@ impl Presence {
     /// The current heartbeat.
     fn beat(&self) -> ProxyHeartbeatRequest {
         let held_back = self.held_back.get().and_then(|source| source());
+        let backup = self.last_backup.lock().filter(|(_, began)| began.elapsed() < BACKUP_REPORTED_FOR);
         ProxyHeartbeatRequest {
+            backup_revision: backup.map_or(0, |(revision, _)| revision),
             broken_invariants: invariant::count(),
             certificate: certificate::first_to_end(),
             held_back_region: held_back.map_or(0, |held_back| held_back.region.0),

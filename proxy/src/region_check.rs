@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_insight::replicas::minority;
 use braid_proto::error;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
@@ -127,6 +128,7 @@ async fn check_region(shared: &Shared, route: &Arc<Route>, patience: Patience) -
             start: Default::default(),
             end: Default::default(),
             catch_up_ms: CATCH_UP.as_millis() as u32,
+            piece_bytes: 0,
         });
         let stores = route.peers.iter().map(|peer| StoreId(peer.store_id));
         let results = join_all(stores.map(|store| ask(shared, route, store, &op, patience))).await;
@@ -276,13 +278,9 @@ fn region_of(route: &Route) -> Region {
 
 /// The verdict for the hashes, and the stores that differ from the majority; all of them if there is none.
 fn judge(replicas: &[CheckedReplica]) -> (Verdict, Vec<u64>) {
-    let hashes = || replicas.iter().filter_map(|replica| Some((replica.store_id, replica.hash?)));
-    let votes = |hash: HashResponse| hashes().filter(|(_, other)| *other == hash).count();
-    let most = hashes().map(|(_, hash)| votes(hash)).max().unwrap_or(0);
-    let mut leading = hashes().filter(|(_, hash)| votes(*hash) == most).map(|(_, hash)| hash);
-    let winner = leading.next().filter(|first| leading.all(|other| other == *first));
-    let differing: Vec<u64> = hashes().filter(|(_, hash)| winner != Some(*hash)).map(|(store, _)| store).collect();
-    match hashes().count() == replicas.len() {
+    let hashes: Vec<_> = replicas.iter().filter_map(|replica| Some((replica.store_id, replica.hash?))).collect();
+    let differing = minority(&hashes);
+    match hashes.len() == replicas.len() {
         _ if !differing.is_empty() => (Verdict::Different, differing),
         true => (Verdict::Same, differing),
         false => (Verdict::Incomplete, differing),

@@ -22,6 +22,8 @@ use crate::replica::{self, Look};
 const SCANS_MAX: usize = 2;
 
 static SCANS: Semaphore = Semaphore::const_new(SCANS_MAX);
+/// Scans of pieces have low priority and may take long. They have their own place, so that other scans do not wait for them.
+static PIECE_SCANS: Semaphore = Semaphore::const_new(1);
 
 /// Serves one request. `timeout` is how long the caller waits.
 pub async fn serve(
@@ -36,14 +38,18 @@ pub async fn serve(
         0 => patience,
         ms => Patience::within(timeout.min(Duration::from_millis(ms.into()))),
     };
-    let HashRequest { revision, boundary, start, end, .. } = request;
-    let look =
-        Look { keys: KeyRange { start, end }, epoch, revision, patience, catch_up, places: &SCANS, gives_way: false };
-    let hash = replica::look(&regions, Arc::clone(&region), look, move |snapshot, range, go_on| {
-        snapshot.hash(range, boundary, revision, go_on)
+    let HashRequest { revision, boundary, start, end, piece_bytes, .. } = request;
+    let is_piece = piece_bytes > 0;
+    let places = if is_piece { &PIECE_SCANS } else { &SCANS };
+    let look = Look { keys: KeyRange { start, end }, epoch, revision, patience, catch_up, places, gives_way: is_piece };
+    let hash = replica::look(&regions, Arc::clone(&region), look, move |snapshot, range, go_on| match is_piece {
+        true => {
+            snapshot.hash_piece(range, boundary, revision, piece_bytes, go_on).map(region_response::Result::HashedPiece)
+        }
+        false => snapshot.hash(range, boundary, revision, go_on).map(|hash| region_response::Result::Hash(hash.into())),
     });
     match hash.await {
-        Ok(Ok(hash)) => RegionResponse { result: Some(region_response::Result::Hash(hash.into())), phases: None },
+        Ok(Ok(hash)) => RegionResponse { result: Some(hash), phases: None },
         Ok(Err(Unhashed::Compacted)) => etcd_error(error::COMPACTED),
         Ok(Err(Unhashed::GivenUp)) => refusal(timed_out("the range was not hashed in time")),
         Ok(Err(Unhashed::Damaged(damage))) => {

@@ -7,7 +7,7 @@ use braid_host::transport::AddressBook;
 use braid_proto::elections::reach;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_client::MembersClient;
-use braid_proto::pb::{Domain, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
+use braid_proto::pb::{ChronicleCopy, Domain, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
 use braid_proto::service::BoxFuture;
 use braid_proto::world;
 use parking_lot::Mutex;
@@ -18,6 +18,8 @@ use crate::roll::MemberConfig;
 
 /// How long a member may take to answer a question about itself.
 const ANSWER: Duration = Duration::from_secs(1);
+/// How long an exchange of chronicles may take. They have a few megabytes at most.
+const SHARE: Duration = Duration::from_secs(3);
 /// How long a leader may take for the next step of a member that rejoins.
 const JOIN: Duration = Duration::from_secs(10);
 
@@ -31,6 +33,9 @@ pub trait Others: Send + Sync + 'static {
 
     /// Asks a member to admit the sender to the group, if it leads. `None`: no answer.
     fn join(&self, member: &MemberConfig, request: JoinRequest) -> BoxFuture<Option<JoinResponse>>;
+
+    /// Sends a member a part of the chronicle. `None`: no answer.
+    fn share(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>>;
 
     /// The current address of a member, which may have moved since its address was configured here.
     fn addr_of(&self, member: &MemberConfig) -> String {
@@ -85,6 +90,14 @@ impl Others for GrpcOthers {
         Box::pin(async move {
             let mut client = client.ok()?;
             Some(tokio::time::timeout(JOIN, client.join(request)).await.ok()?.ok()?.into_inner())
+        })
+    }
+
+    fn share(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
+        let client = self.client(member);
+        Box::pin(async move {
+            let mut client = client.ok()?;
+            Some(tokio::time::timeout(reach(SHARE), client.share_chronicle(copy)).await.ok()?.ok()?.into_inner())
         })
     }
 

@@ -29,6 +29,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{LonelyPeer, Region, StoreHeartbeatRequest, UnledReplica};
 use bytes::Bytes;
 
+mod changes;
 mod ended;
 mod index;
 mod keys;
@@ -50,6 +51,7 @@ mod turnover;
 mod weights;
 mod whole;
 
+pub use changes::Change;
 use ended::Ended;
 pub use index::{Index, around};
 pub use lacking::LAGS_LONG_MS;
@@ -86,6 +88,7 @@ pub struct RegionMap {
     ended: Ended,
     removed: Removed,
     parts: Parts,
+    changes: Vec<(RegionId, Change)>,
     /// The highest id of a region or peer that was ever reported.
     newest_id: u64,
     /// The first keys of the regions that the cluster started with.
@@ -376,6 +379,7 @@ impl RegionMap {
         let region = match self.unlink(id) {
             Some(mut region) => {
                 self.removed.compare(&region.news.region, &news.region, now_ms);
+                self.note_changes(&region, &news);
                 self.count_moves(&region.news.region, &news, now_ms);
                 // A replica without a leader may know more than the last report, but may itself be outdated.
                 let is_hint = source == Source::Replica && region.news.region != news.region;

@@ -207,7 +207,7 @@ impl Admin for AdminService {
         };
         shared.resync(term);
         let findings = health::findings(shared, term, &members);
-        Ok(Response::new(HealthResponse { header: Some(header), findings, members }))
+        Ok(Response::new(HealthResponse { header: Some(header), findings, members, replica_check: None }))
     }
 
     async fn heat(&self, _: Request<HeatRequest>) -> Result<Response<HeatResponse>, Status> {

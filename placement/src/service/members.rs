@@ -5,8 +5,8 @@ use std::sync::Arc;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_server::Members;
 use braid_proto::pb::{
-    ChangeMembersRequest, ChangeMembersResponse, JoinRequest, JoinResponse, MemberRequest, MemberResponse,
-    PlacementHeader,
+    ChangeMembersRequest, ChangeMembersResponse, ChronicleCopy, JoinRequest, JoinResponse, MemberRequest,
+    MemberResponse, PlacementHeader,
 };
 use tonic::{Request, Response, Status};
 
@@ -54,6 +54,12 @@ impl Members for MembersService {
             None => JoinResponse::default(),
         };
         Ok(Response::new(JoinResponse { header: Some(header), ..answer }))
+    }
+
+    async fn share_chronicle(&self, request: Request<ChronicleCopy>) -> Result<Response<ChronicleCopy>, Status> {
+        let copy = request.into_inner();
+        self.admit(copy.cluster_id)?;
+        Ok(Response::new(self.shared.chronicle.merge(copy)))
     }
 
     async fn change_members(

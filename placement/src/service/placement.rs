@@ -16,6 +16,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use crate::chronicle::observe;
 use crate::compaction::{self, Failed};
 use crate::founding;
 use crate::leader::Shared;
@@ -346,7 +347,10 @@ impl Placement for PlacementService {
             return Ok(Response::new(RegisterStoreResponse { header: Some(header), ..Default::default() }));
         };
         let answer = match self.admit(term, &request).await {
-            Ok(id) => RegisterStoreResponse { header: Some(header), store_id: id.0, failed: String::new() },
+            Ok(id) => {
+                observe::registered(&self.shared, term, id, &request);
+                RegisterStoreResponse { header: Some(header), store_id: id.0, failed: String::new() }
+            }
             Err(RegisterFailure::Refused(failed)) => {
                 RegisterStoreResponse { header: Some(header), store_id: 0, failed }
             }

@@ -2,7 +2,9 @@
 //! placement's leader, which merges the reports. This crate has no clock, thread or socket.
 
 pub mod calls;
+pub mod events;
 pub mod journal;
+pub mod replicas;
 pub mod suspects;
 pub mod view;
 pub mod vitals;

@@ -86,6 +86,9 @@ impl Archival for ArchivalService {
     ) -> Result<Response<Self::ReadVersionsStream>, Status> {
         self.shared.root(&request).await?;
         let ReadVersionsRequest { revision, start, end } = request.into_inner();
+        if start.is_empty() {
+            self.shared.presence.begin_backup(revision);
+        }
         let end = if end.is_empty() { Bytes::from_static(&[0]) } else { end };
         let shared = Arc::clone(&self.shared);
         let (answers, sent) = mpsc::channel(PAGES_READY);

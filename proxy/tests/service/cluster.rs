@@ -305,6 +305,10 @@ impl Members for FakePlacement {
         Err(Status::unimplemented("not for proxies"))
     }
 
+    async fn share_chronicle(&self, _: Request<ChronicleCopy>) -> Result<Response<ChronicleCopy>, Status> {
+        Err(Status::unimplemented("not for proxies"))
+    }
+
     async fn change_members(
         &self,
         request: Request<ChangeMembersRequest>,

@@ -10,9 +10,11 @@
 use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
+use braid_proto::pb::HashedPiece;
 use braid_store_core::hash::{RangeHash, Window};
 use braid_store_core::record::Head;
 use braid_store_core::view::Damaged;
+use bytes::Bytes;
 use thiserror::Error;
 
 use super::events::Cursor;
@@ -51,19 +53,41 @@ impl Snapshot {
         revision: i64,
         go_on: &dyn Fn() -> bool,
     ) -> Result<RangeHash, Unhashed> {
+        let whole = self.hash_piece(range, boundary, revision, u64::MAX, go_on)?;
+        Ok(whole.hash.unwrap_or_default().into())
+    }
+
+    /// Like [`Self::hash`], but stops at the first key after `bytes_max` have been hashed. Only rows in the window count, so replicas
+    /// with the same data stop at the same key.
+    ///
+    /// # Errors
+    /// See [`Unhashed`].
+    pub fn hash_piece(
+        &self,
+        range: &KeyRange,
+        boundary: i64,
+        revision: i64,
+        bytes_max: u64,
+        go_on: &dyn Fn() -> bool,
+    ) -> Result<HashedPiece, Unhashed> {
         let window = Window::new(boundary, revision).ok_or(Unhashed::Compacted)?;
         let mut hash = RangeHash::default();
         let mut newest_key = Vec::new();
-        let mut rows = 0;
+        let (mut rows, mut read_bytes, mut next_key) = (0, 0, Bytes::new());
         let stopped = self.walk_all(range, &mut |version| {
             rows += 1;
             if rows % ROWS_BETWEEN_LOOKS == 0 && !go_on() {
                 return Ok(ControlFlow::Break(()));
             }
             let Version { key, made, superseded, record, .. } = version;
+            read_bytes += (key.len() + record.len()) as u64;
             let Some(end) = window.end_of(made.0, superseded.0) else { return Ok(ControlFlow::Continue(())) };
             let (head, value) = Head::decode(record)?;
             if hash.keys == 0 || newest_key != key {
+                if hash.bytes >= bytes_max {
+                    next_key = Bytes::copy_from_slice(key);
+                    return Ok(ControlFlow::Break(()));
+                }
                 hash.keys += 1;
                 newest_key.clear();
                 newest_key.extend_from_slice(key);
@@ -71,10 +95,13 @@ impl Snapshot {
             hash.add(key, &head, value, end);
             Ok(ControlFlow::Continue(()))
         })?;
-        if stopped.is_break() {
+        if stopped.is_break() && next_key.is_empty() {
             return Err(Unhashed::GivenUp);
         }
-        if self.boundary() > boundary { Err(Unhashed::Compacted) } else { Ok(hash) }
+        if self.boundary() > boundary {
+            return Err(Unhashed::Compacted);
+        }
+        Ok(HashedPiece { hash: Some(hash.into()), next_key, read_bytes })
     }
 
     /// Visits every row of `range`, by key and newest first.

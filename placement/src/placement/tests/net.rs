@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use braid_host::{Inbound, Transport};
 use braid_proto::pb::members_server::Members as _;
-use braid_proto::pb::{JoinRequest, JoinResponse, MemberRequest, MemberResponse, RaftFrame};
+use braid_proto::pb::{ChronicleCopy, JoinRequest, JoinResponse, MemberRequest, MemberResponse, RaftFrame};
 use braid_proto::service::BoxFuture;
 use parking_lot::Mutex;
 use tonic::{Request, Response};
@@ -129,6 +129,11 @@ impl Others for Company {
                 })
                 .map_err(|status| status.message().to_owned())
         })
+    }
+
+    fn share(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
+        let service = self.net.service(self.from, member.id);
+        Box::pin(async move { Some(service?.share_chronicle(Request::new(copy)).await.ok()?.into_inner()) })
     }
 
     fn join(&self, member: &MemberConfig, request: JoinRequest) -> BoxFuture<Option<JoinResponse>> {

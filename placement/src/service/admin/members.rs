@@ -117,6 +117,7 @@ pub fn without_leader(shared: &Shared, members: Vec<MemberState>) -> HealthRespo
         header: Some(PlacementHeader { cluster_id: shared.cluster_id.0, ..PlacementHeader::default() }),
         findings: vec![HealthFinding { severity: "error".to_owned(), text }],
         members,
+        replica_check: None,
     }
 }
 

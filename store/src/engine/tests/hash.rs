@@ -145,6 +145,25 @@ fn parts_make_the_whole() {
 }
 
 #[test]
+fn pieces_make_the_whole() {
+    let mut random = Random(78);
+    let mut history = History { revision: 1, ..Default::default() };
+    let replica = Replica::new();
+    for _ in 0..80 {
+        replica.data.apply(&[history.txn(&mut random, KEYS)], &[], &[], WriteBatch::default()).expect("applied");
+    }
+    let snapshot = replica.data.snapshot().expect("readable");
+    let (mut rest, mut pieces) = (user_keys(), Vec::<RangeHash>::new());
+    while !rest.start.is_empty() {
+        let piece = snapshot.hash_piece(&rest, 5, history.revision, 300, &|| true).expect("hashed");
+        pieces.push(piece.hash.expect("a hash").into());
+        rest.start = piece.next_key;
+    }
+    assert!(pieces.len() > 2, "{pieces:?}");
+    assert_eq!(pieces.into_iter().reduce(RangeHash::then), replica.hash(&user_keys(), 5, history.revision).ok());
+}
+
+#[test]
 fn damage_anywhere_makes_another_hash() {
     let mut random = Random(5);
     let mut history = History { revision: 1, ..Default::default() };

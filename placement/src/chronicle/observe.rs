@@ -1,0 +1,142 @@
+//! Makes events of what placement's leader learns about regions, stores and backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use braid_proto::id::{RegionId, StoreId, Term};
+use braid_proto::pb::cluster_event::Kind;
+use braid_proto::pb::{ClusterEvent, ProxyHeartbeatRequest, RegisterStoreRequest};
+use tokio::time::{Instant, sleep};
+
+use super::{Chronicle, event, store_event};
+use crate::leader::Shared;
+use crate::planner::Change;
+use crate::presence::Presence;
+use crate::state::State;
+
+/// Time between two observations.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Records that this member leads.
+pub fn elected(shared: &Shared, term: Term) {
+    let member = shared.members().into_iter().find(|member| member.id == shared.member);
+    let name = member.map(|member| member.name).unwrap_or_default();
+    shared.chronicle.record(event(term, Kind::PlacementLeader), || format!("{name} leads placement"));
+}
+
+/// Records that a store has registered. It does so at each start, and may repeat it.
+pub fn registered(shared: &Shared, term: Term, id: StoreId, request: &RegisterStoreRequest) {
+    if shared.memory(term).registered_lives.insert(id, request.life) == Some(request.life) {
+        return;
+    }
+    let (kind, what) =
+        if request.store_id == 0 { (Kind::StoreJoined, "joined") } else { (Kind::StoreRestarted, "started") };
+    let text = || format!("{} has {what}, with version {}", id.called(&request.name), request.version);
+    shared.chronicle.record(store_event(term, kind, id), text);
+}
+
+/// Records a backup that a proxy reports.
+pub fn proxy_beat(shared: &Shared, term: Term, beat: &ProxyHeartbeatRequest) {
+    if beat.backup_revision > 0 {
+        let text = format!("a backup of revision {} has begun through {}", beat.backup_revision, beat.name);
+        shared.chronicle.record_once(event(term, Kind::Backup), text);
+    }
+}
+
+/// Observes the leader's memory for as long as it is polled.
+pub async fn run(shared: &Shared, term: Term) {
+    let mut observer = shared.replica.read(|state| Observer::new(&shared.chronicle, term, state));
+    loop {
+        observer.observe(shared);
+        sleep(INTERVAL).await;
+    }
+}
+
+struct Observer<'a> {
+    chronicle: &'a Chronicle,
+    term: Term,
+    /// The last event about each store's presence. Stores without one have always been there.
+    stores: BTreeMap<StoreId, Kind>,
+    /// The places of backups that are late.
+    late: BTreeSet<String>,
+}
+
+impl<'a> Observer<'a> {
+    /// Continues from the events of earlier leaders, so that none is repeated.
+    fn new(chronicle: &'a Chronicle, term: Term, state: &State) -> Self {
+        let known = chronicle.events(0).into_iter().map(|event| (StoreId(event.store_id), event.kind()));
+        let known = known.filter(|(_, kind)| matches!(kind, Kind::StoreSilent | Kind::StoreDown | Kind::StoreBack));
+        let removed = state.stores().filter(|record| record.removed.is_some());
+        let mut stores = BTreeMap::new();
+        stores.extend(known.chain(removed.map(|record| (StoreId(record.store.id), Kind::StoreRemoved))));
+        Self { chronicle, term, stores, late: BTreeSet::new() }
+    }
+
+    fn observe(&mut self, shared: &Shared) {
+        let (mut memory, now) = (shared.memory(self.term), Instant::now());
+        let changes = memory.dispatch.take_changes();
+        shared.replica.read(|state| self.observe_stores(state, &memory.presence, now));
+        self.observe_backups(&memory.presence, now);
+        drop(memory);
+        for (region, change) in changes {
+            shared.replica.read(|state| self.record_change(state, region, change));
+        }
+    }
+
+    fn observe_stores(&mut self, state: &State, presence: &Presence, now: Instant) {
+        for record in state.stores() {
+            let id = StoreId(record.store.id);
+            let before = self.stores.get(&id).copied().unwrap_or(Kind::StoreBack);
+            let kind = match record.removed {
+                Some(_) => Kind::StoreRemoved,
+                None if presence.speaks(id, now) => Kind::StoreBack,
+                // A new leader counts every silence from the start of its term.
+                None if presence.is_up(id, now) || before == Kind::StoreDown => before,
+                None if presence.is_down(id, now) => Kind::StoreDown,
+                None => Kind::StoreSilent,
+            };
+            if kind == before {
+                continue;
+            }
+            self.stores.insert(id, kind);
+            let (name, silence) = (id.called(&record.name), presence.silence_in_all(id, now).as_secs());
+            self.chronicle.record(store_event(self.term, kind, id), || match (&record.removed, kind) {
+                (Some(why), _) => format!("{name} was removed: {why}"),
+                (None, Kind::StoreBack) => format!("{name} is back"),
+                (None, Kind::StoreDown) => format!("{name} is down: it has been silent for {silence} s"),
+                (None, _) => format!("{name} has been silent for {silence} s"),
+            });
+        }
+    }
+
+    fn observe_backups(&mut self, presence: &Presence, now: Instant) {
+        let late: BTreeSet<String> = presence.backups.late(now).map(|late| late.place.to_owned()).collect();
+        for place in late.symmetric_difference(&self.late) {
+            let is_warning = late.contains(place);
+            let text = || format!("the backup to {place} is {}", if is_warning { "late" } else { "no longer late" });
+            self.chronicle.record(ClusterEvent { is_warning, ..event(self.term, Kind::Backup) }, text);
+        }
+        self.late = late;
+    }
+
+    fn record_change(&self, state: &State, region: RegionId, change: Change) {
+        let (kind, store, other) = match change {
+            Change::Elected { store, after } => (Kind::Election, Some(store), after),
+            Change::Split => (Kind::Split, None, None),
+            Change::Merged => (Kind::Merge, None, None),
+            Change::Moved { from, to } => (Kind::Move, to, from),
+        };
+        let [store_id, other_store_id] = [store, other].map(|store| store.map_or(0, |store| store.0));
+        let event = ClusterEvent { region_id: region.0, store_id, other_store_id, ..event(self.term, kind) };
+        let name = |id: StoreId| id.called(state.store(id).map_or("", |record| record.name.as_str()));
+        self.chronicle.record(event, || match (kind, store.map(name), other.map(name)) {
+            (Kind::Election, Some(store), Some(other)) => format!("{store} leads {region}, after {other}"),
+            (Kind::Election, Some(store), None) => format!("{store} leads {region}"),
+            (_, Some(to), Some(from)) => format!("a replica of {region} has moved from {from} to {to}"),
+            (_, Some(to), None) => format!("{region} has a new replica on {to}"),
+            (_, None, Some(from)) => format!("{region} has given up its replica on {from}"),
+            (Kind::Merge, None, None) => format!("{region} has absorbed its neighbour"),
+            (_, None, None) => format!("{region} was split"),
+        });
+    }
+}

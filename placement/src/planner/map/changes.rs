@@ -1,0 +1,112 @@
+//! What has happened to regions between two reports, for the cluster's events. A region's first report is no change.
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::Region;
+
+use super::{RegionMap, RegionNews, RegionView, Source};
+
+/// Changes that wait to be taken. Further ones are dropped.
+const CHANGES_MAX: usize = 1 << 17;
+
+/// What has happened to a region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// It has a leader of a new term.
+    Elected {
+        /// The leader's store.
+        store: StoreId,
+        /// That of the previous leader, if it is known and another one.
+        after: Option<StoreId>,
+    },
+    /// It has given keys to a new region.
+    Split,
+    /// It has absorbed a neighbour.
+    Merged,
+    /// Its voters have changed.
+    Moved {
+        /// A store that has lost its vote.
+        from: Option<StoreId>,
+        /// A store that has got one.
+        to: Option<StoreId>,
+    },
+}
+
+impl RegionMap {
+    /// The changes since the last call.
+    pub fn take_changes(&mut self) -> Vec<(RegionId, Change)> {
+        std::mem::take(&mut self.changes)
+    }
+
+    /// Notes how `news` differs from what is `known`.
+    pub(super) fn note_changes(&mut self, known: &RegionView, news: &RegionNews) {
+        if known.source == Source::Beginning || known.news.age() == news.age() || self.changes.len() >= CHANGES_MAX {
+            return;
+        }
+        let changes = [of_range(known, news), of_voters(&known.news.region, &news.region), of_leader(known, news)];
+        self.changes.extend(changes.into_iter().flatten().map(|change| (known.id(), change)));
+    }
+}
+
+fn of_range(known: &RegionView, news: &RegionNews) -> Option<Change> {
+    let (before, after) = (known.news.region.range(), news.region.range());
+    // If the other half of a split was reported first, the known range is cut already.
+    let has_changed = known.news.version() < news.version() && (known.cut || before != after);
+    has_changed.then(|| if known.cut || before.contains_range(&after) { Change::Split } else { Change::Merged })
+}
+
+fn of_voters(before: &Region, after: &Region) -> Option<Change> {
+    let only_in = |one: &Region, other: &Region| {
+        let mut voters = one.peers.iter().filter(|peer| !peer.learner).map(|peer| StoreId(peer.store_id));
+        voters.find(|store| other.peer_on(*store).is_none_or(|peer| peer.learner))
+    };
+    let (from, to) = (only_in(before, after), only_in(after, before));
+    (from.is_some() || to.is_some()).then_some(Change::Moved { from, to })
+}
+
+fn of_leader(known: &RegionView, news: &RegionNews) -> Option<Change> {
+    let store = StoreId(news.region.peer(news.leader)?.store_id);
+    let after = Some(known.leader_store()).filter(|before| before.is_valid() && *before != store);
+    // Without a term, the region is either new, or was reported by a replica that knew no leader.
+    let is_old = known.news.term > 0 || known.source == Source::Replica;
+    (is_old && known.news.term < news.term).then_some(Change::Elected { store, after })
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::id::PeerId;
+    use braid_proto::pb::{Peer, RegionEpoch};
+
+    use super::*;
+
+    /// A region that the first of `stores` leads.
+    fn news(
+        id: u64,
+        keys: [&'static str; 2],
+        (version, conf_ver, term): (u64, u64, u64),
+        stores: &[u64],
+    ) -> RegionNews {
+        let peers = stores.iter().map(|store| Peer::voter(id * 10 + store, *store)).collect();
+        let epoch = Some(RegionEpoch { conf_ver, version });
+        let region = Region { id, start: keys[0].into(), end: keys[1].into(), epoch, peers };
+        RegionNews { region, leader: PeerId(id * 10 + stores[0]), term, ..RegionNews::default() }
+    }
+
+    #[test]
+    fn each_change_is_noted_once() {
+        let mut map = RegionMap::default();
+        let mut report = |news: RegionNews| {
+            map.take(news.clone(), 0);
+            map.take(news, 0);
+            map.take_changes().into_iter().map(|(_, change)| change).collect::<Vec<_>>()
+        };
+        assert_eq!(report(news(1, ["a", "z"], (1, 1, 1), &[1, 2])), []);
+        let elected = Change::Elected { store: StoreId(2), after: Some(StoreId(1)) };
+        assert_eq!(report(news(1, ["a", "z"], (1, 1, 2), &[2, 1])), [elected]);
+        let moved = Change::Moved { from: Some(StoreId(1)), to: Some(StoreId(3)) };
+        assert_eq!(report(news(1, ["a", "z"], (1, 4, 2), &[2, 3])), [moved]);
+        assert_eq!(report(news(2, ["m", "z"], (2, 4, 1), &[2, 3])), []);
+        assert_eq!(report(news(1, ["a", "m"], (2, 4, 2), &[2, 3])), [Change::Split]);
+        assert_eq!(report(news(1, ["a", "z"], (4, 4, 2), &[2, 3])), [Change::Merged]);
+        assert_eq!(report(news(1, ["a", "g"], (5, 4, 2), &[2, 3])), [Change::Split]);
+    }
+}
