@@ -28,7 +28,9 @@ export function suspectList(suspects, stores) {
 function culprit({ kind, store_id, client, key }, stores) {
   if (kind === "CONTENDED_KEY") return [keyText(fromBase64(key)) || HIDDEN, link("load", { key: keyText(fromBase64(key)) })];
   if (store_id) return [titleOf(store_id, stores), link("stores", { id: store_id })];
-  return [visible(client), link("load", { client })];
+  // Many clients that list the same keys are one suspect.
+  if (key) return [`lists of ${keyText(fromBase64(key))}`, link("load", { prefix: keyText(fromBase64(key)) })];
+  return [visible(client) || "several", link("load", { client })];
 }
 
 /** @param {string} id @param {StoreState[]} stores */

@@ -1,4 +1,4 @@
-// Shows who causes the load: the busiest clients, users, prefixes, keys and watches; or all about one client or key.
+// Shows who causes the load: the busiest clients, users, prefixes, keys and watches; or all about one client, key or prefix.
 
 import { address, link, paged, period, periodChoice } from "./address.js";
 import { admin } from "./api.js";
@@ -22,33 +22,40 @@ const perSecond = ({ coverage }, sum) => (1000 * Number(sum || 0)) / Math.max(1,
 const loadPercent = ({ sources }, { cost }) => (100 * Number(cost || 0)) / Number(sources?.total?.cost || 1);
 
 export async function show() {
-  const { client, key } = address().query;
-  if (client || key) return showOne(client, key);
+  const { client, key, prefix } = address().query;
+  if (client || key || prefix) return showOne({ client, key, prefix });
   const answer = await admin("Load", { period: period() });
   return [heading("Who causes the load"), gaps(answer), figures(answer, answer.sources?.total), lists(answer, answer.sources || {}),
     el("p", { class: "note" }, "Estimated from a sample. The share is that of the work, so a long list counts more than a get.")];
 }
 
-/** @param {string} [client] @param {string} [key] */
-async function showOne(client, key) {
+/** @param {{client?: string, key?: string, prefix?: string}} subject Has one of the three. */
+async function showOne({ client, key, prefix }) {
   const [answer, { suspects = [] }, { requests = [] }, { stores = [] }] = await Promise.all([
     admin("Load", { period: period() }), admin("Calls", { period: { seconds: 10 } }),
     admin("SlowRequests", { period: period(), limit: REQUESTS_MAX }), admin("StoreList")]);
   const { clients = [], users = [], prefixes = [], keys = [], watches = [] } = answer.sources || {};
-  const isAbout = (/** @type {{client?: string, key?: string}} */ one) => (client ? one.client === client : keyText(fromBase64(one.key)) === key);
-  const source = client ? clients.find((one) => nameOf(one) === client) : keys.find((one) => keyOf(one) === key);
+  const isAbout = (/** @type {{client?: string, key?: string}} */ one) => {
+    if (client) return isFrom(one.client, client);
+    return key ? keyText(fromBase64(one.key)) === key : keyText(fromBase64(one.key)).startsWith(prefix);
+  };
+  const source = client ? clients.find((one) => nameOf(one) === client) : (key ? keys : prefixes).find((one) => keyOf(one) === (key || prefix));
+  const keysPath = key ? `=${key}` : prefix?.replace(/^=/, "\\x3d");
   return [
-    heading(client ? "Client " : "Key ", el("span", { class: "key" }, visible(client || key))),
+    heading(client ? "Client " : key ? "Key " : "Prefix ", el("span", { class: "key" }, visible(client || key || prefix))),
     suspectList(suspects.filter(isAbout), stores),
     gaps(answer),
     source ? figures(answer, source) : el("p", {}, "It was not among the busiest in this time."),
-    el("div", { class: "row" }, key && el("a", { href: `#/keys/${encodeURIComponent(`=${key}`)}` }, "Its value"),
+    el("div", { class: "row links" }, keysPath && el("a", { href: `#/keys/${encodeURIComponent(keysPath)}` }, key ? "Its value" : "Its keys"),
       el("a", { href: link("load", chosenTime()) }, "All sources of load")),
-    client && lists(answer, { users: users.filter(isAbout), prefixes: prefixes.filter(isAbout), keys: keys.filter(isAbout), watches: watches.filter(isAbout) }),
-    key && lists(answer, { clients: clients.filter((one) => one.conflicts || nameOf(one) === source?.client) }, "Clients that write it most, or have conflicts"),
+    client ? lists(answer, { users: users.filter(isAbout), prefixes: prefixes.filter(isAbout), keys: keys.filter(isAbout), watches: watches.filter(isAbout) })
+      : lists(answer, { clients: clients.filter((one) => (source?.conflicts && one.conflicts) || isFrom(source?.client, nameOf(one))) }, "Likely clients"),
     section("Its slow requests", paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS })),
   ];
 }
+
+/** Short connections count under their host, so a client may have no port. @param {string | undefined} from @param {string} client */
+const isFrom = (from, client) => from === client || from?.replace(/:\d+$/, "") === client;
 
 /** @param {...unknown} title */
 const heading = (...title) => el("div", { class: "heading" }, el("h1", {}, title), periodChoice(PERIODS));
@@ -75,12 +82,12 @@ function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle
   const kinds = [
     [clientsTitle, "clients", clients, (source) => clientLink(nameOf(source), chosenTime())],
     ["Users", "users", users, (source) => visible(nameOf(source))],
-    ["Prefixes", "prefixes", prefixes, (source) => keyLink(keyOf(source), `#/keys/${encodeURIComponent(keyOf(source).replace(/^=/, "\\x3d"))}`)],
+    ["Prefixes", "prefixes", prefixes, (source) => keyLink(keyOf(source), link("load", { prefix: keyOf(source), ...chosenTime() }))],
     ["Written keys", "keys", keys, (source) => keyLink(keyOf(source), link("load", { key: keyOf(source), ...chosenTime() }))],
     ["Watches", "watches", watches, (source) => source.name && el("span", { class: "key" }, rangeText(source.name, source.range_end))],
   ];
   return kinds.map(([title, name, rows = [], label]) => rows.length > 0 && section(title, paged(rows, (page) => table([
-    ["", (source) => label(source) || (answer.redacted ? HIDDEN : "(none)"), "wide name"],
+    ["", (source) => label(source) || (source.hidden ? HIDDEN : "(none)"), "wide name"],
     ["Share", (source) => [bar(loadPercent(answer, source), 100), percent(loadPercent(answer, source))]],
     [rows === watches ? "Responses/s" : "Requests/s", (source) => rate(perSecond(answer, source.requests)), "number"],
     ["Conflicts/s", (source) => source.conflicts && rate(perSecond(answer, source.conflicts)), "number"],

@@ -4,7 +4,7 @@ import { titleOf } from "./actions.js";
 import { address, changed, choice, filter, minuteAround, paged, period, periodChoice } from "./address.js";
 import { admin } from "./api.js";
 import { swatch } from "./chart.js";
-import { clientLink, gaps, regionLink, storeLink } from "./insight.js";
+import { HIDDEN, clientLink, gaps, regionLink, storeLink } from "./insight.js";
 import { el, styled, table, tag } from "./page.js";
 import { clock, count, duration, percent, rangeText, size, visible } from "./text.js";
 
@@ -15,16 +15,16 @@ export const REQUESTS_MAX = 1000;
 
 /** @type {Record<keyof Phases, string>} */
 const PHASES = {
-  read_micros: "reading",
-  log_sync_micros: "sync of the log",
-  replicas_micros: "other replicas",
-  lock_micros: "locks and earlier writes",
-  network_micros: "network",
-  number_micros: "revision number",
-  throttle_micros: "throttled by compaction",
-  retry_micros: "finding the leader",
-  store_micros: "other time in the store",
-  proxy_micros: "other time in the proxy",
+  read_us: "reading",
+  log_sync_us: "sync of the log",
+  replicas_us: "other replicas",
+  lock_us: "locks and earlier writes",
+  network_us: "network",
+  number_us: "revision number",
+  throttle_us: "throttled by compaction",
+  retry_us: "finding the leader",
+  store_us: "other time in the store",
+  proxy_us: "other time in the proxy",
 };
 
 export async function show() {
@@ -48,12 +48,12 @@ export async function show() {
 export const slowTable = (requests, stores) => table([
   ["Time", (request) => clock(request.unix_ms)],
   ["Call", ({ method, code }) => [method, code !== "OK" && el("div", {}, tag(code, "error"))]],
-  ["Took", (request) => el("b", {}, duration(request.duration_micros)), "number"],
+  ["Took", (request) => el("b", {}, duration(request.took_us)), "number"],
   ["Spent on", spentOn, "phases"],
-  ["Keys", (request) => [el("span", { class: "key" }, rangeText(request.key, request.range_end), request.is_key_cut && " (cut)"),
+  ["Keys", (request) => [el("span", { class: "key" }, request.hidden ? HIDDEN : rangeText(request.key, request.range_end), request.is_key_cut && " (cut)"),
     Number(request.response_keys) > 1 && detail(`${count(request.response_keys)} keys, ${size(request.response_bytes)}`)], "wide"],
   ["Client", (request) => [clientLink(request.client, minuteAround(Number(request.unix_ms))),
-    detail(`${visible(request.user)} through ${visible(request.proxy)}`)]],
+    detail(`${visible(request.user)} through ${visible(request.reporter)}`)]],
   ["Waited for", (request) => [storeLink(request.store_id, stores),
     detail(regionLink(request.region_id), request.region_requests > 1 && ` (of ${count(request.region_requests)} asked)`)]],
 ], requests, "No request was slow in this time.", "cards");

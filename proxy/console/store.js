@@ -58,7 +58,7 @@ async function readHour(store_id, listing) {
     listing, admin("Vitals", { store_id, period: period() }), admin("Calls", { period: { seconds: 10 } }),
     admin("SlowRequests", { store_id, period: period(), limit: ROWS }), readEvents(store_id)]);
   const step = Number(calls.step_ms);
-  const axis = axisOf(coverage, step, Number(history[0]?.unix_ms || 0) - step);
+  const axis = axisOf(coverage, step, Number(history[0]?.unix_ms || 0));
   const all = (/** @type {string} */ screen) => el("p", {}, el("a", { href: link(screen, { store: store_id }) }, "Show all"));
   return el("div", {},
     suspectList((calls.suspects || []).filter((suspect) => suspect.store_id === store_id), stores),
@@ -84,8 +84,7 @@ const newest = ({ figures = {}, cpu_percent_limit, memory_bytes_limit }) => fact
 
 /** @param {import("./chart.js").Axis} axis @param {StoreFigures[]} history @returns {import("./chart.js").Chart[]} */
 function charts(axis, history) {
-  // Figures have the time at which their step ended.
-  const byStep = new Map(history.map((figures) => [Math.round((Number(figures.unix_ms) - axis.from) / axis.step) - 1, figures]));
+  const byStep = new Map(history.map((figures) => [Math.round((Number(figures.unix_ms) - axis.from) / axis.step), figures]));
   const line = (/** @type {string} */ name, /** @type {(figures: StoreFigures) => number | null} */ value) => (
     { name, values: Array.from({ length: stepsOf(axis) }, (_, at) => (byStep.has(at) ? value(byStep.get(at)) ?? null : null)) });
   return [

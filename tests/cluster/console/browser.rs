@@ -44,6 +44,8 @@ impl Browser {
             "--headless=new",
             "--no-sandbox",
             "--disable-gpu",
+            "--disable-background-networking",
+            "--disable-component-update",
             "--disable-dev-shm-usage",
             "--window-size=1200,900",
             &folder,
