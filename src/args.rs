@@ -33,6 +33,7 @@ pub mod http;
 mod layers;
 pub mod lists;
 pub mod migrate;
+pub mod replica_check;
 pub mod restore;
 pub mod roles;
 pub mod security;

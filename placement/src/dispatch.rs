@@ -31,6 +31,7 @@ use crate::planner::{
     Answer, Change, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
 };
 use crate::presence::Presence;
+use crate::replica_check::schedule::CheckSchedule;
 use crate::roll;
 use crate::state::{self, State};
 
@@ -64,6 +65,8 @@ pub struct Setup {
     pub tick: Duration,
     /// How long a new cluster waits for stores that it needs only because it starts with more replicas than the default.
     pub stores_patience: Duration,
+    /// When replicas are compared.
+    pub replica_check: CheckSchedule,
 }
 
 impl Setup {
@@ -71,7 +74,13 @@ impl Setup {
     pub fn new(replicas: usize) -> Self {
         let mut defaults = Settings::default();
         defaults.config.replicas = replicas;
-        Self { defaults, paused: vec![Kind::Merge.name().to_owned()], tick: TICK, stores_patience: STORES_PATIENCE }
+        Self {
+            defaults,
+            paused: vec![Kind::Merge.name().to_owned()],
+            tick: TICK,
+            stores_patience: STORES_PATIENCE,
+            replica_check: CheckSchedule::default(),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use braid_host::{Host, PeerHandle};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};
+use braid_proto::world;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};
@@ -137,6 +138,8 @@ pub struct Shared {
     pub last_hour: LastHour,
     /// Events, and how far replicas have been compared.
     pub chronicle: Chronicle,
+    /// When this member was opened, in milliseconds since 1970.
+    pub opened_ms: u64,
     /// Sends orders to stores.
     pub orders: Arc<dyn StoreOrders>,
     /// This member's folder.
@@ -195,6 +198,7 @@ impl Shared {
             sequencer,
             last_hour: LastHour::default(),
             chronicle: Chronicle::default(),
+            opened_ms: world::unix_ms(),
             orders,
             folder,
             is_forced: AtomicBool::default(),

@@ -12,6 +12,7 @@
 //!  readiness    whether a server has its data
 //!                                                  compaction  the boundary below which history may be discarded
 //!                                                  chronicle   events, copied to all members
+//!                                                  replica_check  compares replicas in the background
 //!                                                  leader      what the modules above share
 //!                                                  planning    the thread that uses the leader's memory
 //!                                                  last_hour   what proxies and stores report about calls, load and vitals
@@ -54,6 +55,7 @@ pub mod presence;
 mod proxies;
 mod readiness;
 mod recovery;
+mod replica_check;
 mod roll;
 pub mod sequencer;
 mod service;
@@ -64,5 +66,6 @@ pub use compaction::AutoCompaction;
 pub use error::PlacementError;
 pub use placement::{Placement, PlacementConfig, REPLICAS_MAX};
 pub use recovery::alone;
+pub use replica_check::schedule::CheckSchedule;
 pub use roll::{MEMBERS_MAX, MemberConfig};
 pub use service::{AdminService, MembersService, PlacementService, SequencerService, UsersService};

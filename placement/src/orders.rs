@@ -5,11 +5,12 @@ use std::fmt;
 use std::time::Duration;
 
 use braid_proto::elections::reach;
-use braid_proto::id::StoreId;
+use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, MergeRegionRequest,
-    MergeRegionResponse, SplitRegionRequest, SplitRegionResponse, Store, TransferLeaderRequest, TransferLeaderResponse,
+    MergeRegionResponse, RegionRequest, RegionResponse, RequestFrame, SplitRegionRequest, SplitRegionResponse, Store,
+    TaggedRequest, TransferLeaderRequest, TransferLeaderResponse,
 };
 use braid_proto::service::BoxFuture;
 use braid_proto::world;
@@ -93,6 +94,9 @@ pub trait StoreOrders: Send + Sync + 'static {
         request: MergeRegionRequest,
         patience: Duration,
     ) -> Answer<MergeRegionResponse>;
+
+    /// Serve one request at the store's replica, within the request's own time.
+    fn ask_replica(&self, store: &Store, cluster: ClusterId, request: RegionRequest) -> Answer<RegionResponse>;
 }
 
 /// Orders over gRPC. Keeps one connection per address.
@@ -139,6 +143,27 @@ impl StoreOrders for GrpcOrders {
         change_peers(ChangePeersRequest) -> ChangePeersResponse;
         merge_region(MergeRegionRequest) -> MergeRegionResponse;
     }
+
+    fn ask_replica(&self, store: &Store, cluster: ClusterId, request: RegionRequest) -> Answer<RegionResponse> {
+        let (id, client) = (StoreId(store.id), self.client(store));
+        let patience = Duration::from_millis(request.timeout_ms.into());
+        let requests = vec![TaggedRequest { id: 1, request: Some(request) }];
+        let frame = RequestFrame { cluster_id: cluster.0, to_store: id.0, requests, ..Default::default() };
+        Box::pin(async move { in_time(id, patience, serve_one(client?, frame)).await })
+    }
+}
+
+/// Opens a stream for a frame with one request. Reads it to its end, so that it need not be reset.
+async fn serve_one(
+    mut client: RegionStoreClient<Channel>,
+    frame: RequestFrame,
+) -> Result<Response<RegionResponse>, Status> {
+    let mut frames = client.serve(futures::stream::iter([frame])).await?.into_inner();
+    let mut response: Option<RegionResponse> = None;
+    while let Some(frame) = frames.message().await? {
+        response = response.or(frame.responses.into_iter().find_map(|tagged| tagged.response));
+    }
+    response.map(Response::new).ok_or_else(|| Status::unavailable("the stream has ended without a response"))
 }
 
 async fn in_time<T>(

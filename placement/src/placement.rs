@@ -40,6 +40,7 @@ use crate::membership::{self, Gate};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::planning::Planning;
 use crate::recovery::alone;
+use crate::replica_check::{self, schedule::CheckSchedule};
 use crate::roll::{self, MEMBERS_MAX, MemberConfig};
 use crate::service::{
     AdminService, InsightService, MembersService, PlacementService, RelayService, SequencerService, UsersService,
@@ -87,6 +88,8 @@ pub struct PlacementConfig {
     pub split_keys: Vec<Bytes>,
     /// When to compact automatically.
     pub auto_compaction: AutoCompaction,
+    /// When to compare the replicas of all regions.
+    pub replica_check: CheckSchedule,
 }
 
 /// Values that tests change in order to run faster.
@@ -142,6 +145,7 @@ impl Placement {
     ) -> Result<Self, PlacementError> {
         let plan = check(&config)?;
         let mut setup = Setup::new(config.replicas.min(config.replicas_max));
+        setup.replica_check = config.replica_check;
         (tuning.setup)(&mut setup);
         let replica = Replica::new(config.member_id, drawn_life());
         let sequencer = LocalSequencer::new(config.cluster_id, Arc::clone(&replica));
@@ -525,7 +529,7 @@ async fn keep_chronicle(shared: &Shared, term: Term) {
         // Another member may know more of the previous leader's work.
         let mut copies = share::Copies::default();
         copies.update(shared).await;
-        copies.keep_updated(shared).await;
+        tokio::join!(copies.keep_updated(shared), replica_check::run(shared, term));
     };
     tokio::join!(observe::run(shared, term), continued);
 }

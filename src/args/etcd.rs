@@ -217,7 +217,7 @@ pub fn remarks(matches: &ArgMatches) -> Result<Vec<Remark>, String> {
         (Fate::Needless, names) => Remark::note(format!("without effect: {names}: {}", flag.why)),
         (_, names) => Remark::warning(format!("{names}: {}", flag.why)),
     };
-    Ok(by_reason.into_iter().map(remark).collect())
+    Ok(by_reason.into_iter().map(remark).chain(super::replica_check::remark(matches)).collect())
 }
 
 #[cfg(test)]

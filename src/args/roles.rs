@@ -6,6 +6,7 @@ use clap::Args;
 
 use super::compaction::CompactionArgs;
 use super::groups::{ClientArgs, LabelArgs, MemberArgs, ProcessArgs, StorageArgs};
+use super::replica_check::ReplicaCheckArgs;
 use super::security::PeerTlsArgs;
 use super::types::{Key, Url, host};
 
@@ -21,6 +22,9 @@ pub struct ServerArgs {
     /// Automatic compaction.
     #[command(flatten)]
     pub compaction: CompactionArgs,
+    /// Comparing replicas.
+    #[command(flatten)]
+    pub replica_check: ReplicaCheckArgs,
     /// The proxy.
     #[command(flatten)]
     pub client: ClientArgs,
@@ -44,6 +48,9 @@ pub struct PlacementArgs {
     /// Automatic compaction.
     #[command(flatten)]
     pub compaction: CompactionArgs,
+    /// Comparing replicas.
+    #[command(flatten)]
+    pub replica_check: ReplicaCheckArgs,
 }
 
 /// `braid store`.
@@ -154,6 +161,9 @@ pub struct DevArgs {
     /// Automatic compaction.
     #[command(flatten)]
     pub compaction: CompactionArgs,
+    /// Comparing replicas.
+    #[command(flatten)]
+    pub replica_check: ReplicaCheckArgs,
     /// The proxy.
     #[command(flatten)]
     pub client: ClientArgs,

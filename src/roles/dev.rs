@@ -49,6 +49,7 @@ struct OpenStore {
 /// Runs until a signal or a failure.
 pub async fn run(args: DevArgs) -> Result<()> {
     let auto_compaction = args.compaction.mode()?;
+    let checks = args.replica_check.schedule();
     let client_urls = proxy_part::advertised(&args.client)?;
     let cuts = bootstrap::split_keys(args.regions, &args.split_keys, "regions", "split-keys")?;
     let security = Security::default().with_clients(&args.client, &args.process.protocol)?;
@@ -71,7 +72,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let fabric = Arc::new(Fabric::within_process(cluster_id, args.storage.transport()));
     let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
     let membership = Membership::alone(cluster_id, NAME, ports.urls().remove(0));
-    let member = Member::open(&membership, ClusterState::New, begin, auto_compaction, &folder, &fabric).await?;
+    let member = Member::open(&membership, ClusterState::New, begin, auto_compaction, checks, &folder, &fabric).await?;
     let dev = Dev { args, process, folder, fabric, membership, stores };
     let mut peers = dev.fabric.serve(ports, member.add_to(dev.fabric.routes()), &dev.process);
     let result = dev.serve(&member, client_urls, client_ports, &mut peers).await;

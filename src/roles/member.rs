@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
-use braid_placement::{AutoCompaction, MemberConfig, Placement, PlacementConfig};
+use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, Placement, PlacementConfig};
 use braid_proto::pb::{Domain, ProxyMember};
 use braid_proto::service::NumberService;
 use bytes::Bytes;
@@ -128,6 +128,7 @@ impl Member {
         state: ClusterState,
         begin: Begin,
         auto_compaction: AutoCompaction,
+        replica_check: CheckSchedule,
         folder: &Folder,
         fabric: &Arc<Fabric>,
     ) -> Result<Self> {
@@ -150,6 +151,7 @@ impl Member {
             replicas_max: begin.replicas_max,
             split_keys: begin.cuts,
             auto_compaction,
+            replica_check,
         };
         let placement = Placement::open(config, fabric.transport(), fabric.addresses.clone()).await?;
         if folder.knows_cluster() {

@@ -22,6 +22,7 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     let listed = Listed::of(&args.member)?;
     let begin = Begin::of(&args.member.bootstrap, None)?;
     let auto_compaction = args.compaction.mode()?;
+    let checks = args.replica_check.schedule();
     let path = member::data_dir(&args.member, &listed)?;
     let security =
         Security::default().with_peers(&args.member.tls, &args.process.protocol, listed.urls(&args.member), true)?;
@@ -39,7 +40,7 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
 
     let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default()));
     let state = args.member.initial_cluster_state;
-    let mut member = Member::open(&membership, state, begin, auto_compaction, &folder, &fabric).await?;
+    let mut member = Member::open(&membership, state, begin, auto_compaction, checks, &folder, &fabric).await?;
     member.remember_in(folder.path(), membership.roster());
     let mut peers = fabric.serve(ports, member.add_to(fabric.routes()), &process);
     let serving = async {

@@ -47,6 +47,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     // It is read again once all members are known: until then wrong flags change nothing.
     Begin::of(&args.member.bootstrap, listed.first_members())?;
     let auto_compaction = args.compaction.mode()?;
+    let checks = args.replica_check.schedule();
     let client_urls = proxy_part::advertised(&args.client)?;
     let path = member::data_dir(&args.member, &listed)?;
     let security = Security::default().with_clients(&args.client, &args.process.protocol)?.with_peers(
@@ -77,7 +78,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let state = args.member.initial_cluster_state;
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
     let mut member =
-        Member::open(&server.membership, state, begin, auto_compaction, &server.folder, &server.fabric).await?;
+        Member::open(&server.membership, state, begin, auto_compaction, checks, &server.folder, &server.fabric).await?;
     member.remember_in(server.folder.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
     let mut peers = server.fabric.serve(peer_ports, routes, &server.process);

@@ -88,6 +88,7 @@ impl Group {
             replicas_max: 3,
             split_keys: vec![Bytes::from_static(b"\x20g"), Bytes::from_static(b"\x20p")],
             auto_compaction: AutoCompaction::Off,
+            replica_check: Default::default(),
         };
         let mut tuning = Tuning::default();
         tuning.timing.tick = Duration::from_millis(20);

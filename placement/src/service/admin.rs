@@ -207,7 +207,8 @@ impl Admin for AdminService {
         };
         shared.resync(term);
         let findings = health::findings(shared, term, &members);
-        Ok(Response::new(HealthResponse { header: Some(header), findings, members, replica_check: None }))
+        let replica_check = Some(crate::replica_check::summary(shared));
+        Ok(Response::new(HealthResponse { header: Some(header), findings, members, replica_check }))
     }
 
     async fn heat(&self, _: Request<HeatRequest>) -> Result<Response<HeatResponse>, Status> {

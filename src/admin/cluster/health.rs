@@ -6,12 +6,13 @@ use std::io;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use braid_proto::pb::{HealthFinding, HealthRequest};
+use braid_proto::pb::{HealthFinding, HealthRequest, ReplicaCheck};
+use braid_proto::world;
 use serde::Serialize;
 
 use crate::admin::answer::{Answer, print};
 use crate::admin::connection::Connection;
-use crate::admin::table::{Table, columns, plain, wrap};
+use crate::admin::table::{Table, columns, plain, span, wrap};
 use crate::args::types::Output;
 use crate::logging::{say, with_causes};
 
@@ -25,6 +26,19 @@ pub const UNKNOWN: u8 = 2;
 pub struct Health {
     healthy: bool,
     pub findings: Vec<Finding>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replica_check: Option<Passes>,
+}
+
+/// How far the comparison of replicas in the background is.
+#[derive(Serialize)]
+struct Passes {
+    enabled: bool,
+    running: bool,
+    /// In milliseconds since 1970.
+    full_pass_ended_ms: Option<u64>,
+    /// By the last pass.
+    skipped_regions: u64,
 }
 
 /// One problem.
@@ -39,8 +53,8 @@ pub struct Finding {
 /// Asks and prints. The connection may have failed.
 pub async fn run(connection: Result<Connection>, output: Output) -> ExitCode {
     let asked = async {
-        let findings = connection?.ask(HealthRequest {}).await?.findings;
-        let health = Health::new(findings);
+        let answer = connection?.ask(HealthRequest {}).await?;
+        let health = Health { replica_check: answer.replica_check.map(Passes::new), ..Health::new(answer.findings) };
         print(output, &health)?;
         Ok::<_, anyhow::Error>(health.code())
     };
@@ -63,7 +77,7 @@ impl Health {
     pub fn new(findings: Vec<HealthFinding>) -> Self {
         let findings = findings.into_iter().map(|HealthFinding { severity, text }| Finding { severity, text });
         let findings: Vec<Finding> = findings.collect();
-        Self { healthy: findings.is_empty(), findings }
+        Self { healthy: findings.is_empty(), findings, replica_check: None }
     }
 
     /// The exit code.
@@ -73,10 +87,8 @@ impl Health {
             false => u8::from(!self.healthy),
         }
     }
-}
 
-impl Answer for Health {
-    fn text(&self) -> String {
+    fn findings_text(&self) -> String {
         let Some((first, others)) = self.findings.split_first() else {
             return "healthy: nothing is wrong\n".to_owned();
         };
@@ -87,6 +99,35 @@ impl Answer for Health {
         let mut table = Table::new(&["SEVERITY", "FINDING"]);
         others.iter().for_each(|finding| table.row(vec![finding.severity.clone(), finding.text.clone()]));
         format!("{first}\n\n{table}")
+    }
+}
+
+impl Passes {
+    fn new(check: ReplicaCheck) -> Self {
+        let full_pass_ended_ms = Some(check.full_pass_ended_ms).filter(|ms| *ms > 0);
+        Self {
+            enabled: !check.is_off,
+            running: check.is_running,
+            full_pass_ended_ms,
+            skipped_regions: check.skipped_regions,
+        }
+    }
+
+    /// Empty before the first pass has ended.
+    fn text(&self, now_ms: u64) -> String {
+        let ago = self.full_pass_ended_ms.map(|ended_ms| span(now_ms.saturating_sub(ended_ms) / 1_000));
+        let full = ago.map(|ago| format!("the last full comparison of replicas ended {ago} ago\n")).unwrap_or_default();
+        match self.skipped_regions {
+            0 => full,
+            count => format!("{full}the last comparison could not reach all replicas in {count} of the regions\n"),
+        }
+    }
+}
+
+impl Answer for Health {
+    fn text(&self) -> String {
+        let passes = self.replica_check.as_ref().map(|passes| passes.text(world::unix_ms()));
+        format!("{}{}", self.findings_text(), passes.unwrap_or_default())
     }
 }
 

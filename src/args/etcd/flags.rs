@@ -9,7 +9,7 @@ const V2_DISCOVERY: &str =
 const NO_V2_DISCOVERY: &str = "it belongs to --discovery, which braid does not have";
 const FIRST_ELECTION: &str =
     "a server that has just started always waits for a whole election timeout before it asks for votes";
-const CHECKS: &str = "replicas are not compared automatically; run `braid admin region check` from time to time";
+const CHECKS: &str = "only `braid server` and `braid placement` decide when replicas are compared";
 const V2: &str = "braid speaks only etcd's v3 API, so clients of the v2 API are not served";
 const V2_PROXY: &str = "it belongs to the proxy for the v2 API, which braid does not have";
 const BBOLT: &str = "it belongs to bbolt, a database that braid does not use";
@@ -47,6 +47,11 @@ pub const MEMBERS: &[Flag] = &[
     flag(&["discovery-cacert"], Text, Needless, MEMBERS_ONLY),
     flag(&["discovery-user"], Text, Needless, MEMBERS_ONLY),
     flag(&["discovery-password"], Text, Needless, MEMBERS_ONLY),
+    flag(&["feature-gates"], Text, Needless, CHECKS),
+    flag(&["experimental-initial-corrupt-check"], Switch, Needless, CHECKS),
+    flag(&["corrupt-check-time", "experimental-corrupt-check-time"], Time, Needless, CHECKS),
+    flag(&["experimental-compact-hash-check-enabled"], Switch, Needless, CHECKS),
+    flag(&["compact-hash-check-time", "experimental-compact-hash-check-time"], Time, Needless, CHECKS),
 ];
 
 /// Flags that are settings of braid, with the same names.
@@ -125,11 +130,22 @@ pub const SETTINGS: &[&str] = &[
     "experimental-warning-unary-request-duration",
     "watch-progress-notify-interval",
     "experimental-watch-progress-notify-interval",
+    "corrupt-check-time",
+    "experimental-corrupt-check-time",
+    "compact-hash-check-time",
+    "experimental-compact-hash-check-time",
+    "experimental-initial-corrupt-check",
+    "experimental-compact-hash-check-enabled",
+    "feature-gates",
     "config-file",
 ];
 
 /// Those of them whose values are durations.
 pub const TIMES: &[&str] = &[
+    "corrupt-check-time",
+    "experimental-corrupt-check-time",
+    "compact-hash-check-time",
+    "experimental-compact-hash-check-time",
     "discovery-dial-timeout",
     "discovery-request-timeout",
     "discovery-keepalive-time",
@@ -178,7 +194,6 @@ pub const FLAGS: &[Flag] = &[
     flag(&["socket-reuse-address"], Switch, Needless, "ports are always bound in this way"),
     flag(&["raft-read-timeout"], Time, Needless, PROBES),
     flag(&["raft-write-timeout"], Time, Needless, PROBES),
-    flag(&["feature-gates"], Text, Needless, "they are for parts of etcd that braid does not have"),
     flag(&["discovery"], Text, Refused(&[]), V2_DISCOVERY),
     flag(&["discovery-fallback"], Text, Needless, NO_V2_DISCOVERY),
     flag(&["discovery-proxy"], Text, Needless, NO_V2_DISCOVERY),
@@ -229,10 +244,6 @@ pub const FLAGS: &[Flag] = &[
         Needless,
         NO_TRACES,
     ),
-    flag(&["experimental-initial-corrupt-check"], Switch, Missing, CHECKS),
-    flag(&["corrupt-check-time", "experimental-corrupt-check-time"], Time, Missing, CHECKS),
-    flag(&["experimental-compact-hash-check-enabled"], Switch, Missing, CHECKS),
-    flag(&["compact-hash-check-time", "experimental-compact-hash-check-time"], Time, Needless, CHECKS),
     flag(
         &["compaction-batch-limit", "experimental-compaction-batch-limit"],
         Number,

@@ -35,10 +35,7 @@ fn a_static_pod_of_kubeadm() {
     assert!(args.client.tls.client_cert_auth && args.member.tls.peer_client_cert_auth);
     assert_eq!(args.client.watch_progress_notify_interval.0.as_secs(), 5);
     let remarks = texts(&args);
-    assert!(
-        remarks.contains("--experimental-initial-corrupt-check: replicas are not compared automatically"),
-        "{remarks}"
-    );
+    assert!(args.replica_check.schedule().after_start && !remarks.contains("corrupt"), "{remarks}");
     assert!(remarks.contains("without effect: --snapshot-count"), "{remarks}");
 }
 

@@ -233,6 +233,7 @@ impl Machine {
             replicas: self.servers.min(3) as usize,
             split_keys: self.cuts.clone(),
             auto_compaction: AutoCompaction::Off,
+            replica_check: Default::default(),
         }
     }
 

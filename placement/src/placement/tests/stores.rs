@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, EpochMismatch,
     MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Refusal, Region, RegionEpoch, RegionReport,
-    SplitRegionRequest, SplitRegionResponse, Store, StoreHeartbeatRequest, StoreStats, TransferLeaderRequest,
-    TransferLeaderResponse,
+    RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, Store, StoreHeartbeatRequest, StoreStats,
+    TransferLeaderRequest, TransferLeaderResponse,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -356,6 +356,10 @@ impl Inner {
 }
 
 impl StoreOrders for FakeStores {
+    fn ask_replica(&self, store: &Store, _: ClusterId, _: RegionRequest) -> Answer<RegionResponse> {
+        self.answer(store, |_| RegionResponse::default())
+    }
+
     fn create_regions(
         &self,
         store: &Store,

@@ -19,6 +19,7 @@ mod alarms;
 mod backups;
 mod certificates;
 mod damage;
+mod differences;
 mod impact;
 mod links;
 mod members;
@@ -36,7 +37,7 @@ mod zones;
 type Look = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const LOOKS: [Look; 14] = [
+const LOOKS: [Look; 15] = [
     sequencer::look,
     alarms::look,
     members::look,
@@ -44,6 +45,7 @@ const LOOKS: [Look; 14] = [
     regions::look,
     replicas::look,
     damage::look,
+    differences::look,
     space::look,
     zones::look,
     links::look,

@@ -1,0 +1,213 @@
+//! Compares the replicas of all regions in the background, while this member leads.
+//!
+//! 1. When a pass is due ([`schedule`]), it goes through the keys in order. Its place is a key, so splits and merges make it miss nothing.
+//!    The next leader continues from there ([`crate::chronicle`]).
+//! 2. Regions are compared in small pieces ([`compare`]), at a rate that is limited for each store ([`pace`]).
+//! 3. Keys with a difference are compared again regularly, until all of their replicas agree.
+//!
+//! Nothing is repaired, and unlike in etcd no alarm is raised: one bad replica must not stop the writes of all regions.
+
+use std::time::Duration;
+
+use braid_proto::id::{RegionId, StoreId, Term};
+use braid_proto::key::{KeyRange, prefix_end};
+use braid_proto::pb::cluster_event::Kind;
+use braid_proto::pb::{CheckPass, ClusterEvent, ReplicaCheck, ReplicaDifference};
+use braid_proto::world;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesOrdered;
+use metrics::gauge;
+use tokio::time::sleep;
+
+use crate::chronicle::event;
+use crate::leader::Shared;
+
+mod compare;
+mod pace;
+pub mod schedule;
+
+use compare::Comparer;
+use schedule::Occasions;
+
+/// How often the schedule is consulted.
+const TICK: Duration = Duration::from_secs(1);
+/// The longest pause before keys with a difference are compared again.
+const RECHECK: Duration = Duration::from_secs(60);
+/// Regions that are compared at the same time: one for every three stores, and at most this many.
+const REGIONS_AT_ONCE_MAX: usize = 64;
+/// Differences that are remembered. Further ones are logged, and found again by the next pass.
+const DIFFERENCES_MAX: usize = 100;
+/// Keys are cut to this length before they are remembered.
+const KEY_BYTES_MAX: usize = 1_024;
+
+/// Compares replicas for as long as it is polled.
+pub async fn run(shared: &Shared, term: Term) {
+    let comparer = Comparer::new(shared, term);
+    tokio::join!(make_passes(&comparer), recheck(&comparer), keep_gauges(shared));
+}
+
+/// What `health` says about passes.
+pub fn summary(shared: &Shared) -> ReplicaCheck {
+    let (check, is_off) = (shared.chronicle.check(), shared.setup.replica_check.is_off());
+    ReplicaCheck {
+        is_off,
+        is_running: check.running.is_some() && !is_off,
+        full_pass_ended_ms: check.full_pass_ended_ms,
+        skipped_regions: check.last.map_or(0, |pass| pass.skipped_regions),
+    }
+}
+
+async fn make_passes(comparer: &Comparer<'_>) {
+    let (chronicle, schedule) = (&comparer.shared.chronicle, comparer.shared.setup.replica_check);
+    while !schedule.is_off() {
+        sleep(TICK).await;
+        let (check, now_ms) = (chronicle.check(), world::unix_ms());
+        let occasions = Occasions {
+            opened_ms: comparer.shared.opened_ms,
+            started_ms: chronicle.last(Kind::StoreRestarted).map(|event| event.at_ms),
+            compacted_ms: chronicle.last(Kind::Compaction).map(|event| event.at_ms),
+        };
+        let is_due = check.running.is_some() || schedule.is_due(check.last.as_ref(), occasions, now_ms);
+        if is_due && comparer.may_compare() {
+            make_pass(comparer, check.running.unwrap_or(CheckPass { began_ms: now_ms, ..Default::default() })).await;
+        }
+    }
+}
+
+async fn make_pass(comparer: &Comparer<'_>, mut pass: CheckPass) {
+    let (shared, term) = (comparer.shared, comparer.term);
+    let at_once = (shared.stores().len() / 3).clamp(1, REGIONS_AT_ONCE_MAX);
+    let (mut next, mut under_way) = (Some(pass.next_key.clone()), FuturesOrdered::new());
+    loop {
+        shared.chronicle.change_check(term, |check| check.running = Some(pass.clone()));
+        while under_way.len() < at_once
+            && let Some(start) = next.take()
+        {
+            let keys = comparer.first_part(&KeyRange { start, end: Bytes::new() });
+            next = Some(keys.end.clone()).filter(|end| !end.is_empty());
+            under_way.push_back(async move { (shortened(&keys.end), comparer.compare(keys).await) });
+        }
+        let Some((end, outcome)) = under_way.next().await else { break };
+        pass.next_key = end;
+        pass.regions += 1;
+        pass.skipped_regions += u64::from(outcome.is_partial);
+        outcome.differences.into_iter().for_each(|difference| report(shared, term, difference));
+    }
+    end_pass(shared, term, CheckPass { ended_ms: world::unix_ms(), ..pass });
+}
+
+fn end_pass(shared: &Shared, term: Term, pass: CheckPass) {
+    let (seconds, regions) = (pass.ended_ms.saturating_sub(pass.began_ms) / 1_000, pass.regions);
+    let text = match pass.skipped_regions {
+        0 => format!("the replicas of all regions were compared in {seconds} s"),
+        skipped => format!("replicas were compared in {seconds} s, but not all in {skipped} of {regions} regions"),
+    };
+    tracing::info!("{text}");
+    shared.chronicle.change_check(term, |check| {
+        if pass.skipped_regions == 0 {
+            check.full_pass_ended_ms = pass.ended_ms;
+        }
+        (check.running, check.last) = (None, Some(pass));
+    });
+    shared.chronicle.record(event(term, Kind::ReplicasCompared), || text);
+}
+
+/// Remembers a difference, and announces it if it is new.
+fn report(shared: &Shared, term: Term, difference: ReplicaDifference) {
+    if !shared.chronicle.change_check(term, |check| remember(&mut check.differences, &difference)) {
+        return;
+    }
+    let ReplicaDifference { region_id, stores, .. } = difference;
+    let name = |id: StoreId| id.called(&shared.record(id).map(|record| record.name).unwrap_or_default());
+    let names: Vec<String> = stores.iter().copied().map(StoreId).map(name).collect();
+    let text = format!("the replicas of {} differ, on {}", RegionId(region_id), names.join(", "));
+    tracing::error!("{text}");
+    let store_id = if let [only] = stores[..] { only } else { 0 };
+    shared.chronicle.record(ClusterEvent { region_id, store_id, ..event(term, Kind::ReplicasDiffer) }, || text);
+}
+
+/// Adds `found` to `known`, which has one entry for each region. Keys in doubt never become fewer. Returns whether it was news.
+fn remember(known: &mut Vec<ReplicaDifference>, found: &ReplicaDifference) -> bool {
+    let end = if found.end.len() > KEY_BYTES_MAX { prefix_end(&shortened(&found.end)) } else { found.end.clone() };
+    let found = ReplicaDifference { start: shortened(&found.start), end, ..found.clone() };
+    let Some(same) = known.iter_mut().find(|known| known.region_id == found.region_id) else {
+        known.push(found);
+        known.truncate(DIFFERENCES_MAX);
+        return true;
+    };
+    let is_unbounded = same.end.is_empty() || found.end.is_empty();
+    same.start = found.start.min(same.start.clone());
+    same.end = if is_unbounded { Bytes::new() } else { found.end.max(same.end.clone()) };
+    let is_news = same.stores != found.stores;
+    same.stores = found.stores;
+    is_news
+}
+
+fn shortened(key: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)])
+}
+
+/// Forgets differences that are gone, usually because the bad replica was replaced.
+async fn recheck(comparer: &Comparer<'_>) {
+    let (shared, term) = (comparer.shared, comparer.term);
+    loop {
+        sleep(shared.setup.replica_check.interval.unwrap_or(RECHECK).clamp(TICK, RECHECK)).await;
+        for known in shared.chronicle.check().differences {
+            let outcome = comparer.compare(KeyRange { start: known.start.clone(), end: known.end.clone() }).await;
+            if !outcome.is_partial && outcome.differences.iter().all(|found| found.region_id != known.region_id) {
+                tracing::info!(region = %RegionId(known.region_id), "the replicas of a region no longer differ");
+                shared.chronicle.change_check(term, |check| check.differences.retain(|other| *other != known));
+            }
+            outcome.differences.into_iter().for_each(|difference| report(shared, term, difference));
+        }
+    }
+}
+
+async fn keep_gauges(shared: &Shared) {
+    let gauges = Gauges;
+    loop {
+        let check = shared.chronicle.check();
+        gauges.set(check.differences.len(), check.full_pass_ended_ms);
+        sleep(TICK).await;
+    }
+}
+
+/// They are 0 on a member that no longer leads.
+struct Gauges;
+
+impl Gauges {
+    fn set(&self, differing: usize, ended_ms: u64) {
+        gauge!("braid_placement_regions_differing").set(differing as f64);
+        gauge!("braid_placement_last_replica_check_timestamp_seconds").set((ended_ms / 1_000) as f64);
+    }
+}
+
+impl Drop for Gauges {
+    fn drop(&mut self) {
+        self.set(0, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn difference(region_id: u64, start: &str, end: &str) -> ReplicaDifference {
+        ReplicaDifference { region_id, stores: vec![2], start: start.to_owned().into(), end: end.to_owned().into() }
+    }
+
+    #[test]
+    fn differences_are_bounded_and_keep_all_their_keys() {
+        let mut known = Vec::new();
+        assert!(remember(&mut known, &difference(1, "g", "")));
+        assert!(!remember(&mut known, &difference(1, "c", "k")));
+        assert_eq!(known, [difference(1, "c", "")]);
+
+        let long = difference(2, &"a".repeat(5_000), &"b".repeat(5_000));
+        remember(&mut known, &long);
+        assert!(known[1].start <= long.start && known[1].end >= long.end && known[1].end.len() <= KEY_BYTES_MAX);
+        (3..500).for_each(|id| _ = remember(&mut known, &difference(id, "", "")));
+        assert_eq!(known.len(), DIFFERENCES_MAX);
+    }
+}

@@ -1,0 +1,24 @@
+//! Replicas that do not have the same data as the others of their region.
+
+use std::collections::BTreeMap;
+
+use braid_proto::id::{RegionId, StoreId};
+
+use super::{Findings, Scene};
+use crate::service::admin::texts::listed;
+
+pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+    let mut by_stores = BTreeMap::<Vec<u64>, Vec<RegionId>>::new();
+    for difference in scene.shared.chronicle.check().differences {
+        by_stores.entry(difference.stores).or_default().push(RegionId(difference.region_id));
+    }
+    for (stores, regions) in by_stores {
+        found.error(format!(
+            "the replicas of {} differ, on {}, so reads may return wrong data: confirm it with `braid admin region check \
+             --region {}`, then stop the store that disagrees with the majority, keep its folder, and replace it",
+            listed(regions.iter()),
+            scene.names(stores.into_iter().map(StoreId)),
+            regions[0]
+        ));
+    }
+}
