@@ -4,7 +4,9 @@
 pub mod calls;
 pub mod events;
 pub mod journal;
+pub mod load;
 pub mod replicas;
+pub mod slow;
 pub mod suspects;
 pub mod view;
 pub mod vitals;

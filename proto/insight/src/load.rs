@@ -1,0 +1,330 @@
+//! The busiest clients, users, prefixes, keys and watches.
+//!
+//! 1. Each request has a [cost](Usage::cost). It is sampled with a probability in proportion to that, and then counts for those that were
+//!    not ([`weight`]). So no large list is missed, and most small requests touch no shared state.
+//! 2. The first requests of a step are all sampled. The more samples it has, the rarer they become ([`Sketches::stride`]).
+//! 3. Each list is a Space-Saving sketch: when it is full, the lower half is dropped, and newcomers rank as if they had been the best of
+//!    those. So a source with a large share gets in, however late it begins.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use braid_proto::pb::{LoadSource, LoadSources};
+use bytes::Bytes;
+
+/// Keys and names are cut to this length.
+pub const NAME_BYTES_MAX: usize = 256;
+/// Sources in a sketch.
+const TRACKED_MAX: usize = 256;
+/// Sources in each list of one proxy's step.
+const REPORTED_MAX: usize = 16;
+/// Sources in each merged list.
+const MERGED_MAX: usize = 64;
+/// So many requests of a step are counted exactly.
+const EXACT_SAMPLES: u64 = 256;
+/// Requests of this cost are always sampled, and one small put in 256.
+const STRIDE_MAX: u64 = 25_600;
+
+/// What a request did, or what a watch was sent. See [`LoadSource`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// Requests, or responses of a watch.
+    pub requests: u64,
+    /// Keys that were read or deleted, or events.
+    pub keys: u64,
+    /// Bytes in both directions.
+    pub bytes: u64,
+    /// Its duration.
+    pub took_us: u64,
+    /// How long stores scanned for it. A sort reads many more keys than it returns, and so does a list that times out.
+    pub scan_us: u64,
+    /// Whether it wrote or tried to.
+    pub is_write: bool,
+    /// Whether another write was in its way.
+    pub is_conflict: bool,
+    /// Whether it is a watch.
+    pub is_watch: bool,
+}
+
+impl Usage {
+    /// A rough estimate of the work in all servers. It leaves waits out, or the victims of a busy client would look busy themselves.
+    pub fn cost(&self) -> u64 {
+        match (self.is_watch, self.is_write) {
+            (true, _) => 3 * self.requests + self.bytes / 256,
+            (false, true) => 100 * self.requests + 2 * self.keys + self.bytes / 64,
+            (false, false) => 25 * self.requests + (2 * self.keys).max(self.scan_us) + self.bytes / 256,
+        }
+    }
+}
+
+/// What a sample is counted under. Empty names are left out.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Names<'a> {
+    /// The client's address.
+    pub client: &'a str,
+    /// The user.
+    pub user: &'a str,
+    /// The gRPC method.
+    pub method: &'a str,
+    /// The key, as in etcd's requests.
+    pub key: &'a [u8],
+    /// The end of the range, as in etcd's requests.
+    pub range_end: &'a [u8],
+}
+
+/// For how many requests one of this cost counts; `None` if it is not sampled. `serial` differs between requests. It is hashed, because a
+/// client that alternates between two requests must not have only one of them sampled.
+pub fn weight(cost: u64, stride: u64, serial: u64) -> Option<u64> {
+    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+    let weight = (stride / cost.max(1)).max(1);
+    let hash = (0..3).fold(serial, |hash, _| (hash ^ (hash >> 32)).wrapping_mul(GOLDEN_RATIO));
+    hash.checked_mul(weight).map(|_| weight)
+}
+
+/// The load of one proxy in one step.
+#[derive(Debug, Default)]
+pub struct Sketches {
+    samples: u64,
+    total: LoadSource,
+    clients: Sketch,
+    users: Sketch,
+    prefixes: Sketch,
+    keys: Sketch,
+    watches: Sketch,
+}
+
+impl Sketches {
+    /// The mean cost between two samples from now on.
+    pub fn stride(&self) -> u64 {
+        (4 * self.samples.saturating_sub(EXACT_SAMPLES)).min(STRIDE_MAX)
+    }
+
+    /// Counts a sample `weight` times.
+    pub fn add(&mut self, names: &Names<'_>, usage: &Usage, weight: u64) {
+        let mut load = LoadSource {
+            cost: usage.cost() * weight,
+            requests: usage.requests * weight,
+            writes: u64::from(usage.is_write) * weight,
+            conflicts: u64::from(usage.is_conflict) * weight,
+            keys: usage.keys * weight,
+            bytes: usage.bytes * weight,
+            took_us: usage.took_us * weight,
+            ..LoadSource::default()
+        };
+        if usage.is_watch {
+            self.watches.add(names.key, names.range_end, names, &load);
+            // In all other lists, these are requests that clients made, and keys that they read.
+            (load.requests, load.keys) = (0, 0);
+        } else if usage.is_write && names.range_end.is_empty() {
+            self.keys.add(names.key, b"", names, &load);
+        }
+        self.clients.add(names.client.as_bytes(), b"", names, &load);
+        self.users.add(names.user.as_bytes(), b"", names, &load);
+        self.prefixes.add(prefix(cut(names.key)), b"", names, &load);
+        add_figures(&mut self.total, &load);
+        self.samples += 1;
+    }
+
+    /// The busiest sources.
+    pub fn into_sources(mut self) -> LoadSources {
+        // Of many keys that are written once, some are sampled, and would seem to be written often.
+        self.keys.entries.retain(|_, entry| entry.samples > 2 || entry.samples == entry.source.requests);
+        let mut sources = LoadSources {
+            total: (self.samples > 0).then_some(self.total),
+            clients: self.clients.into_list(),
+            users: self.users.into_list(),
+            prefixes: self.prefixes.into_list(),
+            keys: self.keys.into_list(),
+            watches: self.watches.into_list(),
+        };
+        truncate(&mut sources, REPORTED_MAX);
+        sources
+    }
+}
+
+/// Adds the load of another proxy or step. The lists stay bounded.
+pub fn merge(sum: &mut LoadSources, more: &LoadSources) {
+    if let Some(total) = &more.total {
+        add_figures(sum.total.get_or_insert_default(), total);
+    }
+    let others = [&more.clients, &more.users, &more.prefixes, &more.keys, &more.watches];
+    for (list, other) in lists(sum).into_iter().zip(others) {
+        other.iter().take(MERGED_MAX).for_each(|source| merge_source(list, source));
+    }
+    truncate(sum, MERGED_MAX);
+}
+
+/// Orders each list by cost, and keeps its first `count` sources.
+pub fn truncate(sources: &mut LoadSources, count: usize) {
+    for list in lists(sources) {
+        list.sort_by_key(|source| Reverse(source.cost));
+        list.truncate(count);
+        list.shrink_to_fit();
+    }
+}
+
+/// As much of a key or name as is kept.
+pub fn cut(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(NAME_BYTES_MAX)]
+}
+
+#[derive(Debug, Default)]
+struct Sketch {
+    /// By the hash of their names, so that a lookup copies nothing.
+    entries: BTreeMap<u64, Entry>,
+    /// The highest rank that was dropped.
+    floor: u64,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    /// What was counted since it entered the sketch.
+    source: LoadSource,
+    /// The most that it can have cost in this step.
+    rank: u64,
+    samples: u64,
+    /// See [`vote`].
+    client_lead: u64,
+    method_lead: u64,
+}
+
+impl Sketch {
+    fn add(&mut self, name: &[u8], range_end: &[u8], names: &Names<'_>, load: &LoadSource) {
+        if name.is_empty() {
+            return;
+        }
+        if self.entries.len() >= TRACKED_MAX {
+            self.drop_lower_half();
+        }
+        let (name, range_end, rank) = (cut(name), cut(range_end), self.floor);
+        let mut hasher = DefaultHasher::new();
+        (name, range_end).hash(&mut hasher);
+        let entry = self.entries.entry(hasher.finish()).or_insert_with(|| {
+            let (name, range_end) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(range_end));
+            Entry { source: LoadSource { name, range_end, ..LoadSource::default() }, rank, ..Entry::default() }
+        });
+        add_figures(&mut entry.source, load);
+        entry.rank += load.cost;
+        entry.samples += 1;
+        vote(&mut entry.source.client, &mut entry.client_lead, names.client, load.cost);
+        vote(&mut entry.source.method, &mut entry.method_lead, names.method, load.cost);
+    }
+
+    fn drop_lower_half(&mut self) {
+        let mut ranks: Vec<(u64, u64)> = self.entries.iter().map(|(hash, entry)| (entry.rank, *hash)).collect();
+        let median = *ranks.select_nth_unstable(TRACKED_MAX / 2).1;
+        self.entries.retain(|hash, entry| (entry.rank, *hash) > median);
+        self.floor = median.0;
+    }
+
+    fn into_list(self) -> Vec<LoadSource> {
+        self.entries.into_values().map(|entry| entry.source).collect()
+    }
+}
+
+/// A step of Boyer and Moore's majority vote: a candidate with more than half of all votes ends up as the `leader`.
+fn vote(leader: &mut String, lead: &mut u64, candidate: &str, votes: u64) {
+    if leader.as_str() == candidate {
+        *lead += votes;
+        return;
+    }
+    if votes > *lead {
+        candidate.clone_into(leader);
+    }
+    *lead = lead.abs_diff(votes);
+}
+
+/// See [`LoadSources::prefixes`].
+fn prefix(key: &[u8]) -> &[u8] {
+    let later_bytes = || key.iter().enumerate().skip(1);
+    let slash = later_bytes().filter(|(_, byte)| **byte == b'/').take(2).last().map(|(at, _)| at + 1);
+    let word = || later_bytes().find(|(_, byte)| byte.is_ascii_digit() || !byte.is_ascii_graphic()).map(|(at, _)| at);
+    &key[..slash.or_else(word).unwrap_or(key.len())]
+}
+
+fn lists(sources: &mut LoadSources) -> [&mut Vec<LoadSource>; 5] {
+    [&mut sources.clients, &mut sources.users, &mut sources.prefixes, &mut sources.keys, &mut sources.watches]
+}
+
+fn merge_source(list: &mut Vec<LoadSource>, source: &LoadSource) {
+    match list.iter_mut().find(|known| known.name == source.name && known.range_end == source.range_end) {
+        Some(known) => {
+            if source.cost > known.cost {
+                known.client.clone_from(&source.client);
+                known.method.clone_from(&source.method);
+            }
+            add_figures(known, source);
+        }
+        None => {
+            // Copies, because shared bytes would keep the whole report in memory.
+            let [name, range_end] = [&source.name, &source.range_end].map(|name| Bytes::copy_from_slice(cut(name)));
+            list.push(LoadSource { name, range_end, ..source.clone() });
+        }
+    }
+}
+
+fn add_figures(sum: &mut LoadSource, more: &LoadSource) {
+    sum.cost = sum.cost.saturating_add(more.cost);
+    sum.requests = sum.requests.saturating_add(more.requests);
+    sum.writes = sum.writes.saturating_add(more.writes);
+    sum.conflicts = sum.conflicts.saturating_add(more.conflicts);
+    sum.keys = sum.keys.saturating_add(more.keys);
+    sum.bytes = sum.bytes.saturating_add(more.bytes);
+    sum.took_us = sum.took_us.saturating_add(more.took_us);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_lister_and_a_contended_key_stand_out_among_many() {
+        let (mut sketches, mut serial) = (Sketches::default(), 0);
+        let mut offer = |client: &str, method: &str, key: &str, usage: Usage| {
+            serial += 1;
+            if let Some(weight) = weight(usage.cost(), sketches.stride(), serial) {
+                sketches.add(&Names { client, method, key: key.as_bytes(), ..Names::default() }, &usage, weight);
+            }
+        };
+        let put = Usage { requests: 1, is_write: true, ..Usage::default() };
+        for at in 0..100_000_u32 {
+            offer(&format!("writer {}", at % 5_000), "Put", &format!("/app/data/{at}"), put);
+            if at >= 80_000 {
+                offer(&format!("rival {}", at % 8), "Txn", "/leader", Usage { is_conflict: true, ..put });
+            }
+            if at >= 99_990 {
+                offer("lister", "Range", "/app/", Usage { requests: 1, keys: 100_000, ..Usage::default() });
+            }
+        }
+        assert!(sketches.samples < 4_000 && sketches.keys.entries.len() <= TRACKED_MAX);
+        let load = sketches.into_sources();
+        let (client, key) = (&load.clients[0], &load.keys[0]);
+        assert_eq!((client.client.as_str(), client.method.as_str(), client.requests), ("lister", "Range", 10));
+        assert!(key.name == "/leader" && (16_000..24_000).contains(&key.conflicts), "{key:?}");
+        assert!(load.keys[1..].iter().all(|key| key.writes == 1), "{:?}", load.keys);
+        assert!((110_000..130_000).contains(&load.total.expect("a total").requests));
+    }
+
+    #[test]
+    fn merged_lists_add_up_and_stay_bounded() {
+        let mut sum = LoadSources::default();
+        for step in 0..200 {
+            let mut sketches = Sketches::default();
+            for client in ["steady", format!("passing {step}").as_str()] {
+                let names = Names { client, key: &[b'k'; 1_000], ..Names::default() };
+                sketches.add(&names, &Usage { requests: 1, ..Usage::default() }, 1);
+            }
+            merge(&mut sum, &sketches.into_sources());
+        }
+        assert_eq!((sum.clients.len(), sum.clients[0].requests), (MERGED_MAX, 200));
+        assert_eq!((sum.prefixes[0].name.len(), sum.prefixes[0].requests), (NAME_BYTES_MAX, 400));
+    }
+
+    #[test]
+    fn keys_are_grouped_by_two_levels_or_their_first_word() {
+        let keys = ["/registry/pods/default/web", "/a/b", "a/b/c/d", "user17", "17", "\0", ""];
+        let expected = ["/registry/pods/", "/a/", "a/b/", "user", "1", "\0", ""];
+        assert_eq!(keys.map(|key| prefix(key.as_bytes())), expected.map(str::as_bytes));
+    }
+}
