@@ -7,6 +7,7 @@ use std::time::Duration;
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_store_client::retry;
+use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::{Blocker, Woken};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -60,6 +61,7 @@ pub async fn wait_for_earlier_writes(
             Ok((wiped, None)) => return Some(wiped),
             Ok((wiped, Some((locked, receiver)))) => (wiped, locked, receiver),
         };
+        let _wait = trace::wait(Phase::Lock);
         match locked {
             None | Some(Blocker::InFlight(_) | Blocker::Share(_)) => match receiver.await.unwrap_or(Woken::Lost) {
                 Woken::Applied if locked.is_none() => return Some(wiped),

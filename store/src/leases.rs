@@ -18,7 +18,7 @@ use braid_store_client::regions::Ask;
 use braid_store_core::pipeline::{Keep, LeaseWork, Pipeline, Registered, Woken, revocation_continues};
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::region::{RegionPeer, Reply, Waker, refusal};
+use crate::region::{RegionPeer, Requester, Waker, refusal};
 
 pub mod revoke;
 
@@ -155,18 +155,18 @@ pub async fn list(region: Arc<RegionPeer>, epoch: RegionEpoch) -> RegionResponse
     region.judged(term, epoch, region_response::Result::ListLeases(ListLeasesResponse { leases, revision })).await
 }
 
-type Line<'a, T> = &'a mut dyn FnMut(&mut Pipeline<Reply, Waker>) -> Seen<T>;
+type Line<'a, T> = &'a mut dyn FnMut(&mut Pipeline<Requester, Waker>) -> Seen<T>;
 
 /// Looks at a lease, or queues up to wait until it is gone.
 fn look<T>(
     region: &RegionPeer,
     id: i64,
     epoch: RegionEpoch,
-    see: impl FnOnce(&mut Pipeline<Reply, Waker>, Line<'_, T>) -> Seen<T>,
+    see: impl FnOnce(&mut Pipeline<Requester, Waker>, Line<'_, T>) -> Seen<T>,
 ) -> Result<(Term, Seen<T>), Box<RegionResponse>> {
     let looked = region.with(|pipeline, effects| {
         let term = pipeline.speaks_of_leases(&[id], epoch)?;
-        let mut wait = |pipeline: &mut Pipeline<Reply, Waker>| {
+        let mut wait = |pipeline: &mut Pipeline<Requester, Waker>| {
             let (wake, woken) = oneshot::channel();
             pipeline.wait_lease(id, wake, effects);
             Seen::Wait(woken)

@@ -40,6 +40,7 @@ mod ended;
 mod frontiers;
 mod life;
 pub mod renew;
+mod requester;
 mod rounds;
 mod shared;
 mod unrest;
@@ -54,6 +55,7 @@ pub use answers::{etcd_error, refusal};
 pub use barrier::{LOCKS_PATIENCE, Undrained};
 pub use effects::Errands;
 pub use ended::Ended;
+pub use requester::Requester;
 pub use rounds::StoreRounds;
 pub use shared::{Busy, Peers, Shared};
 pub use unrest::Unrest;
@@ -63,13 +65,13 @@ pub type Reply = oneshot::Sender<RegionResponse>;
 /// A caller that is waiting for writes in flight and locks.
 pub type Waker = oneshot::Sender<Woken>;
 /// What the pipeline wants done after an event.
-pub type Effects = Vec<Effect<Reply, Waker>>;
+pub type Effects = Vec<Effect<Requester, Waker>>;
 
 /// One region peer of this store.
 pub struct RegionPeer {
     handle: PeerHandle,
     data: RegionData,
-    pipeline: Mutex<Pipeline<Reply, Waker>>,
+    pipeline: Mutex<Pipeline<Requester, Waker>>,
     /// Its state, for code that does not ask the pipeline.
     life: Life,
     shared: Arc<Shared>,
@@ -111,7 +113,9 @@ impl RegionPeer {
         }
         Arc::new_cyclic(|me| Self {
             data,
-            pipeline: Mutex::new(Pipeline::new(Arc::clone(&region)).with_gone(Reply::is_closed)),
+            pipeline: Mutex::new(
+                Pipeline::new(Arc::clone(&region)).with_gone(Requester::is_gone).with_unparked(Requester::on_unparked),
+            ),
             handle,
             life: Life::default(),
             shared,
@@ -191,11 +195,15 @@ impl RegionPeer {
         {
             return writes::gather(me, writes::Write { work, epoch, span_ok, reply });
         }
-        self.with(|pipeline, effects| pipeline.submit(reply, work, epoch, span_ok, effects));
+        let arrived_ms = self.shared.now();
+        self.with(|pipeline, effects| {
+            let requester = Requester::new(reply, arrived_ms, pipeline.wait_times(), self.handle.slow_log_us());
+            pipeline.submit(requester, work, epoch, span_ok, effects);
+        });
     }
 
     /// The pipeline, for reading only.
-    pub fn pipeline(&self) -> impl Deref<Target = Pipeline<Reply, Waker>> {
+    pub fn pipeline(&self) -> impl Deref<Target = Pipeline<Requester, Waker>> {
         self.pipeline.lock()
     }
 
@@ -205,7 +213,7 @@ impl RegionPeer {
     }
 
     /// Runs `event` on the pipeline, lets the pipeline continue, and carries out the effects.
-    pub fn with<T>(&self, event: impl FnOnce(&mut Pipeline<Reply, Waker>, &mut Effects) -> T) -> T {
+    pub fn with<T>(&self, event: impl FnOnce(&mut Pipeline<Requester, Waker>, &mut Effects) -> T) -> T {
         self.with_round(None, event, |effect| self.carry_out(effect))
     }
 
@@ -213,11 +221,11 @@ impl RegionPeer {
     fn with_round<T>(
         &self,
         round: Option<&Arc<Round>>,
-        event: impl FnOnce(&mut Pipeline<Reply, Waker>, &mut Effects) -> T,
-        carry_out: impl FnMut(Effect<Reply, Waker>),
+        event: impl FnOnce(&mut Pipeline<Requester, Waker>, &mut Effects) -> T,
+        carry_out: impl FnMut(Effect<Requester, Waker>),
     ) -> T {
         let mut effects = Effects::new();
-        let (result, joins) = {
+        let (result, joins, wait_times) = {
             let mut pipeline = self.pipeline.lock();
             pipeline.at(self.shared.now());
             pipeline.set_lacks_space(self.shared.space.shortage(&self.handle) == Shortage::Deletes);
@@ -234,8 +242,9 @@ impl RegionPeer {
                 // Before a number is requested, so that no later round can miss it.
                 self.shared.unrest.stir_locked(|| self.id(), &self.restless);
             }
-            (result, self.counted_held.raise(pipeline.held()))
+            (result, self.counted_held.raise(pipeline.held()), pipeline.wait_times())
         };
+        requester::add_phases(&mut effects, wait_times, self.handle.slow_log_us());
         effects.into_iter().for_each(carry_out);
         if let Some((is_new, requests)) = joins {
             rounds::join(&self.shared, is_new.then(|| self.weak()), requests);
@@ -244,7 +253,7 @@ impl RegionPeer {
     }
 
     /// Keeps the count of leases and the list of regions that need ticks up to date.
-    fn count(&self, pipeline: &Pipeline<Reply, Waker>) {
+    fn count(&self, pipeline: &Pipeline<Requester, Waker>) {
         let (before, now) = (self.counted_leases.load(Ordering::Relaxed), pipeline.leases().len());
         if before != now {
             self.counted_leases.store(now, Ordering::Relaxed);
@@ -264,7 +273,7 @@ impl RegionPeer {
         }
         self.with(|pipeline, effects| {
             pipeline.tick(effects);
-            pipeline.forget_gone(Reply::is_closed, Waker::is_closed);
+            pipeline.forget_gone(Requester::is_gone, Waker::is_closed);
         });
     }
 
@@ -296,7 +305,7 @@ impl RegionPeer {
     pub fn take_on(
         &self,
         read: Result<Vec<(i64, StoredLease)>, Damaged>,
-        event: impl FnOnce(&mut Pipeline<Reply, Waker>, Vec<(i64, StoredLease)>, &mut Effects),
+        event: impl FnOnce(&mut Pipeline<Requester, Waker>, Vec<(i64, StoredLease)>, &mut Effects),
     ) -> Option<Term> {
         let is_read = read.is_ok();
         let leases = read.unwrap_or_else(|damage| {

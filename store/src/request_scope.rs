@@ -22,7 +22,7 @@ use braid_store_core::epoch;
 use braid_store_core::pipeline::{Pipeline, busy};
 
 use crate::engine::{Look, Unread};
-use crate::region::{Effects, RegionPeer, Reply, Waker, etcd_error, refusal};
+use crate::region::{Effects, RegionPeer, Requester, Waker, etcd_error, refusal};
 
 /// What a request is about.
 #[derive(Clone, Copy)]
@@ -147,7 +147,7 @@ impl RegionPeer {
     pub fn lead<T>(
         &self,
         asked: RequestScope<'_>,
-        see: impl FnOnce(&mut Pipeline<Reply, Waker>, &mut Effects) -> T,
+        see: impl FnOnce(&mut Pipeline<Requester, Waker>, &mut Effects) -> T,
     ) -> Result<(Term, T), Box<RegionResponse>> {
         if self.is_damaged() {
             return Err(self.refuse_damaged().into());

@@ -22,6 +22,7 @@ use braid_proto::pb::{
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_proto::span::{txn_within, txn_writes};
 use braid_store_client::operation::rule;
+use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval::Request;
 use braid_store_core::pipeline::{LeaseWork, Work, busy};
 use bytes::Bytes;
@@ -29,7 +30,6 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::sleep_until;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
@@ -73,14 +73,19 @@ impl RegionService for LocalRegions {
         }
         match request.op {
             Some(region_request::Op::Read(read)) if !read.together.is_empty() => {
-                Box::pin(together::read(Arc::clone(&self.regions), read.together, read.read_at, timeout))
+                let regions = Arc::clone(&self.regions);
+                Box::pin(trace::with_phases(move || together::read(regions, read.together, read.read_at, timeout)))
             }
-            Some(region_request::Op::Read(read)) => Box::pin(read::read(region, read, epoch, timeout)),
+            Some(region_request::Op::Read(read)) => {
+                Box::pin(trace::with_phases(move || read::read(region, read, epoch, timeout)))
+            }
             Some(region_request::Op::Put(put)) => write(region, epoch, timeout, Request::Put(put)),
             Some(region_request::Op::DeleteRange(delete)) => {
                 write(region, epoch, timeout, Request::DeleteRange(delete))
             }
-            Some(region_request::Op::Txn(txn)) if !txn_writes(&txn) => Box::pin(read::txn(region, txn, epoch, timeout)),
+            Some(region_request::Op::Txn(txn)) if !txn_writes(&txn) => {
+                Box::pin(trace::with_phases(move || read::txn(region, txn, epoch, timeout)))
+            }
             Some(region_request::Op::Txn(txn)) => {
                 let request = Request::Txn(txn);
                 match request.counts() {
@@ -299,12 +304,12 @@ pub fn in_turn(
             submit(&region, reply);
             Box::pin(answered)
         }
-        Turn::At(turn) => Box::pin(async move {
-            sleep_until(turn).await;
+        Turn::At(turn) => Box::pin(trace::with_phases(move || async move {
+            trace::sleep_until(Phase::Throttle, turn).await;
             submit(&region, reply);
             drop(region);
             answered.await
-        }),
+        })),
         Turn::Later(wait) => {
             let what = "this store waits for its compaction".to_owned();
             ready(refusal(Refusal {

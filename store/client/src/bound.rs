@@ -9,6 +9,7 @@ use tonic::Status;
 
 use crate::deadline::Patience;
 use crate::retry;
+use crate::trace::{self, Phase};
 
 /// The sequencer's answer to a request for a bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +61,7 @@ pub fn request(numbers: &Numbers) -> impl Future<Output = Result<Bound, NumberEr
 /// If the sequencer does not answer in time.
 pub async fn take(numbers: &Numbers, patience: Patience) -> Result<Bound, EtcdStatus> {
     let patience = patience.for_next_step();
+    let _wait = trace::wait(Phase::Number);
     let mut attempt = 0;
     loop {
         match ask(numbers, patience).await {

@@ -15,6 +15,7 @@
 //! | [`locks`] | the locks of a transaction over several regions |
 //! | [`lost`], [`trouble`] | regions that do not answer |
 //! | [`bound`], [`deadline`] | revisions to read at, time limits |
+//! | [`trace`] | where the time of a request goes |
 //!
 //! It owns no state, only caches, which refusals correct.
 
@@ -32,6 +33,7 @@ pub mod retry;
 pub mod route;
 pub mod router;
 pub mod stores;
+pub mod trace;
 pub mod trouble;
 
 pub use regions::RegionClient;

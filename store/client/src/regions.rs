@@ -41,6 +41,7 @@ use crate::retry::{self, Kind, Lesson, Step};
 use crate::route::Route;
 use crate::router::{NoRoute, Router};
 use crate::stores::{Answering, Stores};
+use crate::trace::{self, Phase};
 
 mod overdue;
 mod silent;
@@ -180,6 +181,7 @@ impl RegionClient {
                 Step::TooLarge => return Err(NoAnswer::TooLarge),
                 Step::Fail(status) => return Err(NoAnswer::Failed(status.into())),
                 Step::Again { lesson, refresh, pause, reason } => {
+                    let _wait = trace::wait(Phase::Retry);
                     metrics::counter!("braid_proxy_retries_total", "reason" => reason).increment(1);
                     attempts.count += 1;
                     let leaderless = matches!(lesson, Lesson::NotThisStore | Lesson::Leader(_));
@@ -363,7 +365,7 @@ impl RegionClient {
                 Err(why) => {
                     tracing::debug!(%why, "no route yet");
                     let until = patience.leader_deadline().min(Instant::now() + retry::pause(attempt));
-                    tokio::time::sleep_until(until).await;
+                    trace::sleep_until(Phase::Retry, until).await;
                     attempt += 1;
                 }
             }
@@ -406,6 +408,7 @@ impl RegionClient {
         op: &region_request::Op,
         patience: Patience,
     ) -> Result<region_response::Result, NoAnswer> {
+        let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
         match self.send(route, store, op, patience) {
             Some(answering) => result_of(answering.by(patience.deadline).await),
             None => Ok(unknown_store()),
@@ -477,6 +480,7 @@ fn refusal_for(reason: refusal::Reason) -> region_response::Result {
 /// Takes the result out of a store's answer; `None`: it did not come in time.
 fn result_of(answer: Option<RegionResponse>) -> Result<region_response::Result, NoAnswer> {
     let answer = answer.ok_or_else(|| NoAnswer::Failed(error::TIMEOUT.into()))?;
+    trace::answered(answer.phases);
     Ok(answer.result.unwrap_or_else(|| region_response::Result::Refusal(Refusal::default())))
 }
 

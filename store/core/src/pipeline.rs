@@ -108,6 +108,17 @@ pub struct Pipeline<R, W> {
     leader: Option<Peer>,
 }
 
+/// How long a pipeline has waited for others since it was created. The two kinds of waits may overlap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WaitTimes {
+    /// The time up to which they are summed up.
+    pub now_ms: u64,
+    /// A batch waited for the sequencer.
+    pub numbers_ms: u64,
+    /// An entry was in flight.
+    pub entries_ms: u64,
+}
+
 /// The state that outlives a reign.
 struct Lasting<R> {
     /// The region as last applied, no matter who led. The shell has it too.
@@ -125,6 +136,11 @@ struct Lasting<R> {
     entries: Entries<R>,
     /// Whether nobody waits for this response any more.
     is_gone: fn(&R) -> bool,
+    /// See [`Pipeline::with_unparked`].
+    on_unparked: fn(&mut R, WaitTimes),
+    /// See [`WaitTimes`].
+    numbers_ms: u64,
+    entries_ms: u64,
     /// Whether evaluated work has to wait for a round.
     is_held: bool,
     /// Whether wipes have to wait for disk space.
@@ -134,6 +150,10 @@ struct Lasting<R> {
 }
 
 impl<R> Lasting<R> {
+    fn wait_times(&self) -> WaitTimes {
+        WaitTimes { now_ms: self.now, numbers_ms: self.numbers_ms, entries_ms: self.entries_ms }
+    }
+
     fn next_id(&mut self) -> u64 {
         self.id += 1;
         self.id
@@ -162,6 +182,9 @@ impl<R, W> Pipeline<R, W> {
             seq: 0,
             entries: Entries::new(),
             is_gone: |_| false,
+            on_unparked: |_, _| {},
+            numbers_ms: 0,
+            entries_ms: 0,
             is_held: false,
             lacks_space: false,
             round_asks: false,
@@ -175,6 +198,12 @@ impl<R, W> Pipeline<R, W> {
         self
     }
 
+    /// Sets `on_unparked`, which is called when a request that has waited for a lock is evaluated again.
+    pub fn with_unparked(mut self, on_unparked: fn(&mut R, WaitTimes)) -> Self {
+        self.lasting.on_unparked = on_unparked;
+        self
+    }
+
     // ------------------------------------------------------------ state
 
     /// The region as last applied here.
@@ -185,6 +214,11 @@ impl<R, W> Pipeline<R, W> {
     /// The newest compacted revision in any answer of the sequencer; 0 if there is none.
     pub fn compacted(&self) -> i64 {
         self.lasting.compacted
+    }
+
+    /// How long it has waited for others.
+    pub fn wait_times(&self) -> WaitTimes {
+        self.lasting.wait_times()
     }
 
     /// The number of waiting requests, and of entries in flight, for reports.
@@ -221,7 +255,14 @@ impl<R, W> Pipeline<R, W> {
 
     /// Sets the time, in milliseconds of a clock that never goes back. Call this before every event.
     pub fn at(&mut self, now: u64) {
-        self.lasting.now = self.lasting.now.max(now);
+        let passed = now.saturating_sub(self.lasting.now);
+        self.lasting.now += passed;
+        if self.state.reign().is_some_and(|reign| reign.unproposed.is_asking()) {
+            self.lasting.numbers_ms += passed;
+        }
+        if !self.lasting.entries.is_empty() {
+            self.lasting.entries_ms += passed;
+        }
     }
 
     /// From now on, evaluated work waits for a [round](crate::rounds), instead of becoming a batch.

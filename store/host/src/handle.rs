@@ -50,6 +50,8 @@ pub(crate) struct Post {
     pub apply: ApplyQueues,
     /// Bytes of proposals in `mail` boxes.
     pub posted_bytes: Arc<AtomicUsize>,
+    /// See [`PeerHandle::slow_log_us`].
+    pub slow_log_us: Arc<AtomicU64>,
 }
 
 /// Proposals of several regions that should share one write of the log. Their workers begin when this is dropped.
@@ -160,8 +162,13 @@ impl PeerHandle {
         let mail = Arc::new(MailBox::new(1, Arc::clone(&bell)));
         let (notes, _) = crate::bell::queue(Arc::clone(&bell));
         let (apply, _) = ApplyQueues::new(&[bell]);
-        let post = Post { mail, notes, apply, posted_bytes: Arc::default() };
+        let post = Post { mail, notes, apply, posted_bytes: Arc::default(), slow_log_us: Arc::default() };
         Self::new(region.clone(), region.peers.first().copied().unwrap_or_default(), None, post)
+    }
+
+    /// The microseconds that this peer's raft worker has spent in slow writes of the log, since it started.
+    pub fn slow_log_us(&self) -> u64 {
+        self.0.post.slow_log_us.load(Ordering::Relaxed)
     }
 
     /// The region as this peer has applied it.

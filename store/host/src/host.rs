@@ -604,7 +604,16 @@ fn post_boxes(workers: usize, bell: &dyn Fn() -> Arc<Bell>, apply: &ApplyQueues)
         let room = if world::is_simulated() { MAIL_MAX_SIMULATED } else { MAIL_MAX };
         let mail = Arc::new(MailBox::new(room, Arc::clone(&bell)));
         let (notes, noted) = bell::queue(bell);
-        (noted, Post { mail, notes, apply: apply.clone(), posted_bytes: Arc::clone(&posted_bytes) })
+        (
+            noted,
+            Post {
+                mail,
+                notes,
+                apply: apply.clone(),
+                posted_bytes: Arc::clone(&posted_bytes),
+                slow_log_us: Arc::default(),
+            },
+        )
     };
     (0..workers).map(post).unzip()
 }

@@ -55,6 +55,8 @@ const DRAIN_MAX: usize = 1024;
 const LETTERS_MAX: usize = 4096;
 /// Bytes of committed entries that may wait for the apply thread, over all regions.
 const APPLY_BYTES_MAX: usize = 64 << 20;
+/// Shorter writes of the log explain no slow request. A busy worker is in one of them nearly all the time.
+const SLOW_WRITE: Duration = Duration::from_millis(5);
 
 pub(crate) struct Worker {
     index: usize,
@@ -428,6 +430,9 @@ impl Worker {
             fatal(format_args!("the raft log cannot be written: {error}"));
         }
         let end = Now::monotonic();
+        if end.since(start) >= SLOW_WRITE {
+            self.core.posts[self.index].slow_log_us.fetch_add(end.since(start).as_micros() as u64, Ordering::Relaxed);
+        }
         if is_measured {
             tempo.write_ends(end);
         }

@@ -12,6 +12,7 @@ use braid_proto::pb::RegionResponse;
 use braid_proto::world;
 use braid_rows::Hindrance;
 use braid_store_client::deadline::{in_time_for, request_timeout};
+use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -38,6 +39,7 @@ pub async fn at_length<T: Send + 'static>(
     waits: Duration,
     read: impl Fn(&Look<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
+    let _wait = trace::wait(Phase::Read);
     let quick =
         region.look(asked, |look| match cold::without_waiting(region, || read(look, asked.keys, Effort::Quick)) {
             Ok(found) => found.map(Some),

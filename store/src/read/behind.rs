@@ -19,6 +19,7 @@ use braid_proto::range::{Fetch, fetch};
 use braid_store_client::deadline::{Patience, in_time_for, request_timeout};
 use braid_store_client::regions::Ask;
 use braid_store_client::retry;
+use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::timed_out;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -41,6 +42,7 @@ pub async fn at_the_leader(
     asked: RequestScope<'_>,
     waits: Duration,
 ) -> Option<RegionResponse> {
+    let _wait = trace::wait(Phase::Replicas);
     // A longer time is for reading, not for waiting.
     let waits = waits.min(request_timeout());
     let patience = Patience::within(in_time_for(waits));

@@ -13,6 +13,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_proto::service::BoxFuture;
 use braid_proto::world;
+use braid_store_client::trace::{self, Phase};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -51,6 +52,7 @@ pub fn range(
     }
     let (region, range) = (Arc::clone(region), range.clone());
     Some(Box::pin(async move {
+        let _wait = trace::wait(Phase::Replicas);
         if receiver.await != Ok(true) {
             return region.refuse_not_leader();
         }

@@ -11,6 +11,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::RegionResponse;
 use braid_proto::service::BoxFuture;
 use braid_rows::Hindrance;
+use braid_store_client::trace::{self, Phase};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -41,6 +42,7 @@ pub async fn from_disk<T: Send + 'static>(
     waits: Duration,
     read: impl FnOnce(&RegionPeer) -> T + Send + 'static,
 ) -> Result<T, RegionResponse> {
+    let _wait = trace::wait(Phase::Read);
     let region = Arc::clone(region);
     in_a_place(&PLACES, waits, move || region.data().disk_waits().serve_miss(|| read(&region))).await
 }
@@ -62,14 +64,14 @@ pub fn once_cached<R: Send + 'static>(
     if braid_rows::from_caches(|| region.data().warm(&spans)).is_some() || !region.leads() {
         return serve(region, timeout, request);
     }
-    Box::pin(async move {
+    Box::pin(trace::with_phases(move || async move {
         let begun = Instant::now();
         // If the data cannot be read, the evaluation finds that too, and reports it.
         match from_disk(&region, timeout, move |region| _ = region.data().warm(&spans)).await {
             Ok(()) => serve(region, timeout.saturating_sub(begun.elapsed()), request).await,
             Err(late) => late,
         }
-    })
+    }))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use braid_proto::id::Term;
 use braid_proto::pb::{NotLeader, Refusal, RegionEpoch, RegionResponse, refusal as refused, region_response};
 use braid_proto::world;
 use braid_store_client::bound::{self, Bound};
+use braid_store_client::trace::{self, Phase};
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{busy, not_found, timed_out};
 use tokio::sync::oneshot;
@@ -27,6 +28,7 @@ impl RegionPeer {
     /// # Errors
     /// The response to the read, if there is no bound.
     pub async fn bound(&self) -> Result<Bound, RegionResponse> {
+        let _wait = trace::wait(Phase::Number);
         let bound = bound::request(&self.shared().numbers).await;
         bound.map_err(|error| refusal(timed_out(&error.to_string())))
     }
@@ -36,6 +38,7 @@ impl RegionPeer {
     pub async fn judged(&self, term: Term, epoch: RegionEpoch, answer: region_response::Result) -> RegionResponse {
         let mut response = RegionResponse { result: Some(answer), phases: None };
         if !self.handle.lease(term) && !world::breaks("Q2") {
+            let _wait = trace::wait(Phase::Replicas);
             let (to, judged) = oneshot::channel();
             self.judge(to, term, response);
             response = judged.await.unwrap_or_else(|_| refusal(timed_out("leadership could not be confirmed")));

@@ -23,7 +23,7 @@ use braid_store_core::pipeline::{BATCH_BYTES_MAX, BatchId, Block, Effect, EntryE
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Effects, RegionPeer, Reply, Round, Waker};
+use super::{Effects, RegionPeer, Requester, Round, Waker};
 
 // An entry can hold one batch, or one request of the largest size that may be evaluated, including the overhead of encoding.
 const _: () = assert!(EFFECT_BYTES_MAX + ROWS_BYTES_MAX + BATCH_BYTES_MAX < PROPOSAL_BYTES_MAX);
@@ -59,7 +59,7 @@ impl RegionPeer {
     /// Makes a batch of the requests that have waited for `round`, and adds what it needs from the sequencer to `requests`. Its entry will be
     /// part of `burst`.
     pub(super) fn begin_batch(&self, round: &Arc<Round>, burst: &Arc<Mutex<Burst>>, requests: &mut Vec<(u32, Done)>) {
-        let begin = |pipeline: &mut Pipeline<Reply, Waker>, _: &mut Effects| {
+        let begin = |pipeline: &mut Pipeline<Requester, Waker>, _: &mut Effects| {
             self.counted_held.clear();
             pipeline.begin_round(round.asks);
         };
@@ -114,12 +114,12 @@ impl RegionPeer {
     }
 
     /// Carries out everything except proposals. Called without the pipeline's lock.
-    pub(super) fn carry_out(&self, effect: Effect<Reply, Waker>) {
+    pub(super) fn carry_out(&self, effect: Effect<Requester, Waker>) {
         match effect {
             Effect::Propose { .. } => {}
             Effect::Number { batch, count } => self.ask_numbers(batch, count),
-            Effect::Judge { to, term, answer } => self.judge(to, term, answer),
-            Effect::Reply { to, answer } => _ = to.send(answer),
+            Effect::Judge { to, term, answer } => self.judge(to.reply, term, answer),
+            Effect::Reply { to, answer } => _ = to.reply.send(answer),
             Effect::Wake { reader, woken } => _ = reader.send(woken),
             Effect::Drained(barrier) => self.tell_barrier(barrier),
             Effect::Resume { work } => self.resume(work),
@@ -184,7 +184,7 @@ impl RegionPeer {
                 burst.lock().include(region.handle());
                 round
             });
-            let event = |pipeline: &mut Pipeline<Reply, Waker>, effects: &mut Effects| match answer {
+            let event = |pipeline: &mut Pipeline<Requester, Waker>, effects: &mut Effects| match answer {
                 Ok(block) => {
                     let given = Block { base: block.base, compacted: block.compacted };
                     if !pipeline.numbered(batch, given, effects) {

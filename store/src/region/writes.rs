@@ -10,7 +10,7 @@ use braid_proto::batch;
 use braid_proto::pb::RegionEpoch;
 use braid_store_core::pipeline::Work;
 
-use super::{RegionPeer, Reply};
+use super::{RegionPeer, Reply, Requester};
 
 /// The most writes that are gathered, which limits how long a region is locked for them.
 const WRITES_MAX: usize = 64;
@@ -49,9 +49,11 @@ fn submit() {
     while let Some(((region, first), later)) = rest.split_first_mut() {
         if first.is_some() {
             let others = later.iter_mut().filter(|(other, _)| Arc::ptr_eq(other, region)).map(|(_, write)| write);
+            let (arrived_ms, log_us) = (region.shared.now(), region.handle.slow_log_us());
             region.with(|pipeline, effects| {
                 for write in std::iter::once(first).chain(others).filter_map(Option::take) {
-                    pipeline.submit(write.reply, write.work, write.epoch, write.span_ok, effects);
+                    let requester = Requester::new(write.reply, arrived_ms, pipeline.wait_times(), log_us);
+                    pipeline.submit(requester, write.work, write.epoch, write.span_ok, effects);
                 }
             });
         }

@@ -22,6 +22,7 @@ use crate::lost;
 use crate::retry::Kind;
 use crate::route::Route;
 use crate::stores::{Answering, Word};
+use crate::trace::{self, Phase};
 
 /// Pause between checks whether another store leads, or the silent one has recovered.
 const LOOK: Duration = Duration::from_millis(100);
@@ -60,6 +61,7 @@ impl RegionClient {
         let (from, mut second) = (first.store, None);
         let asked = async {
             if from == store {
+                let _wait = trace::wait(Phase::Network);
                 // Another request would only delay its answer to the first one.
                 sleep(LOOK).await;
                 return Ok(silence());
@@ -87,6 +89,7 @@ impl RegionClient {
         patience: Patience,
     ) -> Result<region_response::Result, NoAnswer> {
         let patience = patience.for_answer(question.op);
+        let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
         let Some(answering) = self.send(route, store, question.op, patience) else { return Ok(unknown_store()) };
         let late = match answering.word(patience.deadline.min(batch::now() + reach(OVERDUE))).await {
             Word::Answer(answer) => return result_of(Some(answer)),

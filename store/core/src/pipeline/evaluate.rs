@@ -45,7 +45,12 @@ impl<R, W> Evaluator<'_, R, W> {
         all_read
     }
 
-    fn evaluate(&mut self, head: Queued<R>) -> Result<(), Damaged> {
+    fn evaluate(&mut self, mut head: Queued<R>) -> Result<(), Damaged> {
+        if head.was_parked
+            && let Some(to) = &mut head.to
+        {
+            (self.lasting.on_unparked)(to, self.lasting.wait_times());
+        }
         let needs_caller =
             matches!(head.work, Work::Evaluate(_) | Work::Lease(LeaseWork::Keys { .. } | LeaseWork::Detach(_)));
         if needs_caller && head.to.as_ref().is_some_and(self.lasting.is_gone) {

@@ -1,0 +1,253 @@
+//! Where the time of a request goes, in a proxy or in a store.
+//!
+//! A request owns its [`Trace`], and lends it to the thread while it is polled. Code that waits holds a [`Wait`], which does nothing outside
+//! of a traced request. So no function passes a trace on, and nothing is allocated or locked.
+//!
+//! Waits may overlap, as when a request asks several regions. Each moment counts once, for the wait that ends first.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::thread::LocalKey;
+
+pub use braid_insight::slow::Phase;
+use braid_insight::slow::{fit, phases};
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::{Phases, RegionResponse};
+use tokio::time::Instant;
+
+/// A store reports the phases of requests that took at least this long there. A slow call may consist of several.
+pub const REPORTED_US_MIN: u64 = 10_000;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Trace>> = const { RefCell::new(None) };
+}
+
+/// The waits of one request.
+#[derive(Debug)]
+pub struct Trace {
+    /// The time of the waits that have ended.
+    pub phases: Phases,
+    /// How many requests were sent to regions.
+    pub region_requests: u32,
+    /// The microseconds of the longest one, and where it went.
+    pub longest: Option<(u64, RegionId, StoreId)>,
+    begun: Instant,
+    /// Waits in progress.
+    open: u32,
+    /// When a wait last began or ended, counted from `begun`.
+    changed_us: u64,
+    /// Time up to then that was spent waiting, and is in no phase yet.
+    unassigned_us: u64,
+    /// The details of the wait that is about to end.
+    reported: Option<Box<Phases>>,
+}
+
+impl Trace {
+    /// The trace of a request that arrived at `begun`.
+    pub fn new(begun: Instant) -> Self {
+        Self {
+            phases: Phases::default(),
+            region_requests: 0,
+            longest: None,
+            begun,
+            open: 0,
+            changed_us: 0,
+            unassigned_us: 0,
+            reported: None,
+        }
+    }
+
+    /// Microseconds since the request arrived.
+    pub fn elapsed_us(&self) -> u64 {
+        self.begun.elapsed().as_micros() as u64
+    }
+
+    fn advance(&mut self) -> u64 {
+        let now = self.elapsed_us();
+        if self.open > 0 {
+            self.unassigned_us += now.saturating_sub(self.changed_us);
+        }
+        self.changed_us = now;
+        now
+    }
+
+    fn end(&mut self, wait: &Wait) {
+        let took = self.advance().saturating_sub(wait.begun_us);
+        let share = took.min(self.unassigned_us);
+        self.unassigned_us -= share;
+        self.open = self.open.saturating_sub(1);
+        match self.reported.take() {
+            Some(reported) => {
+                for (phase, micros) in phases(&fit(&fit(&reported, took, wait.phase), share, wait.phase)) {
+                    *phase.field(&mut self.phases) += micros;
+                }
+            }
+            None => *wait.phase.field(&mut self.phases) += share,
+        }
+        if let Some((region, store)) = wait.target {
+            self.region_requests += 1;
+            self.longest = self.longest.max(Some((took, region, store)));
+        }
+    }
+}
+
+/// A wait of the current request. It ends when this is dropped.
+pub struct Wait {
+    phase: Phase,
+    /// When its trace began. The future of a store in this process may be dropped while the proxy's trace is the current one.
+    trace: Instant,
+    begun_us: u64,
+    target: Option<(RegionId, StoreId)>,
+}
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        with(|trace| {
+            if trace.begun == self.trace {
+                trace.end(self);
+            }
+        });
+    }
+}
+
+/// Begins a wait, if a request is being traced.
+#[must_use = "the wait ends when this is dropped"]
+pub fn wait(phase: Phase) -> Option<Wait> {
+    begin(phase, None)
+}
+
+/// Begins a wait for a region's answer.
+pub(crate) fn wait_for_region(region: RegionId, store: StoreId, is_local: bool) -> Option<Wait> {
+    begin(if is_local { Phase::Store } else { Phase::Network }, Some((region, store)))
+}
+
+/// Notes the phases in a region's answer, just before the wait for it ends.
+pub(crate) fn answered(reported: Option<Box<Phases>>) {
+    if reported.is_some() {
+        with(|trace| trace.reported = reported);
+    }
+}
+
+/// Adds the trace of a task that has worked for the current request, just before the wait for it ends.
+pub fn absorb(task: &Trace) {
+    with(|trace| {
+        let took = task.elapsed_us();
+        trace.reported = (took >= REPORTED_US_MIN).then(|| Box::new(fit(&task.phases, took, Phase::Proxy)));
+        trace.region_requests += task.region_requests;
+        trace.longest = trace.longest.max(task.longest);
+    });
+}
+
+/// Runs `work` with `trace` as the current one.
+pub fn enter<T>(trace: &mut Option<Trace>, work: impl FnOnce() -> T) -> T {
+    lend(&CURRENT, trace, work)
+}
+
+/// Has `value` in `slot` while `work` runs.
+pub fn lend<V: 'static, T>(slot: &'static LocalKey<RefCell<V>>, value: &mut V, work: impl FnOnce() -> T) -> T {
+    struct Loan<'a, V: 'static>(&'static LocalKey<RefCell<V>>, &'a mut V);
+
+    impl<V: 'static> Loan<'_, V> {
+        fn swap(&mut self) {
+            // A thread that is ending may still drop requests.
+            _ = self.0.try_with(|slot| std::mem::swap(&mut *slot.borrow_mut(), &mut *self.1));
+        }
+    }
+
+    impl<V: 'static> Drop for Loan<'_, V> {
+        fn drop(&mut self) {
+            self.swap();
+        }
+    }
+
+    let mut loan = Loan(slot, value);
+    loan.swap();
+    work()
+}
+
+/// Runs a future with a trace of its own. It is made here, because one that was passed in would take its space twice.
+pub async fn traced<F: Future>(make: impl FnOnce() -> F) -> (F::Output, Trace) {
+    let mut trace = Some(Trace::new(Instant::now()));
+    let mut work = pin!(make());
+    let output = poll_fn(|context| enter(&mut trace, || work.as_mut().poll(context))).await;
+    (output, trace.expect("it was only lent"))
+}
+
+/// Traces a store's work on a request. Unless that is quick, the response gets the phases, in addition to those that it has.
+pub fn with_phases<F: Future<Output = RegionResponse>>(
+    serve: impl FnOnce() -> F,
+) -> impl Future<Output = RegionResponse> {
+    futures::FutureExt::map(traced(serve), |(mut response, mut trace): (RegionResponse, Trace)| {
+        let took = trace.elapsed_us();
+        if took >= REPORTED_US_MIN {
+            for (phase, micros) in response.phases.as_deref().into_iter().flat_map(phases) {
+                *phase.field(&mut trace.phases) += micros;
+            }
+            response.phases = Some(Box::new(fit(&trace.phases, took, Phase::Store)));
+        }
+        response
+    })
+}
+
+/// Sleeps until `deadline`, as a wait of the current request.
+pub async fn sleep_until(phase: Phase, deadline: Instant) {
+    let _wait = wait(phase);
+    tokio::time::sleep_until(deadline).await;
+}
+
+fn begin(phase: Phase, target: Option<(RegionId, StoreId)>) -> Option<Wait> {
+    with(|trace| {
+        let begun_us = trace.advance();
+        trace.open += 1;
+        Wait { phase, trace: trace.begun, begun_us, target }
+    })
+}
+
+fn with<T>(change: impl FnOnce(&mut Trace) -> T) -> Option<T> {
+    CURRENT.try_with(|current| current.borrow_mut().as_mut().map(change)).ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    async fn spend(phase: Phase, millis: u64) {
+        sleep_until(phase, Instant::now() + Duration::from_millis(millis)).await;
+    }
+
+    async fn serve(phase: Phase, millis: u64) -> RegionResponse {
+        spend(phase, millis).await;
+        RegionResponse::default()
+    }
+
+    async fn ask(region: u64, phase: Phase, millis: u64) {
+        let _wait = wait_for_region(RegionId(region), StoreId(1), false);
+        answered(with_phases(|| serve(phase, millis)).await.phases);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overlapping_waits_count_once_and_name_the_slowest_region() {
+        let request = || async {
+            spend(Phase::Number, 5).await;
+            tokio::join!(ask(1, Phase::Read, 20), ask(2, Phase::Lock, 100));
+            // Too quick for its store to say why.
+            ask(3, Phase::Read, 2).await;
+        };
+        let ((), trace) = traced(request).await;
+        let expected =
+            Phases { number_us: 5_000, read_us: 20_000, lock_us: 80_000, network_us: 2_000, ..Phases::default() };
+        assert_eq!(trace.phases, expected);
+        assert_eq!((trace.region_requests, trace.longest), (3, Some((100_000, RegionId(2), StoreId(1)))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_in_one_task_keep_their_own_waits() {
+        let (((), first), ((), second), ()) =
+            tokio::join!(traced(|| spend(Phase::Lock, 3)), traced(|| spend(Phase::Read, 7)), spend(Phase::Retry, 5));
+        assert_eq!(first.phases, Phases { lock_us: 3_000, ..Phases::default() });
+        assert_eq!(second.phases, Phases { read_us: 7_000, ..Phases::default() });
+    }
+}
