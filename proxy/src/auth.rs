@@ -413,6 +413,13 @@ impl Caller {
         self.0.is_none()
     }
 
+    /// Attributes the current call to this caller.
+    pub(crate) fn note_user(&self) {
+        if let Some(known) = &self.0 {
+            crate::requests::note::user(&known.name);
+        }
+    }
+
     /// The caller's name; `None` if authentication is off.
     pub fn name(&self) -> Option<&str> {
         self.0.as_ref().map(|known| &*known.name)

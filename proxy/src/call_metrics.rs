@@ -30,6 +30,11 @@ static HANDLING: LazyLock<HistogramVec> = LazyLock::new(|| {
     let registered = register_histogram_vec!("grpc_server_handling_seconds", text, &LABELS);
     registered.expect("the name is fine and taken once")
 });
+/// The same for the calls that etcd applies to its data, by its names for them.
+static REQUESTS: LazyLock<HistogramVec> = LazyLock::new(|| {
+    let (name, text) = ("etcd_server_request_duration_seconds", "Seconds until a request is answered.");
+    register_histogram_vec!(name, text, &["type", "success"], etcd_buckets()).expect("the name is fine and taken once")
+});
 const LABELS: [&str; 3] = ["grpc_service", "grpc_method", "grpc_type"];
 /// The names of codes 0 to 16 in Go's gRPC.
 const CODES: [&str; 17] = [
@@ -160,6 +165,10 @@ struct Method {
     series: Option<CallKind>,
     /// See [`Call::rests`].
     rests: bool,
+    /// See [`Call::is_load`].
+    is_load: bool,
+    /// By whether the call writes, and whether it succeeded.
+    requests: [[OnceLock<Option<Histogram>>; 2]; 2],
     started: OnceLock<Counter>,
     received: OnceLock<Counter>,
     sent: OnceLock<Counter>,
@@ -182,6 +191,12 @@ impl CallMetrics {
         Self { methods, paths, recent: CallRecorder::default() }
     }
 
+    /// The same, but no call goes into the last hour unless `is_recorded`.
+    pub fn with_series(mut self, is_recorded: bool) -> Self {
+        self.methods.iter_mut().for_each(|method| method.series = method.series.filter(|_| is_recorded));
+        self
+    }
+
     /// Counts the start of a call of `path`.
     pub fn start(self: &Arc<Self>, path: &str) -> Call {
         let index = self.paths.get(path).copied().unwrap_or(UNKNOWN);
@@ -198,6 +213,28 @@ impl Call {
     /// Counts the end of the call with `code`.
     pub fn end(mut self, code: Code) {
         self.count(code);
+    }
+
+    /// When it started.
+    pub fn begun(&self) -> Instant {
+        self.begun
+    }
+
+    /// Whether it is the work of an application, rather than that of an operator.
+    pub fn is_load(&self) -> bool {
+        self.all.methods[self.method].is_load
+    }
+
+    /// Counts it in `etcd_server_request_duration_seconds`, if etcd would.
+    pub fn observe_request(&self, is_write: bool, code: Code, took_us: u64) {
+        let (method, success) = (&self.all.methods[self.method], code == Code::Ok);
+        let histogram = method.requests[usize::from(is_write)][usize::from(success)].get_or_init(|| {
+            let name = method.request_type(is_write)?;
+            Some(REQUESTS.with_label_values(&[name.as_str(), if success { "true" } else { "false" }]))
+        });
+        if let Some(histogram) = histogram {
+            histogram.observe(took_us as f64 / 1e6);
+        }
     }
 
     /// The time since its start.
@@ -267,6 +304,16 @@ impl Default for CallMetrics {
     }
 }
 
+/// The name of `code` in Go's gRPC.
+pub fn code_name(code: Code) -> &'static str {
+    CODES[code as usize % CODES.len()]
+}
+
+/// The buckets of most of etcd's histograms: from a millisecond to eight seconds.
+pub fn etcd_buckets() -> Vec<f64> {
+    (0..14).map(|doublings| 0.001 * 2_f64.powi(doublings)).collect()
+}
+
 /// Which sides send a stream of messages instead of one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -297,9 +344,36 @@ impl Kind {
 impl Method {
     fn new(service: &'static str, name: &'static str) -> Self {
         let (kind, rests) = (Kind::of(name), RESTING.contains(&name));
+        let (is_load, requests) = (USUAL.contains(&service) || name == "Authenticate", Default::default());
         let (started, received, sent, handling) = Default::default();
         let series = CallKind::of(service, name);
-        Self { service, name, kind, series, rests, started, received, sent, handling, handled: Default::default() }
+        Self {
+            service,
+            name,
+            kind,
+            series,
+            rests,
+            is_load,
+            requests,
+            started,
+            received,
+            sent,
+            handling,
+            handled: Default::default(),
+        }
+    }
+
+    /// etcd's name for its requests.
+    fn request_type(&self, is_write: bool) -> Option<String> {
+        let name = match self.name {
+            "Txn" if !is_write => "ReadonlyTxn",
+            "Compact" => "Compaction",
+            "Range" | "Put" | "DeleteRange" | "Txn" | "LeaseGrant" | "LeaseRevoke" | "Alarm" => self.name,
+            name if name.starts_with("Auth") => name,
+            name if self.service == "etcdserverpb.Auth" => return Some(format!("Auth{name}")),
+            _ => return None,
+        };
+        Some(name.to_owned())
     }
 
     fn is_usual(&self) -> bool {

@@ -98,6 +98,10 @@ pub struct ProxyConfig {
     pub connections: Terms,
     /// Calls that take longer are logged. `None` logs none.
     pub slow_call: Option<Duration>,
+    /// Whether slow calls and the sources of load are recorded.
+    pub record_requests: bool,
+    /// Calls that take longer are recorded as slow.
+    pub slow_request: Duration,
     /// The folder in which backups are sorted; `None` means the system's folder for temporary files.
     pub spool: Option<PathBuf>,
     /// Only add and remove members if a responding majority remains.
@@ -139,6 +143,8 @@ impl ProxyConfig {
             member: None,
             connections: Terms::default(),
             slow_call: None,
+            record_requests: true,
+            slow_request: Duration::from_millis(100),
             spool: None,
             strict_reconfig_check: true,
             max_learners: 1,

@@ -37,6 +37,7 @@ use crate::kv::{self, KvService, large, single};
 use crate::lease::LeaseService;
 use crate::message_counter::MessageCounter;
 use crate::paths::{self, Pages, Port};
+use crate::requests::{ClientMeter, Recording};
 use crate::shared::Shared;
 
 /// Metadata of requests that must fail if there is no leader.
@@ -56,6 +57,8 @@ pub struct Front {
     call_metrics: Arc<CallMetrics>,
     /// The client's requests in progress. This and all further fields are about one connection.
     client: Arc<Client>,
+    /// `None` if calls are not recorded.
+    meter: Option<Arc<ClientMeter>>,
     /// The user named in the client's certificate, if that is used for authentication.
     caller: Option<CommonName>,
     /// Whether the connection has TLS.
@@ -85,8 +88,9 @@ impl Front {
     /// Sends KV calls to `kv`, Lease calls to `lease`, and everything else to `rest`, within the limits.
     pub fn new(kv: Arc<KvService>, lease: LeaseServer<LeaseService>, rest: Router, shared: Arc<Shared>) -> Self {
         let client = Client::new(&shared.config, String::new());
-        let (call_metrics, next) = (Arc::default(), Next::default());
-        Self { kv, lease, rest, shared, call_metrics, client, caller: None, is_secure: false, next }
+        let call_metrics = Arc::new(CallMetrics::new().with_series(shared.config.record_requests));
+        let next = Next::default();
+        Self { kv, lease, rest, shared, call_metrics, client, meter: None, caller: None, is_secure: false, next }
     }
 
     /// The metrics of the calls of all connections.
@@ -96,7 +100,8 @@ impl Front {
 
     /// A copy for a new connection from `from`.
     pub fn for_client(&self, from: String) -> Self {
-        Self { client: Client::new(&self.shared.config, from), ..self.clone() }
+        let meter = self.shared.requests.meter(&from);
+        Self { client: Client::new(&self.shared.config, from), meter, ..self.clone() }
     }
 
     /// A copy for a connection with TLS. `caller` is the name in the client's certificate, and is ignored unless certificates identify
@@ -151,7 +156,8 @@ impl Front {
             Err(status) => (None, refused(status)),
         };
         let slow = self.shared.config.slow_call;
-        FrontFuture { call: Some(Call { counted, place, slow }), answer }
+        let recording = self.meter.as_ref().map(|meter| Recording::begin(meter, &counted)).unwrap_or_default();
+        FrontFuture { call: Some(Call { counted, place, slow }), recording, answer }
     }
 
     /// Dispatches a call, and counts the client's messages if they are a stream.
@@ -248,12 +254,20 @@ impl hyper::service::Service<Request<Incoming>> for Front {
         if let Some(refusal) = guard::refusal(Port::Clients, &request) {
             let to_console = console::redirect_from_root(&request).filter(|_| self.shared.config.door.gateway);
             let answer = to_console.map_or(refusal, |redirect| redirect.map(Body::new));
-            return FrontFuture { call: None, answer: Box::pin(std::future::ready(Ok(answer))) };
+            return FrontFuture {
+                call: None,
+                recording: Recording::default(),
+                answer: Box::pin(std::future::ready(Ok(answer))),
+            };
         }
         // Without TLS, the host of every request over HTTP/1 is checked.
         match is_grpc(request.headers()) && request.version() == Version::HTTP_2 {
             true => self.grpc(request),
-            false => FrontFuture { call: None, answer: Box::pin(self.clone().http(request)) },
+            false => FrontFuture {
+                call: None,
+                recording: Recording::default(),
+                answer: Box::pin(self.clone().http(request)),
+            },
         }
     }
 }
@@ -269,6 +283,7 @@ struct Place {
 pub struct FrontFuture {
     /// `None` for plain HTTP.
     call: Option<Call>,
+    recording: Recording,
     answer: Answering,
 }
 
@@ -283,12 +298,15 @@ impl Future for FrontFuture {
     type Output = Result<Response<Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut answer = large::written(ready!(self.answer.as_mut().poll(context))?);
+        let Self { recording, answer, .. } = &mut *self;
+        let mut answer = large::written(ready!(recording.enter(|| answer.as_mut().poll(context)))?);
         let Some(Call { counted, place, slow }) = self.call.take() else { return Poll::Ready(Ok(answer)) };
         if let Some(limit) = slow.filter(|_| !counted.streams()) {
             tell_if_slow(counted.name(), counted.took(), limit);
         }
-        match end(answer.headers_mut()) {
+        let code = end(answer.headers_mut());
+        self.recording.end(&counted, code.unwrap_or(Code::Ok));
+        match code {
             Some(code) => counted.end(code),
             None if counted.streams() => {
                 let (ticket, sent) = (place.map(|place| place.of_client), counted.sent());
@@ -301,6 +319,16 @@ impl Future for FrontFuture {
             None => counted.end(Code::Ok),
         }
         Poll::Ready(Ok(answer))
+    }
+}
+
+impl Drop for FrontFuture {
+    /// Records a call that its client has given up. These are often the slowest.
+    fn drop(&mut self) {
+        let Self { call: Some(call), recording, answer } = self else { return };
+        // Dropping the work ends its waits.
+        recording.enter(|| *answer = Box::pin(std::future::pending()));
+        recording.end(&call.counted, Code::Cancelled);
     }
 }
 

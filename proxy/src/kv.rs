@@ -25,7 +25,9 @@ use braid_proto::pb::region_response;
 use braid_proto::range::{asks_for_keys, forget_leases, forget_leases_in};
 use braid_proto::span::txn_writes;
 use braid_store_client::deadline::{Patience, is_page, reads_pages};
+use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval;
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message as _;
@@ -36,6 +38,7 @@ use crate::lease;
 use crate::operations::{Count, Operations};
 use crate::proxy::GZIP;
 use crate::ready;
+use crate::requests::note;
 use crate::shared::Shared;
 
 /// The gRPC service. Messages can have at most `bytes_max`.
@@ -63,6 +66,7 @@ impl KvService {
 
     async fn may_range(&self, request: &Request<RangeRequest>, patience: Patience) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
+        note::read(&range.key, &range.range_end);
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
         let caller = self.shared.caller(request, rights, patience).await?;
         caller.asks(|| check::range(range).map(|()| Needs::range(range)))
@@ -88,11 +92,14 @@ impl KvService {
         }
         answer.header = self.shared.complete(answer.header);
         self.operations.add(Count::RANGE);
+        note::range_response(&answer);
         Ok(large::response(answer))
     }
 
     async fn serve_put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let _bytes = self.shared.in_flight_bytes.begin_write(request.get_ref().encoded_len())?;
+        let size = request.get_ref().encoded_len();
+        note::write(&request.get_ref().key, &Bytes::new(), size);
+        let _bytes = self.shared.in_flight_bytes.begin_write(size)?;
         let patience = self.shared.patience(request.metadata());
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let put = request.get_ref();
@@ -113,17 +120,21 @@ impl KvService {
         let patience = self.shared.patience(request.metadata());
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let delete = request.get_ref();
+        note::write(&delete.key, &delete.range_end, delete.encoded_len());
         let _asked = caller.asks(|| check::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
         let _changing = self.shared.may_change(|| false, patience).await?;
         self.shared.watch_starts.wait_for_bounds().await;
         let mut answer = delete_range::delete_range(&self.shared, request.into_inner(), patience).await?;
+        note::delete_response(&answer);
         self.operations.add(Count::DELETE);
         answer.header = self.shared.complete(answer.header);
         Ok(Response::new(answer))
     }
 
     async fn serve_txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let _bytes = self.shared.in_flight_bytes.begin_write(request.get_ref().encoded_len())?;
+        let size = request.get_ref().encoded_len();
+        note::txn(request.get_ref(), size);
+        let _bytes = self.shared.in_flight_bytes.begin_write(size)?;
         let patience = self.range_patience(&request, reads_pages(request.get_ref()));
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
@@ -137,6 +148,7 @@ impl KvService {
         self.shared.watch_starts.wait_for_bounds().await;
         let keys = asks_for_keys(&request).then(|| request.clone());
         let mut answer = txn::txn(&self.shared, request, patience).await?;
+        note::txn_response(&answer);
         self.operations.add_txn(&answer);
         asked.still_may()?;
         if let Some(request) = keys {
@@ -162,6 +174,12 @@ impl Kv for KvService {
         // Boxed: it needs much space, also while it waits.
         let stream = Box::pin(range_stream::range_stream(shared, request.into_inner(), patience)).await?;
         self.operations.add(Count::RANGE);
+        let count = note::chunk_counter();
+        let stream = stream.inspect(move |chunk| {
+            if let Ok(RangeStreamResponse { range_response: Some(chunk) }) = chunk {
+                count(chunk);
+            }
+        });
         // Checked again before each chunk.
         Ok(Response::new(stream.map(move |chunk| asked.still_may().and(chunk)).boxed()))
     }
@@ -187,6 +205,7 @@ impl Kv for KvService {
         // Nobody has to wait for it, because it changes no key.
         drop(self.shared.may_change(|| false, patience).await?);
         let (metadata, _, request) = request.into_parts();
+        let _wait = trace::wait(Phase::Network);
         compact::compact(&self.shared, request, &metadata).await.map(Response::new)
     }
 }

@@ -30,6 +30,7 @@
 //! | [`backup`], [`restore`] | writes and reads etcd's snapshots |
 //! | `hash_kv`, `inspect`, `region_check` | check whether replicas have the same data |
 //! | `auth_service`, `cluster`, `members`, `maintenance`, `admin`, `http` | the other services |
+//! | `requests` | records slow calls, and the sources of load |
 //! | `byte_counter`, `call_metrics`, `message_counter`, `meters`, `operations` | metrics with etcd's names |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
@@ -79,6 +80,7 @@ mod operations;
 mod poll_budget;
 mod ready;
 mod region_check;
+mod requests;
 mod settings;
 mod user_range;
 mod write_buffer;

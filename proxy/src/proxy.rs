@@ -47,6 +47,7 @@ use crate::presence::Presence;
 use crate::recipe::Recipes;
 use crate::recipe::election::ElectionService;
 use crate::recipe::lock::LockService;
+use crate::requests::Requests;
 use crate::restore::{PART_BYTES_MAX, RestoreService};
 use crate::serve::arrivals::Arrivals;
 use crate::serve::{converse, serve};
@@ -95,6 +96,7 @@ impl Proxy {
             placement: Arc::clone(&placement),
             auth: Auth::new(&config.auth),
             presence,
+            requests: Requests::new(&config),
             in_flight: InFlight::new(config.max_in_flight),
             in_flight_bytes: InFlight::new(config.max_in_flight_bytes),
             resting: InFlight::new(config.max_resting),
@@ -179,7 +181,15 @@ impl Drop for Proxy {
 
 async fn report(shared: Arc<Shared>, calls: Arc<CallMetrics>) {
     let reporter = Reporter { store_id: 0, member_id: shared.config.member_id, name: shared.config.name.clone() };
-    let take = || InsightStep { calls: calls.recent.take(), ..InsightStep::default() };
+    let take = || {
+        let (slow_requests, load) = shared.requests.take();
+        InsightStep {
+            calls: calls.recent.take(),
+            slow_requests,
+            load: load.total.is_some().then_some(load),
+            ..InsightStep::default()
+        }
+    };
     report_steps(Arc::clone(&shared.placement), shared.config.cluster_id, reporter, take).await;
 }
 

@@ -17,6 +17,7 @@ use crate::in_flight::InFlight;
 use crate::kv::page_counts::PageCounts;
 use crate::maintenance::alarms;
 use crate::presence::Presence;
+use crate::requests::Requests;
 use crate::seen_revision::SeenRevision;
 use crate::watch::starts::WatchStarts;
 use crate::write_streak::WriteStreak;
@@ -50,6 +51,8 @@ pub struct Shared {
     pub presence: Presence,
     /// Users, roles and their rights.
     pub auth: Arc<Auth>,
+    /// Slow calls, and the sources of load.
+    pub(crate) requests: Arc<Requests>,
     /// Requests in progress.
     pub in_flight: Arc<InFlight>,
     /// Bytes of large writes in progress.
@@ -101,11 +104,12 @@ impl Shared {
             false => self.auth.caller_now(Shown::by(request), rights).ok_or_else(|| Credentials::of(request)),
         };
         async move {
-            match caller {
+            let caller = match caller {
                 Ok(caller) => caller,
                 // Boxed, because hardly any request needs it.
                 Err(credentials) => Box::pin(self.auth.caller(&credentials, rights, patience)).await,
-            }
+            };
+            caller.inspect(Caller::note_user)
         }
     }
 

@@ -34,6 +34,7 @@ use braid_proto::pb::{ClientBound, EtcdError, region_response};
 use braid_proto::span::txn_writes;
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
+use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval::Request;
 use prost::Message as _;
 use tonic::Status;
@@ -111,11 +112,15 @@ async fn in_a_task(
     let size = if let Request::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
     let bytes = shared.in_flight_bytes.begin_write(size)?;
     let shared = Arc::clone(shared);
-    let work = tokio::spawn(async move {
+    let work = tokio::spawn(trace::traced(move || async move {
         let _tickets = (ticket, bytes);
         Box::pin(attempts(&shared, &request, patience.naming_lost())).await
-    });
-    work.await.unwrap_or_else(|error| Err(Status::internal(format!("braid: the transaction failed: {error}"))))
+    }));
+    let _wait = trace::wait(Phase::Network);
+    let (result, waits) =
+        work.await.map_err(|error| Status::internal(format!("braid: the transaction failed: {error}")))?;
+    trace::absorb(&waits);
+    result
 }
 
 /// [`run`] for a DeleteRange.
@@ -148,6 +153,7 @@ async fn attempts(
             Err(Failed::TooLarge) => return Err(too_large()),
             Err(Failed::Again(_)) if patience.is_over() => return Err(error::TIMEOUT.into()),
             Err(Failed::Again(reason)) => {
+                let _wait = trace::wait(Phase::Retry);
                 metrics::counter!("braid_proxy_spread_retries_total", "reason" => reason).increment(1);
                 let pause = retry::pause(attempt);
                 // The shortest sleep takes a millisecond.

@@ -138,6 +138,14 @@ pub struct ClientArgs {
     #[arg(long, alias = "experimental-warning-unary-request-duration", value_name = "DURATION", default_value = "0")]
     pub warning_unary_request_duration: Time,
 
+    /// Calls that take longer than this are listed as slow requests
+    #[arg(long, value_name = "DURATION", default_value = "100ms")]
+    pub slow_request_threshold: Time,
+
+    /// Record the last hour of calls, slow requests, and which clients cause the load
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    pub record_requests: bool,
+
     /// Settings for HTTP.
     #[command(flatten)]
     pub http: HttpArgs,

@@ -113,6 +113,8 @@ impl ProxyPart {
             connections: terms(client),
             strict_reconfig_check: client.strict_reconfig_check,
             max_learners: client.max_learners,
+            record_requests: client.record_requests,
+            slow_request: client.slow_request_threshold.0,
             slow_call: client.warning_unary_request_duration.unless_zero(),
             auth: AuthConfig {
                 tokens: client.auth_token.0.clone(),

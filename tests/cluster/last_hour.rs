@@ -15,7 +15,7 @@ fn post(client: &Client, path: &str, headers: &str, body: &Value) -> Result<Valu
 }
 
 /// Asks about the whole hour.
-fn ask(client: &Client, method: &str, headers: &str) -> Result<Value, String> {
+pub fn ask(client: &Client, method: &str, headers: &str) -> Result<Value, String> {
     post(client, &format!("/console/api/{method}"), headers, &json!({"period": {"seconds": 3600}}))
 }
 

@@ -77,6 +77,7 @@ mod kill;
 mod last_hour;
 mod leases;
 mod limits;
+mod load_sources;
 mod lost_region;
 mod members;
 mod migrate;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::auth::Caller;
 
 /// A key of this length may be the beginning of a longer one.
-const CUT_BYTES: usize = 256;
+const CUT_BYTES: usize = braid_insight::load::NAME_BYTES_MAX;
 
 /// An answer that may contain keys or names of users.
 pub trait Redact {

@@ -31,6 +31,11 @@ impl Viewer {
         Self { auth, credentials, name: Mutex::default() }
     }
 
+    /// The user that created the last watch.
+    pub fn name(&self) -> Option<Arc<str>> {
+        self.name.lock().clone()
+    }
+
     /// Notifies when rights may have changed.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.auth.changed.subscribe()

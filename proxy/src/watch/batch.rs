@@ -167,6 +167,16 @@ impl Encoded {
     }
 }
 
+/// The number of encoded events in `fields`.
+pub(super) fn count_events(mut fields: &[u8]) -> usize {
+    let mut count = 0;
+    while !fields.is_empty() {
+        fields = &fields[field_len(fields)..];
+        count += 1;
+    }
+    count
+}
+
 /// The length of the first field in `fields`.
 fn field_len(fields: &[u8]) -> usize {
     let mut rest = fields;

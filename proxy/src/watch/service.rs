@@ -3,6 +3,7 @@
 //! The gRPC side is hand-written instead of generated, because its responses contain events that are already encoded.
 
 mod leader;
+mod meters;
 pub mod stream;
 #[cfg(test)]
 mod tests;
@@ -120,6 +121,7 @@ impl WatchService {
     ) -> Self {
         let names = Arc::new(AtomicU64::new(1));
         let gauges = Gauges::default();
+        meters::show();
         Self(Arc::new(Parts { source, outside, settings, resting, stopped, names, gauges }))
     }
 

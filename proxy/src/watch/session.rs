@@ -30,6 +30,7 @@ use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use braid_insight::load::Usage;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -152,6 +153,8 @@ pub struct Session {
     stalled: VecDeque<SubscriptionId>,
     /// The newest revision that this stream has heard of.
     newest: i64,
+    /// See [`Self::take_usage`].
+    usage: Usage,
     orders: Vec<Order>,
     /// `None` if the client may see everything.
     sight: Option<Sight>,
@@ -183,6 +186,7 @@ impl Session {
             progress: Progress::default(),
             stalled: VecDeque::new(),
             newest: FIRST_REVISION,
+            usage: Usage::default(),
             orders: Vec::new(),
             sight: None,
         }
@@ -210,6 +214,11 @@ impl Session {
     /// Bytes of events waiting for the client.
     pub fn queued_bytes(&self) -> usize {
         self.outbox.bytes()
+    }
+
+    /// Takes the count of the events that were queued since the last call.
+    pub fn take_usage(&mut self) -> Usage {
+        mem::take(&mut self.usage)
     }
 
     /// Whether the client's next message can be read.
@@ -289,6 +298,9 @@ impl Session {
             self.newest = self.newest.max(last);
             at += run;
             if events.events > 0 {
+                self.usage.requests += 1;
+                self.usage.keys += events.events as u64;
+                self.usage.bytes += events.bytes.len() as u64;
                 self.outbox.deliver(Delivery {
                     watch_id: watch.id,
                     revision: last,

@@ -26,6 +26,7 @@ use braid_placement_client::Numbers;
 use braid_proto::world;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;
+use braid_store_client::trace::{self, Phase};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -104,6 +105,7 @@ impl WatchStarts {
     /// Lets a write continue once every watch that was requested before it has its bound.
     pub async fn wait_for_bounds(&self) {
         if self.beginning.load(Ordering::SeqCst) > 0 {
+            let _wait = trace::wait(Phase::Number);
             // Without a response, the write gets no number either, or the watches begin after the last known revision.
             _ = timeout(PATIENCE, bound::request(&self.numbers)).await;
         }

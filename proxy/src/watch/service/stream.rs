@@ -27,6 +27,7 @@ use tokio::time::{Instant, Sleep};
 use tonic::{Code, Status};
 
 use super::leader::LeaderWatch;
+use super::meters::{SendTimer, WatchLoad};
 use super::{Outside, Parts};
 use crate::auth::viewer::Viewer;
 use crate::in_flight::Ticket;
@@ -82,6 +83,7 @@ pub struct WatchStream {
     taken: VecDeque<Response>,
     /// Size of the responses that were taken out together, until the first of them is sent.
     together: usize,
+    timer: SendTimer,
     ended: bool,
     _ticket: Ticket,
 }
@@ -112,6 +114,7 @@ struct Inner {
 
 struct State {
     session: Session,
+    load: WatchLoad,
     waker: Option<Waker>,
     /// The value reported to the gauge.
     queued_bytes: usize,
@@ -163,6 +166,8 @@ impl Receiver for Inner {
     fn take(&self, id: SubscriptionId, batch: &Batch, from: usize) -> usize {
         let mut state = self.state.lock();
         let taken = self.change(&mut state, |session| session.news(id, batch, from));
+        let usage = state.session.take_usage();
+        state.load.count(id, usage);
         let waker = state.waker.take_if(|_| taken > from);
         drop(state);
         waker.into_iter().for_each(Waker::wake);
@@ -172,6 +177,9 @@ impl Receiver for Inner {
     fn end(&self, id: SubscriptionId, begin: i64) -> bool {
         let mut state = self.state.lock();
         let taken = self.change(&mut state, |session| session.history_begins(id, begin));
+        if taken {
+            state.load.remove(id);
+        }
         let waker = state.waker.take_if(|_| taken);
         drop(state);
         waker.into_iter().for_each(Waker::wake);
@@ -188,8 +196,10 @@ impl WatchStream {
         ticket: Ticket,
     ) -> Self {
         let rights = viewer.as_ref().map(|viewer| changes(viewer.changes()).boxed());
-        let session = Session::new(parts.settings.limits, Arc::clone(&parts.names)).for_viewer(viewer.map(Arc::new));
-        let state = State { session, waker: None, queued_bytes: 0 };
+        let viewer = viewer.map(Arc::new);
+        let load = WatchLoad::new(viewer.clone());
+        let session = Session::new(parts.settings.limits, Arc::clone(&parts.names)).for_viewer(viewer);
+        let state = State { session, load, waker: None, queued_bytes: 0 };
         parts.gauges.streams.increment(1.0);
         let progress_interval = jittered(parts.settings.progress_interval);
         let inner = Arc::new(Inner { state: Mutex::new(state), gauges: parts.gauges.clone() });
@@ -208,6 +218,7 @@ impl WatchStream {
             inputs: Arc::new(Inputs { changed: AtomicBool::new(true), connection: AtomicWaker::new() }),
             taken: VecDeque::new(),
             together: 0,
+            timer: SendTimer::default(),
             ended: false,
             _ticket: ticket,
         }
@@ -215,6 +226,7 @@ impl WatchStream {
 
     fn next_frame(&mut self) -> Option<Frame> {
         let response = self.taken.pop_front()?;
+        self.timer.begin(&response);
         // One allocation for all responses that are sent together.
         let together = std::mem::take(&mut self.together);
         Some(Frame { header: self.outside.header(response.revision), response, together })
@@ -298,10 +310,14 @@ impl WatchStream {
                     self.work.push(bound.map(move |bound| Done::Bound(question, bound)).boxed());
                 }
                 Order::Subscribe(id, wanted) => {
+                    self.inner.state.lock().load.insert(id, &wanted.range);
                     let receiver: Arc<Inner> = Arc::clone(&self.inner);
                     self.source.subscribe(id, wanted, receiver);
                 }
-                Order::Unsubscribe(id) => self.source.unsubscribe(id),
+                Order::Unsubscribe(id) => {
+                    self.inner.state.lock().load.remove(id);
+                    self.source.unsubscribe(id);
+                }
                 Order::Resume(id) => self.source.resume(id),
                 Order::Reach(purpose, revision, ids) => {
                     self.work.push(reach(Arc::clone(&self.source), purpose, revision, ids).boxed());
@@ -318,6 +334,7 @@ impl Stream for WatchStream {
         if self.ended {
             return Poll::Ready(None);
         }
+        self.timer.end();
         self.inputs.connection.register(context.waker());
         let waker = Waker::from(Arc::clone(&self.inputs));
         loop {

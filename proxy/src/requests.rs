@@ -1,0 +1,166 @@
+//! Records which calls are slow, and which clients cause the load.
+//!
+//! The client port begins a [`Recording`] with each call, and lends it to the thread while the call is polled. Services [`note`] in it what
+//! the call is about, and the regions' client where its time goes ([`trace`]). A call that is neither slow nor sampled
+//! ([`braid_insight::load`]) allocates nothing here, and takes no lock.
+
+pub mod note;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use braid_insight::load::{self, NAME_BYTES_MAX, Names, Sketches, Usage, cut};
+use braid_insight::slow::{Phase, Slowest, fit};
+use braid_proto::clocks::Now;
+use braid_proto::pb::{LoadSources, SlowRequest};
+use braid_store_client::trace::{self, Trace};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tonic::Code;
+
+use crate::call_metrics::{Call, code_name};
+use crate::config::ProxyConfig;
+use note::Notes;
+
+/// The load of a connection's first calls counts for its host. Otherwise a script that connects anew for each list would never stand out.
+const CALLS_OF_HOST: u64 = 2;
+
+/// What a proxy has recorded in the current step.
+pub struct Requests {
+    is_on: bool,
+    slow_us_min: u64,
+    slowest: Mutex<Slowest>,
+    sketches: Mutex<Sketches>,
+    /// A copy of [`Sketches::stride`].
+    stride: AtomicU64,
+    connections: AtomicU64,
+}
+
+impl Requests {
+    /// Has recorded nothing yet.
+    pub fn new(config: &ProxyConfig) -> Arc<Self> {
+        Arc::new(Self {
+            is_on: config.record_requests,
+            slow_us_min: u64::try_from(config.slow_request.as_micros()).unwrap_or(u64::MAX),
+            slowest: Mutex::default(),
+            sketches: Mutex::default(),
+            stride: AtomicU64::new(0),
+            connections: AtomicU64::new(0),
+        })
+    }
+
+    /// Takes the slowest requests and the busiest sources since the last call.
+    pub fn take(&self) -> (Vec<SlowRequest>, LoadSources) {
+        let slowest = std::mem::take(&mut *self.slowest.lock());
+        let sketches = std::mem::take(&mut *self.sketches.lock());
+        self.stride.store(0, Ordering::Relaxed);
+        (slowest.into_requests(), sketches.into_sources())
+    }
+
+    /// The meter for a new connection; `None` if nothing is recorded.
+    pub fn meter(self: &Arc<Self>, address: &str) -> Option<Arc<ClientMeter>> {
+        self.is_on.then(|| {
+            let serial = AtomicU64::new(self.connections.fetch_add(1 << 32, Ordering::Relaxed));
+            let (requests, address) = (Arc::clone(self), address.to_owned());
+            Arc::new(ClientMeter { requests, address, serial, calls: AtomicU64::new(0) })
+        })
+    }
+}
+
+/// Records the load of one connection.
+pub struct ClientMeter {
+    requests: Arc<Requests>,
+    address: String,
+    /// See [`load::weight`].
+    serial: AtomicU64,
+    calls: AtomicU64,
+}
+
+impl ClientMeter {
+    /// The client's address.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// The weight of `usage`, if it is sampled.
+    pub fn sample(&self, usage: &Usage) -> Option<u64> {
+        let serial = self.serial.fetch_add(1, Ordering::Relaxed);
+        load::weight(usage.cost(), self.requests.stride.load(Ordering::Relaxed), serial)
+    }
+
+    /// Counts a sample.
+    pub fn add(&self, names: &Names<'_>, usage: &Usage, weight: u64) {
+        let mut sketches = self.requests.sketches.lock();
+        sketches.add(names, usage, weight);
+        self.requests.stride.store(sketches.stride(), Ordering::Relaxed);
+    }
+}
+
+/// What is known about a call in progress. Empty if it is not recorded, or has ended.
+#[derive(Default)]
+pub struct Recording {
+    trace: Option<Trace>,
+    notes: Option<Notes>,
+}
+
+impl Recording {
+    /// Begins to record `call`.
+    pub fn begin(meter: &Arc<ClientMeter>, call: &Call) -> Self {
+        let counts_for_host = meter.calls.fetch_add(1, Ordering::Relaxed) < CALLS_OF_HOST;
+        let notes = Notes::new(Arc::clone(meter), call.name().1, counts_for_host);
+        Self { trace: Some(Trace::new(call.begun())), notes: Some(notes) }
+    }
+
+    /// Runs a part of the call.
+    pub fn enter<T>(&mut self, work: impl FnOnce() -> T) -> T {
+        let Self { trace, notes } = self;
+        if trace.is_none() {
+            return work();
+        }
+        trace::enter(trace, || note::enter(notes, work))
+    }
+
+    /// The call has ended with `code`, or its stream of responses begins.
+    pub fn end(&mut self, call: &Call, code: Code) {
+        let (Some(trace), Some(notes)) = (self.trace.take(), self.notes.take()) else { return };
+        let took_us = if call.rests() { 0 } else { trace.elapsed_us() };
+        call.observe_request(notes.is_write, code, took_us);
+        if !call.is_load() {
+            return;
+        }
+        notes.count(&Usage {
+            requests: 1,
+            keys: notes.response.keys,
+            bytes: notes.request_bytes + notes.response.bytes,
+            took_us,
+            scan_us: if notes.range_end.is_empty() { 0 } else { trace.phases.read_us },
+            is_write: notes.is_write,
+            is_conflict: notes.is_write && (notes.has_failed_comparison || trace.phases.lock_us > took_us / 2),
+            is_watch: false,
+        });
+        let ClientMeter { requests, address, .. } = &*notes.meter;
+        if took_us > requests.slow_us_min {
+            requests.slowest.lock().offer(address, notes.method, took_us, || details(&notes, &trace, took_us, code));
+        }
+    }
+}
+
+fn details(notes: &Notes, trace: &Trace, took_us: u64, code: Code) -> SlowRequest {
+    let (region_id, store_id) = trace.longest.map_or((0, 0), |(_, region, store)| (region.0, store.0));
+    SlowRequest {
+        unix_ms: Now::monotonic().0 / 1_000_000,
+        phases: Some(fit(&trace.phases, took_us, Phase::Proxy)),
+        code: code_name(code).to_owned(),
+        user: String::from_utf8_lossy(cut(notes.user.as_deref().unwrap_or_default().as_bytes())).into_owned(),
+        // Copies, because the keys share their memory with the values of the request.
+        key: Bytes::copy_from_slice(cut(&notes.key)),
+        range_end: Bytes::copy_from_slice(cut(&notes.range_end)),
+        is_key_cut: notes.key.len().max(notes.range_end.len()) > NAME_BYTES_MAX,
+        region_id,
+        store_id,
+        region_requests: trace.region_requests,
+        response_keys: notes.response.keys,
+        response_bytes: notes.response.bytes,
+        ..SlowRequest::default()
+    }
+}

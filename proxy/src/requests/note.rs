@@ -1,0 +1,176 @@
+//! Notes what the current call is about. Outside of a recorded call, these functions do nothing.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use braid_insight::load::{Names, Usage};
+use braid_proto::etcd::etcdserverpb::request_op::Request;
+use braid_proto::etcd::etcdserverpb::response_op::Response;
+use braid_proto::etcd::etcdserverpb::{DeleteRangeResponse, RangeResponse, TxnRequest, TxnResponse};
+use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::span::txn_writes;
+use braid_store_client::trace::lend;
+use bytes::Bytes;
+
+use super::ClientMeter;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Notes>> = const { RefCell::new(None) };
+}
+
+/// What a call is about.
+#[derive(Clone)]
+pub(super) struct Notes {
+    pub meter: Arc<ClientMeter>,
+    pub method: &'static str,
+    pub user: Option<Arc<str>>,
+    pub key: Bytes,
+    pub range_end: Bytes,
+    pub request_bytes: u64,
+    pub response: Size,
+    pub is_write: bool,
+    pub has_failed_comparison: bool,
+    counts_for_host: bool,
+}
+
+/// The keys that a response returns or has deleted, and the bytes that it returns.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Size {
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+/// The call is made by this user.
+pub fn user(name: &Arc<str>) {
+    with(|notes| notes.user = Some(Arc::clone(name)));
+}
+
+/// It reads these keys.
+pub fn read(key: &Bytes, range_end: &Bytes) {
+    with(|notes| notes.set_keys(key, range_end));
+}
+
+/// It writes these keys, with a request of this size.
+pub fn write(key: &Bytes, range_end: &Bytes, bytes: usize) {
+    with(|notes| {
+        notes.set_keys(key, range_end);
+        (notes.is_write, notes.request_bytes) = (true, bytes as u64);
+    });
+}
+
+/// It is a transaction of this size.
+pub fn txn(txn: &TxnRequest, bytes: usize) {
+    with(|notes| {
+        (notes.key, notes.range_end) = first_keys(txn).unwrap_or_default();
+        (notes.is_write, notes.request_bytes) = (txn_writes(txn), bytes as u64);
+    });
+}
+
+/// Its response.
+pub fn range_response(answer: &RangeResponse) {
+    with(|notes| notes.response = Size::of(&answer.kvs));
+}
+
+/// Its response.
+pub fn delete_response(answer: &DeleteRangeResponse) {
+    with(|notes| notes.response = Size::of_delete(answer));
+}
+
+/// Its response.
+pub fn txn_response(answer: &TxnResponse) {
+    with(|notes| (notes.response, notes.has_failed_comparison) = (Size::of_txn(answer), !answer.succeeded));
+}
+
+/// Returns a function that counts the chunks of its response, which are sent after its recording has ended.
+pub fn chunk_counter() -> impl Fn(&RangeResponse) + Send + 'static {
+    let notes = with(|notes| notes.clone());
+    move |chunk: &RangeResponse| {
+        if let Some(notes) = &notes {
+            let Size { keys, bytes } = Size::of(&chunk.kvs);
+            notes.count(&Usage { keys, bytes, ..Usage::default() });
+        }
+    }
+}
+
+/// The meter of its connection.
+pub fn meter() -> Option<Arc<ClientMeter>> {
+    with(|notes| Arc::clone(&notes.meter))
+}
+
+/// Runs `work` with `notes` as the current ones.
+pub(super) fn enter<T>(notes: &mut Option<Notes>, work: impl FnOnce() -> T) -> T {
+    lend(&CURRENT, notes, work)
+}
+
+impl Notes {
+    pub fn new(meter: Arc<ClientMeter>, method: &'static str, counts_for_host: bool) -> Self {
+        Self {
+            meter,
+            method,
+            user: None,
+            key: Bytes::new(),
+            range_end: Bytes::new(),
+            request_bytes: 0,
+            response: Size::default(),
+            is_write: matches!(method, "LeaseGrant" | "LeaseRevoke"),
+            has_failed_comparison: false,
+            counts_for_host,
+        }
+    }
+
+    /// Counts `usage` for the call's client, user and keys, if it is sampled.
+    pub fn count(&self, usage: &Usage) {
+        let Some(weight) = self.meter.sample(usage) else { return };
+        let address = self.meter.address();
+        let client = match address.rsplit_once(':') {
+            Some((host, port)) if self.counts_for_host && port.parse::<u16>().is_ok() => host,
+            _ => address,
+        };
+        let user = self.user.as_deref().unwrap_or_default();
+        let names = Names { client, user, method: self.method, key: &self.key, range_end: &self.range_end };
+        self.meter.add(&names, usage, weight);
+    }
+
+    fn set_keys(&mut self, key: &Bytes, range_end: &Bytes) {
+        (self.key, self.range_end) = (key.clone(), range_end.clone());
+    }
+}
+
+impl Size {
+    fn of(kvs: &[KeyValue]) -> Self {
+        Self { keys: kvs.len() as u64, bytes: kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum() }
+    }
+
+    fn of_delete(answer: &DeleteRangeResponse) -> Self {
+        Self { keys: answer.deleted.unsigned_abs(), ..Self::of(&answer.prev_kvs) }
+    }
+
+    fn of_txn(answer: &TxnResponse) -> Self {
+        answer.responses.iter().filter_map(|op| op.response.as_ref()).fold(Self::default(), |sum, response| {
+            let more = match response {
+                Response::ResponseRange(range) => Self::of(&range.kvs),
+                Response::ResponsePut(put) => Self::of(put.prev_kv.as_slice()),
+                Response::ResponseDeleteRange(delete) => Self::of_delete(delete),
+                Response::ResponseTxn(inner) => Self::of_txn(inner),
+            };
+            Self { keys: sum.keys + more.keys, bytes: sum.bytes + more.bytes }
+        })
+    }
+}
+
+/// The keys of the first comparison, or else of the first operation.
+fn first_keys(txn: &TxnRequest) -> Option<(Bytes, Bytes)> {
+    if let Some(compare) = txn.compare.first() {
+        return Some((compare.key.clone(), compare.range_end.clone()));
+    }
+    match txn.success.first()?.request.as_ref()? {
+        Request::RequestRange(range) => Some((range.key.clone(), range.range_end.clone())),
+        Request::RequestPut(put) => Some((put.key.clone(), Bytes::new())),
+        Request::RequestDeleteRange(delete) => Some((delete.key.clone(), delete.range_end.clone())),
+        Request::RequestTxn(inner) => first_keys(inner),
+    }
+}
+
+fn with<T>(change: impl FnOnce(&mut Notes) -> T) -> Option<T> {
+    CURRENT.with_borrow_mut(|notes| notes.as_mut().map(change))
+}
