@@ -21,6 +21,7 @@ pub mod connection;
 mod follow;
 pub mod member;
 pub mod operator;
+pub mod recent;
 mod recover;
 pub mod region;
 mod scheduler;
@@ -62,6 +63,7 @@ pub async fn run(args: AdminArgs) -> Result<ExitCode> {
         AdminCommand::Rebalance { status: true, .. } => cluster::rebalance::status(connection, output).await,
         AdminCommand::Rebalance { timeout, .. } => cluster::rebalance::run(connection, output, timeout).await,
         AdminCommand::Recover(args) => recover::run(connection, output, args).await,
+        AdminCommand::Recent(command) => recent::run(connection, output, command).await,
         AdminCommand::Why => answer::print(output, &cluster::why::run(connection).await?),
         AdminCommand::Status => answer::print(output, &cluster::status::run(connection).await?),
         AdminCommand::Health => unreachable!("handled above"),

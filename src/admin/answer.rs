@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
+use super::table::is_interpreted;
 use crate::args::types::Output;
 
 /// The result of a command, printable for people and for programs.
@@ -17,9 +18,22 @@ pub trait Answer: Serialize {
 pub fn print<A: Answer>(output: Output, answer: &A) -> Result<()> {
     let text = match output {
         Output::Table => answer.text(),
-        Output::Json => serde_json::to_string_pretty(answer).context("writing the answer as JSON")? + "\n",
+        Output::Json => json(answer)?,
     };
     write(&text)
+}
+
+/// `answer` as JSON. That also ends up on terminals, so it escapes more than JSON requires.
+pub fn json(answer: &impl Serialize) -> Result<String> {
+    let json = serde_json::to_string_pretty(answer).context("writing the answer as JSON")?;
+    let mut text = String::with_capacity(json.len() + 1);
+    for letter in json.chars() {
+        match letter != '\n' && is_interpreted(letter) {
+            true => text.push_str(&format!("\\u{:04x}", u32::from(letter))),
+            false => text.push(letter),
+        }
+    }
+    Ok(text + "\n")
 }
 
 /// Writes `text` to stdout. Use it for whatever the command was run for: if the disk is full, the command has failed.

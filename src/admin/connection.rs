@@ -245,6 +245,9 @@ impl Connection {
                 anyhow!("{url} requires a user; give --user and --password of one with the role braid-admin or root")
             }
             Code::PermissionDenied => anyhow!("{url}: this requires a user with the role braid-admin or root"),
+            Code::Unimplemented if self.answered => {
+                anyhow!("{url} or placement's leader runs a version without this command; upgrade it")
+            }
             Code::Unimplemented => anyhow!("{url} is not a braid client address; check --endpoints"),
             Code::DeadlineExceeded | Code::Cancelled => {
                 anyhow!("{url} did not answer within {} s; see --command-timeout", self.timeout.as_secs())

@@ -9,7 +9,7 @@ mod plain;
 mod screen;
 
 pub use fit::wrap;
-pub use plain::plain;
+pub use plain::{is_interpreted, plain};
 pub use screen::{columns, size_of};
 
 use fit::{Column, GAP, fit};

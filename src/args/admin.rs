@@ -9,12 +9,14 @@ use clap::{ArgAction, Args, Subcommand};
 use super::types::{Output, Target};
 
 pub mod member;
+pub mod recent;
 pub mod recover;
 pub mod region;
 pub mod scheduler;
 pub mod store;
 
 use member::MemberCommand;
+use recent::RecentCommand;
 use recover::RecoverArgs;
 use region::RegionCommand;
 use scheduler::{OperatorCommand, SchedulerCommand};
@@ -172,6 +174,9 @@ pub enum AdminCommand {
     Why,
     /// Shows whether the cluster has started, the leader of placement, and the newest revision
     Status,
+    /// The last hour.
+    #[command(flatten)]
+    Recent(RecentCommand),
 }
 
 /// Whether to wait until the change has ended.

@@ -6,16 +6,17 @@ pub fn plain(text: &str) -> String {
     for letter in text.chars() {
         match letter {
             '\0'..='\x1f' | '\x7f' => plain.push_str(&format!("\\x{:02x}", u32::from(letter))),
-            _ if letter.is_control() || turns(letter) => plain.extend(letter.escape_unicode()),
+            _ if is_interpreted(letter) => plain.extend(letter.escape_unicode()),
             _ => plain.push(letter),
         }
     }
     plain
 }
 
-/// Whether the character ends a line or changes the direction of text.
-fn turns(letter: char) -> bool {
-    matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+/// Whether the character controls a terminal, ends a line or changes the direction of text.
+pub fn is_interpreted(letter: char) -> bool {
+    letter.is_control()
+        || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 #[cfg(test)]
