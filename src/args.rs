@@ -29,6 +29,7 @@ pub mod etcd;
 mod file;
 mod go_flags;
 pub mod groups;
+mod headings;
 pub mod http;
 mod layers;
 pub mod lists;
@@ -245,7 +246,7 @@ pub fn command() -> clap::Command {
             .mut_arg("listen_client_urls", |arg| arg.default_value("http://127.0.0.1:2379"))
     });
     // As in etcd, the last one counts if a flag is given twice.
-    let as_etcd = |role: clap::Command| etcd::add(role.args_override_self(true));
+    let as_etcd = |role: clap::Command| etcd::add(headings::sort(role).args_override_self(true));
     ROLES.into_iter().fold(command, |command, role| command.mut_subcommand(role, as_etcd))
 }
 
