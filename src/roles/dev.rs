@@ -159,7 +159,7 @@ impl Dev {
         };
         let proxy = ProxyPart::start(identity, &self.args.client, links, beside, ports, &self.process);
         let result = tokio::select! {
-            () = self.say_ready(&client_urls[0]) => Ok(()),
+            () = self.say_ready(&client_urls) => Ok(()),
             () = self.process.stop.wanted() => Ok(()),
             error = peers.failed() => Err(error),
         };
@@ -168,15 +168,18 @@ impl Dev {
     }
 
     /// Prints the cluster's address as soon as it answers; then waits for ever.
-    async fn say_ready(&self, url: &Url) {
+    async fn say_ready(&self, urls: &[Url]) {
         self.process.healthy().await;
-        let (stores, dir) = (self.stores, self.args.data_dir.display());
+        let (url, stores, dir) = (&urls[0], self.stores, self.args.data_dir.display());
         // The cluster can be used even if this line cannot be printed.
         _ = writeln!(
             io::stdout(),
             "braid serves etcd v3 on {url} (stores: {stores}, data in {dir}, Ctrl-C stops it); \
              try: etcdctl --endpoints={url} put hello world"
         );
+        if let Some(console) = proxy_part::console_url(urls) {
+            _ = writeln!(io::stdout(), "The console is at {console}");
+        }
         std::future::pending().await
     }
 }

@@ -27,6 +27,7 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
     let security = security.announced_at(&args.client.advertise_client_urls, &[]);
 
     let process = Process::begin(&args.process, &security)?;
+    proxy_part::announce_console(&client_urls);
     let ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let ports = process.wait_at(ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);

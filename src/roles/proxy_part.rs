@@ -168,6 +168,18 @@ fn terms(client: &ClientArgs) -> Terms {
     }
 }
 
+/// The address of the console, unless clients are served only through sockets.
+pub fn console_url(client_urls: &[Url]) -> Option<String> {
+    client_urls.iter().find(|url| url.socket().is_none()).map(|url| format!("{url}/console"))
+}
+
+/// Logs the address of the console.
+pub fn announce_console(client_urls: &[Url]) {
+    if let Some(url) = console_url(client_urls) {
+        info!(%url, "the console shows the cluster in a browser");
+    }
+}
+
 /// The URLs that clients are told to dial: the flag's if given, otherwise those that are served.
 pub fn advertised(client: &ClientArgs) -> Result<Vec<Url>> {
     if !client.advertise_client_urls.is_empty() {

@@ -59,6 +59,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let security = security.announced_at(&args.client.advertise_client_urls, std::slice::from_ref(&listed.me().1));
 
     let process = Process::begin(&args.process, &security)?;
+    proxy_part::announce_console(&client_urls);
     if listed.members.len() == 1 && listed.me().1.host() == "localhost" {
         info!(url = %listed.me().1, "only processes on this machine can join; to change that, set --initial-advertise-peer-urls");
     }
