@@ -15,6 +15,7 @@ use crate::args::admin::{AdminArgs, AdminCommand, WayArgs};
 
 pub mod answer;
 mod ask;
+mod bundle;
 pub mod cluster;
 pub mod confirm;
 pub mod connection;
@@ -49,6 +50,9 @@ pub async fn run(args: AdminArgs) -> Result<ExitCode> {
     {
         return recover::export(dir).map(|()| ExitCode::SUCCESS);
     }
+    if let AdminCommand::Bundle(bundle) = &args.command {
+        return bundle::run(&args.way, args.output, bundle).await.map(|()| ExitCode::SUCCESS);
+    }
     let (connection, output) = (connect(&args.way).await, args.output);
     if matches!(args.command, AdminCommand::Health) {
         return Ok(cluster::health::run(connection, output).await);
@@ -66,7 +70,7 @@ pub async fn run(args: AdminArgs) -> Result<ExitCode> {
         AdminCommand::Recent(command) => recent::run(connection, output, command).await,
         AdminCommand::Why => answer::print(output, &cluster::why::run(connection).await?),
         AdminCommand::Status => answer::print(output, &cluster::status::run(connection).await?),
-        AdminCommand::Health => unreachable!("handled above"),
+        AdminCommand::Health | AdminCommand::Bundle(_) => unreachable!("handled above"),
     }
     .map(|()| ExitCode::SUCCESS)
 }

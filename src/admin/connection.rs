@@ -263,11 +263,7 @@ impl Connection {
 
 impl Door {
     fn new(url: &Url, dial: &Dial, timeout: Duration) -> Result<Self> {
-        // tonic needs a host name, even for a connection through a Unix socket.
-        let address = if url.socket().is_some() { "http://localhost".to_owned() } else { url.to_string() };
-        let endpoint = Endpoint::from_shared(address).with_context(|| format!("--endpoints: {url}"))?;
-        let channel = dial.to(url).connect_lazily(&endpoint.connect_timeout(DIAL.min(timeout)));
-        Ok(Self { url: url.clone(), channel })
+        Ok(Self { url: url.clone(), channel: channel(url, dial, timeout)? })
     }
 
     async fn ask<Q: Ask>(
@@ -287,6 +283,14 @@ impl Door {
             _ => Ok(answer),
         }
     }
+}
+
+/// A channel to `url` that connects on first use.
+pub fn channel(url: &Url, dial: &Dial, timeout: Duration) -> Result<Channel> {
+    // tonic needs a host name, even for a connection through a Unix socket.
+    let address = if url.socket().is_some() { "http://localhost".to_owned() } else { url.to_string() };
+    let endpoint = Endpoint::from_shared(address).with_context(|| format!("--endpoints: {url}"))?;
+    Ok(dial.to(url).connect_lazily(&endpoint.connect_timeout(DIAL.min(timeout))))
 }
 
 /// `message` with the remaining time as its timeout, and with the user's token.
@@ -323,12 +327,12 @@ fn unconfirmed(what: impl fmt::Display) -> String {
 }
 
 /// Whether the user is unknown, or has too few rights.
-fn is_denied(status: &Status) -> bool {
+pub fn is_denied(status: &Status) -> bool {
     status.code() == Code::PermissionDenied || status.message() == error::USER_EMPTY.message
 }
 
 /// The innermost cause of a broken connection; tonic's own text is only "transport error". `None` if the error came from the other side.
-fn root(status: &Status) -> Option<String> {
+pub fn root(status: &Status) -> Option<String> {
     let mut cause = status.source()?;
     while let Some(next) = cause.source() {
         cause = next;

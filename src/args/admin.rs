@@ -177,6 +177,19 @@ pub enum AdminCommand {
     /// The last hour.
     #[command(flatten)]
     Recent(RecentCommand),
+    /// Collects settings, health, regions, events, metrics and logs of all processes in one file, for a bug report; requires root
+    Bundle(BundleArgs),
+}
+
+/// `braid admin bundle`.
+#[derive(Args, Clone, Debug)]
+pub struct BundleArgs {
+    /// The file to create [default: braid-bundle-TIME.tar.gz]
+    #[arg(value_name = "FILE")]
+    pub file: Option<PathBuf>,
+    /// Include the keys of region bounds, slow requests and the busiest sources of load; values are never included
+    #[arg(long)]
+    pub with_keys: bool,
 }
 
 /// Whether to wait until the change has ended.

@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, wait_for};
 
+mod bundle;
 mod commands;
 mod leaders;
 mod stores;
