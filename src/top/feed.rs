@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use braid_proto::pb::{
-    BalanceRequest, HealthRequest, OperatorListRequest, RegionListRequest, RegionState, StatusRequest, StoreListRequest,
+    BalanceRequest, CallsRequest, HealthRequest, OperatorListRequest, Period, RegionListRequest, RegionState,
+    StatusRequest, StoreListRequest,
 };
 use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
@@ -16,12 +17,16 @@ use crate::admin::cluster::health::Health;
 use crate::admin::connection::Connection;
 use crate::admin::member::MemberList;
 use crate::admin::operator::view::OperatorView;
+use crate::admin::recent::calls::Calls;
+use crate::admin::store::list::StoreList;
 use crate::admin::store::view::StoreView;
 
 /// Pause between two queries.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Minimum pause if other figures are requested, so that holding a key down does not cause more queries.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
+/// The period over which requests are summed up.
+pub const CALLS_SECONDS: u32 = 30;
 
 /// The requested figures.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +61,8 @@ pub struct Overview {
     pub operators: u32,
     /// What the remaining work is waiting for.
     pub waits_for: Vec<String>,
+    /// Recent requests, or why they are unknown. Version 0.1.0 has all other figures.
+    pub calls: Result<Box<Calls>, String>,
 }
 
 /// Stores, regions and operators.
@@ -117,7 +124,11 @@ async fn ask_figures(connection: &mut Connection, wish: &Wish) -> Result<Figures
             let revision = connection.ask(StatusRequest {}).await?.revision;
             let balance = connection.ask(BalanceRequest {}).await?;
             let (operators, waits_for) = (balance.operators, balance.waits_for);
-            Figures::Overview(Overview { stores, revision, operators, waits_for })
+            let list = StoreList { stores, all: false };
+            let calls =
+                connection.ask(CallsRequest { period: Some(Period { seconds: CALLS_SECONDS, until_ms: 0 }) }).await;
+            let calls = calls.map(|calls| Box::new(Calls::new(calls, &list))).map_err(|error| format!("{error:#}"));
+            Figures::Overview(Overview { stores: list.stores, revision, operators, waits_for, calls })
         }
         Wish::Places { from, limit } => {
             let operators = connection.ask(OperatorListRequest::default()).await?.operators;

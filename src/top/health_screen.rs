@@ -1,6 +1,6 @@
 //! The first screen: whether the cluster is healthy, and if not, the most important problem and what to do about it.
 
-use super::feed::Overview;
+use super::feed::{CALLS_SECONDS, Overview};
 use super::known::Known;
 use super::picture::{Section, Tone};
 use crate::admin::cluster::health::Finding;
@@ -18,6 +18,7 @@ pub fn sections(known: &Known, room: usize) -> Vec<Section> {
     };
     if let Some(overview) = &known.overview {
         let overview = &overview.what;
+        sections.extend(requests(overview, room));
         sections.push(Section::new(Tone::Title, "The cluster").with_table(&figures(overview), plain(), "", room));
         if !overview.waits_for.is_empty() {
             let waits = Section::new(Tone::Title, "Waiting to move");
@@ -48,6 +49,24 @@ fn verdict(findings: &[Finding], room: usize) -> Vec<Section> {
         let text = |finding: &Finding| format!("{}: {}", finding.severity, finding.text);
         sections.push(others.iter().fold(more, |more, one| more.with(tone(one), &text(one), room)));
     }
+    sections
+}
+
+/// Likely causes of slowness, if there are any; then errors and latency by kind of call.
+fn requests(overview: &Overview, room: usize) -> Vec<Section> {
+    let section = Section::new(Tone::Title, &format!("The last {CALLS_SECONDS} s"));
+    let calls = match &overview.calls {
+        Ok(calls) => calls,
+        Err(why) => return vec![section.with(Tone::Plain, why, room)],
+    };
+    let mut sections = Vec::new();
+    if !calls.suspects.is_empty() {
+        let suspects = Section::new(Tone::Warning, "Why it may be slow");
+        sections.push(calls.suspects.iter().fold(suspects, |all, one| all.with(Tone::Plain, &one.sentence, room)));
+    }
+    let tones = calls.have_errors().map(|has_errors| if has_errors { Tone::Warning } else { Tone::Plain });
+    let section = section.with_table(&calls.by_kind(), tones, "No requests were reported.", room);
+    sections.push(calls.coverage.gaps().iter().fold(section, |section, gap| section.with(Tone::Plain, gap, room)));
     sections
 }
 

@@ -105,7 +105,13 @@ pub mod tests {
     }
 
     fn overview() -> Figures {
-        Figures::Overview(Overview { stores: Vec::new(), revision: 7, operators: 0, waits_for: Vec::new() })
+        Figures::Overview(Overview {
+            stores: Vec::new(),
+            revision: 7,
+            operators: 0,
+            waits_for: Vec::new(),
+            calls: Err(String::new()),
+        })
     }
 
     #[test]

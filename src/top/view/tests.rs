@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use braid_proto::key::user_key;
 use braid_proto::pb::{
-    DrainProgress, OperatorState, Peer, Region, RegionReport, RegionState, Store, StoreState, StoreStats,
+    CallSeries, CallSummary, CallsResponse, DrainProgress, OperatorState, Peer, Region, RegionReport, RegionState,
+    Store, StoreState, StoreStats,
 };
 
 use super::*;
 use crate::admin::operator::view::OperatorView;
+use crate::admin::recent::calls::Calls;
 use crate::admin::store::view::StoreView;
 use crate::top::feed::{Figures, Overview, Places, Seen};
 use crate::top::known::tests::somebody;
@@ -35,7 +37,10 @@ fn store(id: u64, state: &str, drain: Option<DrainProgress>) -> StoreView {
 fn overview(waits_for: &[&str]) -> Figures {
     let stores = vec![store(1, "up", None), store(2, "up", None), store(3, "down", None)];
     let waits_for = waits_for.iter().map(|why| (*why).to_owned()).collect();
-    Figures::Overview(Overview { stores, revision: 1042, operators: 1, waits_for })
+    let total = Some(CallSummary { requests: 900, errors: 2, p50_micros: 500, p99_micros: 20_000 });
+    let series = vec![CallSeries { kind: "all".to_owned(), total, ..CallSeries::default() }];
+    let calls = Ok(Box::new(Calls::new(CallsResponse { series, ..CallsResponse::default() }, &Default::default())));
+    Figures::Overview(Overview { stores, revision: 1042, operators: 1, waits_for, calls })
 }
 
 /// The start of region `at`, from 0 on.
@@ -117,6 +122,10 @@ fn a_cluster_that_is_well_says_so_first() {
             "All is well",
             "All stores, regions and members are healthy.",
             "",
+            "The last 30 s",
+            "CALL  REQUESTS  ERRORS  P50      P99",
+            "all   900       2       0.50 ms  20 ms",
+            "",
             "The cluster",
             "WHAT              NOW",
             "stores up         2 of 3",
@@ -152,6 +161,10 @@ fn the_one_reason_and_the_cure_stand_on_top() {
             "And 1 more",
             "warning: n2\\x1b[2J is much slower than the others",
             "",
+            "The last 30 s",
+            "CALL  REQUESTS  ERRORS  P50      P99",
+            "all   900       2       0.50 ms  20 ms",
+            "",
             "The cluster",
             "WHAT              NOW",
             "stores up         2 of 3",
@@ -163,10 +176,6 @@ fn the_one_reason_and_the_cure_stand_on_top() {
             "",
             "Waiting to move",
             "repair: s3 may still come back",
-            "",
-            "Placement members",
-            "MEMBER            NAME  ADDRESS        ROLE    STATE",
-            "0000000000000001  n1    10.0.0.1:2380  leader  answers",
             "... more below: j, Down or Space",
         ]
     );
