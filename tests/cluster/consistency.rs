@@ -16,6 +16,8 @@ use crate::etcdctl::{Etcdctl, is_late};
 use crate::harness::{Cluster, PATIENCE, stop, wait_for};
 use crate::kill::wait_whole;
 
+mod background;
+
 /// One key for each of eight regions.
 const KEYS: [&str; 8] = ["!one", "/two", ":three", "Ffour", "Qfive", "^six", "iseven", "~eight"];
 
