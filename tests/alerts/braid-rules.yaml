@@ -195,6 +195,15 @@ tests:
   - expr: *firing
     eval_time: 35m
     exp_samples: [{labels: '{alertname="BraidBackupLate"}', value: 1}]
+# Replicas differ.
+- interval: 1m
+  input_series:
+  - {series: 'braid_placement_regions_differing{job="braid",instance="n1"}', values: '0x10 1x10'}
+  promql_expr_test:
+  - {expr: *firing, eval_time: 10m}
+  - expr: *firing
+    eval_time: 16m
+    exp_samples: [{labels: '{alertname="BraidReplicasDiffer"}', value: 1}]
 # A store is silent.
 - interval: 1m
   input_series:

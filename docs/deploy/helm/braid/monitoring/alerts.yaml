@@ -114,6 +114,13 @@ groups:
     annotations:
       summary: "Backups of {{ $labels.job }} that should have been made by now: {{ $value }}"
       runbook_url: docs/operations/alerts.md#braidbackuplate
+  - alert: BraidReplicasDiffer
+    expr: "max by (job) (braid_placement_regions_differing{job=~\".*braid.*\"}) > 0"
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: "Regions of {{ $labels.job }} whose replicas do not have the same data: {{ $value }}"
+      runbook_url: docs/operations/alerts.md#braidreplicasdiffer
   - alert: BraidStoreSilent
     expr: "max by (job) (braid_placement_stores{job=~\".*braid.*\", state=\"down\"}) > 0"
     for: 5m
