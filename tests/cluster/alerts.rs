@@ -3,14 +3,13 @@
 //! have said of themselves.
 
 use std::path::Path;
-use std::process::Command;
 
 use braid_loadtest::process::{Process, Spec};
 use braid_proto::error::NO_SPACE;
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use tokio::runtime::Runtime;
 
-use crate::clients::output;
+use crate::delays::slow_library;
 use crate::harness::{Cluster, free_url, http_get, must_run, spec, texts, turn, wait_for};
 use crate::kill::{counted, wait_whole};
 use crate::leases::client::Client;
@@ -189,28 +188,6 @@ fn rules_say_when_the_quota_is_used_up() {
     // How much it would be in four hours may be more than the quota as well.
     let must = ["BraidStoreFull", "BraidStoreNearlyFull", "etcdDatabaseQuotaLowSpace"];
     recording.fires(&must, &[&SLOW_MACHINE[..], &["etcdExcessiveDatabaseGrowth"]].concat());
-}
-
-/// A library that makes every sync of a file take 700 ms for as long as there is a file that `SLOW_SYNCS` names.
-const SLOW: &str = r#"
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-static void hold(void) {
-    const char *name = getenv("SLOW_SYNCS");
-    if (name && access(name, F_OK) == 0) usleep(700000);
-}
-int fsync(int fd) { hold(); return syscall(SYS_fsync, fd); }
-int fdatasync(int fd) { hold(); return syscall(SYS_fdatasync, fd); }
-"#;
-
-/// Compiles [`SLOW`] in `dir`.
-fn slow_library(dir: &Path) -> String {
-    let (source, library) = (dir.join("slow.c"), dir.join("slow.so"));
-    std::fs::write(&source, SLOW).expect("a temporary folder can be written");
-    let built = output(Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]), b"");
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    library.display().to_string()
 }
 
 #[test]

@@ -13,6 +13,7 @@ use crate::kill::wait_whole;
 use browser::Browser;
 
 mod browser;
+mod troubles;
 mod way;
 
 /// Runs etcdctl at the first server.

@@ -60,6 +60,7 @@ mod compaction;
 mod consistency;
 mod console;
 mod damage;
+mod delays;
 mod differential;
 mod discovery;
 mod doors;
