@@ -54,7 +54,7 @@ pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> 
     worst(prefixes.map(|prefix| suspect(prefix, prefix.client.clone(), prefix.name.clone())))
 }
 
-/// Keys of which at least a quarter of the writes fail their comparison, or whose requests are slow because they wait for each other.
+/// Keys of which at least a quarter of the writes conflict, or whose requests are slow because they wait for each other.
 pub(super) fn contended(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> Vec<Suspect> {
     let mut waits: BTreeMap<&Bytes, u64> = BTreeMap::new();
     for request in slow.iter().filter(|request| !request.key.is_empty() && request.range_end.is_empty()) {
@@ -70,7 +70,10 @@ pub(super) fn contended(slow: &[&SlowRequest], load: &LoadSources, seconds: u64)
         if conflicts / seconds >= CONFLICTS_PER_SECOND && *conflicts >= writes / 4 {
             keys.insert(
                 name,
-                (*conflicts, format!("{conflicts} of {writes} writes in {seconds} s failed their comparison")),
+                (
+                    *conflicts,
+                    format!("{conflicts} of {writes} writes in {seconds} s failed a comparison or met a lock"),
+                ),
             );
         }
     }
