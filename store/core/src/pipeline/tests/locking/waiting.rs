@@ -265,3 +265,23 @@ fn losers_hear_it_without_a_lock() {
     script.settle();
     assert!(script.lock_answer(13).expect("an answer").token.is_some(), "it has seen the newest version");
 }
+
+#[test]
+fn the_waits_for_a_lock_a_number_and_an_entry_are_told_apart() {
+    let mut script = Script::leading(10);
+    script.pipeline = script.pipeline.with_unparked(|id, times| *id = times.now_ms as u32);
+    let (token, _) = script.locked(1, lock(txn(1), "a", &["z"], true));
+    script.submit(2, put("z", "new"));
+    script.pipeline.at(100);
+    script.pipeline.on_outcome(token, TxnOutcome::Over, 0);
+    script.pump();
+    script.settle();
+    let (batch, _) = script.asked();
+    script.pipeline.at(120);
+    script.numbered(batch, 10);
+    script.pipeline.at(125);
+    script.settle();
+    script.pipeline.at(200);
+    assert_eq!(script.pipeline.wait_times(), WaitTimes { now_ms: 200, numbers_ms: 20, entries_ms: 5 });
+    assert!(script.answers()[0].starts_with("100 "), "it was unparked at 100");
+}
