@@ -44,7 +44,7 @@ pub(super) async fn add(bundle: &mut Bundle, given: &WayArgs, endpoints: &[Endpo
     if let Ok(health) = &health {
         bundle.add("members", Ok(MemberList::from(health.members.clone())))?;
     }
-    bundle.add("health", health.map(|health| Health::new(health.findings)))?;
+    bundle.add("health", health.map(Health::from))?;
     match leader {
         Ok((mut connection, stores)) => {
             add_recent(bundle, &mut connection, &stores).await?;

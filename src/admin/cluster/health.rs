@@ -6,7 +6,7 @@ use std::io;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use braid_proto::pb::{HealthFinding, HealthRequest, ReplicaCheck};
+use braid_proto::pb::{HealthFinding, HealthRequest, HealthResponse, ReplicaCheck};
 use braid_proto::world;
 use serde::Serialize;
 
@@ -53,8 +53,7 @@ pub struct Finding {
 /// Asks and prints. The connection may have failed.
 pub async fn run(connection: Result<Connection>, output: Output) -> ExitCode {
     let asked = async {
-        let answer = connection?.ask(HealthRequest {}).await?;
-        let health = Health { replica_check: answer.replica_check.map(Passes::new), ..Health::new(answer.findings) };
+        let health = Health::from(connection?.ask(HealthRequest {}).await?);
         print(output, &health)?;
         Ok::<_, anyhow::Error>(health.code())
     };
@@ -99,6 +98,12 @@ impl Health {
         let mut table = Table::new(&["SEVERITY", "FINDING"]);
         others.iter().for_each(|finding| table.row(vec![finding.severity.clone(), finding.text.clone()]));
         format!("{first}\n\n{table}")
+    }
+}
+
+impl From<HealthResponse> for Health {
+    fn from(answer: HealthResponse) -> Self {
+        Self { replica_check: answer.replica_check.map(Passes::new), ..Self::new(answer.findings) }
     }
 }
 
