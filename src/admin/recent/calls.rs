@@ -123,6 +123,9 @@ impl SuspectView {
             Kind::SlowDisk => format!("Store {store} has a slow disk"),
             Kind::SlowNetwork => format!("Store {store} has a slow network"),
             Kind::ShortOfCpu => format!("Store {store} is short of CPU"),
+            Kind::HeavyClient if key.is_some() || suspect.client.is_empty() => {
+                format!("Lists of {} cause much of the load", keys(key.as_deref(), None, true))
+            }
             Kind::HeavyClient => format!("Client {} causes much of the load", suspect.client),
             Kind::ContendedKey => format!("Clients contend for the key {}", keys(key.as_deref(), None, true)),
             Kind::Unknown => "A cause that this version of braid does not know".to_owned(),

@@ -60,6 +60,9 @@ impl CoverageView {
 
     /// The line that names the period.
     pub fn period(&self) -> String {
+        if self.ms() == 0 {
+            return "Only the last hour is kept, and this period is not in it.\n".to_owned();
+        }
         format!("From {} to {}.\n", timestamp(self.from_ms), timestamp(self.until_ms))
     }
 

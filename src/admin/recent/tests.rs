@@ -27,7 +27,7 @@ fn the_text_of_others_stays_text() {
     let missing = vec![Reporter { name: text(), ..Default::default() }];
     let coverage = Some(Coverage { missing, missing_count: 1, ..Default::default() });
     let suspect = |kind: Kind| Suspect { kind: kind.into(), client: text(), key: text().into(), ..Default::default() };
-    let suspects = vec![suspect(Kind::HeavyClient), suspect(Kind::ContendedKey)];
+    let suspects = vec![Suspect { key: "".into(), ..suspect(Kind::HeavyClient) }, suspect(Kind::ContendedKey)];
     must_be_plain(&calls::Calls::new(
         CallsResponse { coverage, suspects, ..Default::default() },
         &StoreList::default(),
