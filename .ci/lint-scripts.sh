@@ -1,6 +1,7 @@
 #!/bin/bash
-# Lints every tracked script that is not listed in .ci/unlinted-scripts.txt: shell with shellcheck, Python with ruff, Go with go vet, and
-# Python that is not a test also with mypy. A linter is fetched only if there is a file for it.
+# Lints every tracked script that is not listed in .ci/unlinted-scripts.txt: shell with shellcheck, Python with ruff, Go with go vet,
+# JavaScript with oxlint. Checks the types of Python that is not a test with mypy, and those of the console with tsc. A linter is fetched
+# only if there is a file for it.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 : "${BRAID_CACHE:=$HOME/.cache/braid}"
@@ -8,6 +9,8 @@ cd "$(dirname "$0")/.."
 # Fixed versions, so that the same commit always gets the same result.
 RUFF=ruff==0.14.0
 MYPY=mypy==1.18.2
+OXLINT=oxlint@1.14.0
+TYPESCRIPT=typescript@5.9.3
 
 fail() {
     echo "lint-scripts: $*" >&2
@@ -34,6 +37,17 @@ run_from_pypi() {
     PYTHONPATH=$home "$home/bin/$name" "${@:2}"
 }
 
+# Runs a program of a package from npm, given as NAME@VERSION and the program's name, with the other arguments.
+run_from_npm() {
+    local home=$BRAID_CACHE/linters/${1/@/-}
+    command -v npm >/dev/null || install_package npm
+    if [ ! -e "$home/installed" ]; then
+        npm install --silent --ignore-scripts --no-audit --no-fund --prefix "$home" "$1" || fail "npm cannot fetch $1 into $home"
+        touch "$home/installed"
+    fi
+    "$home/node_modules/.bin/$2" "${@:3}"
+}
+
 # Sets `language` by a file's ending, or by its first line.
 find_language() {
     local first='' shell='^#!.*[/ ](ba|da|k)?sh( |$)'
@@ -48,13 +62,14 @@ find_language() {
 }
 
 git rev-parse --git-dir >/dev/null || fail "only a git checkout says which files are tracked"
-shell=() python=() typed=() go=()
+shell=() python=() typed=() go=() javascript=()
 while IFS= read -r -d '' file; do
     [ -f "$file" ] || continue
     find_language "$file"
     case $language in
     sh) shell+=("./$file") ;;
     go) go+=("./$file") ;;
+    js) javascript+=("./$file") ;;
     py)
         python+=("./$file")
         [[ /$file =~ /tests/|/test_[^/]*$|_test\.py$ ]] || typed+=("./$file")
@@ -83,5 +98,14 @@ for file in "${go[@]}"; do
         if [ -f "$(go env GOMOD)" ]; then go vet .; else go vet "${file##*/}"; fi
     ) || failed+=("go vet")
 done
+if ((${#javascript[@]})); then
+    run_from_npm "$OXLINT" oxlint --deny-warnings "${javascript[@]}" || failed+=(oxlint)
+    types=$(mktemp -d)
+    trap 'rm -r "$types"' EXIT
+    python3 .ci/console-types.py proto/proto/braid/*.proto >"$types/messages.d.ts"
+    # Not strict: JSON leaves out every field that is zero, so all are optional.
+    run_from_npm "$TYPESCRIPT" tsc --noEmit --allowJs --checkJs --skipDefaultLibCheck --strictFunctionTypes --target es2022 --module es2022 \
+        "$types/messages.d.ts" proxy/console/*.js || failed+=(tsc)
+fi
 ((${#failed[@]} == 0)) || fail "failed: ${failed[*]}"
-echo "lint-scripts: ${#shell[@]} shell, ${#python[@]} Python and ${#go[@]} Go files are clean"
+echo "lint-scripts: ${#shell[@]} shell, ${#python[@]} Python, ${#javascript[@]} JavaScript and ${#go[@]} Go files are clean"

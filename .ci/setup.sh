@@ -83,6 +83,8 @@ if [ -n "$tests" ]; then
     # Chromium, and what tests click through the console with.
     have chromedriver || missing="$missing chromium-driver"
     have curl || missing="$missing curl"
+    # It fetches the linters of the console.
+    have npm || missing="$missing npm"
     have shellcheck || missing="$missing shellcheck"
 fi
 

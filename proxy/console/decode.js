@@ -20,6 +20,7 @@ export function asText(bytes) {
   } catch {
     return { kind: "Bytes", text: columns(bytes) };
   }
+  // oxlint-disable-next-line no-control-regex -- They tell bytes from text.
   if (/[\0-\x08\x0e-\x1f]/.test(raw)) return { kind: "Bytes", text: columns(bytes) };
   const lineEnd = endOfLines(raw);
   const hint = lineEnd ? "" : ". Its line endings are mixed, which browsers do not preserve: change it with etcdctl";
@@ -91,6 +92,7 @@ function word(bytes) {
   if (!bytes) return null;
   try {
     const text = PLAIN.decode(bytes);
+    // oxlint-disable-next-line no-control-regex -- They tell bytes from text.
     return /[\0-\x08\x0b-\x1f]/.test(text) ? null : text;
   } catch {
     return null;
