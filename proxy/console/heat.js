@@ -47,7 +47,7 @@ export async function show(_, { redraw }) {
       ["Operations/s", ({ span }) => count(span.ops_per_second), "number"],
       ["Written/s", ({ span }) => size(span.written_per_second), "number"],
       ["Since", ({ span }) => since(looks, span)],
-    ], hottest, "There is no load at the moment."),
+    ], hottest, "There is no load at the moment.", "cards"),
   ];
 }
 

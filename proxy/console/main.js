@@ -96,9 +96,9 @@ function replaceScreen(elements, again) {
   scrollTo(0, isSame ? top : 0);
 }
 
-// Does not refresh while the user is typing, choosing, selecting text or in a dialog.
+// Does not refresh while the user is typing, choosing or in a dialog.
 function refresh() {
-  const busy = document.hidden || !getSelection().isCollapsed || document.querySelector("dialog") || screen.contains(document.activeElement)
+  const busy = document.hidden || document.querySelector("dialog") || screen.contains(document.activeElement)
     && document.activeElement.matches("input, select, textarea, button");
   if (busy) timer = setTimeout(refresh, PAUSE);
   else draw(true);

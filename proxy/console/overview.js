@@ -5,19 +5,21 @@ import { Refusal, admin, etcd, get } from "./api.js";
 import { callCharts } from "./calls.js";
 import { readEvents } from "./events.js";
 import { suspectList } from "./insight.js";
-import { el, facts, later, table, tag } from "./page.js";
+import { el, facts, later, section, table, tag } from "./page.js";
 import { ago, count, size } from "./text.js";
 
 export const live = true;
 
 // Any placement member reports the health of the cluster. Only the leader has the rest, so without one it comes late, or not at all.
 export async function show(_, { awaitBriefly }) {
+  // Sent first: a browser has six requests in progress at most, and without a leader the others wait.
+  const asking = admin("Health");
   const [listing, calls] = [admin("StoreList"), admin("Calls", { period: period() })];
   const [figures, served] = [later(readFigures(listing)), later(readServed())];
   const hour = later(Promise.all([calls, readEvents()]).then((answers) => callCharts(...answers)));
   let health;
   try {
-    health = await admin("Health");
+    health = await asking;
   } catch (error) {
     if (error instanceof Refusal && error.isForbidden) return forEverybody();
     throw error;
@@ -35,6 +37,7 @@ export async function show(_, { awaitBriefly }) {
     top,
     figures.place,
     hour.place,
+    health.replica_check && section("Comparison of replicas", el("p", {}, comparison(health.replica_check))),
     el("h2", {}, "Placement members"),
     table([
       ["Name", (member) => member.name],
@@ -69,6 +72,14 @@ async function readServed() {
     ["Endpoints", (member) => (member.clientURLs || []).join(", "), "wide"],
   ], page), { name: "endpoints", length: 10 });
 }
+
+/** @param {ReplicaCheck} check */
+const comparison = ({ is_off, is_running, full_pass_ended_ms, skipped_regions }) => [
+  is_off && "It is turned off.",
+  full_pass_ended_ms ? `The last full pass ended on ${new Date(Number(full_pass_ended_ms)).toLocaleString()}.` : "No full pass is known.",
+  skipped_regions && `The last pass skipped ${count(skipped_regions)} regions.`,
+  is_running && "A pass is running.",
+].filter(Boolean).join(" ");
 
 // Placement sends the worst problem first, and that one is shown in full.
 function verdict(findings, suspects) {

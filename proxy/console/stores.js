@@ -42,7 +42,8 @@ export async function show(_, page) {
       ["Store", (row) => storeLink(row.store.id, shown)],
       ["", stateOf],
       ...FIGURES.map((figure) => sortable(figure, sort)),
-      ["Free", ({ stats = {} }) => [bar(Number(stats.used_bytes || 0), Number(stats.capacity_bytes), stats.full && "error"), size(stats.available_bytes)]],
+      ["Space", ({ stats = {} }) => [bar(Number(stats.used_bytes || 0), Number(stats.capacity_bytes), stats.full && "error"),
+        `${size(stats.available_bytes)} free`]],
     ], shown, "No store matches.")),
     vitals instanceof Error ? el("p", { class: "note" }, `Figures are not available: ${vitals.message}`) : gaps(vitals),
   ];
