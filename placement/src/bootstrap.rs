@@ -3,14 +3,10 @@
 //! Pure. The leader's shell allocates the ids, commits the result, and creates the peers. Stores are chosen as schedulers choose them,
 //! first by labels, then by teams, weight and the hash ring, so that the schedulers find nothing to move afterwards.
 
+use braid_planner::{Config, RegionMap, RegionNews, choose};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 use bytes::Bytes;
-
-use crate::planner::{Config, RegionMap, RegionNews, choose};
-
-/// Points of each store on the hash ring: enough that shares differ by only a few per cent, few enough to build it in microseconds.
-pub(crate) const VNODES: usize = 128;
 
 /// The plan for the first regions.
 #[derive(Clone, Debug)]
@@ -87,14 +83,6 @@ pub fn leads_first(region: &Region, store: StoreId) -> bool {
     region.peers.first().is_some_and(|peer| peer.store_id == store.0)
 }
 
-/// Consecutive region ids would be close together with the ring's own hash. This one spreads them, in the same way on every machine and in
-/// every version (splitmix64's last step).
-pub(crate) fn spread(id: u64) -> u64 {
-    let mixed = (id ^ (id >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
-}
-
 fn bounds(split_keys: &[Bytes]) -> Vec<(Bytes, Bytes)> {
     let starts = std::iter::once(Bytes::new()).chain(split_keys.iter().cloned());
     let ends = split_keys.iter().cloned().chain(std::iter::once(Bytes::new()));
@@ -104,6 +92,8 @@ fn bounds(split_keys: &[Bytes]) -> Vec<(Bytes, Bytes)> {
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
+
+    use braid_planner::ring::{VNODES, spread};
 
     use consistent_hash_ring::{Ring, RingBuilder};
 
@@ -211,7 +201,7 @@ mod tests {
             view.take(RegionNews { region, leader, ..RegionNews::default() }, 0);
         }
         let config = Config { balance_tolerance: 0.1, leader_tolerance: 0.1, ..Config::default() };
-        for kind in crate::planner::Kind::ALL {
+        for kind in braid_planner::Kind::ALL {
             let proposal = kind.propose(&view, &config, 1_000_000);
             assert!(!proposal.wants() && !proposal.stays, "{kind}: {}", proposal.message);
         }

@@ -20,16 +20,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use braid_planner::plan::missing_folders::Namesakes;
+use braid_planner::{
+    Answer, Change, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
+};
 use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest};
 use braid_proto::world;
 use tokio::time::Instant;
 
-use crate::planner::plan::missing_folders::Namesakes;
-use crate::planner::{
-    Answer, Change, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
-};
 use crate::presence::Presence;
 use crate::replica_check::schedule::CheckSchedule;
 use crate::roll;
@@ -53,6 +53,7 @@ const TICK: Duration = Duration::from_secs(1);
 const STORES_PATIENCE: Duration = Duration::from_secs(30);
 /// How many lonely peers of one heartbeat are checked.
 const LONELY_MAX: usize = 1_000;
+const _: () = assert!(braid_planner::COPY_BYTES_PER_SECOND == braid_host::config::SNAPSHOT_BYTES_PER_SECOND);
 
 /// The initial configuration of a member's schedulers.
 #[derive(Clone, Debug)]

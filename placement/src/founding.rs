@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use braid_planner::{Config, RegionMap};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{CreateRegionsRequest, FirstRegions, FoundCluster, Region, RegionsStarted, SetScheduling, Store};
@@ -24,7 +25,6 @@ use tokio::time::Instant;
 
 use crate::bootstrap::{self, Plan};
 use crate::leader::{CommitError, Shared};
-use crate::planner::{Config, RegionMap};
 use crate::state::StoreRecord;
 
 /// How long a store may take to create its first peers.

@@ -8,11 +8,10 @@
 
 use std::collections::VecDeque;
 
+use braid_planner::{Load, RegionMap};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{HeatLook, HeatSpan};
 use bytes::Bytes;
-
-use crate::planner::{Load, RegionMap};
 
 /// Time between two samples.
 const PAUSE_MS: u64 = 60_000;

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use braid_host::{Host, PeerHandle};
+use braid_planner::RegionMap;
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};
@@ -26,7 +27,6 @@ use crate::membership::ask::{Others, Says};
 use crate::membership::folder::OwnFolder;
 use crate::orders::StoreOrders;
 use crate::overview::{Addresses, Overview};
-use crate::planner::RegionMap;
 use crate::presence::Presence;
 use crate::recovery::census::CensusTaker;
 use crate::roll::{self, MemberConfig};

@@ -35,8 +35,6 @@
 pub mod bootstrap;
 mod chronicle;
 mod compaction;
-#[cfg(test)]
-mod dice;
 mod dispatch;
 mod error;
 mod founding;
@@ -49,7 +47,6 @@ mod membership;
 pub mod orders;
 mod overview;
 mod placement;
-pub mod planner;
 mod planning;
 pub mod presence;
 mod proxies;
@@ -62,9 +59,10 @@ mod service;
 pub mod state;
 mod users;
 
+pub use braid_planner::REPLICAS_MAX;
 pub use compaction::AutoCompaction;
 pub use error::PlacementError;
-pub use placement::{Placement, PlacementConfig, REPLICAS_MAX};
+pub use placement::{Placement, PlacementConfig};
 pub use recovery::alone;
 pub use replica_check::schedule::CheckSchedule;
 pub use roll::{MEMBERS_MAX, MemberConfig};

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use braid_planner::RegionMap;
 use braid_proto::id::StoreId;
 use braid_proto::pb::StoreTimes;
 use tokio::time::Instant;
 
-use crate::planner::RegionMap;
 use crate::presence::Presence;
 use crate::roll::address;
 use crate::state::{State, StoreRecord};

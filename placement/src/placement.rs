@@ -10,6 +10,7 @@ use std::time::Duration;
 use braid_host::config::{HostConfig, Timing};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, Transport};
+use braid_planner::REPLICAS_MAX;
 use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
 use braid_proto::pb::insight_server::InsightServer;
@@ -58,8 +59,6 @@ const RECORD_PATIENCE: Duration = Duration::from_secs(2);
 const HAND_OVER_PATIENCE: Duration = Duration::from_millis(1_500);
 /// How many regions a cluster can start with: their peers and ranges are one entry of the log.
 const FIRST_REGIONS_MAX: usize = 20_000;
-/// The most replicas that a region can have. More would slow down writes without better protection.
-pub const REPLICAS_MAX: usize = 7;
 /// The block cache of a member's database. Small, because its state is small.
 const CACHE_BYTES: usize = 8 << 20;
 /// Members' logs are small too, and a new member should not need a snapshot after a busy minute.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use braid_planner::StoreState;
 use braid_proto::backups::Backups;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{
@@ -11,8 +12,6 @@ use braid_proto::pb::{
 };
 use braid_proto::world;
 use tokio::time::Instant;
-
-use crate::planner::StoreState;
 
 mod earlier_leaders;
 mod starts;

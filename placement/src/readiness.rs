@@ -15,6 +15,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_planner::choose::accepts;
+use braid_planner::{Config, RegionMap, RegionView, StoreView};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Readiness;
 use braid_proto::pb::readiness::Known;
@@ -22,8 +24,6 @@ use tokio::time::Instant;
 
 use crate::leader::Memory;
 use crate::overview::Overview;
-use crate::planner::choose::accepts;
-use crate::planner::{Config, RegionMap, RegionView, StoreView};
 use crate::presence::Presence;
 use crate::roll::address;
 use crate::state::{State, StoreRecord};

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use braid_planner::Change;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::{ClusterEvent, ProxyHeartbeatRequest, RegisterStoreRequest};
@@ -10,7 +11,6 @@ use tokio::time::{Instant, sleep};
 
 use super::{Chronicle, event, store_event};
 use crate::leader::Shared;
-use crate::planner::Change;
 use crate::presence::Presence;
 use crate::state::State;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use braid_planner::{Answer, OperatorOutcome, Order, SplitAt, Step};
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::split_region_request::By as SplitBy;
@@ -14,7 +15,6 @@ use bytes::Bytes;
 use super::Dispatch;
 use crate::leader::Shared;
 use crate::orders::NoAnswer;
-use crate::planner::{Answer, OperatorOutcome, Order, SplitAt, Step};
 
 /// How long a store has to answer an order. Longer than the time after which it gives up itself.
 const ATTEMPT: Duration = Duration::from_secs(12);

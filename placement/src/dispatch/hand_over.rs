@@ -6,11 +6,11 @@
 
 use std::cmp::Reverse;
 
+use braid_planner::{Kind, RegionMap, StoreView};
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{Peer, Store};
 
 use crate::leader::Shared;
-use crate::planner::{Kind, RegionMap, StoreView};
 
 /// Hands over if another member is in a better position. Must be called repeatedly: a failed handover is repeated after a pause.
 pub fn look(shared: &Shared, term: Term) {
@@ -76,10 +76,10 @@ fn heir<'a, 'p>(
 mod tests {
     use std::collections::BTreeMap;
 
+    use braid_planner::slow::Judge;
     use braid_proto::pb::StorePace;
 
     use super::*;
-    use crate::planner::slow::Judge;
 
     #[test]
     fn a_server_with_a_new_folder_has_the_store_that_speaks() {

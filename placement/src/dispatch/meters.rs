@@ -1,12 +1,12 @@
 //! Metrics of placement's leader about regions, stores, moves and backups. Gauges are set to 0 when it stops leading.
 
+use braid_planner::{By, Kind, StoreState, StoreView, Tally};
 use braid_proto::backups::Backups;
 use braid_proto::world;
 use metrics::{counter, gauge};
 use tokio::time::Instant;
 
 use super::Dispatch;
-use crate::planner::{By, Kind, StoreState, StoreView, Tally};
 
 /// `replaced`: the store is silent, and another one has its name.
 const STORE_STATES: [&str; 5] = ["up", "disconnected", "down", "replaced", "removed"];

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_planner::{RegionView, Whole};
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{Peer, RemoveStore, UnledReplica};
 use tokio::time::Instant;
 
 use super::Dispatch;
-use crate::planner::{RegionView, Whole};
 use crate::presence::Presence;
 
 /// Why stores may not go.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_planner::Kind;
 use braid_proto::pb::placement_server::Placement as _;
 use braid_proto::pb::{
     PlacementHeader, RegisterStoreRequest, RegisterStoreResponse, RouteRequest, RouteResponse, StatusRequest,
@@ -13,7 +14,6 @@ use tempfile::TempDir;
 use tonic::Request;
 
 use super::*;
-use crate::planner::Kind;
 use net::{Company, Net, Port};
 use stores::FakeStores;
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use braid_planner::{Goal, RegionNews};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AdmitStore, Peer, Region, RegionEpoch, StoreHeartbeatRequest};
 
 use super::*;
-use crate::planner::{Goal, RegionNews};
 
 /// A map of stores 1 to `stores`, and one region, r7, with keys and these peers: voters, and learners as negative store ids. The first one
 /// leads. The id of each peer is that of its store plus 70.
@@ -58,7 +58,7 @@ fn a_replica_that_lacks_data_counts_and_one_that_moves_for_balance_does_not() {
     assert_eq!(lacking(&map(3, &[1, 2, 3], empty), None), [0; 0], "there is no data to lack");
     assert_eq!(lacking(&map(4, &[1, 2, 3, -4], as_it_is), None), [0; 0]);
     let mut leaderless = map(3, &[1, 2, 3], behind);
-    leaderless.set_state(StoreId(1), crate::planner::StoreState::Down { since_ms: 0 });
+    leaderless.set_state(StoreId(1), braid_planner::StoreState::Down { since_ms: 0 });
     assert_eq!(lacking(&leaderless, None), [0; 0], "without a leader it is not known how far it is");
 }
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use braid_host::{LEAP, has_leapt};
+use braid_planner::{RegionMap, RegionView, StoreView};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ChosenCopy, ForcedReplica, LonelyPeer, Peer, Recovery, Region, RegionEpoch, UnledReplica};
 
 use super::census::Census;
 use super::plan::Choice;
-use crate::planner::{RegionMap, RegionView, StoreView};
 
 /// How far a chosen copy has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

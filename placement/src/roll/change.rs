@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use braid_planner::RegionView;
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::{StoreId, Term};
@@ -20,7 +21,6 @@ use super::{MEMBERS_MAX, MemberConfig, leave};
 use crate::leader::{CommitError, Shared};
 use crate::machine::ProposeError;
 use crate::membership::join;
-use crate::planner::RegionView;
 use crate::proxies;
 use crate::readiness::{self, Process};
 

@@ -10,8 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_scripts::dice::Dice;
+
 use super::*;
-use crate::dice::Dice;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const MEMBERS: usize = 3;

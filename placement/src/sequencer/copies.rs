@@ -1,8 +1,9 @@
 //! Placement's state may be an older copy, because a disk was restored. Processes that continued meanwhile have heard later epochs and
 //! revisions than this state contains, and report them while the new sequencer starts.
 
+use braid_scripts::dice::Dice;
+
 use super::*;
-use crate::dice::Dice;
 
 const CLUSTER: ClusterId = ClusterId(7);
 

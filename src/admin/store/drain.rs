@@ -1,7 +1,7 @@
 //! `braid admin store drain`: starts or stops draining a store, and can follow the drain.
 
 use anyhow::{Result, anyhow, bail};
-use braid_placement::planner::places;
+use braid_planner::places;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{SchedulerListRequest, Setting, StoreSetRequest};
 

@@ -1,8 +1,8 @@
 //! `braid admin store evict-leaders`: sets or removes the label with which a store gives its leaders away, and can follow them.
 
 use anyhow::{Context as _, Result, ensure};
-use braid_placement::planner::Kind;
-use braid_placement::planner::zones::EVICT_LABEL;
+use braid_planner::Kind;
+use braid_planner::zones::EVICT_LABEL;
 use braid_proto::pb::{SchedulerListRequest, SchedulerState, StoreSetRequest};
 
 use super::list;

@@ -15,6 +15,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+pub mod dice;
+
 /// If this variable is set, scripts are updated.
 const UPDATE: &str = "BRAID_TEST_UPDATE";
 /// Stands below `---` if the steps cause nothing.

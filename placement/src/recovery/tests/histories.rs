@@ -2,9 +2,9 @@
 //! copy was made, and looks at no epoch or log.
 
 use braid_proto::key::KeyRange;
+use braid_scripts::dice::Dice;
 
 use super::*;
-use crate::dice::Dice;
 
 const STORES: u64 = 7;
 /// Keys are single bytes below this.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use braid_planner::{Kind, Operator, StoreView, room};
 use braid_proto::pb::BalanceResponse;
 
 use super::texts;
 use crate::dispatch::Dispatch;
-use crate::planner::{Kind, Operator, StoreView, room};
 
 /// How many operators in progress are listed; the others are counted.
 const NAMED_MAX: usize = 5;

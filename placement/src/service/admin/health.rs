@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use braid_planner::{RegionMap, Settings, StoreState, StoreView};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{HealthFinding, MemberState};
 use tokio::time::Instant;
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 use crate::dispatch::Dispatch;
 use crate::founding;
 use crate::leader::{Memory, Shared};
-use crate::planner::{RegionMap, Settings, StoreState, StoreView};
 use crate::state::StoreRecord;
 
 mod alarms;

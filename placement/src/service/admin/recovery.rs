@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_planner::{Gap, Gaps};
 use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
@@ -16,7 +17,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::texts::listed;
 use super::{Failed, not_committed};
 use crate::leader::{Memory, Shared};
-use crate::planner::{Gap, Gaps};
 use crate::recovery::census::Census;
 use crate::recovery::decision::{self, Stage};
 use crate::recovery::plan::{Choice, Plan, Replica};

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_planner::{By, Kind, OperatorId, Plan, Priority, RegionView, Scattered};
 use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 use super::{Failed, not_committed, texts};
 use crate::dispatch::spare_ids;
 use crate::leader::{Memory, Shared};
-use crate::planner::{By, Kind, OperatorId, Plan, Priority, RegionView, Scattered};
 
 mod split;
 mod transfer;
@@ -149,7 +149,7 @@ fn takes(shared: &Shared, memory: &Memory, region: &RegionView, id: StoreId) -> 
     }
     let planner = memory.dispatch.planner();
     let store = planner.map().store(id).ok_or_else(|| format!("{id} has only just joined; {TOO_EARLY}"))?;
-    crate::planner::choose::accepts(store, region.news.bytes, planner.config())
+    braid_planner::choose::accepts(store, region.news.bytes, planner.config())
 }
 
 fn add(shared: &Shared, memory: &Memory, id: RegionId, store: StoreId) -> Result<Plan, Failed> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use braid_planner::{Kind, Planner, Settings, settings, zones};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
@@ -10,7 +11,6 @@ use braid_proto::pb::{
 
 use super::{Failed, not_committed, texts};
 use crate::leader::Shared;
-use crate::planner::{Kind, Planner, Settings, settings, zones};
 
 /// The name that stands for all schedulers.
 const ALL: &str = "all";

@@ -1,5 +1,7 @@
 //! Stores: the list, their settings, and removing them.
 
+use braid_planner::map::WEIGHT_MIN;
+use braid_planner::{Kind, StoreView};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
@@ -11,8 +13,6 @@ use super::texts::{self, drain_waits};
 use super::{Failed, not_committed};
 use crate::dispatch::Needed;
 use crate::leader::{Memory, Shared};
-use crate::planner::map::WEIGHT_MIN;
-use crate::planner::{Kind, StoreView};
 use crate::roll;
 use crate::state::StoreRecord;
 

@@ -1,10 +1,10 @@
 //! Texts for administrators about operators, stores and regions.
 
+use braid_planner::{Ended, Kind, Operator};
 use braid_proto::id::StoreId;
 use braid_proto::pb::OperatorState;
 
 use crate::dispatch::Dispatch;
-use crate::planner::{Ended, Kind, Operator};
 
 /// How many ids or names a text lists at most.
 const LISTED_MAX: usize = 5;

@@ -1,10 +1,10 @@
 //! Stores whose disks have damaged or lost some of their data, and copies that a recovery has set aside.
 
+use braid_planner::StoreState;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::CopyRevision;
 
 use super::{Findings, Scene};
-use crate::planner::StoreState;
 use crate::recovery::decision::revision_of;
 use crate::service::admin::texts::listed;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use braid_planner::{StoreState, StoreView};
 use braid_proto::id::RegionId;
 
 use super::{Rank, Scene, regions};
-use crate::planner::{StoreState, StoreView};
 
 /// What depends on the stores of a silent process.
 #[derive(Clone, Debug, Default, PartialEq)]

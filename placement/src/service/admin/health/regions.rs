@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use braid_planner::{Gaps, RegionMap, RegionView, StoreView};
 use braid_proto::elections;
 use braid_proto::id::{RegionId, StoreId};
 
 use super::{Findings, Scene};
-use crate::planner::{Gaps, RegionMap, RegionView, StoreView};
 use crate::service::admin::texts::listed;
 
 /// After a split or merge, reports may be missing for one or two heartbeats, which is less than this. After a failover, they are missing

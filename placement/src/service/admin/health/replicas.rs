@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_planner::RegionView;
+use braid_planner::map::LAGS_LONG_MS;
 use braid_proto::id::{RegionId, StoreId};
 
 use super::regions::{looked_at, without_quorum};
 use super::{Findings, Scene};
-use crate::planner::RegionView;
-use crate::planner::map::LAGS_LONG_MS;
 use crate::roll;
 use crate::service::admin::texts::listed;
 

@@ -1,7 +1,8 @@
 //! Paused schedulers, and drains that are waiting.
 
+use braid_planner::{Kind, StoreState, StoreView};
+
 use super::{Findings, Scene};
-use crate::planner::{Kind, StoreState, StoreView};
 use crate::service::admin::texts::{begins_paused, drain_waits};
 use crate::state::StoreRecord;
 
@@ -45,11 +46,11 @@ fn is_forgotten(store: &StoreView, record: &StoreRecord, now_ms: u64) -> bool {
 mod tests {
     use std::collections::BTreeMap;
 
+    use braid_planner::RegionMap;
     use braid_proto::id::StoreId;
     use braid_proto::pb::Store;
 
     use super::*;
-    use crate::planner::RegionMap;
     use crate::state::Drain;
 
     #[test]

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use braid_planner::StoreState;
 use braid_proto::id::Revision;
 use braid_proto::{alarm, elections};
 
 use super::{Findings, Scene, regions};
-use crate::planner::StoreState;
 
 /// A sequencer starts faster than this.
 const STALLED: Duration = Duration::from_secs(5);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use braid_planner::map::Forecast;
+use braid_planner::{RegionView, StoreState};
 use braid_proto::id::StoreId;
 use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
 
 use super::{Findings, Rank, Scene, zones};
-use crate::planner::map::Forecast;
-use crate::planner::{RegionView, StoreState};
 use crate::service::admin::texts::listed;
 
 /// Below this share of its disk or quota, a store is about to refuse puts.

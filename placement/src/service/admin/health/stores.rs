@@ -1,8 +1,9 @@
 //! Silent, removed and slow stores, and too few stores.
 
+use braid_planner::{StoreState, StoreView};
+
 use super::impact::Impact;
 use super::{Findings, Scene, namesakes};
-use crate::planner::{StoreState, StoreView};
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let (config, map) = (&scene.settings().config, scene.map());

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use braid_planner::places::{self, Labels};
+use braid_planner::{StoreState, StoreView};
 use braid_proto::id::RegionId;
 
 use super::{Findings, Scene};
-use crate::planner::places::{self, Labels};
-use crate::planner::{StoreState, StoreView};
 use crate::service::admin::texts::listed;
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use braid_planner::{Ended, OperatorOutcome, Plan, SplitAt, Step};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::split_region_request::By as SplitBy;
@@ -14,7 +15,6 @@ use bytes::Bytes;
 use super::wish::{Next, Wish, fulfil};
 use super::{Failed, region};
 use crate::leader::{Memory, Shared};
-use crate::planner::{Ended, OperatorOutcome, Plan, SplitAt, Step};
 
 /// The left and the right region.
 type Halves = (Region, Region);

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use braid_planner::{Ended, OperatorOutcome, Plan, RegionMap, RegionView, StoreView};
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::Region;
 
 use super::Failed;
 use super::wish::{Next, Wish, fulfil};
 use crate::leader::{Memory, Shared};
-use crate::planner::{Ended, OperatorOutcome, Plan, RegionMap, RegionView, StoreView};
 
 /// Makes the peer of `region` on store `to` its leader.
 ///
@@ -80,11 +80,11 @@ fn check_target(region: &Region, to: StoreId) -> Result<(), Failed> {
 mod tests {
     use std::collections::BTreeMap;
 
+    use braid_planner::{RegionNews, StoreState};
     use braid_proto::id::PeerId;
     use braid_proto::pb::Peer;
 
     use super::*;
-    use crate::planner::{RegionNews, StoreState};
 
     #[test]
     fn a_silent_store_leads_nothing_whatever_it_has_reported() {

@@ -8,13 +8,13 @@
 
 use std::time::Duration;
 
+use braid_planner::{Ended, OperatorId, OperatorOutcome, Plan};
 use braid_proto::id::Term;
 use tokio::time::Instant;
 
 use super::{Failed, not_committed, start};
 use crate::dispatch::spare_ids;
 use crate::leader::{Memory, Shared};
-use crate::planner::{Ended, OperatorId, OperatorOutcome, Plan};
 
 /// The state is checked at least this often.
 const PAUSE: Duration = Duration::from_millis(250);

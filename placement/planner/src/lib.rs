@@ -1,0 +1,361 @@
+//! Decides where regions should be, and which orders bring them there: the region map, schedulers and operators. Pure: reports and the time
+//! in milliseconds go in, orders come out. Placement's `dispatch` is the shell around it.
+//!
+//! ```text
+//!  reports ──► RegionMap ──► schedulers ───► Plan ────► Operators ──► Order ──► the region's leader
+//!              indexes,      propose, or     steps      one per region,            │
+//!              sums          say why not     and goal   limits, history            │
+//!                 ▲                            ▲                                   │
+//!                 │          administrators ───┘                                   │
+//!                 └───────── reports, and what the answer reveals ◄────────────────┘
+//! ```
+//!
+//! 1. `Planner::report` processes the report of a region's leader and advances the region's operator. `Planner::answered` does the same
+//!    with a store's answer to an order.
+//! 2. `Planner::tick` advances all operators, even if nothing was reported, and then asks the schedulers, those that protect data first. A
+//!    plan changes at once where its region counts, so the next plan takes it into account.
+//! 3. A step of an operator is done when reports show it. Nothing else is stored: a new placement leader starts without operators, and
+//!    repairs what the previous one left half done.
+//!
+//! Balancing always comes to an end: bytes and leaders move only if that reduces the sum of squares over all stores (`near` and
+//! `gather` have exceptions that end), replicas never move closer together, and only one scheduler moves hot regions. There are deliberately no
+//! I/O, clocks or randomness.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::{LonelyPeer, Region, UnledReplica};
+
+pub mod answer;
+pub mod choose;
+mod config;
+pub mod drain;
+mod estimate;
+mod full;
+mod gather;
+pub mod hot;
+mod labels;
+mod leaders;
+pub mod map;
+mod merge;
+mod near;
+pub mod operator;
+pub mod operators;
+pub mod places;
+pub mod plan;
+pub mod preference;
+mod repair;
+mod replicas;
+pub mod ring;
+pub mod room;
+pub mod scatter;
+pub mod scheduler;
+pub mod settings;
+pub mod slow;
+mod split;
+mod spread;
+pub mod step;
+pub mod strain;
+mod teams;
+#[cfg(test)]
+mod tests;
+mod waves;
+pub mod zones;
+
+pub use answer::Answer;
+pub use config::Config;
+pub use map::{Change, Drain, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, StoreState, StoreView, Whole};
+pub use operator::{Operator, OperatorId, Order};
+pub use operators::{Ended, OperatorOutcome, Operators, Tally};
+pub use plan::{By, Plan, Priority};
+pub use scatter::Scattered;
+pub use scheduler::{Kind, Proposal};
+pub use settings::{Setting, Settings};
+pub use step::{SplitAt, Step};
+
+/// The most replicas that a region can have. More would slow down writes without better protection.
+pub const REPLICAS_MAX: usize = 7;
+/// How fast a store copies replicas, as long as that has not been measured.
+pub const COPY_BYTES_PER_SECOND: u64 = 32 << 20;
+
+/// The last message of a scheduler.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SchedulerStatus {
+    /// What it is doing, or why it does nothing.
+    pub text: String,
+    /// When it ran.
+    pub at_ms: u64,
+    /// Operators that it has started so far.
+    pub started: u64,
+}
+
+/// Everything together. It exists while its member leads the placement group.
+#[derive(Debug)]
+pub struct Planner {
+    map: RegionMap,
+    config: Config,
+    operators: Operators,
+    paused: BTreeSet<Kind>,
+    statuses: BTreeMap<Kind, SchedulerStatus>,
+    slow: slow::Judge,
+}
+
+impl Planner {
+    /// Creates a planner that knows nothing yet.
+    ///
+    /// # Errors
+    /// The configuration is invalid; the message says why.
+    pub fn new(config: Config, location_labels: Vec<String>) -> Result<Self, String> {
+        config.check()?;
+        let (operators, paused, statuses) = (Operators::default(), BTreeSet::new(), BTreeMap::new());
+        let slow = slow::Judge::default();
+        Ok(Self { map: RegionMap::new(location_labels), config, operators, paused, statuses, slow })
+    }
+
+    /// The region map.
+    pub fn map(&self) -> &RegionMap {
+        &self.map
+    }
+
+    /// For reports about stores, and for changes that do not affect operators.
+    pub fn map_mut(&mut self) -> &mut RegionMap {
+        &mut self.map
+    }
+
+    /// Operators in progress and ended ones.
+    pub fn operators(&self) -> &Operators {
+        &self.operators
+    }
+
+    /// The configuration.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Changes the configuration.
+    ///
+    /// # Errors
+    /// The configuration is invalid; the message says why.
+    pub fn configure(&mut self, config: Config) -> Result<(), String> {
+        config.check()?;
+        self.config = config;
+        Ok(())
+    }
+
+    /// How many ids for new peers and regions to request, so that enough ids above all that are in use are in stock.
+    pub fn ids_wanted(&self) -> u64 {
+        self.operators.ids_wanted(self.map.newest_id())
+    }
+
+    /// Adds `count` ids from `first` on, which nothing else uses.
+    pub fn feed_ids(&mut self, first: u64, count: u64) {
+        self.operators.feed_ids(first, count);
+    }
+
+    /// Stops a scheduler from starting operators. Those in progress continue.
+    pub fn pause(&mut self, kind: Kind) {
+        self.paused.insert(kind);
+    }
+
+    /// Lets a scheduler start operators again.
+    pub fn resume(&mut self, kind: Kind) {
+        self.paused.remove(&kind);
+    }
+
+    /// Whether a scheduler is paused.
+    pub fn is_paused(&self, kind: Kind) -> bool {
+        self.paused.contains(&kind)
+    }
+
+    /// The last message of each scheduler.
+    pub fn statuses(&self) -> impl Iterator<Item = (Kind, SchedulerStatus)> + '_ {
+        Kind::ALL.into_iter().map(|kind| (kind, self.statuses.get(&kind).cloned().unwrap_or_default()))
+    }
+
+    /// Processes the report of a region's leader. Returns the next order if there is one.
+    pub fn report(&mut self, news: RegionNews, now_ms: u64) -> Option<Order> {
+        let id = news.region.region_id();
+        let covered = self.map.take(news, now_ms)?;
+        self.end_in(&covered, id, now_ms);
+        // If it is the right half of a region that is being split, that operator may be done.
+        if self.operators.active().len() == 0 {
+            return None;
+        }
+        let left = self.map.get(id).and_then(|region| self.map.previous(region)).map(RegionView::id);
+        let left = left.filter(|left| self.operators.on(*left).is_some_and(|operator| operator.creates(id)));
+        self.drive(id, now_ms).or_else(|| self.drive(left?, now_ms))
+    }
+
+    /// Processes what a store that does not lead a region says about it. Returns the region's id if that was news. The caller then has to
+    /// advance its operator.
+    pub fn learn(&mut self, region: Region, now_ms: u64) -> Option<RegionId> {
+        let id = region.region_id();
+        let covered = self.map.learn(region, now_ms)?;
+        self.end_in(&covered, id, now_ms);
+        Some(id)
+    }
+
+    /// Processes the report of a replica on `store` that knows no leader.
+    pub fn unled(&mut self, replica: UnledReplica, now_ms: u64) {
+        let id = replica.region.as_ref().map(Region::region_id).unwrap_or_default();
+        let covered = self.map.take_unled(replica, now_ms).unwrap_or_default();
+        self.end_in(&covered, id, now_ms);
+    }
+
+    /// A region was merged into another one, according to a replica of the latter.
+    pub fn ended(&mut self, region: RegionId, into: RegionId, now_ms: u64) {
+        if self.map.take_end(region, into) {
+            self.end_in(&[region], into, now_ms);
+        }
+    }
+
+    /// Checks a peer that knows no leader. Returns it with the proof that it no longer belongs to any region, if there is one. Otherwise,
+    /// unless the leader of its region has reported, the stores are asked about that region. A peer that an operator is just adding is left
+    /// alone.
+    pub fn judge_lonely(&mut self, peer: &LonelyPeer, now_ms: u64) -> Option<LonelyPeer> {
+        let operator = self.operators.on(RegionId(peer.region_id));
+        let brings = |step: &Step| matches!(step, Step::AddLearner { peer: added, .. } if added.0 == peer.peer_id);
+        if operator.is_some_and(|operator| operator.plan.steps.iter().any(brings)) {
+            return None;
+        }
+        let gone = self.map.prove_gone(peer);
+        if gone.is_none() {
+            self.map.doubt(peer, now_ms);
+        }
+        gone
+    }
+
+    /// Ends the operators of regions whose keys all belong to `id` now.
+    fn end_in(&mut self, covered: &[RegionId], id: RegionId, now_ms: u64) {
+        covered.iter().for_each(|region| self.operators.gone(*region, id, &mut self.map, &self.config, now_ms));
+    }
+
+    /// Advances a region's operator.
+    fn drive(&mut self, region: RegionId, now_ms: u64) -> Option<Order> {
+        self.operators.drive(region, &mut self.map, &self.config, now_ms)
+    }
+
+    /// Does the periodic work. Call it about once a second.
+    pub fn tick(&mut self, now_ms: u64) -> Vec<Order> {
+        self.judge_slow(now_ms);
+        zones::judge(&mut self.map, &self.config, self.paused.contains(&Kind::Zones));
+        strain::judge(&mut self.map, &self.config, now_ms);
+        self.map.gathering = self.map.gathering.next(&self.map, &self.config, now_ms);
+        let has_teams = !self.is_paused(Kind::Teams);
+        self.map.form_teams(self.config.replicas, |store| has_teams && !self.config.gives_up(store, now_ms));
+        self.map.sample_space(now_ms);
+        self.map.limit_bytes(|store| room::limit(store, &self.config, now_ms));
+        let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
+        for kind in Kind::ALL {
+            if self.is_paused(kind) {
+                self.say(kind, "paused".to_owned(), 0, now_ms);
+                continue;
+            }
+            orders.extend(self.run(kind, now_ms));
+        }
+        if self.map.spreads_until_ms.is_some() {
+            self.map.waves.note(&self.operators, now_ms);
+        }
+        orders
+    }
+
+    /// Finds out which stores are slow. While the scheduler that moves leaders off slow stores is paused, no store counts as slow.
+    fn judge_slow(&mut self, now_ms: u64) {
+        if self.is_paused(Kind::Slow) {
+            self.slow = slow::Judge::default();
+            self.map.set_slow(&BTreeMap::new());
+        } else {
+            let slow = self.slow.look(&self.map, now_ms);
+            self.map.set_slow(&slow);
+        }
+    }
+
+    /// Starts an administrator's plan.
+    ///
+    /// # Errors
+    /// Why it cannot start.
+    pub fn start(&mut self, plan: Plan, now_ms: u64) -> Result<(OperatorId, Option<Order>), String> {
+        let region = plan.region;
+        let id = self.operators.start(plan, &mut self.map, &self.config, now_ms)?;
+        Ok((id, self.drive(region, now_ms)))
+    }
+
+    /// Cancels a region's operator at its current step. Returns whether there was one.
+    pub fn cancel(&mut self, region: RegionId, why: &str, now_ms: u64) -> bool {
+        self.operators.cancel(region, why, &mut self.map, &self.config, now_ms)
+    }
+
+    /// What a scheduler would start now.
+    pub fn propose(&self, kind: Kind, now_ms: u64) -> Proposal {
+        kind.propose(&self.map, &self.config, now_ms)
+    }
+
+    /// Why none of these plans can start now; `None` if one can, or if there are none.
+    pub fn refuses(&self, plans: &[Plan], now_ms: u64) -> Option<String> {
+        let mut why = None;
+        for plan in plans {
+            match self.operators.may_start(plan, &self.map, &self.config, now_ms) {
+                Ok(()) => return None,
+                Err(refused) => _ = why.get_or_insert(refused),
+            }
+        }
+        why
+    }
+
+    /// Requests that these regions are scattered.
+    ///
+    /// # Errors
+    /// Why they cannot be.
+    pub fn scatter(&mut self, regions: &[RegionId]) -> Result<Scattered, String> {
+        scatter::wish(&mut self.map, &self.config, regions)
+    }
+
+    /// The progress of a store's drain; `None` if it is not being drained.
+    pub fn drain_progress(&self, store: StoreId) -> Option<drain::Progress> {
+        drain::progress(&self.map, store)
+    }
+
+    /// Lets a scheduler start operators until none of its plans can start, or until it has reached its limit for one round.
+    fn run(&mut self, kind: Kind, now_ms: u64) -> Vec<Order> {
+        if kind == Kind::Scatter {
+            scatter::tidy(&mut self.map, &self.config);
+        }
+        let (mut orders, mut started, mut text, mut waits) = (Vec::new(), 0, String::new(), None);
+        while started < self.config.plans_per_round {
+            let proposal = kind.propose(&self.map, &self.config, now_ms);
+            if started == 0 {
+                text = proposal.message;
+            }
+            let before = started;
+            for plan in proposal.plans {
+                let region = plan.region;
+                match self.operators.start(plan, &mut self.map, &self.config, now_ms) {
+                    Ok(_) => {
+                        started += 1;
+                        if kind == Kind::Scatter {
+                            self.map.wishes.remove(&region);
+                        }
+                        orders.extend(self.drive(region, now_ms));
+                    }
+                    Err(why) if started == 0 => _ = waits.get_or_insert(why),
+                    Err(_) => {}
+                }
+            }
+            if started == before {
+                break;
+            }
+        }
+        let text = match (waits, started) {
+            (None, _) => text,
+            (Some(why), 0) => format!("waits: {why}"),
+            (Some(why), _) => format!("{text}; the first waits: {why}"),
+        };
+        self.say(kind, text, started as u64, now_ms);
+        orders
+    }
+
+    fn say(&mut self, kind: Kind, text: String, started: u64, now_ms: u64) {
+        let status = self.statuses.entry(kind).or_default();
+        (status.text, status.at_ms, status.started) = (text, now_ms, status.started + started);
+    }
+}

@@ -1,0 +1,322 @@
+//! A store as schedulers see it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::store_stats::Full;
+use braid_proto::pb::{StorePace, StoreStats};
+
+use super::{RegionMap, Trend};
+use crate::slow::Slowness;
+use crate::strain::Strain;
+use crate::zones::Aversion;
+
+/// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
+const FRESH_MS: u64 = 2_500;
+/// Free bytes that a store does not use for raft snapshots.
+const SENDER_KEEPS_BYTES: u64 = 48 << 20;
+/// No replica takes more than this many times its reported size.
+const COST_FACTOR_MAX: u64 = 8;
+
+/// Whether a store responds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StoreState {
+    /// It has responded recently.
+    #[default]
+    Up,
+    /// It has missed some heartbeats. Nothing is moved because of that, and nothing is moved to it.
+    Disconnected {
+        /// When it last responded.
+        since_ms: u64,
+    },
+    /// It has been silent for long. Once that is longer than `store_down_ms_max`, its replicas are rebuilt elsewhere.
+    Down {
+        /// When it last responded.
+        since_ms: u64,
+    },
+    /// It was removed from the cluster. Its replicas are rebuilt at once.
+    Removed,
+}
+
+/// A drain in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Drain {
+    /// When it started.
+    pub since_ms: u64,
+    /// Replicas on the store at that time.
+    pub replicas: usize,
+    /// Leaders on the store at that time.
+    pub leaders: usize,
+}
+
+/// The sums over the regions on a store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sums {
+    /// Replicas, including learners.
+    pub replicas: u64,
+    /// Leaders.
+    pub leaders: u64,
+    /// Bytes of all replicas. Each region counts at least `REGION_BYTES_MIN`.
+    pub bytes: u64,
+    /// Operations per second of the regions that it leads.
+    pub ops: u64,
+    /// Bytes written per second to all replicas.
+    pub written: u64,
+    /// The work of its leaders and replicas, see `Load`.
+    pub work: u64,
+    /// Like `ops`, but by steady loads, as `work` is.
+    pub steady_ops: u64,
+}
+
+/// What schedulers know about a store. Replicas, leaders and sums are counted from the regions.
+#[derive(Clone, Debug)]
+pub struct StoreView {
+    /// Its id.
+    pub id: StoreId,
+    /// Its name; empty if it is known only because regions name it.
+    pub name: String,
+    /// Whether it has joined. Otherwise it is known only because regions name it.
+    pub(super) joined: bool,
+    /// Its labels, which determine its location.
+    pub labels: BTreeMap<String, String>,
+    /// Its share of leaders and load relative to other stores; above 0. It is 1 unless an administrator has set it.
+    pub weight: f64,
+    /// Its share of the data relative to other stores; above 0. See `weights`.
+    pub data_weight: f64,
+    /// The capacity by which it was last weighed.
+    pub(super) weighed_bytes: u64,
+    /// How many bytes it may hold, limited by its disk and its quota; 0 if it has not reported yet.
+    pub capacity_bytes: u64,
+    /// How many more bytes it may hold.
+    pub available_bytes: u64,
+    /// How fast that changes.
+    pub trend: Trend,
+    /// The largest region that it can send as a leader: it writes a raft snapshot to its own disk first.
+    pub sendable_bytes: u64,
+    /// Whether it responds.
+    pub state: StoreState,
+    /// How long it has been silent.
+    pub silent_ms: u64,
+    /// How fast it does its own work.
+    pub pace: StorePace,
+    /// How near it is to the limit of what it can bear.
+    pub strain: Strain,
+    /// Set while it counts as slow. Other stores then lead its regions.
+    pub slow: Option<Slowness>,
+    /// Set while an administrator wants leaders elsewhere.
+    pub aversion: Option<Aversion>,
+    /// It refuses puts, or is about to. Other stores then lead its regions, and it receives no more replicas.
+    pub full: bool,
+    /// The most bytes that were still available when it became full. Filling it that far again would only move the replicas back.
+    pub full_at_bytes: u64,
+    /// Set while it is short of space: how many bytes of replicas it may keep.
+    pub bytes_limit: Option<u64>,
+    /// How many times its size a replica is assumed to take here. A small store also needs room to rewrite it, and sizes are estimates.
+    /// This doubles whenever the store runs short after it has received replicas, so that they do not come and go for ever.
+    pub(super) cost_factor: u64,
+    /// Whether a replica has arrived since it was last short of space.
+    pub(super) has_received: bool,
+    /// When a replica last left it.
+    pub replica_left_ms: Option<u64>,
+    /// Set while it is being drained.
+    pub draining: Option<Drain>,
+    /// Regions with a peer on this store.
+    pub replicas: BTreeSet<RegionId>,
+    /// Regions led by this store.
+    pub leaders: BTreeSet<RegionId>,
+    /// The current sums.
+    pub held: Sums,
+    /// The sums after all operators in progress have succeeded. Balancing uses these, so that nothing is moved twice.
+    pub planned: Sums,
+    /// Peers that operators still have to copy to this store.
+    pub receiving: usize,
+    /// Their size.
+    pub receiving_bytes: u64,
+    /// Operators that copy a peer from this store.
+    pub sending: usize,
+    /// When the bytes recently moved to this store would have arrived at the allowed rate.
+    pub paced_until_ms: u64,
+    /// One value for each location label. Two stores have the same value if they agree in this label and all before it.
+    pub(super) location: Vec<u64>,
+}
+
+impl StoreView {
+    pub(super) fn new(id: StoreId) -> Self {
+        Self {
+            id,
+            name: String::new(),
+            joined: false,
+            labels: BTreeMap::new(),
+            weight: 1.0,
+            data_weight: 1.0,
+            weighed_bytes: 0,
+            capacity_bytes: 0,
+            available_bytes: 0,
+            sendable_bytes: u64::MAX,
+            trend: Trend::default(),
+            state: StoreState::Up,
+            silent_ms: 0,
+            pace: StorePace::default(),
+            strain: Strain::default(),
+            slow: None,
+            aversion: None,
+            full: false,
+            full_at_bytes: 0,
+            bytes_limit: None,
+            cost_factor: 1,
+            has_received: false,
+            replica_left_ms: None,
+            draining: None,
+            replicas: BTreeSet::new(),
+            leaders: BTreeSet::new(),
+            held: Sums::default(),
+            planned: Sums::default(),
+            receiving: 0,
+            receiving_bytes: 0,
+            sending: 0,
+            paced_until_ms: 0,
+            location: Vec::new(),
+        }
+    }
+
+    /// `name (s3)`.
+    pub fn title(&self) -> String {
+        self.id.called(&self.name)
+    }
+
+    /// Whether it responds.
+    pub fn is_up(&self) -> bool {
+        self.state == StoreState::Up
+    }
+
+    /// Whether it responds, or did until recently.
+    pub fn may_come_back(&self) -> bool {
+        matches!(self.state, StoreState::Up | StoreState::Disconnected { .. })
+    }
+
+    /// Whether it may receive leaders and replicas, apart from limits and space.
+    pub fn is_in_service(&self) -> bool {
+        self.is_up() && self.draining.is_none()
+    }
+
+    /// Whether it may receive leaders, apart from limits.
+    pub fn may_lead(&self) -> bool {
+        self.is_fit_to_lead() && self.aversion.is_none()
+    }
+
+    /// Whether it could lead well, wherever an administrator wants leaders.
+    pub fn is_fit_to_lead(&self) -> bool {
+        self.is_in_service() && self.slow.is_none() && !self.full
+    }
+
+    /// Whether its last heartbeats have arrived. A store that has just died would delay an operator until its time limit. So a store is not
+    /// chosen for anything new long before it counts as disconnected.
+    pub fn is_fresh(&self) -> bool {
+        self.is_up() && self.silent_ms <= FRESH_MS
+    }
+
+    /// Whether its replicas should be rebuilt elsewhere.
+    pub fn is_lost(&self, now_ms: u64, store_down_ms_max: u64) -> bool {
+        match self.state {
+            StoreState::Up => false,
+            // If it was being drained anyway, nobody waits for it.
+            StoreState::Down { .. } if self.draining.is_some() => true,
+            StoreState::Disconnected { since_ms } | StoreState::Down { since_ms } => {
+                now_ms.saturating_sub(since_ms) > store_down_ms_max
+            }
+            StoreState::Removed => true,
+        }
+    }
+
+    /// The number of regions that depend on it, now or after the operators in progress. If it is 0, the store is empty.
+    pub fn counted_on(&self) -> u64 {
+        self.held.replicas.max(self.planned.replicas)
+    }
+
+    /// Whether its share of the data follows from its capacity, because it has the default weight.
+    pub fn follows_capacity(&self) -> bool {
+        self.weight == 1.0
+    }
+
+    /// Planned bytes per unit of data weight.
+    pub fn fill(&self) -> f64 {
+        self.planned.bytes as f64 / self.data_weight
+    }
+
+    /// Its share of the work relative to other stores.
+    pub fn power(&self) -> f64 {
+        self.weight * self.strain.strength
+    }
+
+    /// Planned work per unit of power.
+    pub fn level(&self) -> f64 {
+        self.planned.work as f64 / self.power()
+    }
+
+    /// Planned leaders per unit of weight.
+    pub fn led(&self) -> f64 {
+        self.planned.leaders as f64 / self.weight
+    }
+
+    /// Whether the reserve stays free with this many more bytes, in addition to those of the operators in progress. A full store has no
+    /// space. A store that has not reported its capacity is assumed to have enough.
+    pub fn has_space(&self, bytes: u64, reserve: f64) -> bool {
+        let after = self.available_bytes as f64 - self.coming_bytes() as f64 - bytes as f64;
+        !self.full && (self.capacity_bytes == 0 || after >= self.capacity_bytes as f64 * reserve)
+    }
+
+    /// The same for a move that is not needed for safety. It allows for what the store has shown when it ran short before.
+    pub fn has_spare_space(&self, bytes: u64, reserve: f64) -> bool {
+        let overhead = (bytes + self.coming_bytes()) * (self.cost_factor - 1);
+        self.has_space(bytes + overhead + self.full_at_bytes, reserve)
+    }
+
+    /// Sets how many bytes of replicas it may keep.
+    pub(super) fn set_limit(&mut self, bytes_limit: Option<u64>) {
+        if bytes_limit.is_some() && std::mem::take(&mut self.has_received) {
+            self.cost_factor = COST_FACTOR_MAX.min(2 * self.cost_factor);
+        }
+        self.bytes_limit = bytes_limit;
+    }
+
+    fn coming_bytes(&self) -> u64 {
+        // A learner counts as held before its data has arrived.
+        self.planned.bytes.saturating_sub(self.held.bytes).max(self.receiving_bytes)
+    }
+}
+
+impl RegionMap {
+    /// Whether there are more stores than replicas of a region. Stores that are down count.
+    pub fn is_wide(&self, replicas: usize) -> bool {
+        self.stores().filter(|store| store.state != StoreState::Removed).nth(replicas).is_some()
+    }
+
+    /// All stores that have joined, for changes on which no sum or index depends.
+    pub(crate) fn stores_mut(&mut self) -> impl Iterator<Item = &mut StoreView> {
+        self.stores.values_mut().filter(|store| store.joined)
+    }
+
+    /// Sets the name of a store.
+    pub fn set_name(&mut self, id: StoreId, name: &str) {
+        if let Some(store) = self.stores.get_mut(&id).filter(|store| store.name != name) {
+            name.clone_into(&mut store.name);
+        }
+    }
+
+    /// Updates whether a store is full and what it can send, according to its own report.
+    pub fn set_full(&mut self, id: StoreId, stats: &StoreStats) {
+        if let Some(store) = self.stores.get_mut(&id) {
+            let full = stats.refuses_leaders || stats.full() != Full::NotFull;
+            if full && !store.full {
+                store.full_at_bytes = store.full_at_bytes.max(stats.available_bytes);
+            }
+            store.full = full;
+            store.sendable_bytes = match stats.disk_free_bytes {
+                // Unknown.
+                0 => u64::MAX,
+                // Sizes of regions are estimates.
+                free => free.saturating_sub(SENDER_KEEPS_BYTES) / 4 * 3,
+            };
+        }
+    }
+}

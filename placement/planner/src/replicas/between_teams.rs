@@ -1,0 +1,135 @@
+//! Balance of bytes in a cluster with teams.
+//!
+//! A single replica can move only to a partner of the region's other stores. If that were all, data would have to pass through many stores
+//! on its way. So a region may also move to a team of an empty store as a whole. The move that gains most for each copy is chosen.
+//!
+//! With zones, a store's partners may be too small to match its share. If no move into a team helps, a region may therefore leave its team.
+
+use braid_proto::id::StoreId;
+
+use super::{bar, crowds, movable};
+use crate::map::{RegionView, StoreView};
+use crate::plan::Plan;
+use crate::scheduler::Pass;
+use crate::teams::{Price, Shift, successors};
+
+/// A pass tries this many of the fullest and of the emptiest stores, and as many others: labels may keep the extremes from changing.
+const EXTREMES_MAX: usize = 6;
+/// Regions of a full store that are checked.
+const GIVEN_MAX: usize = 16;
+/// Regions that are checked on each partner of an empty store.
+const TAKEN_MAX: usize = 8;
+/// Empty stores whose teams are tried for a full one.
+const TARGETS_MAX: usize = 4;
+/// How many of the best moves are tried before the next stores get their turn.
+const TRIED_MAX: usize = 8;
+
+/// The next move between `stores`, which are ordered from the fullest on.
+///
+/// # Errors
+/// What the best move waits for; `None` if there is none.
+pub(super) fn plan<'a>(pass: &Pass<'a>, stores: &[&'a StoreView], tolerated: f64) -> Result<Plan, Option<String>> {
+    plan_with(pass, stores, tolerated, None).or_else(|waits| match waits {
+        Some(why) => Err(Some(why)),
+        None => plan_with(pass, stores, tolerated, Some(Price::new(pass))),
+    })
+}
+
+fn plan_with<'a>(
+    pass: &Pass<'a>,
+    stores: &[&'a StoreView],
+    tolerated: f64,
+    leaving: Option<Price>,
+) -> Result<Plan, Option<String>> {
+    let (mut waits, other) = (None, (pass.seed() % stores.len() as u64) as usize);
+    for rank in (0..EXTREMES_MAX).chain(other..other + EXTREMES_MAX).map(|rank| rank % stores.len()) {
+        let mut search = Search { pass: *pass, tolerated, leaving, found: Vec::new() };
+        search.relieve(stores[rank], stores);
+        if leaving.is_none() {
+            search.fill(stores[stores.len() - 1 - rank]);
+        }
+        search.found.sort_by(|a, b| b.gain.total_cmp(&a.gain));
+        for Found { shift, source, target, .. } in search.found.iter().take(TRIED_MAX) {
+            match shift.plan(pass, format!("{source} is fuller than {target}")) {
+                Ok(plan) => return Ok(plan),
+                Err(why) => _ = waits.get_or_insert(why),
+            }
+        }
+    }
+    Err(waits)
+}
+
+struct Search<'a> {
+    pass: Pass<'a>,
+    tolerated: f64,
+    /// Set if the search is for moves out of teams.
+    leaving: Option<Price>,
+    found: Vec<Found<'a>>,
+}
+
+/// A move that makes stores more even, and the two stores for whose sake it is made.
+struct Found<'a> {
+    shift: Shift<'a>,
+    gain: f64,
+    source: StoreId,
+    target: StoreId,
+}
+
+impl<'a> Search<'a> {
+    /// Finds moves away from a store.
+    fn relieve(&mut self, source: &'a StoreView, stores: &[&'a StoreView]) {
+        let (pass, map) = (self.pass, self.pass.map);
+        let regions: Vec<&'a RegionView> = movable(&pass, source).take(GIVEN_MAX).collect();
+        let Some(sample) = regions.first().copied() else { return };
+        let below = stores.iter().rev().copied().take_while(|target| source.fill() - target.fill() > self.tolerated);
+        let open = below.filter(|target| target.slow.is_none() && target.has_spare_space(0, pass.config.space_reserve));
+        let targets: Vec<&StoreView> =
+            open.filter(|target| !crowds(&pass, sample, source.id, target.id)).take(TARGETS_MAX).collect();
+        for region in regions {
+            let targets = targets.iter().filter(|target| bar(&pass, region, source, target).is_none());
+            if self.leaving.is_some() {
+                targets.for_each(|target| {
+                    self.consider(region, region.voters_after(source.id, target.id), source, target)
+                });
+                continue;
+            }
+            for target in successors(&pass, region, source.id).into_iter().filter_map(|id| map.store(id)) {
+                self.consider_single(region, source, target);
+            }
+            for target in targets {
+                for team in map.teams().of(target.id).filter(|team| !team.contains(&source.id)) {
+                    self.consider(region, team.clone(), source, target);
+                }
+            }
+        }
+    }
+
+    /// Finds moves of single replicas to a store.
+    fn fill(&mut self, target: &StoreView) {
+        let (pass, map) = (self.pass, self.pass.map);
+        for partner in map.teams().partners(target.id).filter_map(|id| map.store(id)) {
+            for region in movable(&pass, partner).take(TAKEN_MAX) {
+                for source in region.stores().filter_map(|id| map.store(id)) {
+                    self.consider_single(region, source, target);
+                }
+            }
+        }
+    }
+
+    fn consider_single(&mut self, region: &'a RegionView, source: &StoreView, target: &StoreView) {
+        if source.fill() - target.fill() > self.tolerated && self.pass.map.teams().keeps(region, source.id, target.id) {
+            self.consider(region, region.voters_after(source.id, target.id), source, target);
+        }
+    }
+
+    fn consider(&mut self, region: &'a RegionView, goal: Vec<StoreId>, source: &StoreView, target: &StoreView) {
+        let Some(shift) = Shift::new(&self.pass, region, goal) else { return };
+        let half = |store: &StoreView| region.weight_bytes() as f64 / store.data_weight / 2.0;
+        let fall = shift.evens() - self.leaving.map_or(0.0, |price| price.of(region));
+        // As in a small cluster, where the source must remain at least as full as the target.
+        if fall >= half(source) + half(target) {
+            let gain = fall / shift.to.len() as f64;
+            self.found.push(Found { shift, gain, source: source.id, target: target.id });
+        }
+    }
+}

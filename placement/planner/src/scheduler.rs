@@ -1,0 +1,244 @@
+//! The schedulers. Each checks the cluster and proposes plans, or says why it does nothing.
+
+use std::fmt;
+
+use super::map::{RegionMap, RegionView};
+use super::plan::{By, Plan, Priority};
+use super::{
+    Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split, teams, zones,
+};
+
+/// The schedulers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    /// Gives every region the configured number of replicas, on stores that are available.
+    Repair,
+    /// Moves leaders off stores that are much slower than the others.
+    Slow,
+    /// Moves leaders off stores that refuse puts for lack of space, or are about to.
+    Full,
+    /// Moves leaders into the preferred zones, and off stores that should have none.
+    Zones,
+    /// Splits regions that have become large or busy.
+    Split,
+    /// Keeps the replicas of a region in different zones, racks and hosts.
+    Labels,
+    /// Moves everything off stores that are being drained.
+    Drain,
+    /// Spreads regions that an administrator wants scattered.
+    Scatter,
+    /// Balances load: moves hot regions from hot to cool stores.
+    Hot,
+    /// Balances bytes: moves replicas from full to empty stores.
+    Replicas,
+    /// Balances leaders: stores lead about the same number of regions.
+    Leaders,
+    /// Merges small neighbours.
+    Merge,
+    /// Moves replicas off stores that are short of space.
+    Room,
+    /// Merges regions that have long been empty into small neighbours.
+    MergeEmpty,
+    /// Moves regions into teams, so that each store shares regions with few others.
+    Teams,
+}
+
+impl Kind {
+    /// All schedulers, in the order in which they run: those that protect data first, housekeeping last. Those from `Slow` to `Split` copy
+    /// nothing and take a moment. They run before `Room`, `Labels` and `Drain`, which can use every free place for an operator for hours.
+    pub const ALL: [Self; 15] = [
+        Self::Repair,
+        Self::Slow,
+        Self::Full,
+        Self::Zones,
+        Self::Split,
+        Self::Room,
+        Self::Labels,
+        Self::Drain,
+        Self::Scatter,
+        Self::Hot,
+        Self::Replicas,
+        Self::Leaders,
+        Self::Merge,
+        Self::MergeEmpty,
+        Self::Teams,
+    ];
+
+    /// Its name for administrators.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Repair => "repair",
+            Self::Labels => "labels",
+            Self::Drain => "drain",
+            Self::Slow => "evict-slow-store",
+            Self::Full => "evict-full-store",
+            Self::Zones => "place-leaders",
+            Self::Split => "split",
+            Self::Room => "make-room",
+            Self::Scatter => "scatter",
+            Self::Hot => "hot",
+            Self::Replicas => "balance-replicas",
+            Self::Leaders => "balance-leaders",
+            Self::Merge => "merge",
+            Self::MergeEmpty => "merge-empty",
+            Self::Teams => "teams",
+        }
+    }
+
+    /// The scheduler with this name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// The priority of its plans.
+    pub fn priority(self) -> Priority {
+        match self {
+            Self::Repair => Priority::Repair,
+            Self::Labels
+            | Self::Drain
+            | Self::Slow
+            | Self::Full
+            | Self::Zones
+            | Self::Room
+            | Self::Split
+            | Self::Scatter => Priority::Wanted,
+            Self::Hot | Self::Replicas | Self::Leaders => Priority::Balance,
+            Self::Merge | Self::MergeEmpty | Self::Teams => Priority::Low,
+        }
+    }
+
+    /// Plans that could start now, or why there are none. The result depends only on the arguments.
+    pub fn propose(self, map: &RegionMap, config: &Config, now_ms: u64) -> Proposal {
+        let pass = Pass { map, config, now_ms, kind: self };
+        match self {
+            Self::Repair => repair::propose(&pass),
+            Self::Labels => labels::propose(&pass),
+            Self::Drain => drain::propose(&pass),
+            Self::Slow => slow::propose(&pass),
+            Self::Full => full::propose(&pass),
+            Self::Zones => zones::propose(&pass),
+            Self::Split => split::propose(&pass),
+            Self::Room => room::propose(&pass),
+            Self::Scatter => scatter::propose(&pass),
+            Self::Hot => hot::propose(&pass),
+            Self::Replicas => replicas::propose(&pass),
+            Self::Leaders => leaders::propose(&pass),
+            Self::Merge | Self::MergeEmpty => merge::propose(&pass),
+            Self::Teams => teams::propose(&pass),
+        }
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// What a scheduler proposes.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Proposal {
+    /// Plans to start. If there are none, `message` has the reason.
+    pub plans: Vec<Plan>,
+    /// There is something to do that cannot start now.
+    pub waits: bool,
+    /// Something is not as it should be, and as things are, nothing can be done about it.
+    pub stays: bool,
+    /// What it is doing, or why it does nothing. For administrators.
+    pub message: String,
+}
+
+impl Proposal {
+    /// No plans, for this reason.
+    pub fn nothing(why: impl Into<String>) -> Self {
+        Self { plans: Vec::new(), waits: false, stays: false, message: why.into() }
+    }
+
+    /// No plans, although there is something to do.
+    pub fn waits(why: impl Into<String>) -> Self {
+        Self { waits: true, ..Self::nothing(why) }
+    }
+
+    /// No plans, although not everything is as it should be: no possible change would help.
+    pub fn stays(why: impl Into<String>) -> Self {
+        Self { stays: true, ..Self::nothing(why) }
+    }
+
+    /// Whether there is something to do.
+    pub fn wants(&self) -> bool {
+        self.waits || !self.plans.is_empty()
+    }
+
+    /// One plan, whose reason is also the message.
+    pub fn one(plan: Plan) -> Self {
+        Self { message: format!("{}: {}", plan.region, plan.why), waits: false, stays: false, plans: vec![plan] }
+    }
+}
+
+/// The input of a scheduler.
+#[derive(Clone, Copy)]
+pub(super) struct Pass<'a> {
+    pub map: &'a RegionMap,
+    pub config: &'a Config,
+    pub now_ms: u64,
+    pub kind: Kind,
+}
+
+impl Pass<'_> {
+    /// Differs in each round, so that other regions are checked than the last time.
+    pub fn seed(&self) -> u64 {
+        crate::ring::spread(self.now_ms ^ self.kind as u64)
+    }
+
+    /// Whether this scheduler may start an operator on a region.
+    pub fn is_free(&self, region: &RegionView) -> bool {
+        region.is_free(self.kind.priority(), self.now_ms)
+    }
+
+    /// Why it may not; `None` if it may.
+    pub fn held(&self, region: &RegionView) -> Option<String> {
+        region.held(self.kind.priority(), self.now_ms)
+    }
+
+    /// Sets the origin and reason of a plan. Fails with a reason if the plan could not start now.
+    pub fn ready(&self, plan: Plan, why: String) -> Result<Plan, String> {
+        let plan = plan.because(By::Scheduler(self.kind), self.kind.priority(), why);
+        plan.may_start(self.map, self.config, self.now_ms)?;
+        Ok(plan)
+    }
+}
+
+/// Collects plans of a pass, and the first reason why something could not be done.
+#[derive(Default)]
+pub(super) struct Findings {
+    plans: Vec<Plan>,
+    waits: Option<String>,
+    waiting: usize,
+}
+
+impl Findings {
+    /// Adds a plan, or the reason why there is none. Returns whether there are `enough` plans.
+    pub fn take(&mut self, found: Result<Plan, String>, enough: usize) -> bool {
+        match found {
+            Ok(plan) => self.plans.push(plan),
+            Err(why) => {
+                self.waiting += 1;
+                self.waits.get_or_insert(why);
+            }
+        }
+        self.plans.len() >= enough
+    }
+
+    /// The result of the pass. `what` is the word for one item, and `idle` says why there was nothing to do.
+    pub fn proposal(self, what: &str, idle: impl FnOnce() -> String) -> Proposal {
+        let waits = self.waits.is_some();
+        let message = match (self.plans.first(), self.waits) {
+            (Some(first), _) if self.plans.len() == 1 => format!("{}: {}", first.region, first.why),
+            (Some(first), _) => format!("{} plans, the first for {}: {}", self.plans.len(), first.region, first.why),
+            (None, Some(why)) if self.waiting == 1 => format!("1 {what} waits: {why}"),
+            (None, Some(why)) => format!("{} {what}s wait, the first one: {why}", self.waiting),
+            (None, None) => idle(),
+        };
+        Proposal { plans: self.plans, waits, stays: false, message }
+    }
+}

@@ -1,0 +1,493 @@
+//! Settings by name, as administrators read and write them. A table has the name and description of each setting, and how to print and
+//! parse it.
+//!
+//! Only changed settings are stored, as text by name; all others have their default. Times are in seconds and may have a fraction; bytes
+//! may have a unit. Every number has a range, so that calculations with it cannot overflow. Earlier versions accepted some numbers outside
+//! of it. If one of these is stored, or was possible until there was a limit, the nearest possible number applies.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use super::Config;
+use super::map::LOCATION_LABELS_MAX;
+use crate::REPLICAS_MAX;
+
+/// Longest time that can be set: ten years.
+const SECONDS_MAX: f64 = 315_360_000.0;
+const TIME_MS_MAX: u64 = 315_360_000_000;
+/// Largest size and rate in bytes: more than any store has.
+const BYTES_MAX: u64 = 1 << 50;
+/// Largest number of keys, and of operations per second.
+const COUNT_MAX: u64 = 1_000_000_000_000;
+/// Below this, stores never count as even.
+const TOLERANCE_MIN: f64 = 0.01;
+/// A store that is silent for less may only be slow.
+const STORE_DOWN_MS_MIN: u64 = 5_000;
+/// Every operator is checked once a second.
+const OPERATORS_MAX: usize = 10_000;
+/// Every ended operator takes a few hundred bytes.
+const HISTORY_MAX: usize = 100_000;
+
+/// Settings that had no upper limit in earlier versions. A number above the limit stands for the limit, because scripts may set it to switch
+/// something off.
+const ONCE_UNLIMITED: [&str; 11] = [
+    "hot-bytes-min",
+    "hot-ops-min",
+    "merge-bytes",
+    "merge-keys",
+    "move-bytes-per-second",
+    "regions-per-store-min",
+    "snapshots-receiving-max",
+    "snapshots-sending-max",
+    "split-bytes",
+    "split-keys",
+    "split-ops",
+];
+
+/// All settings.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Settings {
+    /// The configuration of schedulers and operators.
+    pub config: Config,
+    /// Labels that say where a store is, widest place first.
+    pub location_labels: Vec<String>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let location_labels = ["zone", "rack", "host"].map(str::to_owned).to_vec();
+        Self { config: Config::default(), location_labels }
+    }
+}
+
+/// One setting.
+pub struct Setting {
+    /// Its name, in kebab case.
+    pub name: &'static str,
+    about: &'static str,
+    print: fn(&Settings) -> String,
+    parse: fn(&mut Settings, &str) -> Result<(), String>,
+    /// Its range, for people; empty if it is not a number.
+    range: fn() -> String,
+    /// Replaces a number outside of the range by the nearest possible one.
+    limit: fn(&mut Settings),
+}
+
+impl Setting {
+    /// Its value in `settings`.
+    pub fn value(&self, settings: &Settings) -> String {
+        (self.print)(settings)
+    }
+
+    /// Its description and range, for administrators.
+    pub fn about(&self) -> String {
+        match (self.range)() {
+            range if range.is_empty() => self.about.to_owned(),
+            range => format!("{} ({range})", self.about),
+        }
+    }
+
+    /// A stored value as this version can use it; `None` if it cannot be read.
+    fn nearest(&self, value: &str) -> Option<String> {
+        let mut settings = Settings::default();
+        (self.parse)(&mut settings, value).ok()?;
+        (self.limit)(&mut settings);
+        Some(self.value(&settings))
+    }
+
+    /// The setting with this name.
+    pub fn named(name: &str) -> Option<&'static Setting> {
+        TABLE.iter().find(|setting| setting.name == name)
+    }
+}
+
+impl Settings {
+    /// Returns these settings with `values` changed.
+    ///
+    /// # Errors
+    /// A name is unknown, a value is invalid, or values contradict each other. The text says what would be valid.
+    pub fn with<'a>(&self, values: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, String> {
+        let mut settings = self.clone();
+        values.into_iter().try_for_each(|value| settings.read(value))?;
+        settings.config.check()?;
+        Ok(settings)
+    }
+
+    /// The same with stored values. Each was valid for the version that set it, which may have been a newer one. This uses as many of them
+    /// as possible, and also returns why the others cannot be used as they are. One unknown setting must not invalidate the rest: with
+    /// another number of replicas, or other labels, everything would move.
+    pub fn with_kept<'a>(&self, values: impl IntoIterator<Item = (&'a str, &'a str)>) -> (Self, Vec<String>) {
+        let (mut settings, mut unused, mut left) = (self.clone(), Vec::new(), Vec::new());
+        for (name, value) in values {
+            unused.extend(self.clone().read((name, value)).err());
+            left.extend(Setting::named(name).and_then(|setting| setting.nearest(value)).map(|value| (name, value)));
+        }
+        if let Ok(all) = self.with(left.iter().map(pair)) {
+            return (all, unused);
+        }
+        // They contradict each other, because this version has other rules than the one that set them. One value may be valid only together
+        // with a later one.
+        while let Some((at, next)) = (0..left.len()).find_map(|at| Some((at, settings.with([pair(&left[at])]).ok()?))) {
+            left.remove(at);
+            settings = next;
+        }
+        unused.extend(left.iter().filter_map(|value| settings.with([pair(value)]).err()));
+        (settings, unused)
+    }
+
+    /// Sets one value, without comparing it with the others.
+    fn read(&mut self, (name, value): (&str, &str)) -> Result<(), String> {
+        let setting = Setting::named(name)
+            .ok_or_else(|| format!("there is no setting {name}; `braid admin scheduler settings` shows them"))?;
+        (setting.parse)(self, value).map_err(|why| format!("{name} cannot be {value:?}: {why}"))?;
+        let given = setting.value(self);
+        (setting.limit)(self);
+        // Their lower limits are 0 and 1, so any other number that is outside of the range is too large.
+        let is_capped = given != "0" && ONCE_UNLIMITED.contains(&name);
+        match is_capped || setting.value(self) == given {
+            true => Ok(()),
+            false => Err(format!("{name} cannot be {value:?}: {} are possible", (setting.range)())),
+        }
+    }
+
+    /// How to store the value of a setting, after it has become part of these settings: as it is printed, because every version can read
+    /// that, whatever unit people write. An empty value is stored as it is, and means the default.
+    pub fn kept(&self, name: &str, value: String) -> String {
+        match Setting::named(name) {
+            Some(setting) if !value.is_empty() => setting.value(self),
+            _ => value,
+        }
+    }
+}
+
+fn pair<'a>((name, value): &'a (&str, String)) -> (&'a str, &'a str) {
+    (name, value)
+}
+
+macro_rules! setting {
+    ($name:literal, $about:literal, $field:ident as $kind:ident, $least:tt to $most:tt) => {
+        Setting {
+            name: $name,
+            about: $about,
+            print: |settings| $kind::print(settings.config.$field),
+            parse: |settings, text| $kind::parse(text).map(|value| settings.config.$field = value),
+            range: || format!("{} to {}", $kind::show($least), $kind::show($most)),
+            limit: |settings| settings.config.$field = settings.config.$field.clamp($least, $most),
+        }
+    };
+}
+
+/// Every setting, sorted by name.
+pub const TABLE: &[Setting] = &[
+    setting!(
+        "balance-tolerance",
+        "stores' bytes may differ by this share of the mean before replicas move",
+        balance_tolerance as number, TOLERANCE_MIN to 1.0
+    ),
+    setting!(
+        "failed-rest-seconds",
+        "how long a region is left alone after an operator on it has failed; each further failure doubles it",
+        failed_rest_ms as seconds, 0 to TIME_MS_MAX
+    ),
+    setting!(
+        "gather-ops",
+        "operations per second from which leaders gather beside placement's, while it has CPU to spare; small clusters need none; 0: never",
+        gather_ops as number, 0 to COUNT_MAX
+    ),
+    setting!("history-max", "ended operators that are remembered", history_max as number, 0 to HISTORY_MAX),
+    setting!("hot-bytes-min", "bytes written per second below which no region is hot", hot_bytes_min as bytes, 0 to BYTES_MAX),
+    setting!(
+        "hot-factor",
+        "a region is hot only if it has this many times the load of the average region",
+        hot_factor as number, 1.0 to 1_000.0
+    ),
+    setting!("hot-ops-min", "operations per second below which no region is hot", hot_ops_min as number, 0 to COUNT_MAX),
+    setting!(
+        "hot-tolerance",
+        "stores' loads may differ by this share of the mean before hot regions move",
+        hot_tolerance as number, TOLERANCE_MIN to 1.0
+    ),
+    Setting {
+        name: "leader-members",
+        about: "members that lead placement while one of them is up, for those that run without a store; empty: any",
+        print: |settings| settings.config.leader_members.join(","),
+        parse: |settings, text| names(text).map(|names| settings.config.leader_members = names),
+        range: String::new,
+        limit: |_| {},
+    },
+    setting!(
+        "leader-tolerance",
+        "stores' leaders may differ by this share of the mean before leaders move",
+        leader_tolerance as number, TOLERANCE_MIN to 1.0
+    ),
+    Setting {
+        name: "leader-zones",
+        about: "zones in which leaders are kept while a store there is up, also placement's; empty: any",
+        print: |settings| settings.config.leader_zones.join(","),
+        parse: |settings, text| names(text).map(|names| settings.config.leader_zones = names),
+        range: String::new,
+        limit: |_| {},
+    },
+    setting!(
+        "load-settle-seconds",
+        "how long load is measured before it counts, after a region was split, merged or first reported",
+        load_settle_ms as seconds, 0 to TIME_MS_MAX
+    ),
+    Setting {
+        name: "location-labels",
+        about: "labels that say where a store is, widest place first; replicas of a region are kept apart by them",
+        print: |settings| settings.location_labels.join(","),
+        parse: |settings, text| location_labels(text).map(|labels| settings.location_labels = labels),
+        range: String::new,
+        limit: |_| {},
+    },
+    setting!(
+        "merge-bytes",
+        "bytes up to which a region is small; at most a quarter of split-bytes",
+        merge_bytes as bytes, 0 to BYTES_MAX
+    ),
+    setting!("merge-keys", "keys up to which a region is small; at most a quarter of split-keys", merge_keys as number, 0 to COUNT_MAX),
+    setting!(
+        "merge-rest-seconds",
+        "how long a region must have had its range before it is merged",
+        merge_rest_ms as seconds, 0 to TIME_MS_MAX
+    ),
+    setting!(
+        "move-bytes-per-second",
+        "bytes of moved replicas that a store receives per second, on average; 0: no limit",
+        move_bytes_per_second as bytes, 0 to BYTES_MAX
+    ),
+    setting!(
+        "operators-max",
+        "operators in progress at a time; a quarter is reserved for repair, and a quarter for everything else",
+        operators_max as number, 1 to OPERATORS_MAX
+    ),
+    setting!(
+        "order-retry-seconds",
+        "how long an order may have no effect before it is repeated",
+        order_retry_ms as seconds, 0 to TIME_MS_MAX
+    ),
+    setting!("plans-per-round", "operators that one scheduler may start in one round", plans_per_round as number, 1 to 1_000),
+    setting!(
+        "regions-per-store-min",
+        "regions per store up to which nothing is merged",
+        regions_per_store_min as number, 0 to 1_000_000
+    ),
+    setting!("replicas", "voters of each region", replicas as number, 1 to REPLICAS_MAX),
+    setting!(
+        "snapshot-seconds-max",
+        "how long a new peer may take to catch up, in addition to the time for copying its bytes",
+        snapshot_ms_max as seconds, 0 to TIME_MS_MAX
+    ),
+    setting!(
+        "snapshots-receiving-max",
+        "peers that one store may receive at a time",
+        snapshots_receiving_max as number, 1 to OPERATORS_MAX
+    ),
+    setting!("snapshots-sending-max", "peers that one store may send at a time", snapshots_sending_max as number, 1 to OPERATORS_MAX),
+    setting!(
+        "space-reserve",
+        "share of a store's capacity that must stay free when replicas move to it; below half of it, replicas move away",
+        space_reserve as number, 0.0 to 0.9
+    ),
+    setting!("split-bytes", "bytes from which a region is split", split_bytes as bytes, 1 to BYTES_MAX),
+    setting!("split-keys", "keys from which a region is split", split_keys as number, 1 to COUNT_MAX),
+    setting!("split-ops", "operations per second from which a region is split by load", split_ops as number, 1 to COUNT_MAX),
+    setting!(
+        "spread-percent",
+        "per cent of its CPU or disk from which a store's busy regions are split and spread over all stores; 0: never",
+        spread_percent as number, 0 to 95
+    ),
+    setting!("step-seconds-max", "time limit for a step of an operator that copies nothing", step_ms_max as seconds, 0 to TIME_MS_MAX),
+    setting!(
+        "store-down-seconds-max",
+        "how long a store may be silent before its replicas are rebuilt elsewhere",
+        store_down_ms_max as seconds, STORE_DOWN_MS_MIN to TIME_MS_MAX
+    ),
+    setting!(
+        "store-proven-seconds-min",
+        "how long a store that replaces a silent one of the same name is on probation",
+        store_proven_ms_min as seconds, 0 to TIME_MS_MAX
+    ),
+];
+
+mod number {
+    use super::{Display, FromStr};
+
+    pub fn print(value: impl Display) -> String {
+        value.to_string()
+    }
+
+    pub fn show(value: impl Display) -> String {
+        print(value)
+    }
+
+    pub fn parse<T: FromStr + PartialOrd>(text: &str) -> Result<T, String> {
+        // `NaN` can be parsed, but not compared, not even with itself.
+        let number = text.parse::<T>().ok().filter(|number| number.partial_cmp(number).is_some());
+        number.ok_or_else(|| "a number of at least 0 is wanted".to_owned())
+    }
+}
+
+mod bytes {
+    use braid_proto::byte_size;
+
+    pub fn print(value: u64) -> String {
+        value.to_string()
+    }
+
+    pub fn show(value: u64) -> String {
+        byte_size::whole(value).unwrap_or_else(|| print(value))
+    }
+
+    pub fn parse(text: &str) -> Result<u64, String> {
+        byte_size::parse(text).ok_or_else(|| "a number of bytes is wanted, like 1048576 or 96MiB".to_owned())
+    }
+}
+
+mod seconds {
+    use super::SECONDS_MAX;
+
+    pub fn print(value_ms: u64) -> String {
+        (value_ms as f64 / 1_000.0).to_string()
+    }
+
+    pub fn show(value_ms: u64) -> String {
+        print(value_ms)
+    }
+
+    pub fn parse(text: &str) -> Result<u64, String> {
+        let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..=SECONDS_MAX).contains(seconds));
+        let seconds = seconds.ok_or_else(|| format!("seconds from 0 to {SECONDS_MAX} are wanted"))?;
+        Ok((seconds * 1_000.0).round() as u64)
+    }
+}
+
+/// Whether a location label can have this name. Characters that separate labels somewhere, or could be mistaken for that, are not possible.
+fn is_label_name(name: &str) -> bool {
+    !name.is_empty() && !name.contains(['=', ',', ';', '|', '\n'])
+}
+
+fn names(text: &str) -> Result<Vec<String>, String> {
+    let names: Vec<String> = text.split(',').filter(|_| !text.is_empty()).map(|name| name.trim().to_owned()).collect();
+    match names.iter().any(String::is_empty) {
+        true => Err("names with commas between them are wanted, like a,b".to_owned()),
+        false => Ok(names),
+    }
+}
+
+fn location_labels(text: &str) -> Result<Vec<String>, String> {
+    let labels: Vec<String> = text.split(',').map(|label| label.trim().to_owned()).collect();
+    if labels.iter().any(String::is_empty) {
+        return Err("names of labels with commas between them are wanted, like zone,rack,host".to_owned());
+    }
+    if let Some(label) = labels.iter().find(|label| !is_label_name(label)) {
+        return Err(format!(
+            "{label:?} is not a label name: names with commas between them are wanted, like zone,rack,host"
+        ));
+    }
+    if labels.len() > LOCATION_LABELS_MAX {
+        return Err(format!("{} labels, but at most {LOCATION_LABELS_MAX} can be told apart", labels.len()));
+    }
+    if labels.iter().enumerate().any(|(at, label)| labels[..at].contains(label)) {
+        return Err("a label is named twice".to_owned());
+    }
+    Ok(labels)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_setting_is_parsed_as_it_is_printed_and_the_table_is_in_order() {
+        let settings = Settings::default();
+        assert!(TABLE.is_sorted_by_key(|setting| setting.name));
+        for setting in TABLE {
+            let printed = setting.value(&settings);
+            let again = settings.with([(setting.name, printed.as_str())]);
+            assert_eq!(again.as_ref(), Ok(&settings), "{} = {printed}", setting.name);
+            assert!(settings.with([(setting.name, "-x-,")]).is_err(), "{}", setting.name);
+        }
+    }
+
+    #[test]
+    fn values_are_read_with_their_units() {
+        let values = [
+            ("split-bytes", "1GiB"),
+            ("merge-bytes", "8MB"),
+            ("store-down-seconds-max", "7.5"),
+            ("location-labels", "dc, host"),
+        ];
+        let settings = Settings::default().with(values).unwrap();
+        assert_eq!((settings.config.split_bytes, settings.config.store_down_ms_max), (1 << 30, 7_500));
+        assert_eq!(settings.kept("merge-bytes", "8MB".to_owned()), "8000000", "older versions know no MB");
+        assert_eq!(settings.kept("merge-bytes", String::new()), "", "the default again");
+        assert_eq!(settings.location_labels, ["dc", "host"]);
+        assert_eq!(Setting::named("store-down-seconds-max").unwrap().value(&settings), "7.5");
+    }
+
+    #[test]
+    fn wrong_settings_are_refused_with_what_would_do() {
+        let settings = Settings::default();
+        let wrong = |name: &str, value: &str| settings.with([(name, value)]).unwrap_err();
+        assert!(wrong("split-byte", "1").contains("no setting split-byte; `braid admin scheduler settings`"));
+        assert!(wrong("split-bytes", "many").contains("split-bytes cannot be \"many\": a number of bytes"));
+        assert!(wrong("store-down-seconds-max", "-1").contains("seconds from 0"));
+        assert!(wrong("location-labels", "a,,b").contains("like zone,rack,host"));
+        assert!(wrong("location-labels", "a,b,c,d,e,f,g,h").contains("at most 7"));
+        assert!(wrong("location-labels", "a,a").contains("twice"));
+        for mistyped in ["zone;rack", "zone|rack", "zone=a", "zone\nrack"] {
+            assert!(wrong("location-labels", mistyped).contains("commas between them"), "{mistyped}");
+        }
+        for (name, value, range) in [
+            ("replicas", "9", "1 to 7"),
+            ("snapshots-sending-max", "0", "1 to 10000"),
+            ("split-keys", "0", "1 to 1000000000000"),
+            ("balance-tolerance", "0", "0.01 to 1"),
+            ("hot-factor", "inf", "1 to 1000"),
+            ("store-down-seconds-max", "4.9", "5 to 315360000"),
+        ] {
+            assert_eq!(wrong(name, value), format!("{name} cannot be {value:?}: {range} are possible"));
+            assert!(Setting::named(name).unwrap().about().ends_with(&format!(" ({range})")), "{name}");
+        }
+        assert!(wrong("hot-factor", "NaN").contains("a number of at least 0"));
+        assert!(wrong("merge-bytes", "1GiB").contains("at most a quarter"));
+        assert!(wrong("split-bytes", "17000000TiB").contains("a number of bytes"));
+        assert!(wrong("merge-bytes", "2000TiB").contains("at most a quarter"));
+        // Together they do not contradict each other.
+        assert!(settings.with([("merge-bytes", "1GiB"), ("split-bytes", "4GiB")]).is_ok());
+    }
+
+    #[test]
+    fn numbers_that_had_no_limit_stand_for_the_largest_possible_one() {
+        for name in ONCE_UNLIMITED.into_iter().filter(|name| !name.starts_with("merge")) {
+            let settings = Settings::default().with([(name, "18446744073709551615")]).expect(name);
+            let kept = settings.kept(name, "18446744073709551615".to_owned());
+            assert_eq!(settings.with([(name, kept.as_str())]), Ok(settings.clone()), "{name} = {kept}");
+            assert!(kept.len() < 20, "{name} = {kept}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_used_of_kept_settings_leaves_the_others_as_they_are() {
+        let with = |values: &[(&'static str, &'static str)]| {
+            let (settings, unused) = Settings::default().with_kept(values.iter().copied());
+            (settings.config.replicas, settings.config.merge_bytes, settings.config.split_bytes, unused)
+        };
+        let Config { merge_bytes, split_bytes, .. } = Config::default();
+        assert_eq!(with(&[("merge-bytes", "5"), ("replicas", "5")]), (5, 5, split_bytes, vec![]));
+        let (replicas, _, _, unused) = with(&[("of-a-newer-version", "7"), ("replicas", "5"), ("split-keys", "many")]);
+        assert_eq!((replicas, unused.len()), (5, 2), "{unused:?}");
+        let (settings, unused) = Settings::default().with_kept([("regions-per-store-min", "18446744073709551615")]);
+        assert_eq!((settings.config.regions_per_store_min, unused), (1_000_000, vec![]));
+        // As many contradictory values as possible are used. The first one depends on the last.
+        let sound = [("merge-bytes", "1GiB"), ("replicas", "5"), ("split-bytes", "4GiB")];
+        assert_eq!(with(&sound), (5, 1 << 30, 4 << 30, vec![]));
+        let (replicas, merge, split, unused) = with(&[&sound[..], &[("hot-factor", "0")]].concat());
+        assert_eq!((replicas, merge, split), (5, 1 << 30, 4 << 30));
+        assert!(unused.len() == 1 && unused[0].contains("hot-factor"), "{unused:?}");
+        let (replicas, merge, _, unused) = with(&[("merge-bytes", "1GiB"), ("replicas", "5")]);
+        assert_eq!((replicas, merge, unused.len()), (5, merge_bytes, 1));
+    }
+}

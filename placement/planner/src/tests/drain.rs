@@ -1,0 +1,67 @@
+//! A long drain does not hold up changes that take only a moment.
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::{StorePace, StoreStats};
+
+use super::sim::{Sim, config};
+use crate::{Config, Kind, Load};
+
+const MIB: u64 = 1 << 20;
+
+/// The drain of s5 uses every place for an operator. Only `kind` runs beside it. The first six regions are led by s1, and are not on s5.
+fn draining(kind: Kind) -> Sim {
+    let mut sim = Sim::new(Config { operators_max: 8, ..config() }, 1);
+    sim.add_stores(1..=5);
+    sim.add_regions(300, |_, at| (if at < 6 { vec![1, 2, 3] } else { vec![2, 3, 5] }, MIB, Load::default()));
+    Kind::ALL.into_iter().for_each(|other| sim.planner.pause(other));
+    sim.planner.resume(Kind::Drain);
+    sim.planner.resume(kind);
+    let now_ms = sim.now_ms;
+    sim.planner.map_mut().set_draining(StoreId(5), true, now_ms);
+    (0..5).for_each(|_| sim.tick());
+    sim
+}
+
+#[test]
+fn leaders_leave_a_full_or_slow_store_while_a_drain_uses_every_place() {
+    for kind in [Kind::Full, Kind::Slow] {
+        let mut sim = draining(kind);
+        let map = sim.planner.map_mut();
+        if kind == Kind::Full {
+            map.set_full(StoreId(1), &StoreStats { refuses_leaders: true, ..StoreStats::default() });
+        } else {
+            map.set_pace(StoreId(1), StorePace { sync_ms: 200, ..StorePace::default() });
+        }
+        (0..30).for_each(|_| sim.tick());
+        let store = |id| sim.planner.map().store(StoreId(id)).expect("it is known");
+        assert!(!store(5).replicas.is_empty(), "the drain is still in progress");
+        assert!(store(1).leaders.is_empty(), "{kind}: {}", sim.status(kind));
+    }
+}
+
+#[test]
+fn a_large_region_is_split_while_a_drain_uses_every_place() {
+    let mut sim = draining(Kind::Split);
+    sim.change(RegionId(2), |news| news.bytes = config().split_bytes + MIB);
+    (0..30).for_each(|_| sim.tick());
+    let drained = sim.planner.map().store(StoreId(5)).expect("it is known");
+    assert!(!drained.replicas.is_empty(), "the drain is still in progress");
+    assert_eq!(sim.counts.splits, 1, "{}", sim.status(Kind::Split));
+}
+
+#[test]
+fn the_rest_of_a_drain_takes_about_as_long_as_estimated() {
+    let mut sim = Sim::new(Config::default(), 1);
+    sim.copy_ms_per_mib = 400;
+    sim.add_stores(1..=4);
+    sim.add_regions(60, |_, _| (vec![1, 2, 3], 50 << 20, Load::default()));
+    sim.planner.map_mut().set_draining(StoreId(1), true, sim.now_ms);
+    (0..100).for_each(|_| sim.tick());
+    let left = |sim: &Sim| sim.planner.map().store(StoreId(1)).unwrap().held.bytes;
+    let (estimated, mut took) = (sim.planner.seconds_for(left(&sim), 0, sim.now_ms), 0);
+    while left(&sim) > 0 && took < 2_000 {
+        sim.tick();
+        took += 1;
+    }
+    assert!(took > 100 && estimated.abs_diff(took) < took / 4, "{estimated} s instead of {took}");
+}

@@ -1,0 +1,56 @@
+//! Empty regions are merged although `merge` is paused, but splits that were made on purpose last.
+
+use braid_proto::id::RegionId;
+
+use super::sim::{Sim, config, key};
+use crate::{Config, Kind, Load, Plan, SplitAt};
+
+const REST_TICKS: u64 = 100;
+
+/// Regions of these sizes in KiB, with one key for each KiB.
+fn cluster(kib: &[u64]) -> Sim {
+    let mut sim = Sim::new(Config { regions_per_store_min: 0, merge_rest_ms: REST_TICKS * 1_000, ..config() }, 1);
+    sim.planner.pause(Kind::Merge);
+    sim.add_stores(1..=3);
+    sim.add_regions(kib.len(), |_, at| (vec![1, 2, 3], kib[at] << 10, Load::default()));
+    sim
+}
+
+fn regions_after(sim: &mut Sim, ticks: u64) -> usize {
+    (0..ticks).for_each(|_| sim.tick());
+    sim.check_whole();
+    sim.regions.len()
+}
+
+#[test]
+fn a_row_of_empty_regions_needs_only_one_rest() {
+    let mut sim = cluster(&[0; 64]);
+    assert_eq!(regions_after(&mut sim, REST_TICKS - 1), 64);
+    assert_eq!(regions_after(&mut sim, REST_TICKS), 1);
+}
+
+#[test]
+fn regions_with_keys_stay_apart() {
+    assert_eq!(regions_after(&mut cluster(&[1, 1, 0, 1]), 3 * REST_TICKS), 3);
+}
+
+#[test]
+fn the_rest_begins_when_the_last_key_is_deleted() {
+    let mut sim = cluster(&[1, 1]);
+    regions_after(&mut sim, REST_TICKS);
+    sim.change(RegionId(1), |news| news.keys = 0);
+    assert_eq!(regions_after(&mut sim, REST_TICKS - 1), 2);
+    assert_eq!(regions_after(&mut sim, 10), 1);
+}
+
+#[test]
+fn a_split_lasts_for_the_rest_and_a_first_border_for_good() {
+    let mut sim = cluster(&[0, 0]);
+    sim.planner.map_mut().first_borders.insert(key(1));
+    assert_eq!(regions_after(&mut sim, 2 * REST_TICKS), 2);
+    let plan = Plan::split(sim.planner.map().region(RegionId(2)).expect("it is known"), SplitAt::Key(key(5)));
+    let (_, order) = sim.planner.start(plan, sim.now_ms).expect("it may start");
+    sim.at(10, order.expect("it is ordered"));
+    assert_eq!(regions_after(&mut sim, REST_TICKS - 1), 3);
+    assert_eq!(regions_after(&mut sim, REST_TICKS), 2);
+}

@@ -1,0 +1,230 @@
+//! Why nothing moves: temporary reasons, permanent ones, and stores that are not chosen.
+
+use std::collections::BTreeMap;
+
+use braid_proto::id::{PeerId, RegionId, StoreId};
+
+use super::sim::{Sim, config, labels};
+use crate::choose;
+use crate::{Config, Kind, Load, Plan, Priority, Proposal, StoreState};
+
+const MIB: u64 = 1 << 20;
+
+/// Regions with one replica, all on s1. The other stores are empty.
+fn lopsided(stores: u64, regions: usize, mib: u64) -> Sim {
+    let mut sim = Sim::new(Config { replicas: 1, ..config() }, 1);
+    sim.add_stores(1..=stores);
+    sim.add_regions(regions, |_, _| (vec![1], mib * MIB, Load::default()));
+    sim.planner.feed_ids(1_000_000, 100);
+    sim
+}
+
+fn proposal(sim: &Sim, kind: Kind) -> Proposal {
+    sim.planner.propose(kind, sim.now_ms)
+}
+
+fn waits(proposal: &Proposal, why: &str) {
+    assert!(
+        proposal.waits && proposal.plans.is_empty() && proposal.message.contains(why),
+        "{proposal:?} lacks {why:?}"
+    );
+}
+
+fn stays(proposal: &Proposal, why: &str) {
+    assert!(proposal.stays && !proposal.wants() && proposal.message.contains(why), "{proposal:?} lacks {why:?}");
+}
+
+#[test]
+fn schedule_says_which_bytes_nothing_can_move() {
+    let sim = lopsided(2, 1, 90);
+    stays(&proposal(&sim, Kind::Replicas), "of 1 regions on s1 that were looked at, 1 too large to make it less");
+    let leaders = proposal(&sim, Kind::Leaders);
+    assert!(!leaders.wants() && !leaders.stays && leaders.message.contains("one leader more or less"), "{leaders:?}");
+
+    let mut sim = lopsided(2, 8, 10);
+    stays(&proposal(&sim, Kind::Leaders), "no region led by s1 has a replica that could lead");
+    assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
+    sim.planner.map_mut().set_space(StoreId(2), 1 << 40, 50 * MIB);
+    stays(&proposal(&sim, Kind::Replicas), "8 without a target, as s2 has no space above its reserve of 10 %");
+}
+
+#[test]
+fn schedule_says_what_passes_that_keeps_regions_where_they_are() {
+    let mut sim = lopsided(2, 4, 10);
+    let now_ms = sim.now_ms;
+    for id in 1..=4 {
+        sim.planner.map_mut().failed(RegionId(id), Priority::Balance, 7_000, now_ms);
+    }
+    waits(&proposal(&sim, Kind::Replicas), "rests for 7 s, because 1 operators on it have failed");
+    sim.now_ms += 7_000;
+    assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
+    sim.planner.map_mut().set_silence(StoreId(2), 3_100);
+    waits(&proposal(&sim, Kind::Replicas), "s2 has not been heard for 3 s");
+    sim.planner.map_mut().set_silence(StoreId(2), 900);
+    assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
+    for id in 1..=4 {
+        sim.planner.map_mut().learn_leader(RegionId(id), PeerId::INVALID, now_ms);
+    }
+    waits(&proposal(&sim, Kind::Replicas), "no leader of r");
+}
+
+#[test]
+fn schedule_names_the_limit_at_which_plans_wait() {
+    let mut sim = lopsided(3, 9, 10);
+    sim.planner.configure(Config { operators_max: 2, ..sim.planner.config().clone() }).unwrap();
+    let plans = proposal(&sim, Kind::Replicas).plans;
+    assert_eq!(sim.planner.refuses(&plans, sim.now_ms), None);
+    assert_eq!(sim.planner.refuses(&[], sim.now_ms), None);
+    sim.planner.start(plans[0].clone(), sim.now_ms).unwrap();
+    let plans = proposal(&sim, Kind::Replicas).plans;
+    let why = sim.planner.refuses(&plans, sim.now_ms).expect("one of the two places is reserved for repair");
+    assert_eq!(
+        why,
+        "1 operators are under way, as many as allowed (operators-max is 2, of which a part is reserved for repair)"
+    );
+}
+
+#[test]
+fn schedule_says_what_it_starts_though_the_first_plan_waits() {
+    let mut sim = Sim::new(config(), 1);
+    sim.add_stores(1..=4);
+    // The first region lacks a replica, which needs an id, and none has been fetched yet. The second one has too many.
+    sim.add_regions(2, |_, at| ((1..=[2, 4][at]).collect(), 20 * MIB, Load::default()));
+    let now_ms = sim.now_ms;
+    sim.planner.tick(now_ms);
+    assert!(sim.planner.operators().on(RegionId(2)).is_some());
+    let message = sim.status(Kind::Repair);
+    assert!(
+        message.starts_with("2 plans, the first for r1: 2 of 3 replicas; the first waits: ids for new peers"),
+        "{message}"
+    );
+}
+
+/// Regions with three replicas, on s1, s2 and s3.
+fn three(regions: usize, zones: &[&str]) -> Sim {
+    let mut sim = Sim::new(config(), 1);
+    for (id, zone) in (1..).zip(zones) {
+        let labels = if zone.is_empty() { BTreeMap::new() } else { labels(&[("zone", (*zone).to_owned())]) };
+        sim.add_store(id, labels, 1.0);
+    }
+    sim.add_regions(regions, |_, at| {
+        let first = at as u64 % 3;
+        ([first, first + 1, first + 2].map(|store| store % 3 + 1).to_vec(), 20 * MIB, Load::default())
+    });
+    sim
+}
+
+#[test]
+fn schedule_says_which_labels_and_which_space_are_missing() {
+    let sim = three(6, &["a", "a", "b"]);
+    let labels = proposal(&sim, Kind::Labels);
+    assert!(
+        !labels.wants() && !labels.stays && labels.message.contains("(2 places by zone for 3 replicas)"),
+        "{labels:?}"
+    );
+    let sim = three(6, &["a", "b", ""]);
+    let message = proposal(&sim, Kind::Labels).message;
+    assert!(message.ends_with("; s3 without a label zone count as one place"), "{message}");
+    let mut sim = three(6, &["a", "a", "b", "c"]);
+    assert!(!proposal(&sim, Kind::Labels).plans.is_empty());
+    sim.planner.map_mut().set_space(StoreId(4), 100 * MIB, 5 * MIB);
+    stays(&proposal(&sim, Kind::Labels), "closer together than need be: s4 has no space above its reserve of 10 %");
+}
+
+#[test]
+fn schedule_says_for_which_silent_stores_and_resting_regions_repair_and_drains_wait() {
+    let mut sim = three(3, &["", "", "", ""]);
+    let now_ms = sim.now_ms;
+    sim.planner.map_mut().set_state(StoreId(2), StoreState::Down { since_ms: now_ms });
+    waits(&proposal(&sim, Kind::Repair), "s2 may still come back: replicas are rebuilt after 30 s of silence");
+    sim.now_ms += 31_000;
+    assert!(!proposal(&sim, Kind::Repair).plans.is_empty());
+    let now_ms = sim.now_ms;
+    for id in 1..=3 {
+        sim.planner.map_mut().failed(RegionId(id), Priority::Repair, 9_000, now_ms);
+    }
+    waits(&proposal(&sim, Kind::Repair), "3 regions wait, the first one: r1 rests for 9 s");
+    sim.planner.map_mut().set_state(StoreId(2), StoreState::Up);
+    assert_eq!(proposal(&sim, Kind::Repair).message, "every region has its 3 replicas");
+    sim.planner.map_mut().set_draining(StoreId(3), true, now_ms);
+    waits(&proposal(&sim, Kind::Drain), "rests for 9 s");
+}
+
+#[test]
+fn schedule_chooses_no_store_that_has_missed_heartbeats() {
+    let mut sim = three(3, &["", "", "", "", ""]);
+    let region = sim.planner.map().region(RegionId(1)).unwrap().clone();
+    let staying = [StoreId(1), StoreId(2)];
+    for silent in [4, 5] {
+        sim.planner.map_mut().set_silence(StoreId(4), if silent == 4 { 2_600 } else { 0 });
+        sim.planner.map_mut().set_silence(StoreId(5), if silent == 5 { 2_600 } else { 0 });
+        let target = choose::target(sim.planner.map(), sim.planner.config(), &region, &staying).unwrap();
+        assert_ne!(target, StoreId(silent));
+    }
+    let next = choose::next_leader(sim.planner.map(), &region, StoreId(1)).unwrap();
+    sim.planner.map_mut().set_silence(next, 2_600);
+    let other = choose::next_leader(sim.planner.map(), &region, StoreId(1)).unwrap();
+    assert_ne!(other, next);
+    sim.planner.map_mut().set_silence(other, 2_600);
+    assert_eq!(choose::next_leader(sim.planner.map(), &region, StoreId(1)), None);
+}
+
+#[test]
+fn schedule_chooses_a_slow_store_only_if_labels_leave_no_other() {
+    let target = |zones: &[&str], slow: u64| {
+        let mut sim = three(3, zones);
+        sim.count_as_slow(slow);
+        let region = sim.planner.map().region(RegionId(1)).unwrap();
+        choose::target(sim.planner.map(), sim.planner.config(), region, &[StoreId(1), StoreId(2)]).unwrap()
+    };
+    assert_eq!(target(&["a", "b", "c", "c", "c"], 4), StoreId(5));
+    assert_eq!(target(&["a", "b", "c", "c", "c"], 5), StoreId(4));
+    assert_eq!(target(&["a", "b", "c", "c", "a"], 4), StoreId(4), "s5 is in the zone of s1");
+}
+
+#[test]
+fn schedule_balances_no_bytes_to_a_slow_store() {
+    let mut sim = lopsided(3, 8, 10);
+    for (slow, other) in [(2, 3), (3, 2)] {
+        sim.count_as_slow(slow);
+        assert_eq!(proposal(&sim, Kind::Replicas).plans[0].goal.stores, [StoreId(other)]);
+    }
+    let mut sim = lopsided(2, 8, 10);
+    sim.count_as_slow(2);
+    stays(&proposal(&sim, Kind::Replicas), "8 without a target, as s2 is slow");
+}
+
+#[test]
+fn schedule_gives_up_a_transfer_to_a_store_that_is_gone() {
+    let mut sim = three(3, &["", "", ""]);
+    let region = sim.planner.map().region(RegionId(1)).unwrap();
+    let to = *region.voter_stores().iter().find(|store| **store != region.leader_store()).unwrap();
+    let (id, _) = sim.planner.start(Plan::transfer(region, to), sim.now_ms).unwrap();
+    sim.planner.map_mut().set_state(to, StoreState::Disconnected { since_ms: sim.now_ms - 5_001 });
+    sim.tick();
+    let ended = sim.planner.operators().ended(id).expect("it does not wait for its time limit");
+    assert_eq!(ended.outcome.to_string(), format!("failed: {to} is not up and cannot take over leadership"));
+}
+
+#[test]
+fn schedule_says_what_scattering_does() {
+    let ids = |count: u64| (1..=count).map(RegionId).collect::<Vec<_>>();
+    let mut sim = three(3, &["", "", ""]);
+    let one = sim.planner.scatter(&ids(1)).unwrap();
+    assert_eq!(one.moving, 0);
+    assert!(one.message.starts_with("r1 stays where it is, on s1, s2, s3, led by s1: "), "{}", one.message);
+    assert!(
+        one.message.contains("3 stores are in service for 3 replicas, so that only leaders can move"),
+        "{}",
+        one.message
+    );
+    let all = sim.planner.scatter(&ids(3)).unwrap();
+    assert!(all.moving == 0 && all.message.starts_with("all 3 regions stay where they are"), "{all:?}");
+    assert_eq!(sim.planner.scatter(&[]).unwrap().message, "there is no region in this range");
+
+    let mut sim = three(9, &["", "", "", "", "", ""]);
+    let all = sim.planner.scatter(&ids(9)).unwrap();
+    assert!(all.moving > 0 && all.message.starts_with("of 9 regions "), "{all:?}");
+    // Asked again before anything has started, it gives the same answer, not that there is nothing to do.
+    assert_eq!(sim.planner.scatter(&ids(9)).unwrap(), all);
+}

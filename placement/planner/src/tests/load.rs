@@ -1,0 +1,246 @@
+//! Different kinds of load end up evenly spread: sequential keys, one hot prefix, uniform keys.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::StoreStats;
+
+use super::sim::{config, labels};
+use super::*;
+use crate::{Config, Kind, Load, SplitAt, Step};
+
+fn ops(sim: &Sim) -> Vec<u64> {
+    sim.planner.map().stores().map(|store| store.held.ops).collect()
+}
+
+/// The highest amount, as a multiple of the mean.
+fn peak(amounts: &[u64]) -> f64 {
+    let mean = amounts.iter().sum::<u64>() as f64 / amounts.len() as f64;
+    amounts.iter().copied().max().unwrap_or(0) as f64 / mean
+}
+
+fn few(config: Config, stores: u64, regions: usize, load: impl Fn(usize) -> Load) -> Sim {
+    let mut sim = Sim::new(config, 11);
+    sim.add_stores(1..=stores);
+    sim.add_regions(regions, |_, at| (vec![1, 2, 3], 10 << 20, load(at)));
+    sim
+}
+
+#[test]
+fn schedule_spreads_one_hot_prefix() {
+    let hot = Load { ops: config().split_ops * 6 / 5, written: 24 << 20 };
+    let hot = |at| if at == 5 { hot } else { Load { ops: 20, written: 9_000 } };
+    let mut sim = few(config(), 6, 30, hot);
+    sim.run_to_rest(2_000);
+    sim.check_whole();
+    sim.check_replicas(3);
+    assert!(sim.counts.splits >= 4, "{:?}", sim.counts);
+    assert!(peak(&ops(&sim)) < 1.35, "operations by store: {:?}", ops(&sim));
+    let written: Vec<u64> = sim.planner.map().stores().map(|store| store.held.written).collect();
+    assert!(peak(&written) < 1.5, "bytes written by store: {written:?}");
+    assert!(sim.counts.copies < 250, "{:?}", sim.counts);
+}
+
+#[test]
+fn schedule_splits_no_region_for_a_load_that_one_store_bears_well() {
+    let warm = |ops| move |at| Load { ops: if at == 5 { ops } else { 0 }, written: 0 };
+    let splits = |ops| {
+        let mut sim = few(config(), 6, 30, warm(ops));
+        sim.run_to_rest(2_000);
+        sim.counts.splits
+    };
+    let least = config().split_ops / 8;
+    assert_eq!(splits(least - 1), 0);
+    assert!(splits(least) > 0);
+}
+
+/// Two busy regions on three stores. The first store leads both of them, or each of the first two stores leads one.
+fn busy(second_leader: u64) -> Sim {
+    let mut sim = Sim::new(config(), 11);
+    sim.add_stores(1..=3);
+    sim.add_regions(8, |_, at| {
+        let leader = if at == 1 { second_leader } else { 1 };
+        let stores = [leader].into_iter().chain((1..=3).filter(|store| *store != leader)).collect();
+        (stores, 10 << 20, Load { ops: if at < 2 { 10_000 } else { 0 }, written: 0 })
+    });
+    sim.now_ms += config().load_settle_ms;
+    sim
+}
+
+#[test]
+fn schedule_splits_no_region_because_the_stores_that_could_lead_it_missed_a_heartbeat() {
+    let mut sim = busy(1);
+    let hear = |sim: &mut Sim, silent_ms| {
+        [2, 3].into_iter().for_each(|store| sim.planner.map_mut().set_silence(StoreId(store), silent_ms));
+        sim.planner.propose(Kind::Hot, sim.now_ms)
+    };
+    let waits = hear(&mut sim, 3_000);
+    assert!(waits.plans.is_empty() && waits.message.contains("has not been heard for 3 s"), "{waits:?}");
+    let moves = hear(&mut sim, 0).plans;
+    assert!(matches!(moves[0].steps[..], [Step::TransferLeader { .. }]), "{moves:?}");
+}
+
+#[test]
+fn schedule_splits_no_region_because_a_store_may_not_lead() {
+    let mut sim = busy(2);
+    let stats = StoreStats { refuses_leaders: true, ..StoreStats::default() };
+    sim.planner.map_mut().set_full(StoreId(3), &stats);
+    let proposal = sim.planner.propose(Kind::Hot, sim.now_ms);
+    assert!(!proposal.wants(), "half of a region could not go there either: {proposal:?}");
+}
+
+#[test]
+fn schedule_moves_no_writes_to_a_slow_store() {
+    let mut sim = few(config(), 5, 8, |at| Load { ops: 0, written: if at < 2 { 4 << 20 } else { 0 } });
+    sim.now_ms += config().load_settle_ms;
+    for (slow, other) in [(4, 5), (5, 4)] {
+        sim.count_as_slow(slow);
+        let proposal = sim.planner.propose(Kind::Hot, sim.now_ms);
+        let receivers: Vec<StoreId> = proposal.plans.iter().flat_map(|plan| plan.receivers()).collect();
+        assert_eq!(receivers, [StoreId(other)], "{proposal:?}");
+    }
+}
+
+/// The region has a replica in each zone, and the idle store shares its zone with one of them. So it can never take the leader's replica.
+#[test]
+fn schedule_splits_a_hot_region_that_labels_keep_away_from_the_only_cool_store() {
+    let mut sim = Sim::new(config(), 11);
+    for (id, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "c")] {
+        sim.add_store(id, labels(&[("zone", zone.to_owned())]), 1.0);
+    }
+    // The hot region, and small ones: with them the first store has 13,000 operations per second, the next two have 6,000 each.
+    sim.add_regions(16, |_, at| {
+        let (stores, ops) = match at {
+            0 => (vec![1, 2, 3], 10_000),
+            1..4 => (vec![1, 2, 3], 1_000),
+            4..10 => (vec![2, 1, 3], 1_000),
+            _ => (vec![3, 1, 2], 1_000),
+        };
+        (stores, 10 << 20, Load { ops, written: 0 })
+    });
+    sim.now_ms += config().load_settle_ms;
+    let plans = sim.planner.propose(Kind::Hot, sim.now_ms).plans;
+    assert_eq!(plans.iter().map(|plan| plan.region).collect::<Vec<_>>(), [RegionId(1)]);
+    assert!(matches!(plans[0].steps[..], [Step::Split { at: SplitAt::Load, .. }]), "{plans:?}");
+}
+
+#[test]
+fn schedule_spreads_a_uniform_load() {
+    let mut sim = few(config(), 6, 240, |_| Load { ops: 300, written: 1 << 20 });
+    sim.run_to_rest(1_500);
+    sim.check_replicas(3);
+    assert!(peak(&ops(&sim)) < 1.1, "operations by store: {:?}", ops(&sim));
+    let held: Vec<u64> = sim.planner.map().stores().map(|store| store.held.bytes).collect();
+    assert!(peak(&held) < 1.1, "bytes by store: {held:?}");
+    assert_eq!(sim.counts.splits, 0);
+    // Three of the six stores had everything, and half of that moves.
+    assert!((300..=400).contains(&sim.counts.copies), "{:?}", sim.counts);
+}
+
+#[test]
+fn schedule_spreads_sequential_keys() {
+    let mut sim = few(config(), 5, 1, |_| Load::default());
+    let tail = |sim: &Sim| sim.regions.values().find(|news| news.region.end.is_empty()).unwrap().region.region_id();
+    for _ in 0..800 {
+        // Clients write 12 MiB per tick, all of it at the end of the key space.
+        let id = tail(&sim);
+        sim.change(id, |news| {
+            news.bytes += 12 << 20;
+            news.keys += 12 << 10;
+            news.load = Load { ops: 3_000, written: 12 << 20 };
+        });
+        sim.tick();
+        let still: Vec<RegionId> = sim
+            .regions
+            .iter()
+            .filter(|(other, news)| **other != tail(&sim) && news.load.ops > 0)
+            .map(|(id, _)| *id)
+            .collect();
+        still.into_iter().for_each(|id| sim.change(id, |news| news.load = Load::default()));
+    }
+    let id = tail(&sim);
+    sim.change(id, |news| news.load = Load::default());
+    sim.run_to_rest(1_500);
+    sim.check_whole();
+    sim.check_replicas(3);
+    assert!(sim.regions.len() > 30, "{} regions", sim.regions.len());
+    assert!(sim.regions.values().all(|news| news.bytes < config().split_bytes));
+    let held: Vec<u64> = sim.planner.map().stores().map(|store| store.held.bytes).collect();
+    assert!(peak(&held) < 1.1, "bytes by store: {held:?}");
+}
+
+#[test]
+fn schedule_merges_small_neighbours_from_different_stores_and_does_not_split_them_again() {
+    let mut sim = Sim::new(config(), 12);
+    sim.add_stores(1..=5);
+    sim.add_regions(300, |sim, _| {
+        let first = sim.dice.roll(5) as u64;
+        let second = (first + 1 + sim.dice.roll(2) as u64) % 5;
+        let third = (second + 1) % 5;
+        let third = if third == first { (second + 2) % 5 } else { third };
+        (vec![first + 1, second + 1, third + 1], 1 << 20, Load::default())
+    });
+    sim.run_to_rest(6_000);
+    sim.check_whole();
+    sim.check_replicas(3);
+    assert!(sim.regions.len() <= 60, "{} regions are left; {}", sim.regions.len(), sim.status(Kind::Merge));
+    assert_eq!(sim.counts.merges, 300 - sim.regions.len());
+    assert_eq!(sim.counts.splits, 0);
+    assert_eq!(sim.regions.values().map(|news| news.bytes).sum::<u64>(), 300 << 20, "nothing lost or doubled");
+}
+
+#[test]
+fn schedule_scatters_the_regions_that_an_administrator_names() {
+    let mut sim = few(config(), 6, 60, |_| Load::default());
+    // With balancing paused, only the request moves regions. All of them are on three stores.
+    [Kind::Replicas, Kind::Leaders].into_iter().for_each(|kind| sim.planner.pause(kind));
+    let named: Vec<RegionId> = (1..=24).map(RegionId).collect();
+    let moves = sim.planner.scatter(&named).unwrap().moving;
+    assert!(moves >= 16, "{moves} regions are to move");
+    sim.run_to_rest(500);
+    assert_eq!(sim.status(Kind::Scatter), "no regions have to be scattered");
+    for store in 1..=6 {
+        let store = sim.planner.map().store(StoreId(store)).unwrap();
+        let held = named.iter().filter(|id| store.replicas.contains(id)).count();
+        let led = named.iter().filter(|id| store.leaders.contains(id)).count();
+        assert!((11..=13).contains(&held) && (3..=5).contains(&led), "{} holds {held} and leads {led}", store.id);
+    }
+    assert!(sim.planner.scatter(&[RegionId(4_711)]).is_err());
+}
+
+#[test]
+fn schedule_works_through_many_wishes_in_parts() {
+    let (plans_per_round, operators_max) = (4, 16);
+    let mut sim = few(Config { plans_per_round, operators_max, ..config() }, 6, 5_000, |_| Load::default());
+    Kind::ALL.into_iter().filter(|kind| *kind != Kind::Scatter).for_each(|kind| sim.planner.pause(kind));
+    let all: Vec<RegionId> = (1..=5_000).map(RegionId).collect();
+    let looked_at = |sim: &Sim| sim.planner.map().looked_at.load(Relaxed);
+    let scattered = sim.planner.scatter(&all).unwrap();
+    assert!(scattered.moving > 4_500 && scattered.message.ends_with("; 4000 more are looked at while these move"));
+    let looks = |sim: &mut Sim| {
+        let before = looked_at(sim);
+        sim.tick();
+        looked_at(sim) - before
+    };
+    let rounds: Vec<u64> = (0..10).map(|_| looks(&mut sim)).collect();
+    assert!(rounds.iter().all(|looks| *looks < 3_000), "looks at regions: {rounds:?}");
+    assert!(sim.counts.copies > 20, "{:?}", sim.counts);
+}
+
+#[test]
+fn schedule_moves_a_region_that_cannot_be_cut_as_soon_as_its_store_is_to_be_emptied() {
+    let mut sim = few(config(), 4, 6, |at| Load { ops: if at == 5 { config().split_ops / 4 } else { 20 }, written: 0 });
+    sim.one_key_each = true;
+    let one_key = RegionId(6);
+    let region = |sim: &Sim| sim.planner.map().region(one_key).unwrap().clone();
+    while region(&sim).rest_from_cuts.failures() < 6 {
+        sim.tick();
+    }
+    let store = region(&sim).leader_store();
+    let now_ms = sim.now_ms;
+    sim.planner.map_mut().set_draining(store, true, now_ms);
+    (0..5).for_each(|_| sim.tick());
+    assert_ne!(region(&sim).leader_store(), store, "{}", sim.status(Kind::Drain));
+    (0..20).for_each(|_| sim.tick());
+    assert!(region(&sim).news.region.peer_on(store).is_none(), "{}", sim.status(Kind::Drain));
+}

@@ -1,0 +1,168 @@
+//! Stores at their limit share the load, with default settings. Clients put as fast as the busiest store allows.
+
+use std::collections::BTreeMap;
+
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::StorePace;
+
+use super::sim::{Sim, labels};
+use crate::{Config, Kind, Load};
+
+/// A region's share of the puts is its share of these bytes.
+const BYTES: u64 = 64 << 20;
+/// Puts per second that a store could apply as a follower.
+const CAPACITY: f64 = 5_000.0;
+
+struct Model {
+    sim: Sim,
+    /// A leader's work for a put; a follower's is 1.
+    leader_cost: f64,
+    /// A store with 40 % of the capacity.
+    weak: u64,
+    machine_percent: u32,
+    /// The disks are the limit, and the CPUs are idle.
+    by_disk: bool,
+    /// One store after the other compacts. The throughput swings threefold, and each region reports that with a delay of its own.
+    swings: bool,
+}
+
+impl Model {
+    fn new(seed: u64, stores: u64, leader_cost: f64) -> Self {
+        let mut sim = Sim::new(Config::default(), seed);
+        sim.copy_ms_per_mib = 300;
+        sim.uneven_percent = 12;
+        sim.add_stores(1..=stores);
+        sim.add_regions(1, |_, _| (vec![1, 2, 3], BYTES, Load::default()));
+        Self { sim, leader_cost, weak: 0, machine_percent: 30, by_disk: false, swings: false }
+    }
+
+    /// Runs for a while. Returns the last throughput, as a share of what a perfect balance would give.
+    fn run(&mut self, seconds: usize) -> f64 {
+        (1..seconds).for_each(|_| _ = self.second());
+        self.second()
+    }
+
+    fn second(&mut self) -> f64 {
+        let (sim, weak) = (&mut self.sim, self.weak);
+        let capacity = |store: u64| if store == weak { 0.4 * CAPACITY } else { CAPACITY };
+        let mut costs: BTreeMap<u64, f64> = sim.planner.map().stores().map(|store| (store.id.0, 0.0)).collect();
+        for news in sim.regions.values() {
+            for peer in &news.region.peers {
+                let cost = if peer.id == news.leader.0 { self.leader_cost } else { 1.0 };
+                *costs.entry(peer.store_id).or_default() +=
+                    cost * news.bytes as f64 / BYTES as f64 / capacity(peer.store_id);
+            }
+        }
+        let puts = 1.0 / costs.values().copied().fold(0.0, f64::max);
+        let second = sim.now_ms / 1_000;
+        let swing =
+            |delay: u64| if self.swings { (10 + ((second - delay) % 40).abs_diff(20)) as f64 / 30.0 } else { 1.0 };
+        for (store, cost) in &costs {
+            // With less load, batches are smaller.
+            let usage = (100.0 * (cost * puts * swing(0)).powf(0.7)) as u32;
+            let usage = if self.swings && *store == 1 + second / 40 % 6 { 100 } else { usage };
+            let (busy_percent, sync_ms) = if self.by_disk { (10, usage * 2 / 5) } else { (usage, 1) };
+            let pace =
+                StorePace { busy_percent, sync_ms, machine_percent: self.machine_percent, ..StorePace::default() };
+            sim.planner.map_mut().set_pace(StoreId(*store), pace);
+        }
+        let put_bytes = if self.by_disk { 2_000 } else { 300 };
+        for id in sim.regions.keys().copied().collect::<Vec<RegionId>>() {
+            let noise = 0.96 + sim.dice.roll(9) as f64 / 100.0;
+            let ops = (noise * swing(id.0 % 5) * puts * sim.regions[&id].bytes as f64 / BYTES as f64) as u64;
+            sim.change(id, |news| news.load = Load { ops, written: ops * put_bytes });
+        }
+        sim.tick();
+        puts * (self.leader_cost + 2.0) / costs.keys().map(|store| capacity(*store)).sum::<f64>()
+    }
+
+    fn must_reach(&mut self, share: f64, seconds: usize) {
+        let reached = self.run(seconds);
+        let (counts, status) = (self.sim.counts, self.sim.status(Kind::Hot));
+        assert!(reached >= share, "{reached:.2} with leaders at {}: {counts:?}; {status}", self.leader_cost);
+    }
+
+    fn must_rest(&mut self) {
+        let before = self.sim.planner.operators().tally().done();
+        self.run(120);
+        let more = self.sim.planner.operators().tally().done() - before;
+        assert!(more <= 6, "{more} more operators: {}", self.sim.status(Kind::Hot));
+    }
+}
+
+#[test]
+fn added_stores_take_their_share_whatever_a_leader_costs() {
+    for (seed, leader_cost) in [(1, 1.8), (4, 4.0)] {
+        let mut model = Model::new(seed, 3, leader_cost);
+        model.machine_percent = if seed > 2 { 30 } else { 100 };
+        model.run(60);
+        for stores in [6, 12] {
+            model.sim.add_stores(stores / 2 + 1..=stores);
+            model.must_reach(0.8, 180);
+            assert!(model.sim.regions.len() as u64 <= 4 * stores, "{:?}", model.sim.counts);
+        }
+        model.must_rest();
+        assert!(model.sim.counts.copies < 130, "{:?}", model.sim.counts);
+    }
+}
+
+#[test]
+fn a_load_that_swings_moves_nothing_back_and_forth() {
+    let mut model = Model::new(1, 6, 2.5);
+    model.swings = true;
+    model.must_reach(0.75, 360);
+    model.must_rest();
+    model.must_rest();
+    assert!(model.sim.counts.copies < 60, "{:?}", model.sim.counts);
+    assert!(model.sim.planner.map().stores().all(|store| store.strain.strength > 0.99));
+}
+
+#[test]
+fn three_servers_split_only_if_the_others_have_cores_to_spare() {
+    let mut model = Model::new(1, 3, 2.0);
+    model.run(120);
+    model.leader_cost = 8.0;
+    model.sim.planner.map_mut().set_beside_leader(Some(StoreId(1)));
+    model.machine_percent = 98;
+    model.run(120);
+    assert_eq!((model.sim.counts.splits, model.sim.counts.transfers), (0, 0));
+    model.machine_percent = 30;
+    model.must_reach(0.8, 150);
+}
+
+#[test]
+fn a_weak_store_gets_less() {
+    let mut model = Model::new(1, 6, 2.5);
+    model.weak = 2;
+    model.must_reach(0.55, 700);
+}
+
+#[test]
+fn load_on_saturated_disks_is_spread_within_the_zones() {
+    let mut model = Model::new(1, 6, 2.0);
+    (1..=6).for_each(|id| model.sim.add_store(id, labels(&[("zone", (id % 3).to_string())]), 1.0));
+    model.by_disk = true;
+    model.must_reach(0.8, 240);
+    assert_eq!(model.sim.planner.map().index().by_crowding.keys().collect::<Vec<_>>(), [&0]);
+}
+
+#[test]
+fn one_hot_key_is_not_passed_around() {
+    let mut model = Model::new(1, 6, 2.5);
+    model.sim.one_key_each = true;
+    model.run(600);
+    assert_eq!((model.sim.counts.copies, model.sim.counts.transfers), (0, 0));
+}
+
+#[test]
+fn the_only_region_is_split_by_its_operations_if_there_are_stores_without_it() {
+    let leading = |stores| {
+        let mut sim = Sim::new(super::sim::config(), 1);
+        sim.add_stores(1..=stores);
+        sim.add_regions(1, |_, _| (vec![1, 2, 3], BYTES, Load { ops: 22_500, written: 0 }));
+        sim.run_to_rest(300);
+        sim.planner.map().stores().filter(|store| store.held.ops > 0).count()
+    };
+    assert_eq!(leading(3), 1);
+    assert!(leading(6) >= 3);
+}
