@@ -94,7 +94,6 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use braid_planner::ring::{VNODES, spread};
-
     use consistent_hash_ring::{Ring, RingBuilder};
 
     use super::*;

@@ -30,8 +30,8 @@ use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest}
 use braid_proto::world;
 use tokio::time::Instant;
 
+use crate::check_schedule::CheckSchedule;
 use crate::presence::Presence;
-use crate::replica_check::schedule::CheckSchedule;
 use crate::roll;
 use crate::state::{self, State};
 

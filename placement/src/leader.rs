@@ -23,15 +23,15 @@ use crate::heat::Heat;
 use crate::last_hour::LastHour;
 use crate::local_sequencer::LocalSequencer;
 use crate::machine::{ProposeError, REGION, Replica, Role};
-use crate::membership::ask::{Others, Says};
-use crate::membership::folder::OwnFolder;
+use crate::member_folder::OwnFolder;
 use crate::orders::StoreOrders;
+use crate::other_members::{Others, Says};
 use crate::overview::{Addresses, Overview};
 use crate::presence::Presence;
 use crate::recovery::census::CensusTaker;
 use crate::roll::{self, MemberConfig};
 use crate::state::{Applied, State, StoreRecord};
-use crate::users::followers::{Followers, News};
+use crate::user_followers::{Followers, News};
 
 /// How long a change waits for the previous one.
 const TURN_PATIENCE: Duration = Duration::from_secs(5);

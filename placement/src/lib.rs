@@ -17,10 +17,9 @@
 //!                                                  planning    the thread that uses the leader's memory
 //!                                                  last_hour   what proxies and stores report about calls, load and vitals
 //!                                                  proxies     the member list that clients see
-//!  roll         the list of members           ◄──  roll::*     adding and removing members, alarms raised by administrators
-//!  recovery     from which replicas to continue after a quorum is lost for good: of a region, or of placement's group
+//!  roll         the list of members           ◄──  membership  who takes part, as which peer; adding and removing members; alarms
+//!  recovery     from which replicas to continue after a quorum is lost for good
 //!                                                  users       changes of users and roles, and which proxies have them
-//!                                                  membership  whether a member takes part, and as which peer
 //!                                                  placement   one member: open, follow changes of its raft role, stop
 //! ```
 //!
@@ -28,11 +27,12 @@
 //! leader's memory, and are learned again from heartbeats after each election.
 //!
 //! `leader` is in the middle. It imports the values that it holds; the tasks and services that work on them import it. So where a module
-//! has both, they are in different files: `dispatch` and `dispatch::run`, `users::followers` and `users`.
+//! has both, they are in different files: `dispatch` and `dispatch::run`, `user_followers` and `users`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
 pub mod bootstrap;
+mod check_schedule;
 mod chronicle;
 mod compaction;
 mod dispatch;
@@ -43,8 +43,10 @@ mod last_hour;
 mod leader;
 mod local_sequencer;
 mod machine;
+mod member_folder;
 mod membership;
 pub mod orders;
+mod other_members;
 mod overview;
 mod placement;
 mod planning;
@@ -57,13 +59,14 @@ mod roll;
 pub mod sequencer;
 mod service;
 pub mod state;
+mod user_followers;
 mod users;
 
 pub use braid_planner::REPLICAS_MAX;
+pub use check_schedule::CheckSchedule;
 pub use compaction::AutoCompaction;
 pub use error::PlacementError;
+pub use membership::alone;
 pub use placement::{Placement, PlacementConfig};
-pub use recovery::alone;
-pub use replica_check::schedule::CheckSchedule;
 pub use roll::{MEMBERS_MAX, MemberConfig};
 pub use service::{AdminService, MembersService, PlacementService, SequencerService, UsersService};

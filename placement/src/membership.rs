@@ -40,15 +40,16 @@ use tokio::time::Instant;
 
 use crate::leader::Shared;
 use crate::machine::drawn_life;
+use crate::other_members::Says;
 use crate::roll::MemberConfig;
 
-pub mod ask;
-pub mod folder;
+pub mod alone;
+pub mod change;
 mod gate;
 pub mod join;
+pub mod leave;
 mod trust;
 
-use ask::Says;
 pub use gate::Gate;
 
 /// Pause between two rounds of questions to the other members.

@@ -27,6 +27,7 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
 use crate::bootstrap::Plan;
+use crate::check_schedule::CheckSchedule;
 use crate::chronicle::{observe, share};
 use crate::compaction::{self, AutoCompaction};
 use crate::dispatch::{self, Setup};
@@ -35,14 +36,14 @@ use crate::founding;
 use crate::leader::Shared;
 use crate::local_sequencer::LocalSequencer;
 use crate::machine::{MEMTABLE_BYTES, Machine, REGION, Replica, Role, drawn_life};
-use crate::membership::ask::{GrpcOthers, Others};
-use crate::membership::folder::OwnFolder;
+use crate::member_folder::OwnFolder;
+use crate::membership::alone;
 use crate::membership::{self, Gate};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
+use crate::other_members::{GrpcOthers, Others};
 use crate::planning::Planning;
-use crate::recovery::alone;
-use crate::replica_check::{self, schedule::CheckSchedule};
-use crate::roll::{self, MEMBERS_MAX, MemberConfig};
+use crate::replica_check;
+use crate::roll::{MEMBERS_MAX, MemberConfig};
 use crate::service::{
     AdminService, InsightService, MembersService, PlacementService, RelayService, SequencerService, UsersService,
 };
@@ -516,7 +517,7 @@ async fn lead(shared: &Shared, term: Term) {
         keep_chronicle(shared, term),
         founding::found(shared, term),
         dispatch::run::run(shared, term),
-        roll::leave::run(shared, term),
+        membership::leave::run(shared, term),
         crate::service::admin::recovery::tend(shared, term),
         users::renew_keys(shared, term)
     );

@@ -13,19 +13,18 @@
 //! 4. Nothing is decided while a store is silent that is not given up, and no store is given up that responds.
 //! 5. Copies that are not chosen are set aside by their stores.
 //!
-//! Placement's own group is recovered first, without a decision by placement: [`alone`].
+//! Placement's own group is recovered first, without a decision by placement: [`crate::alone`].
 
 use braid_host::LEAP;
 use braid_proto::id::Term;
 
-pub mod alone;
 pub mod census;
 pub mod decision;
 pub mod plan;
 #[cfg(test)]
 mod tests;
 
-/// Whether placement's group has continued from one member's copy ([`alone`]) at some time before `term`, so that later changes may be
+/// Whether placement's group has continued from one member's copy ([`crate::alone`]) at some time before `term`, so that later changes may be
 /// lost. No group has as many elections.
 pub fn has_lost_changes(term: Term) -> bool {
     term.0 > LEAP

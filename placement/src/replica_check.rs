@@ -1,6 +1,6 @@
 //! Compares the replicas of all regions in the background, while this member leads.
 //!
-//! 1. When a pass is due ([`schedule`]), it goes through the keys in order. Its place is a key, so splits and merges make it miss nothing.
+//! 1. When a pass is due ([`crate::check_schedule`]), it goes through the keys in order. Its place is a key, so splits and merges make it miss nothing.
 //!    The next leader continues from there ([`crate::chronicle`]).
 //! 2. Regions are compared in small pieces ([`compare`]), at a rate that is limited for each store ([`pace`]).
 //! 3. Keys with a difference are compared again regularly, until all of their replicas agree.
@@ -20,15 +20,14 @@ use futures::stream::FuturesOrdered;
 use metrics::gauge;
 use tokio::time::sleep;
 
+use crate::check_schedule::Occasions;
 use crate::chronicle::event;
 use crate::leader::Shared;
 
 mod compare;
 mod pace;
-pub mod schedule;
 
 use compare::Comparer;
-use schedule::Occasions;
 
 /// How often the schedule is consulted.
 const TICK: Duration = Duration::from_secs(1);

@@ -21,9 +21,6 @@ use braid_proto::pb::{Roll, RollMember};
 
 use crate::state::{State, StoreRecord};
 
-pub mod change;
-pub mod leave;
-
 /// The most members that a new placement group can have, and up to which members can be added. More would slow down its writes. An even
 /// number survives no more losses than the odd one below it.
 pub const MEMBERS_MAX: usize = 7;

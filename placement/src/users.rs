@@ -25,10 +25,7 @@ use crate::leader::Shared;
 use crate::machine::ProposeError;
 use crate::presence::PROXY_DOWN;
 use crate::state::{Applied, State};
-
-pub mod followers;
-
-use followers::{DECIDES, WAIT};
+use crate::user_followers::{DECIDES, WAIT};
 
 /// How long a proxy's request waits for a change. The proxy then sends the next one at once, so its permissions never expire.
 const HOLD: Duration = Duration::from_secs(1);

@@ -11,8 +11,8 @@ use braid_proto::pb::{
 use tonic::{Request, Response, Status};
 
 use crate::leader::Shared;
+use crate::membership::change::{self, Failed};
 use crate::membership::join;
-use crate::roll::change::{self, Failed};
 
 /// See the module's documentation.
 pub struct MembersService {

@@ -16,7 +16,7 @@ use tonic::{Request, Response};
 
 use super::CLUSTER;
 use crate::leader::Shared;
-use crate::membership::ask::{Others, Says};
+use crate::other_members::{Others, Says};
 use crate::placement::Placement;
 use crate::roll::MemberConfig;
 use crate::service::MembersService;

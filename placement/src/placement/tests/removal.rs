@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 
 use super::scheduling::{World, paused};
 use super::*;
-use crate::roll::{change, leave};
+use crate::membership::{change, leave};
 
 mod returns;
 

@@ -10,7 +10,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::membership::ask::Says;
+use crate::other_members::Says;
 use crate::roll::{MemberConfig, quorum};
 
 /// How long a member that knows no leader waits for one. An election takes less, unless there is no majority.

@@ -13,7 +13,7 @@ use super::texts::{self, drain_waits};
 use super::{Failed, not_committed};
 use crate::dispatch::Needed;
 use crate::leader::{Memory, Shared};
-use crate::roll;
+use crate::membership;
 use crate::state::StoreRecord;
 
 /// The largest weight: such a store gets a thousand times as much as one of weight 1.
@@ -160,7 +160,7 @@ pub async fn remove(shared: &Shared, term: Term, request: StoreRemoveRequest) ->
 }
 
 fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Result<(), Failed> {
-    let gone = shared.replica.read(roll::leave::on_the_way_out);
+    let gone = shared.replica.read(membership::leave::on_the_way_out);
     let memory = shared.memory(term);
     memory.dispatch.ready()?;
     let Some(store) = memory.map().store(id) else { return Ok(()) };

@@ -21,6 +21,7 @@ use crate::dispatch::Needed;
 use crate::leader::{CommitError, Shared};
 use crate::machine::propose_change;
 use crate::proxies;
+use crate::roll;
 use crate::state::State;
 
 /// How often it is checked whether a member can leave.
@@ -61,7 +62,7 @@ async fn part(shared: &Shared, term: Term, member: &RollMember) -> Result<(), St
         return change::hand_over(shared, term).await.map_err(|why| why.message.to_owned());
     }
     end_peer(shared, term, member).await?;
-    for store in shared.replica.read(|state| super::stores_of(state, member)) {
+    for store in shared.replica.read(|state| roll::stores_of(state, member)) {
         let why = "its server was removed from the cluster".to_owned();
         shared.commit(term, Op::RemoveStore(RemoveStore { store_id: store.0, why })).await.map_err(text)?;
     }
@@ -86,7 +87,7 @@ fn text(error: CommitError) -> String {
 /// # Errors
 /// What the member is waiting for.
 pub fn can_be_spared(shared: &Shared, term: Term, member: &RollMember) -> Result<(), String> {
-    let (stores, gone) = shared.replica.read(|state| (super::stores_of(state, member), on_the_way_out(state)));
+    let (stores, gone) = shared.replica.read(|state| (roll::stores_of(state, member), on_the_way_out(state)));
     if stores.is_empty() {
         return Ok(());
     }
@@ -100,7 +101,7 @@ pub fn can_be_spared(shared: &Shared, term: Term, member: &RollMember) -> Result
 /// Stores that can be switched off at any time.
 pub fn on_the_way_out(state: &State) -> BTreeSet<StoreId> {
     let removed = state.stores().filter(|record| record.removed.is_some()).map(|record| StoreId(record.store.id));
-    super::emptied(state).into_iter().chain(removed).collect()
+    roll::emptied(state).into_iter().chain(removed).collect()
 }
 
 /// Refuses to remove a member if not all its data can be moved: the removal would wait forever. A new leader has until `deadline` to
@@ -112,7 +113,7 @@ pub async fn refuse_loss(shared: &Shared, term: Term, member: &RollMember, deadl
     loop {
         let news = shared.news.notified();
         shared.resync(term);
-        let stores = shared.replica.read(|state| super::stores_of(state, member));
+        let stores = shared.replica.read(|state| roll::stores_of(state, member));
         let answer = shared.memory(term).dispatch.can_empty(&stores);
         match answer {
             Ok(()) => return Ok(()),

@@ -17,12 +17,13 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use super::{MEMBERS_MAX, MemberConfig, leave};
+use super::leave;
 use crate::leader::{CommitError, Shared};
 use crate::machine::ProposeError;
 use crate::membership::join;
 use crate::proxies;
 use crate::readiness::{self, Process};
+use crate::roll::{self, MEMBERS_MAX, MemberConfig};
 
 /// How long a change waits for placement's group.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -191,21 +192,21 @@ async fn active_if(strict: bool, shared: &Shared, roll: &Roll) -> Option<Vec<u64
 }
 
 async fn add(shared: &Shared, term: Term, new: AddMember, strict: bool, learners_max: usize) -> Result<u64, Failed> {
-    let url = super::peer_url(&new.peer_urls)?;
+    let url = roll::peer_url(&new.peer_urls)?;
     let active = active_if(strict, shared, &begun(shared)).await;
     let id = world::draw().max(1);
     let member = RollMember { id, peer_urls: vec![url.clone()], learner: new.learner, ..Default::default() };
     edit(shared, term, |roll| {
         begin(shared, roll);
         if let Some(active) = &active {
-            super::may_add(roll, new.learner, active).inspect_err(|why| say_refused(*why, active))?;
+            roll::may_add(roll, new.learner, active).inspect_err(|why| say_refused(*why, active))?;
         }
         if roll.members.len() >= MEMBERS_MAX {
             return Err(refused(format!(
                 "a cluster has {MEMBERS_MAX} members at most; for more space and speed, add `braid store` and `braid proxy`"
             )));
         }
-        Ok(super::add(roll, member, learners_max)?)
+        Ok(roll::add(roll, member, learners_max)?)
     })
     .await?;
     tracing::info!(member = format!("{id:016x}"), url, learner = new.learner, "a member was added");
@@ -225,7 +226,7 @@ async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: In
     if !member.leaves {
         let active = active_if(strict, shared, &roll).await;
         let may_leave = |roll: &Roll| {
-            let judged = super::may_remove(roll, id, active.as_deref());
+            let judged = roll::may_remove(roll, id, active.as_deref());
             judged.inspect_err(|why| say_refused(*why, active.as_deref().unwrap_or_default()))
         };
         may_leave(&roll)?;
@@ -240,7 +241,7 @@ async fn remove(shared: &Shared, term: Term, id: u64, strict: bool, deadline: In
             begin(shared, roll);
             // Again, because other members may have begun to leave.
             may_leave(roll)?;
-            super::find(roll, id)?.leaves = true;
+            roll::find(roll, id)?.leaves = true;
             Ok(())
         })
         .await?;
@@ -280,7 +281,7 @@ async fn keep(shared: &Shared, term: Term, id: u64) -> Result<(), Failed> {
         return Err(refused(format!("{} has already left placement's group; add it again", member.name)));
     }
     edit(shared, term, |roll| {
-        super::find(roll, id)?.leaves = false;
+        roll::find(roll, id)?.leaves = false;
         Ok(())
     })
     .await?;
@@ -309,7 +310,7 @@ pub async fn hand_over(shared: &Shared, term: Term) -> Result<(), EtcdStatus> {
 /// without votes. If they are not complete within half of the client's `patience`, it gets an error, and nothing depends on the learner.
 async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, patience: Duration) -> Result<(), Failed> {
     let (deadline, answer_by) = (Instant::now() + patience / 2, Instant::now() + patience * 4 / 5);
-    let member = &super::learner(&mut begun(shared), id)?.clone();
+    let member = &roll::learner(&mut begun(shared), id)?.clone();
     let handle = shared.peer().ok_or(error::NO_LEADER)?;
     let in_sync = || {
         let peer = handle.region().peer_on(StoreId(id)).map(|peer| peer.id);
@@ -320,9 +321,9 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, patience: D
     }
     edit(shared, term, |roll| {
         if strict {
-            super::may_promote(roll)?;
+            roll::may_promote(roll)?;
         }
-        super::learner(roll, id)?.promoted = true;
+        roll::learner(roll, id)?.promoted = true;
         Ok(())
     })
     .await?;
@@ -344,7 +345,7 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, patience: D
         sleep(LOOK).await;
     };
     edit(shared, term, |roll| {
-        let member = super::find(roll, id)?;
+        let member = roll::find(roll, id)?;
         (member.learner, member.promoted) = (false, false);
         Ok(())
     })
@@ -368,7 +369,7 @@ fn lacks(shared: &Shared, term: Term, member: &RollMember) -> Option<String> {
     if readiness.known() == Known::Unknown {
         return Some(readiness.why);
     }
-    let stores = shared.replica.read(|state| super::stores_of(state, member));
+    let stores = shared.replica.read(|state| roll::stores_of(state, member));
     let memory = shared.memory(term);
     if !stores.iter().any(|store| memory.dispatch.settings().config.learning.contains(store)) {
         return None;
@@ -399,14 +400,14 @@ fn readiness_of(shared: &Shared, term: Term, member: &RollMember) -> Readiness {
 }
 
 async fn move_to(shared: &Shared, term: Term, update: UpdateMember) -> Result<(), Failed> {
-    let url = super::peer_url(&update.peer_urls)?;
+    let url = roll::peer_url(&update.peer_urls)?;
     let id = update.member_id;
     let before = shared.replica.read(|state| state.proxy(id).map(|proxy| proxy.peer_urls.clone()));
     edit(shared, term, |roll| {
         begin(shared, roll);
-        super::find(roll, id)?;
-        super::refuse_known_url(roll, id, std::slice::from_ref(&url))?;
-        let member = super::find(roll, id)?;
+        roll::find(roll, id)?;
+        roll::refuse_known_url(roll, id, std::slice::from_ref(&url))?;
+        let member = roll::find(roll, id)?;
         let known = std::mem::replace(&mut member.peer_urls, vec![url]);
         member.peer_urls_before = before.filter(|urls| !urls.is_empty()).unwrap_or(known);
         Ok(())

@@ -13,15 +13,15 @@ use crate::recovery;
 /// How long a proxy may use the permissions that it knows, from the time of its request.
 pub const DECIDES: Duration = Duration::from_secs(3);
 /// How long the leader waits for that time to pass. Longer, because clocks do not run at the same speed.
-pub(super) const WAIT: Duration = Duration::from_millis(3_100);
+pub const WAIT: Duration = Duration::from_millis(3_100);
 /// How many proxies are remembered before those are removed whose time is over.
 const FOLLOWERS_KEPT: usize = 1_000;
 
 /// Wakes tasks that wait for changes of users and roles, or for requests of proxies.
 #[derive(Debug, Default)]
 pub struct News {
-    pub(super) changed: watch::Sender<()>,
-    pub(super) followed: watch::Sender<()>,
+    pub changed: watch::Sender<()>,
+    pub followed: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Followers {
 
     /// Records a request. Returns the version from which the proxy needs only the changes; `None`: it needs everything. `newest` is the
     /// newest version that exists.
-    pub(super) fn heard(&mut self, request: &FollowUsersRequest, newest: u64, now: Instant) -> Option<u64> {
+    pub fn heard(&mut self, request: &FollowUsersRequest, newest: u64, now: Instant) -> Option<u64> {
         if self.known.len() >= FOLLOWERS_KEPT {
             self.known.retain(|_, follower| follower.until > now);
         }
@@ -61,24 +61,24 @@ impl Followers {
     }
 
     /// Until when some proxy may use an older version than `version`; `None`: none does.
-    pub(super) fn behind(&self, version: u64, now: Instant) -> Option<Instant> {
+    pub fn behind(&self, version: u64, now: Instant) -> Option<Instant> {
         // A proxy that had no version has received one since, but it is not known which.
         let lags = |follower: &&Follower| follower.version.is_none_or(|known| known < version);
         let known = self.known.values().filter(lags).map(|follower| follower.until);
         known.chain([self.since + WAIT]).filter(|until| *until > now).max()
     }
 
-    pub(super) fn follows(&self, member: u64) -> bool {
+    pub fn follows(&self, member: u64) -> bool {
         self.known.values().any(|follower| follower.member == member)
     }
 
     /// Whether a proxy has sent a request after `since`.
-    pub(super) fn has_asked(&self, member: u64, since: Instant) -> bool {
+    pub fn has_asked(&self, member: u64, since: Instant) -> bool {
         self.known.values().any(|follower| follower.member == member && follower.until > since + WAIT)
     }
 
     /// Whether a proxy has sent a request with `version` or a later one.
-    pub(super) fn has(&self, member: u64, version: u64) -> bool {
+    pub fn has(&self, member: u64, version: u64) -> bool {
         self.known.values().any(|follower| follower.member == member && follower.version >= Some(version))
     }
 }

@@ -26,10 +26,11 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::change;
 use crate::error::PlacementError;
 use crate::leader::Shared;
 use crate::machine::REGION;
-use crate::roll::{MemberConfig, change};
+use crate::roll::MemberConfig;
 use crate::state::{IDS_MAX, State};
 
 /// Contains [`WANTED`] or [`DONE`].

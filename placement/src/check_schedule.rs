@@ -30,11 +30,11 @@ pub struct Occasions {
 }
 
 impl CheckSchedule {
-    pub(super) fn is_off(&self) -> bool {
+    pub(crate) fn is_off(&self) -> bool {
         *self == Self::default()
     }
 
-    pub(super) fn is_due(&self, last: Option<&CheckPass>, occasions: Occasions, now_ms: u64) -> bool {
+    pub(crate) fn is_due(&self, last: Option<&CheckPass>, occasions: Occasions, now_ms: u64) -> bool {
         // A clock that was far ahead must not put off all passes.
         let waited = Duration::from_millis(now_ms.abs_diff(last.map_or(occasions.opened_ms, |pass| pass.ended_ms)));
         let is_new = |at_ms: Option<u64>| {
