@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use braid_proto::pb::CheckPass;
 
-/// The longest wait for a pass if none is known, or the last one has left replicas out.
+/// The longest wait for a pass if none is known, or the last one has left replicas out. It doubles while passes keep doing so.
 const SOON: Duration = Duration::from_secs(60 * 60);
 
 /// When replicas are compared. By default never.
@@ -41,8 +41,9 @@ impl CheckSchedule {
             at_ms.is_some_and(|at_ms| at_ms <= now_ms && last.is_none_or(|pass| pass.began_ms < at_ms))
         };
         let is_owed = last.map_or(self.interval.is_some(), |pass| pass.skipped_regions > 0);
+        let soon = SOON * 2_u32.saturating_pow(last.map_or(0, |pass| pass.repeats));
         self.interval.is_some_and(|interval| waited >= interval)
-            || (is_owed && waited >= SOON)
+            || (is_owed && waited >= soon)
             || (self.after_start && is_new(occasions.started_ms))
             || (self.after_compaction.is_some_and(|pause| waited >= pause) && is_new(occasions.compacted_ms))
     }
@@ -68,6 +69,8 @@ mod tests {
         assert_eq!(due(off, None, 15), None);
         let daily = CheckSchedule { interval: Some(SOON * 24), ..off };
         assert_eq!([None, Some(&partial), Some(&full)].map(|last| due(daily, last, 15)), [60, 80, 1_460].map(Some));
+        let repeated = |repeats: u32| due(daily, Some(&CheckPass { repeats, ..partial.clone() }), 15);
+        assert_eq!([2, 99].map(repeated), [260, 1_460].map(Some));
         let starts = CheckSchedule { after_start: true, ..off };
         assert_eq!([5, 15, 99].map(|at| due(starts, Some(&full), at)), [None, Some(20), Some(99)]);
         let compactions = CheckSchedule { after_compaction: Some(SOON), ..off };

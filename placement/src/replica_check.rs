@@ -35,7 +35,7 @@ const TICK: Duration = Duration::from_secs(1);
 const RECHECK: Duration = Duration::from_secs(60);
 /// Regions that are compared at the same time: one for every three stores, and at most this many.
 const REGIONS_AT_ONCE_MAX: usize = 64;
-/// Differences that are remembered. Further ones are logged, and found again by the next pass.
+/// Differences that are remembered. Further ones are logged, and count as skipped, so that another pass follows soon.
 const DIFFERENCES_MAX: usize = 100;
 /// Keys are cut to this length before they are remembered.
 const KEY_BYTES_MAX: usize = 1_024;
@@ -69,7 +69,9 @@ async fn make_passes(comparer: &Comparer<'_>) {
         };
         let is_due = check.running.is_some() || schedule.is_due(check.last.as_ref(), occasions, now_ms);
         if is_due && comparer.may_compare() {
-            make_pass(comparer, check.running.unwrap_or(CheckPass { began_ms: now_ms, ..Default::default() })).await;
+            let repeats = check.last.filter(|last| last.skipped_regions > 0).map_or(0, |last| last.repeats + 1);
+            let new = CheckPass { began_ms: now_ms, repeats, ..Default::default() };
+            make_pass(comparer, check.running.unwrap_or(new)).await;
         }
     }
 }
@@ -90,8 +92,10 @@ async fn make_pass(comparer: &Comparer<'_>, mut pass: CheckPass) {
         let Some((end, outcome)) = under_way.next().await else { break };
         pass.next_key = end;
         pass.regions += 1;
-        pass.skipped_regions += u64::from(outcome.is_partial);
-        outcome.differences.into_iter().for_each(|difference| report(shared, term, difference));
+        let is_forgotten =
+            !outcome.differences.is_empty() && shared.chronicle.check().differences.len() == DIFFERENCES_MAX;
+        pass.skipped_regions += u64::from(outcome.is_partial || is_forgotten);
+        outcome.differences.into_iter().for_each(|difference| report(shared, term, difference, outcome.is_partial));
     }
     end_pass(shared, term, CheckPass { ended_ms: world::unix_ms(), ..pass });
 }
@@ -113,8 +117,8 @@ fn end_pass(shared: &Shared, term: Term, pass: CheckPass) {
 }
 
 /// Remembers a difference, and announces it if it is new.
-fn report(shared: &Shared, term: Term, difference: ReplicaDifference) {
-    if !shared.chronicle.change_check(term, |check| remember(&mut check.differences, &difference)) {
+fn report(shared: &Shared, term: Term, difference: ReplicaDifference, is_partial: bool) {
+    if !shared.chronicle.change_check(term, |check| remember(&mut check.differences, &difference, is_partial)) {
         return;
     }
     let ReplicaDifference { region_id, stores, .. } = difference;
@@ -127,7 +131,7 @@ fn report(shared: &Shared, term: Term, difference: ReplicaDifference) {
 }
 
 /// Adds `found` to `known`, which has one entry for each region. Keys in doubt never become fewer. Returns whether it was news.
-fn remember(known: &mut Vec<ReplicaDifference>, found: &ReplicaDifference) -> bool {
+fn remember(known: &mut Vec<ReplicaDifference>, found: &ReplicaDifference, is_partial: bool) -> bool {
     let end = if found.end.len() > KEY_BYTES_MAX { prefix_end(&shortened(&found.end)) } else { found.end.clone() };
     let found = ReplicaDifference { start: shortened(&found.start), end, ..found.clone() };
     let Some(same) = known.iter_mut().find(|known| known.region_id == found.region_id) else {
@@ -138,8 +142,11 @@ fn remember(known: &mut Vec<ReplicaDifference>, found: &ReplicaDifference) -> bo
     let is_unbounded = same.end.is_empty() || found.end.is_empty();
     same.start = found.start.min(same.start.clone());
     same.end = if is_unbounded { Bytes::new() } else { found.end.max(same.end.clone()) };
-    let is_news = same.stores != found.stores;
-    same.stores = found.stores;
+    // Without all replicas, a good one may be blamed too.
+    let is_news = !is_partial && same.stores != found.stores;
+    if is_news {
+        same.stores = found.stores;
+    }
     is_news
 }
 
@@ -158,7 +165,7 @@ async fn recheck(comparer: &Comparer<'_>) {
                 tracing::info!(region = %RegionId(known.region_id), "the replicas of a region no longer differ");
                 shared.chronicle.change_check(term, |check| check.differences.retain(|other| *other != known));
             }
-            outcome.differences.into_iter().for_each(|difference| report(shared, term, difference));
+            outcome.differences.into_iter().for_each(|difference| report(shared, term, difference, outcome.is_partial));
         }
     }
 }
@@ -199,14 +206,14 @@ mod tests {
     #[test]
     fn differences_are_bounded_and_keep_all_their_keys() {
         let mut known = Vec::new();
-        assert!(remember(&mut known, &difference(1, "g", "")));
-        assert!(!remember(&mut known, &difference(1, "c", "k")));
+        assert!(remember(&mut known, &difference(1, "g", ""), false));
+        assert!(!remember(&mut known, &ReplicaDifference { stores: vec![1, 2], ..difference(1, "c", "k") }, true));
         assert_eq!(known, [difference(1, "c", "")]);
 
         let long = difference(2, &"a".repeat(5_000), &"b".repeat(5_000));
-        remember(&mut known, &long);
+        remember(&mut known, &long, false);
         assert!(known[1].start <= long.start && known[1].end >= long.end && known[1].end.len() <= KEY_BYTES_MAX);
-        (3..500).for_each(|id| _ = remember(&mut known, &difference(id, "", "")));
+        (3..500).for_each(|id| _ = remember(&mut known, &difference(id, "", ""), false));
         assert_eq!(known.len(), DIFFERENCES_MAX);
     }
 }
