@@ -9,7 +9,7 @@ const FIRST: [&str; 6] = ["name", "data-dir", "config-file", "stores", "regions"
 const HEADINGS: [(&str, &[&str]); 10] = [
     ("Addresses", &["listen-", "advertise-", "placement-endpoints", "socket-"]),
     ("Cluster", &["initial-", "new-cluster", "replicas", "labels", "heartbeat", "election", "reconfig", "learners"]),
-    ("Data", &["quota", "compact", "corrupt"]),
+    ("Data", &["quota", "compact", "corrupt-check", "feature-gates"]),
     ("Clients", &["max-", "grpc", "progress", "cors", "whitelist"]),
     ("Users", &["auth-token", "bcrypt"]),
     ("TLS", &["tls", "tls-m", "cert", "key-", "ca-", "crl", "cipher"]),
