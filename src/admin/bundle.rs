@@ -9,7 +9,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use braid_proto::world;
 use serde::Serialize;
 use serde_json::Value;
@@ -67,9 +67,16 @@ pub async fn run(way: &WayArgs, output: Output, args: &BundleArgs) -> Result<()>
     let mut bundle = Bundle { archive, summary };
 
     let caller = Caller::new(way)?;
-    let endpoints = processes::add_endpoints(&mut bundle, &caller).await?;
-    cluster::add(&mut bundle, way, &endpoints).await?;
-    processes::add_others(&mut bundle, &caller, &endpoints).await?;
+    let collect = async {
+        let endpoints = processes::add_endpoints(&mut bundle, &caller).await?;
+        cluster::add(&mut bundle, way, &endpoints).await?;
+        processes::add_others(&mut bundle, &caller, &endpoints).await
+    };
+    // Returning deletes the unfinished file.
+    tokio::select! {
+        collected = collect => collected?,
+        Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted; no bundle was written"),
+    }
 
     let Bundle { mut archive, mut summary } = bundle;
     summary.processes.sort_by(|one, other| one.folder.cmp(&other.folder));
@@ -123,7 +130,7 @@ impl Answer for Summary {
         let keys = if self.with_keys { "and keys, but no" } else { "but no keys," };
         let wrote = format!(
             "Wrote {file} with {count} {processes}.\n\
-             It has names and addresses of servers and clients, {keys} values or passwords.\n"
+             It has addresses and the names of servers and users, {keys} values or passwords.\n"
         );
         if self.missing.is_empty() {
             return wrote;

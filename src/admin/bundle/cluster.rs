@@ -2,8 +2,8 @@
 
 use anyhow::{Result, anyhow};
 use braid_proto::pb::{
-    CallsRequest, EventsRequest, HealthRequest, HealthResponse, LoadRequest, RegionListRequest, SlowRequestsRequest,
-    VitalsRequest,
+    CallsRequest, EventsRequest, HealthRequest, HealthResponse, LoadRequest, Period, RegionListRequest,
+    SlowRequestsRequest, VitalsRequest,
 };
 use bytes::Bytes;
 use serde_json::json;
@@ -76,7 +76,10 @@ async fn add_recent(bundle: &mut Bundle, connection: &mut Connection, stores: &S
     let events = EventsRequest { limit: LIMIT_MAX, ..Default::default() };
     bundle.add("calls", connection.ask(CallsRequest::default()).await.map(|calls| Calls::new(calls, stores)))?;
     bundle.add("slow", connection.ask(slow).await.map(SlowList::from))?;
-    bundle.add("load", connection.ask(LoadRequest::default()).await.map(|load| Load::new(load, usize::MAX)))?;
+    for (name, seconds) in [("load", 30), ("load-hour", 3_600)] {
+        let load = connection.ask(LoadRequest { period: Some(Period { seconds, until_ms: 0 }) }).await;
+        bundle.add(name, load.map(|load| Load::new(load, usize::MAX)))?;
+    }
     bundle.add("events", connection.ask(events).await.map(EventList::from))?;
     bundle.add("vitals", connection.ask(VitalsRequest::default()).await.map(|all| VitalsList::new(all, stores)))
 }
