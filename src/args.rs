@@ -15,10 +15,11 @@
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
+use braid_admin::args::AdminArgs;
+use braid_admin::args::top::TopArgs;
 use braid_proxy::ETCD_VERSION;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
-pub mod admin;
 pub mod auth;
 pub mod backup;
 pub mod compaction;
@@ -38,10 +39,7 @@ pub mod replica_check;
 pub mod restore;
 pub mod roles;
 pub mod security;
-pub mod top;
-pub mod typed;
 pub mod types;
-mod url;
 pub mod usage;
 mod variables;
 
@@ -80,9 +78,9 @@ pub enum Command {
     /// Runs a proxy: serves etcd v3 to clients, stores no data
     Proxy(roles::ProxyArgs),
     /// Inspects and changes a running cluster
-    Admin(admin::AdminArgs),
+    Admin(AdminArgs),
     /// Shows live in a terminal whether the cluster is healthy and where everything is
-    Top(top::TopArgs),
+    Top(TopArgs),
     /// Backs up a running cluster to a folder or a bucket, and lists, checks and deletes backups
     Backup(backup::BackupArgs),
     /// Fills a new cluster from a backup of braid or etcd: run it once, after starting the servers with empty folders

@@ -11,10 +11,10 @@
 use std::io::{self, Write as _};
 
 use anyhow::Result;
+use braid_admin::answer;
 use braid_proto::world;
 use rustix::fs::Mode;
 
-use crate::admin::answer;
 use crate::args::backup::{BackupArgs, BackupCommand};
 
 mod alive;

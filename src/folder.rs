@@ -14,6 +14,7 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use braid_admin::args::typed::oddity;
 use braid_proto::durable;
 use braid_store::Registered;
 use thiserror::Error;
@@ -29,7 +30,6 @@ mod write_retry;
 
 use identity::{Claim, IDENTITY_FILE, Identity, IdentityError};
 
-use crate::args::typed::oddity;
 use crate::cluster::roster::Roster;
 use crate::logging;
 

@@ -13,6 +13,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use braid_admin::stderr::with_causes;
 use thiserror::Error;
 use tracing::{Level, Metadata, error};
 use tracing_subscriber::EnvFilter;
@@ -104,22 +105,6 @@ pub fn fatal(why: &anyhow::Error, format: LogFormat) {
         LogFormat::Json => always(format, || error!(target: "braid", "{why}")),
     }
     finish();
-}
-
-/// An error and its causes as one line. Many errors include their cause in their own text; it is not repeated.
-pub fn with_causes(error: &anyhow::Error) -> String {
-    let mut line = error.to_string();
-    for cause in error.chain().skip(1).map(ToString::to_string) {
-        if !line.contains(&cause) {
-            line = format!("{line}: {cause}");
-        }
-    }
-    line
-}
-
-/// Writes to stderr for people. Errors are ignored.
-pub fn say(text: std::fmt::Arguments<'_>) {
-    _ = io::stderr().write_fmt(text);
 }
 
 /// Logs a panic like everything else. The standard library would write plain text between lines of JSON, and if stderr is stuck, the

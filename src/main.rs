@@ -1,12 +1,13 @@
 //! The `braid` binary: parses the command line, runs the command, and reports any failure as one line and an exit code.
 
+use std::io;
+use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use args::types::LogFormat;
 use args::{Cli, Command};
 
-mod admin;
 mod args;
 mod backup;
 mod behind;
@@ -18,10 +19,8 @@ mod deferred_service;
 mod dns;
 mod folder;
 mod hash;
-mod key_text;
 mod listen;
 mod logging;
-mod login;
 mod manual;
 mod memory;
 mod metrics;
@@ -29,13 +28,11 @@ mod migrate;
 mod notify;
 mod open_files;
 mod reach;
-mod redact;
 mod restore;
 mod roles;
 mod security;
 mod stop;
 mod threads;
-mod top;
 
 /// The version and the commit of this program; see `build.rs`.
 const VERSION: &str = env!("BRAID_VERSION");
@@ -77,12 +74,12 @@ fn start(cli: Cli) -> Result<ExitCode> {
     runtime.block_on(async {
         tokio::spawn(memory::give_back());
         match cli.command {
-            Command::Version => admin::answer::write(&format!("braid {VERSION}\n")),
+            Command::Version => braid_admin::answer::write(&format!("braid {VERSION}\n")),
             Command::Completion { shell } => manual::complete(shell),
             Command::Manual { folder } => manual::write(&folder),
             Command::Certificates(args) => certificates::run(&args),
-            Command::Admin(args) => return admin::run(args).await,
-            Command::Top(args) => return top::run(args).await,
+            Command::Admin(args) => return braid_admin::run(args, VERSION, export).await,
+            Command::Top(args) => return braid_admin::top::run(args).await,
             Command::Backup(args) => backup::run(args).await,
             Command::Restore(args) => restore::run(args).await,
             Command::Migrate(args) => migrate::run(args).await,
@@ -94,4 +91,10 @@ fn start(cli: Cli) -> Result<ExitCode> {
         }
         .map(|()| ExitCode::SUCCESS)
     })
+}
+
+/// Prints the keys in the data folder of a stopped store. Needs no cluster.
+fn export(dir: &Path) -> Result<()> {
+    braid_store::export(dir, &mut io::BufWriter::new(io::stdout().lock()))
+        .map_err(|why| anyhow!("{}: {why}", dir.display()))
 }

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use braid_admin::answer;
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 
-use crate::admin::answer;
 use crate::args::Cli;
 
 /// Prints the completion script for `shell`.

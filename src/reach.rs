@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use braid_admin::args::SecurityArgs;
+use braid_admin::login::{self, Token};
+use braid_admin::security::Dial;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::HashKvRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -15,11 +18,8 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::admin::security::Dial;
-use crate::args::admin::SecurityArgs;
 use crate::args::backup::ReachArgs;
 use crate::args::types::{Target, Url};
-use crate::login::{self, Token};
 
 #[cfg(test)]
 pub mod local;
@@ -281,7 +281,7 @@ mod tests {
     use braid_tls::Authority;
 
     use super::*;
-    use crate::admin::security::renewed;
+    use braid_admin::security::renewed;
 
     #[tokio::test]
     async fn a_watch_that_was_ended_for_its_token_begins_again_with_a_new_one() {

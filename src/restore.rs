@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use braid_admin::security::Dial;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{RestoreEnd, RestorePart};
 use braid_proxy::backup::saved::{Summary, Unusable};
@@ -21,7 +22,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::admin::security::Dial;
 use crate::args::backup::ReachArgs;
 use crate::args::restore::RestoreArgs;
 use crate::args::types::Url;

@@ -8,6 +8,9 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admi
 /// repeats the order. Released servers use the same words.
 pub const TOO_EARLY: &str = "try again in a moment";
 
+/// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
+pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
+
 /// Passes all calls of the admin service to the macro `$then`, each as `method(Request) -> Response: kind, repeat;` after its
 /// documentation. The messages are in [`pb`](crate::pb).
 ///

@@ -5,12 +5,12 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_admin::args::duration::duration;
+use braid_admin::args::typed::bare;
 use braid_proxy::auth::config::TokenKind;
 use braid_proxy::auth::jwt::{Jwt, TTL};
 
-use super::compaction::duration;
 use super::lists::without_gaps;
-use super::typed::bare;
 
 /// `simple`, or `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m`.
 #[derive(Clone, Debug)]

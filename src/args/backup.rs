@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use braid_admin::args::SecurityArgs;
+use braid_admin::args::duration::duration;
 use braid_proto::byte_size;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::admin::SecurityArgs;
-use super::compaction::duration;
 use super::types::{Target, Url};
 
 /// `braid backup`.

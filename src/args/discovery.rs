@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use braid_admin::args::{CertificateFlags, SecurityArgs, login};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
-use super::admin::{CertificateFlags, SecurityArgs, login};
 use super::types::{Target, Time};
 
 /// Where to find the other members.

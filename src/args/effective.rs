@@ -2,9 +2,8 @@
 
 use std::collections::HashMap;
 
+use braid_admin::redact::HIDDEN;
 use clap::{Arg, ArgMatches, Command};
-
-use crate::redact::HIDDEN;
 
 /// Flags that take one of these are hidden. `TEXT` is anything, for a flag of etcd that braid does not read.
 const HIDDEN_KINDS: [&str; 2] = ["KEYS", "TEXT"];

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use braid_admin::args::duration::duration;
 use braid_proto::elections::{Elections, HEARTBEAT, TIMEOUT};
 use clap::Args;
 
-use super::compaction::duration;
 use super::etcd::Remark;
 
 /// etcd's longest election timeout.

@@ -9,10 +9,10 @@
 
 use std::fmt;
 
+use braid_admin::args::duration::duration;
 use clap::{Arg, ArgMatches, Command};
 use tracing::{info, warn};
 
-use super::compaction::duration;
 use super::layers::has_flag;
 
 mod flags;

@@ -1,10 +1,9 @@
 //! Flags for clients that speak HTTP without gRPC, with etcd's names and meanings.
 
+use braid_admin::args::typed::{bare, entry};
 use braid_proxy::gateway::door::Door;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
-
-use super::typed::{bare, entry};
 
 /// What is served over HTTP, and to which pages and hosts.
 #[derive(Args, Clone, Debug)]

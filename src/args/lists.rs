@@ -8,11 +8,11 @@
 use std::env;
 use std::ffi::{OsStr, OsString};
 
+use braid_admin::args::typed::bare;
 use clap::{Arg, Command};
 
 use super::go_flags::split;
 use super::layers::{find_flag, names};
-use super::typed::bare;
 
 /// `list` without its empty entries, if it has others.
 pub fn without_gaps(list: &str) -> String {

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use braid_admin::args::{CertificateFlags, SecurityArgs};
 use clap::{Args, Subcommand};
 
-use super::admin::{CertificateFlags, SecurityArgs};
 use super::backup::{ReachArgs, time};
 use super::types::{Target, Url};
 

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use braid_admin::args::typed::entry;
 use braid_tls::Version;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
 use super::etcd::Remark;
-use super::typed::entry;
 
 /// TLS settings for every port.
 #[derive(Args, Clone, Debug)]

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::types::{ClusterState, LogFormat, Output};
+use braid_admin::args::types::Output;
+
+use super::types::{ClusterState, LogFormat};
 use super::usage::Exit;
 use super::*;
 

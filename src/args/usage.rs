@@ -5,9 +5,8 @@ use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
+use braid_admin::stderr::say;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-
-use crate::logging::say;
 
 /// Exit code for an invalid command line; every other failure exits with 1.
 pub const EXIT_USAGE: u8 = 2;

@@ -15,6 +15,7 @@ use std::io::{self, BufWriter};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use braid_admin::key_text::{hex, unhex};
 use braid_archive::block::{Seal, Writer};
 use braid_archive::manifest::{Manifest, Moment, Part};
 use braid_archive::name::Name;
@@ -36,7 +37,6 @@ use super::history::{History, OtherCluster, must_be};
 use super::others::{self, Reading};
 use super::pace::Pace;
 use super::place::{Files, Place};
-use crate::key_text::{hex, unhex};
 use crate::reach::Reach;
 
 /// Parts that are read in parallel. Each uses 32 MiB of memory for sorting.

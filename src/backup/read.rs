@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
 use anyhow::{Context as _, Result, bail};
+use braid_admin::key_text::unhex;
 use braid_archive::chain::Chain;
 use braid_archive::manifest::{Manifest, Part};
 use braid_archive::merge::Merge;
@@ -16,7 +17,6 @@ use super::place::{Found, Object, Place};
 use super::planted::Bug;
 use super::size;
 use super::whole::{self, Choice, Sound};
-use crate::key_text::unhex;
 
 /// The newest files are held in memory, up to this many bytes. That is more than `braid backup follow` replaces.
 const HELD_BYTES: u64 = 64 << 20;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use braid_admin::args::SecurityArgs;
 use braid_archive::chain::Chain;
 use braid_archive::name::Name;
 use braid_loadtest::judges::seeds;
@@ -28,7 +29,6 @@ use super::pace::Pace;
 use super::place::{Place, State};
 use super::read::{Past, Target};
 use super::{follow, prune, report, verify, whole};
-use crate::args::admin::SecurityArgs;
 use crate::args::backup::{Level, ReachArgs};
 use crate::behind::Behind;
 use crate::reach::Reach;

@@ -7,6 +7,7 @@
 use std::ops::ControlFlow;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use braid_admin::key_text::unhex;
 use braid_archive::chain::Chain;
 use braid_archive::hash::Keys;
 use braid_archive::manifest::Manifest;
@@ -18,7 +19,6 @@ use super::place::{Found, Place, State};
 use super::read::Past;
 use super::say;
 use crate::args::backup::Level;
-use crate::key_text::unhex;
 
 /// Runs the command.
 pub async fn run(dest: &str, level: Level) -> Result<()> {

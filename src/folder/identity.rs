@@ -6,12 +6,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use braid_admin::args::typed::oddity;
 use braid_proto::durable;
 use braid_proto::id::{ClusterId, StoreId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-
-use crate::args::typed::oddity;
 
 /// The file's name.
 pub const IDENTITY_FILE: &str = "identity.toml";

@@ -8,6 +8,8 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 use std::time::Instant;
 
+use braid_admin::redact::{self, HIDDEN};
+use braid_admin::table::plain;
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -16,11 +18,9 @@ use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::layer::{Context, Layer};
 
 use super::repeats::Repeats;
-use crate::admin::table::plain;
-use crate::redact::{self, HIDDEN};
 
 /// Older lines are dropped.
-pub const BYTES_MAX: usize = 512 << 10;
+const BYTES_MAX: usize = 512 << 10;
 /// Longer fields are cut.
 const FIELD_CHARS_MAX: usize = 1_000;
 /// Fields with one of these words in their name are hidden, whatever they look like.

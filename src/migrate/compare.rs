@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 
 use anyhow::{Context as _, Result, bail};
+use braid_admin::key_text;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::mvccpb::KeyValue;
@@ -19,7 +20,6 @@ use prost::Message as _;
 
 use super::replay::VOID;
 use super::sides::{NEW, OLD};
-use crate::key_text;
 use crate::reach::Reach;
 
 /// The first possible key. As the end of a range, etcd takes it for "no end".

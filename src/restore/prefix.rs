@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use braid_admin::confirm::confirm_or_warn;
+use braid_admin::key_text;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{
@@ -24,10 +26,8 @@ use futures::stream::{self, StreamExt as _};
 use tokio::sync::mpsc;
 
 use super::source::Source;
-use crate::admin::confirm::confirm_or_warn;
 use crate::args::restore::RestoreArgs;
 use crate::backup::{print, say};
-use crate::key_text;
 use crate::reach::Reach;
 
 /// Keys per comparison. Their values are read too.

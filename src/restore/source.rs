@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use braid_admin::key_text::unhex;
 use braid_archive::block::is_ours;
 use braid_archive::manifest::Part;
 use braid_archive::name::shown;
@@ -23,7 +24,6 @@ use crate::backup::full::has_keys;
 use crate::backup::moment::Others;
 use crate::backup::place::{Place, dest_around};
 use crate::backup::read::{Leased, Past, Target};
-use crate::key_text::unhex;
 
 use super::by_key::ByKey;
 use super::parts::Parts;

@@ -70,7 +70,6 @@ mod vitals;
 mod watch;
 
 pub use aside::export;
-pub use reports::COUNTED_BYTES_MAX;
 pub use service::RegionStoreService;
 pub use space::SpaceLimits;
 pub use store::{Condition, OpenError, Registered, Store, StoreConfig, register};

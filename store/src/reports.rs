@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use braid_proto::admin::COUNTED_BYTES_MAX;
 use braid_proto::id::{RegionId, Revision};
 use braid_proto::pb::{Region, RegionReport};
 use braid_store_core::load::{Rates, about, steady};
@@ -29,8 +30,6 @@ const BYTES_LEAST: u64 = 1_024;
 const BYTES_SLACK: u64 = 256;
 /// A key takes at least this much. Files cannot tell the size of a region that is smaller than one of their blocks.
 const KEY_BYTES_MIN: u64 = 8;
-/// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
-pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
 /// A size is measured again after this many bytes were written, or after this part of the size if that is more.
 const MEASURE_BYTES: u64 = 512 << 10;
 const MEASURE_SHARE: u64 = 64;

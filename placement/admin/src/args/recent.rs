@@ -1,0 +1,93 @@
+//! The commands of `braid admin` about the last hour.
+
+use braid_proto::pb::Period;
+use clap::{Args, Subcommand};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::store::WhichStore;
+use crate::args::duration::duration;
+
+/// The most slow requests or events in one answer.
+pub const LIMIT_MAX: u32 = 1_000;
+
+/// The commands about the last hour.
+#[derive(Subcommand, Clone, Debug)]
+pub enum RecentCommand {
+    /// Shows requests, errors and latency of the last hour, and likely causes of slowness
+    Calls(PeriodArgs),
+    /// Lists slow requests, and where their time went
+    Slow {
+        /// Which of them.
+        #[command(flatten)]
+        list: ListArgs,
+        /// Only calls of this gRPC method, such as Put
+        #[arg(long, value_name = "NAME")]
+        method: Option<String>,
+        /// List the slowest first, instead of the newest
+        #[arg(long)]
+        slowest: bool,
+    },
+    /// Shows who causes the load: the busiest clients, users, prefixes, keys and watches
+    Load {
+        /// The period.
+        #[command(flatten)]
+        period: PeriodArgs,
+        /// Most entries of each list
+        #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+        limit: u32,
+    },
+    /// Lists elections, splits, merges, moves, stores that came and went, compactions and backups
+    Events(ListArgs),
+    /// Shows CPU, memory, disk and network of all stores, or of one in detail
+    Vitals {
+        /// Its name, or its id as shown by `store list`
+        #[arg(value_name = "STORE")]
+        store: Option<WhichStore>,
+        /// The period of its history.
+        #[command(flatten)]
+        period: PeriodArgs,
+    },
+}
+
+/// A part of the last hour.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct PeriodArgs {
+    /// Length of the period, such as 5m [default: 1h; for load 30s]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    last: Option<u32>,
+    /// End of the period: a time such as 2030-01-31T12:00:00Z [default: now]
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    until: Option<u64>,
+}
+
+/// Which entries to list.
+#[derive(Args, Clone, Debug)]
+pub struct ListArgs {
+    /// The period.
+    #[command(flatten)]
+    pub period: PeriodArgs,
+    /// Only those of this store: its name or id
+    #[arg(long, value_name = "STORE")]
+    pub store: Option<WhichStore>,
+    /// Most entries
+    #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=i64::from(LIMIT_MAX)))]
+    pub limit: u32,
+}
+
+impl From<PeriodArgs> for Period {
+    fn from(args: PeriodArgs) -> Self {
+        Self { seconds: args.last.unwrap_or(0), until_ms: args.until.unwrap_or(0) }
+    }
+}
+
+fn seconds(text: &str) -> Result<u32, &'static str> {
+    let seconds = duration(text).and_then(|time| u32::try_from(time.as_secs()).ok());
+    seconds.filter(|seconds| (1..=3_600).contains(seconds)).ok_or("give a duration from 1s to 1h, such as 5m")
+}
+
+fn unix_ms(text: &str) -> Result<u64, &'static str> {
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok();
+    let ms = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());
+    ms.filter(|ms| *ms > 0).ok_or("give a time such as 2030-01-31T12:00:00Z")
+}

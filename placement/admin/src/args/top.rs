@@ -1,0 +1,17 @@
+//! The flags of `braid top`.
+
+use clap::Args;
+
+use super::WayArgs;
+
+/// `braid top`.
+#[derive(Args, Clone, Debug)]
+pub struct TopArgs {
+    /// The cluster.
+    #[command(flatten)]
+    pub way: WayArgs,
+
+    /// Print both screens once, as plain text, and exit with the codes of braid admin health; the default without a terminal
+    #[arg(long)]
+    pub once: bool,
+}

@@ -1,0 +1,76 @@
+//! Values of flags: URLs, keys, ids, the output format.
+
+use std::str::FromStr;
+
+use bytes::Bytes;
+use clap::ValueEnum;
+
+use super::typed::bare;
+pub use super::url::{Target, Url, host};
+use crate::key_text::{self, KeyTextError};
+
+/// An etcd key as text, `\xNN` for bytes that cannot be typed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Key(pub Bytes);
+
+impl Key {
+    /// Parses one key of a list. To keep spaces and quotes at its ends, write them as `\xNN`.
+    pub fn entry(text: &str) -> Result<Self, KeyTextError> {
+        bare(text).parse()
+    }
+}
+
+impl FromStr for Key {
+    type Err = KeyTextError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        key_text::parse(text).map(Self)
+    }
+}
+
+/// An id as braid prints it (`r7`, `s3`) or as a bare number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Id<const PREFIX: char>(pub u64);
+
+/// Why a string is not an id.
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is not an id: give a number above 0, or {prefix}NUMBER as in the lists")]
+pub struct IdError {
+    text: String,
+    prefix: char,
+}
+
+impl<const PREFIX: char> FromStr for Id<PREFIX> {
+    type Err = IdError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let digits = text.strip_prefix(PREFIX).unwrap_or(text);
+        match digits.parse() {
+            Ok(id) if id > 0 => Ok(Self(id)),
+            _ => Err(IdError { text: text.to_owned(), prefix: PREFIX }),
+        }
+    }
+}
+
+/// Output format of admin commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Output {
+    /// For people.
+    Table,
+    /// For programs.
+    Json,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_are_read_as_printed_or_bare() {
+        assert_eq!("r7".parse::<Id<'r'>>().unwrap(), Id(7));
+        assert_eq!("7".parse::<Id<'r'>>().unwrap(), Id(7));
+        for bad in ["s7", "0", "", "r", "-1"] {
+            assert!(bad.parse::<Id<'r'>>().is_err(), "{bad}");
+        }
+    }
+}

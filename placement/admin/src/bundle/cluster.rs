@@ -1,0 +1,107 @@
+//! The part of a bundle about the whole cluster: the answers of other admin commands.
+
+use anyhow::{Result, anyhow};
+use braid_proto::pb::{
+    CallsRequest, EventsRequest, HealthRequest, HealthResponse, LoadRequest, Period, RegionListRequest,
+    SlowRequestsRequest, VitalsRequest,
+};
+use bytes::Bytes;
+use serde_json::json;
+
+use super::Bundle;
+use super::processes::Endpoint;
+use crate::args::WayArgs;
+use crate::args::recent::LIMIT_MAX;
+use crate::args::types::Target;
+use crate::cluster::{health::Health, status, why};
+use crate::connection::Connection;
+use crate::member::MemberList;
+use crate::recent::{calls::Calls, events::EventList, load::Load, slow::SlowList, vitals::VitalsList};
+use crate::region::view::RegionView;
+use crate::store::{self, list::StoreList};
+use crate::{connect, operator, scheduler};
+
+/// Regions in one answer, and in one file.
+const PAGE_REGIONS: u32 = 2_000;
+
+/// Adds what placement knows.
+pub(super) async fn add(bundle: &mut Bundle, given: &WayArgs, endpoints: &[Endpoint]) -> Result<()> {
+    let way = WayArgs {
+        endpoints: endpoints.iter().map(|endpoint| Target::Url(endpoint.url.clone())).collect(),
+        // Cluster ports have no users.
+        user: given.user.clone().filter(|_| endpoints.iter().any(Endpoint::is_proxy)),
+        ..given.clone()
+    };
+    let health = match endpoints.iter().filter_map(|endpoint| endpoint.health.clone()).max_by_key(has_leader) {
+        Some(health) => Ok(health),
+        None => ask_health(&way).await,
+    };
+    // Without a leader, every further question would wait for its timeout.
+    let leader = match health.as_ref().is_ok_and(has_leader) {
+        true => reach_leader(&way).await,
+        false => Err(anyhow!("no leader of placement answers")),
+    };
+    if let Ok(health) = &health {
+        bundle.add("members", Ok(MemberList::from(health.members.clone())))?;
+    }
+    bundle.add("health", health.map(Health::from))?;
+    match leader {
+        Ok((mut connection, stores)) => {
+            add_recent(bundle, &mut connection, &stores).await?;
+            bundle.add("stores", Ok(stores))?;
+            add_scheduling(bundle, &mut connection).await?;
+            add_regions(bundle, &mut connection).await?;
+        }
+        Err(error) => bundle.note_missing("stores, regions, events and the last hour", &error),
+    }
+    Ok(())
+}
+
+fn has_leader(health: &HealthResponse) -> bool {
+    health.members.is_empty() || health.members.iter().any(|member| member.leads)
+}
+
+async fn ask_health(way: &WayArgs) -> Result<HealthResponse> {
+    connect(way).await?.ask(HealthRequest {}).await
+}
+
+async fn reach_leader(way: &WayArgs) -> Result<(Connection, StoreList)> {
+    let mut connection = connect(way).await?;
+    let stores = store::list::run(&mut connection).await?;
+    Ok((connection, stores))
+}
+
+async fn add_recent(bundle: &mut Bundle, connection: &mut Connection, stores: &StoreList) -> Result<()> {
+    let slow = SlowRequestsRequest { limit: LIMIT_MAX, ..Default::default() };
+    let events = EventsRequest { limit: LIMIT_MAX, ..Default::default() };
+    bundle.add("calls", connection.ask(CallsRequest::default()).await.map(|calls| Calls::new(calls, stores)))?;
+    bundle.add("slow", connection.ask(slow).await.map(SlowList::from))?;
+    for (name, seconds) in [("load", 30), ("load-hour", 3_600)] {
+        let load = connection.ask(LoadRequest { period: Some(Period { seconds, until_ms: 0 }) }).await;
+        bundle.add(name, load.map(|load| Load::new(load, usize::MAX)))?;
+    }
+    bundle.add("events", connection.ask(events).await.map(EventList::from))?;
+    bundle.add("vitals", connection.ask(VitalsRequest::default()).await.map(|all| VitalsList::new(all, stores)))
+}
+
+async fn add_scheduling(bundle: &mut Bundle, connection: &mut Connection) -> Result<()> {
+    bundle.add("status", status::run(connection).await)?;
+    bundle.add("why", why::run(connection).await)?;
+    bundle.add("settings", scheduler::shown(connection).await.map(|(_, settings)| settings))?;
+    bundle.add("operators", operator::list::run(connection, true, None).await)
+}
+
+async fn add_regions(bundle: &mut Bundle, connection: &mut Connection) -> Result<()> {
+    let mut start = Bytes::new();
+    for number in 1..u32::MAX {
+        let page = RegionListRequest { start: start.clone(), limit: PAGE_REGIONS, ..Default::default() };
+        let page = connection.ask(page).await.map(|page| page.regions);
+        let last = page.as_ref().ok().and_then(|regions| regions.last()?.report.as_ref()?.region.clone());
+        let views = page.map(|regions| regions.iter().map(RegionView::from).collect::<Vec<_>>());
+        bundle.add(&format!("regions-{number:03}"), views.map(|views| json!({ "regions": views })))?;
+        // The last region has an empty end.
+        let Some(last) = last.filter(|last| last.end > start) else { break };
+        start = last.end;
+    }
+    Ok(())
+}

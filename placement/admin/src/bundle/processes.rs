@@ -1,0 +1,229 @@
+//! The part of a bundle about each process: version, settings, metrics and log.
+//!
+//! Administrators often reach only client ports, so a proxy asks the processes with a cluster port for them. Separate proxies have none, and
+//! are asked at their client address. If an endpoint is itself a cluster port, the others are dialled directly.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use braid_proto::error;
+use braid_proto::pb::bundle_client::BundleClient;
+use braid_proto::pb::{DescribeRequest, DescribeResponse, HealthResponse, KnownProcess};
+use futures::{StreamExt as _, stream};
+use serde::Serialize;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use super::Bundle;
+use crate::answer::json;
+use crate::args::WayArgs;
+use crate::args::types::Url;
+use crate::connection::{channel, is_denied, root};
+use crate::security::Dial;
+
+/// How many processes are asked at a time. If 1,000 are silent, that takes 32 timeouts.
+const AT_ONCE: usize = 32;
+/// The processes other than the endpoints share this many bytes for their logs.
+const LOGS_BYTES_MAX: usize = 64 << 20;
+/// The name of a process is cut to this length for its folder.
+const FOLDER_CHARS_MAX: usize = 32;
+
+/// Makes the calls.
+#[derive(Clone)]
+pub struct Caller {
+    urls: Vec<Url>,
+    dial: Dial,
+    timeout: Duration,
+    /// With only the user and the password.
+    signed: DescribeRequest,
+}
+
+/// An endpoint that has answered.
+pub struct Endpoint {
+    pub url: Url,
+    pub health: Option<HealthResponse>,
+    channel: Channel,
+    member_id: u64,
+    known: Vec<KnownProcess>,
+}
+
+/// A process in the bundle.
+#[derive(Serialize)]
+pub struct ProcessView {
+    name: String,
+    role: String,
+    version: String,
+    /// Its clock when it answered.
+    unix_ms: u64,
+    pub folder: String,
+    #[serde(skip)]
+    process_id: u64,
+}
+
+impl Endpoint {
+    /// Whether it is a client port.
+    pub fn is_proxy(&self) -> bool {
+        self.member_id != 0
+    }
+}
+
+/// Adds the endpoints, and returns those that have answered. Fails if none has.
+pub(super) async fn add_endpoints(bundle: &mut Bundle, caller: &Caller) -> Result<Vec<Endpoint>> {
+    let ask = |url: Url| async move {
+        let request = DescribeRequest { with_cluster: true, log_bytes_max: u32::MAX, ..caller.signed.clone() };
+        let channel = caller.channel(&url)?;
+        let answer = caller.describe(channel.clone(), request).await;
+        anyhow::Ok((url, channel, answer))
+    };
+    let mut answers = stream::iter(caller.urls.clone()).map(ask).buffer_unordered(AT_ONCE);
+    let (mut endpoints, mut failures) = (Vec::new(), Vec::new());
+    while let Some(asked) = answers.next().await {
+        let (url, channel, answer) = asked?;
+        match answer {
+            Ok(answer) => {
+                add(bundle, &answer)?;
+                let DescribeResponse { health, member_id, known, .. } = answer;
+                endpoints.push(Endpoint { url, health, channel, member_id, known });
+            }
+            Err(error) => {
+                failures.push(format!("{url}: {error:#}"));
+                bundle.note_missing(&format!("endpoint {url}"), &error);
+            }
+        }
+    }
+    ensure!(!endpoints.is_empty(), "{}", failures.join("; "));
+    Ok(endpoints)
+}
+
+/// Adds the other processes that `endpoints` know. Each is asked through the quickest endpoint that knows it.
+pub(super) async fn add_others(bundle: &mut Bundle, caller: &Caller, endpoints: &[Endpoint]) -> Result<()> {
+    let mut others = BTreeMap::new();
+    for endpoint in endpoints {
+        for known in &endpoint.known {
+            let place = known.client_urls.first().filter(|_| known.peer_addr.is_empty()).unwrap_or(&known.peer_addr);
+            // Separate proxies can share the address of a load balancer.
+            let proxy = known.peer_addr.is_empty().then_some(known.member_id);
+            others.entry((place, proxy)).or_insert((known, endpoint));
+        }
+    }
+    others.retain(|_, (known, _)| !endpoints.iter().any(|one| one.is_proxy() && one.member_id == known.member_id));
+    let log_bytes_max = (LOGS_BYTES_MAX / others.len().max(1)) as u32;
+    // In tasks, so that their time does not run out while this one compresses.
+    let asked = others.into_iter().map(|((place, _), (known, endpoint))| {
+        let what = format!("{} at {place}", if known.name.is_empty() { "placement member" } else { &known.name });
+        let (way, member_id, caller) = (caller.way_to(known, endpoint), known.member_id, caller.clone());
+        let answer = async move {
+            let (channel, request) = way?;
+            let answer = caller.describe(channel, DescribeRequest { log_bytes_max, ..request }).await?;
+            ensure!([0, member_id].contains(&answer.member_id), "another proxy answers there; add it to --endpoints");
+            anyhow::Ok(answer)
+        };
+        tokio::spawn(async move { (what, answer.await) })
+    });
+    let mut answers = stream::iter(asked).buffer_unordered(AT_ONCE);
+    while let Some(asked) = answers.next().await {
+        match asked.context("asking a process")? {
+            (_, Ok(answer)) => add(bundle, &answer)?,
+            (what, Err(error)) => bundle.note_missing(&what, &error),
+        }
+    }
+    Ok(())
+}
+
+/// Writes the files of a process, unless it has answered at another address already.
+fn add(bundle: &mut Bundle, answer: &DescribeResponse) -> Result<()> {
+    let added = &mut bundle.summary.processes;
+    if added.iter().any(|process| process.process_id == answer.process_id) {
+        return Ok(());
+    }
+    let harmless = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '-' };
+    let mut folder = "processes/".to_owned();
+    folder.extend(answer.name.chars().take(FOLDER_CHARS_MAX).map(harmless));
+    if added.iter().any(|process| process.folder == folder) {
+        folder = format!("{folder}.{}", added.len());
+    }
+    bundle.archive.add(&format!("{folder}/settings.json"), &json(&BTreeMap::from_iter(&answer.settings))?)?;
+    bundle.archive.add(&format!("{folder}/metrics.txt"), &answer.metrics)?;
+    bundle.archive.add(&format!("{folder}/log.txt"), &answer.log)?;
+    let (name, role, version) = (answer.name.clone(), answer.role.clone(), answer.version.clone());
+    added.push(ProcessView { name, role, version, unix_ms: answer.unix_ms, folder, process_id: answer.process_id });
+    Ok(())
+}
+
+impl Caller {
+    /// Reads the certificates of `way`.
+    pub fn new(way: &WayArgs) -> Result<Self> {
+        let (urls, dial) = Dial::of(&way.endpoints, &way.security)?;
+        let (user, password) = way.login().unwrap_or_default();
+        let signed = DescribeRequest { user: user.to_owned(), password: password.to_owned(), ..Default::default() };
+        Ok(Self { urls, dial, timeout: way.timeout(), signed })
+    }
+
+    fn channel(&self, url: &Url) -> Result<Channel> {
+        channel(url, &self.dial, self.timeout)
+    }
+
+    /// Where to send which request for a process that `endpoint` knows.
+    fn way_to(&self, known: &KnownProcess, endpoint: &Endpoint) -> Result<(Channel, DescribeRequest)> {
+        let peer_addr = known.peer_addr.clone();
+        if peer_addr.is_empty() {
+            let mut urls = known.client_urls.iter().filter_map(|url| url.parse::<Url>().ok());
+            let Some(url) = urls.find(|url| is_as_safe(url, &endpoint.url)) else {
+                bail!("it advertises no address like {}; add it to --endpoints", endpoint.url);
+            };
+            Ok((self.channel(&url)?, self.signed.clone()))
+        } else if endpoint.is_proxy() {
+            Ok((endpoint.channel.clone(), DescribeRequest { peer_addr, ..self.signed.clone() }))
+        } else {
+            Ok((self.channel(&Url { addr: peer_addr, scheme: endpoint.url.scheme })?, DescribeRequest::default()))
+        }
+    }
+
+    async fn describe(&self, channel: Channel, message: DescribeRequest) -> Result<DescribeResponse> {
+        let mut request = Request::new(message);
+        request.set_timeout(self.timeout);
+        let answer = timeout(self.timeout, BundleClient::new(channel).describe(request)).await;
+        let status = match answer {
+            Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            Ok(Err(status)) => status,
+            Err(_) => Status::deadline_exceeded(""),
+        };
+        Err(match status.code() {
+            _ if is_denied(&status) => anyhow!("a bundle requires the role root; give --user and --password"),
+            _ if status.message() == error::AUTH_FAILED.message => anyhow!("--user: wrong name or password"),
+            Code::Unimplemented => anyhow!("it is not braid 0.2.0 or later"),
+            Code::DeadlineExceeded | Code::Cancelled => anyhow!("no answer within {} s", self.timeout.as_secs()),
+            _ => anyhow!(root(&status).unwrap_or_else(|| status.message().trim_start_matches("braid: ").to_owned())),
+        })
+    }
+}
+
+/// Whether a password meant for `endpoint` may go to `advertised`. On another machine, "localhost" is not the proxy.
+fn is_as_safe(advertised: &Url, endpoint: &Url) -> bool {
+    let is_local = |url: &Url| {
+        let address = url.host().trim_matches(['[', ']']).parse::<IpAddr>();
+        url.host() == "localhost" || url.is_wildcard() || address.is_ok_and(|address| address.is_loopback())
+    };
+    advertised.has_tls() == endpoint.has_tls() && is_local(advertised) == is_local(endpoint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_as_safe;
+
+    #[test]
+    fn a_password_takes_no_worse_way_than_the_user_has_chosen() {
+        for (advertised, endpoint, expected) in [
+            ("https://b:1", "https://a:1", true),
+            ("http://[::1]:2", "http://localhost:1", true),
+            ("http://b:1", "https://a:1", false),
+            ("http://localhost:1", "http://a:1", false),
+            ("http://b:1", "http://127.0.0.1:1", false),
+        ] {
+            assert_eq!(is_as_safe(&advertised.parse().unwrap(), &endpoint.parse().unwrap()), expected, "{advertised}");
+        }
+    }
+}

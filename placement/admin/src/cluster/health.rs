@@ -1,0 +1,164 @@
+//! `braid admin health`: reports problems, with an exit code for scripts.
+//!
+//! 0: no problems. 1: warnings only. 2: errors, or no endpoint answered, which scripts must not mistake for a mere warning.
+
+use std::io;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use braid_proto::pb::{HealthFinding, HealthRequest, HealthResponse, ReplicaCheck};
+use braid_proto::world;
+use serde::Serialize;
+
+use crate::answer::{Answer, print};
+use crate::args::types::Output;
+use crate::connection::Connection;
+use crate::stderr::{say, with_causes};
+use crate::table::{Table, columns, plain, span, wrap};
+
+/// The severity of an error.
+const ERROR: &str = "error";
+/// The exit code when no endpoint answered.
+pub const UNKNOWN: u8 = 2;
+
+/// All problems, worst first.
+#[derive(Serialize)]
+pub struct Health {
+    healthy: bool,
+    pub findings: Vec<Finding>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replica_check: Option<Passes>,
+}
+
+/// How far the comparison of replicas in the background is.
+#[derive(Serialize)]
+struct Passes {
+    enabled: bool,
+    running: bool,
+    /// In milliseconds since 1970.
+    full_pass_ended_ms: Option<u64>,
+    /// By the last pass.
+    skipped_regions: u64,
+}
+
+/// One problem.
+#[derive(Serialize)]
+pub struct Finding {
+    /// "error" or "warning".
+    pub severity: String,
+    /// What is wrong, and what to do about it.
+    pub text: String,
+}
+
+/// Asks and prints. The connection may have failed.
+pub async fn run(connection: Result<Connection>, output: Output) -> ExitCode {
+    let asked = async {
+        let health = Health::from(connection?.ask(HealthRequest {}).await?);
+        print(output, &health)?;
+        Ok::<_, anyhow::Error>(health.code())
+    };
+    let code = asked.await.unwrap_or_else(|error| {
+        say(format_args!("braid: {}\n", with_causes(&error)));
+        UNKNOWN
+    });
+    ExitCode::from(code)
+}
+
+impl Finding {
+    /// Data or availability is at risk.
+    pub fn is_error(&self) -> bool {
+        self.severity == ERROR
+    }
+}
+
+impl Health {
+    /// Converts `findings`.
+    pub fn new(findings: Vec<HealthFinding>) -> Self {
+        let findings = findings.into_iter().map(|HealthFinding { severity, text }| Finding { severity, text });
+        let findings: Vec<Finding> = findings.collect();
+        Self { healthy: findings.is_empty(), findings, replica_check: None }
+    }
+
+    /// The exit code.
+    pub fn code(&self) -> u8 {
+        match self.findings.iter().any(Finding::is_error) {
+            true => 2,
+            false => u8::from(!self.healthy),
+        }
+    }
+
+    fn findings_text(&self) -> String {
+        let Some((first, others)) = self.findings.split_first() else {
+            return "healthy: nothing is wrong\n".to_owned();
+        };
+        let first = wrap(&plain(&first.text), columns(io::stdout()).unwrap_or(usize::MAX)).join("\n");
+        if others.is_empty() {
+            return format!("{first}\n");
+        }
+        let mut table = Table::new(&["SEVERITY", "FINDING"]);
+        others.iter().for_each(|finding| table.row(vec![finding.severity.clone(), finding.text.clone()]));
+        format!("{first}\n\n{table}")
+    }
+}
+
+impl From<HealthResponse> for Health {
+    fn from(answer: HealthResponse) -> Self {
+        Self { replica_check: answer.replica_check.map(Passes::new), ..Self::new(answer.findings) }
+    }
+}
+
+impl Passes {
+    fn new(check: ReplicaCheck) -> Self {
+        let full_pass_ended_ms = Some(check.full_pass_ended_ms).filter(|ms| *ms > 0);
+        Self {
+            enabled: !check.is_off,
+            running: check.is_running,
+            full_pass_ended_ms,
+            skipped_regions: check.skipped_regions,
+        }
+    }
+
+    /// Empty before the first pass has ended.
+    fn text(&self, now_ms: u64) -> String {
+        let ago = self.full_pass_ended_ms.map(|ended_ms| span(now_ms.saturating_sub(ended_ms) / 1_000));
+        let full = ago.map(|ago| format!("the last full comparison of replicas ended {ago} ago\n")).unwrap_or_default();
+        match self.skipped_regions {
+            0 => full,
+            count => format!("{full}the last comparison could not reach all replicas in {count} of the regions\n"),
+        }
+    }
+}
+
+impl Answer for Health {
+    fn text(&self) -> String {
+        let passes = self.replica_check.as_ref().map(|passes| passes.text(world::unix_ms()));
+        format!("{}{}", self.findings_text(), passes.unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_worst_finding_decides() {
+        let health = |severities: &[&str]| {
+            let finding = |severity: &&str| HealthFinding { severity: (*severity).to_owned(), text: "s3".to_owned() };
+            Health::new(severities.iter().map(finding).collect())
+        };
+        assert_eq!(health(&[]).code(), 0);
+        assert_eq!(health(&["warning", "warning"]).code(), 1);
+        assert_eq!(health(&["error", "warning"]).code(), 2);
+        assert_eq!(health(&[]).text(), "healthy: nothing is wrong\n");
+        assert_eq!(health(&["warning"]).text(), "s3\n");
+        assert_eq!(health(&["error", "warning"]).text(), "s3\n\nSEVERITY  FINDING\nwarning   s3\n");
+        let json = serde_json::to_value(health(&["error"])).unwrap();
+        assert_eq!((json["healthy"].as_bool(), json["findings"][0]["severity"].as_str()), (Some(false), Some("error")));
+    }
+
+    #[tokio::test]
+    async fn nobody_to_ask_is_an_error() {
+        let refused = run(Err(anyhow::anyhow!("no endpoint answers")), Output::Json).await;
+        assert_eq!(format!("{refused:?}"), format!("{:?}", ExitCode::from(2)));
+    }
+}

@@ -1,0 +1,302 @@
+//! `braid admin rebalance`: shows how far the cluster is from balance, and can follow it until it is balanced.
+//!
+//! This command starts nothing: schedulers balance the cluster by themselves. Following ends
+//!
+//! - successfully, once several checks in a row found the cluster balanced, because it also looks balanced for a moment between two
+//!   operators;
+//! - with an error, if nothing has been in progress or changed for [`STUCK`] and placement reports what it is waiting for;
+//! - with an error, after the timeout.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use braid_proto::pb::{BalanceRequest, BalanceResponse};
+use serde::Serialize;
+
+use crate::answer::{Answer, print};
+use crate::args::types::Output;
+use crate::connection::Connection;
+use crate::follow::{Look, follow};
+use crate::table::{Table, count, size, span};
+
+/// Number of checks in a row that must find the cluster balanced.
+const BALANCED_LOOKS: u32 = 3;
+/// How long nothing may move while something should. Longer than the pause after an operator on a region has failed once.
+const STUCK: Duration = Duration::from_secs(60);
+
+/// The distance from balance.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct Balance {
+    /// Nothing is in progress, and no scheduler wants to do anything.
+    balanced: bool,
+    bytes_to_move: u64,
+    leaders_to_move: u32,
+    replicas_to_repair: u32,
+    operators: u32,
+    /// Since placement's leader was elected.
+    operators_done: u64,
+    bytes_moved: u64,
+    /// What the remaining work is waiting for, including running operators.
+    waits_for: Vec<String>,
+    /// What is not as it should be, but cannot be fixed at the moment.
+    stays: Vec<String>,
+    /// About how long the rest will take, if something is moving.
+    seconds_left: Option<u64>,
+}
+
+impl From<BalanceResponse> for Balance {
+    fn from(answer: BalanceResponse) -> Self {
+        Self {
+            balanced: answer.balanced,
+            bytes_to_move: answer.bytes_to_move,
+            leaders_to_move: answer.leaders_to_move,
+            replicas_to_repair: answer.replicas_to_repair,
+            operators: answer.operators,
+            operators_done: answer.operators_done,
+            bytes_moved: answer.bytes_moved,
+            waits_for: answer.waits_for,
+            stays: answer.stays,
+            seconds_left: Some(answer.seconds_left).filter(|seconds| *seconds > 0),
+        }
+    }
+}
+
+/// Prints the distance from balance.
+pub async fn status(connection: &mut Connection, output: Output) -> Result<()> {
+    let balance = ask(connection).await?;
+    print(output, &balance)?;
+    balance.verdict()
+}
+
+/// Follows the cluster for at most `timeout` seconds.
+pub async fn run(connection: &mut Connection, output: Output, timeout: u64) -> Result<()> {
+    let (mut path, mut last) = (Path::default(), None);
+    let patience = Duration::from_secs(timeout);
+    let end = follow(connection, output, patience, "balancing", async |connection: &mut Connection| {
+        let seen = last.insert(ask(connection).await?);
+        Ok(path.look(seen, Instant::now()))
+    });
+    let end = end.await;
+    // If nobody has answered, nothing is known, which is not the same as nothing to move.
+    if let Some(last) = &last {
+        print(output, last)?;
+    }
+    match end? {
+        End::Balanced => Ok(()),
+        End::Stuck => {
+            bail!("nothing has moved for {} s: {}", STUCK.as_secs(), last.unwrap_or_default().reason())
+        }
+    }
+}
+
+async fn ask(connection: &mut Connection) -> Result<Balance> {
+    Ok(connection.ask(BalanceRequest {}).await?.into())
+}
+
+#[derive(Debug, PartialEq)]
+enum End {
+    Balanced,
+    Stuck,
+}
+
+/// What has been observed so far.
+#[derive(Default)]
+struct Path {
+    balanced_looks: u32,
+    /// The largest amount of work seen, of each kind.
+    most: [u64; 3],
+    /// When the last change was seen, and the state since then.
+    still: Option<(Instant, Balance)>,
+}
+
+impl Path {
+    fn look(&mut self, seen: &Balance, now: Instant) -> Look<End> {
+        self.balanced_looks = if seen.balanced { self.balanced_looks + 1 } else { 0 };
+        if self.balanced_looks >= BALANCED_LOOKS {
+            return Look::Ended(End::Balanced);
+        }
+        let moves = seen.operators > 0 || seen.waits_for.is_empty();
+        let since = match &self.still {
+            Some((since, before)) if !moves && before.is_like(seen) => *since,
+            _ => {
+                self.still = Some((now, seen.clone()));
+                now
+            }
+        };
+        if now.duration_since(since) >= STUCK {
+            return Look::Ended(End::Stuck);
+        }
+        Look::Going { share: self.share(seen), said: seen.line() }
+    }
+
+    /// The share of the work that is done: the mean over bytes, leaders and repairs.
+    fn share(&mut self, seen: &Balance) -> f64 {
+        let to_do = [seen.bytes_to_move, seen.leaders_to_move.into(), seen.replicas_to_repair.into()];
+        for (most, now) in self.most.iter_mut().zip(to_do) {
+            *most = now.max(*most);
+        }
+        let shares = self.most.iter().zip(to_do).filter(|(most, _)| **most > 0);
+        let shares: Vec<f64> = shares.map(|(most, now)| 1.0 - now as f64 / *most as f64).collect();
+        match shares.is_empty() {
+            true => f64::from(u8::from(seen.balanced)),
+            false => shares.iter().sum::<f64>() / shares.len() as f64,
+        }
+    }
+}
+
+impl Balance {
+    /// Whether nothing was done between the two. Ignores the reasons for waiting, whose wording may differ from check to check.
+    fn is_like(&self, other: &Self) -> bool {
+        let Self { bytes_to_move, leaders_to_move, replicas_to_repair, operators_done, bytes_moved, .. } = self;
+        (bytes_to_move, leaders_to_move, replicas_to_repair, operators_done, bytes_moved)
+            == (
+                &other.bytes_to_move,
+                &other.leaders_to_move,
+                &other.replicas_to_repair,
+                &other.operators_done,
+                &other.bytes_moved,
+            )
+    }
+
+    fn line(&self) -> String {
+        if self.balanced {
+            return match self.stays.first() {
+                None => "balanced: nothing to move".to_owned(),
+                Some(first) => format!("balanced: nothing to move; left as it is: {first}"),
+            };
+        }
+        let waits = match &self.waits_for[..] {
+            [] => String::new(),
+            [first, ..] if self.operators > 0 => format!("; waiting: {first}"),
+            _ => format!("; waiting: {}", self.reason()),
+        };
+        let time = self.seconds_left.map(|seconds| format!("; about {} to go", span(seconds))).unwrap_or_default();
+        format!("{}{time}{waits}", self.to_do())
+    }
+
+    fn to_do(&self) -> String {
+        format!(
+            "{}, {} to move, {} to repair; {} under way, {} done",
+            size(self.bytes_to_move),
+            count(self.leaders_to_move.into(), "leader"),
+            count(self.replicas_to_repair.into(), "replica"),
+            count(self.operators.into(), "operator"),
+            self.operators_done
+        )
+    }
+
+    /// The first reason for waiting. The result lists all of them.
+    fn reason(&self) -> String {
+        match &self.waits_for[..] {
+            [] => "see `braid admin why`".to_owned(),
+            [only] => only.clone(),
+            [first, others @ ..] => format!("{first}; and {} more", others.len()),
+        }
+    }
+
+    /// Fails unless the cluster is balanced.
+    fn verdict(&self) -> Result<()> {
+        match self.balanced {
+            true => Ok(()),
+            false => bail!("not balanced: {}", self.reason()),
+        }
+    }
+}
+
+impl Answer for Balance {
+    fn text(&self) -> String {
+        let mut sheet = Table::sheet();
+        sheet.say("balanced", if self.balanced { "yes" } else { "no" });
+        sheet.say(
+            "to move",
+            format_args!("{}, {}", size(self.bytes_to_move), count(self.leaders_to_move.into(), "leader")),
+        );
+        sheet.say("to repair", count(self.replicas_to_repair.into(), "replica"));
+        sheet.say("under way", count(self.operators.into(), "operator"));
+        if let Some(seconds) = self.seconds_left {
+            sheet.say("time to go", format_args!("about {}", span(seconds)));
+        }
+        let done = count(self.operators_done, "operator");
+        sheet.say("done so far", format_args!("{done}, {} moved", size(self.bytes_moved)));
+        sheet.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
+        if !self.stays.is_empty() {
+            sheet.say_lines("left as it is", self.stays.iter().cloned(), "nothing");
+        }
+        sheet.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn to_go(bytes_to_move: u64, leaders_to_move: u32, operators: u32) -> Balance {
+        Balance { bytes_to_move, leaders_to_move, operators, ..Balance::default() }
+    }
+
+    fn ended(look: Look<End>) -> Option<End> {
+        match look {
+            Look::Ended(end) => Some(end),
+            Look::Going { .. } => None,
+        }
+    }
+
+    #[test]
+    fn balance_must_last() {
+        let (mut path, now) = (Path::default(), Instant::now());
+        let balanced = Balance { balanced: true, ..Balance::default() };
+        for seen in [&balanced, &balanced, &to_go(1, 0, 1), &balanced, &balanced] {
+            assert_eq!(ended(path.look(seen, now)), None);
+        }
+        assert_eq!(ended(path.look(&balanced, now)), Some(End::Balanced));
+    }
+
+    #[test]
+    fn the_share_grows_with_what_is_done() {
+        let mut path = Path::default();
+        let shares = [to_go(0, 0, 1), to_go(100, 4, 1), to_go(50, 4, 1), to_go(0, 0, 1)].map(|seen| path.share(&seen));
+        assert_eq!(shares, [0.0, 0.0, 0.25, 1.0]);
+    }
+
+    #[test]
+    fn standing_still_with_a_reason_ends_it() {
+        let (mut path, begun) = (Path::default(), Instant::now());
+        let waits = Balance { waits_for: vec!["drain is paused".to_owned()], ..to_go(9, 0, 0) };
+        let moving = Balance { operators: 1, ..waits.clone() };
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        assert_eq!(ended(path.look(&waits, at(0))), None);
+        assert_eq!(ended(path.look(&moving, at(50))), None, "that begins anew");
+        assert_eq!(ended(path.look(&waits, at(51))), None);
+        assert_eq!(ended(path.look(&waits, at(109))), None);
+        assert_eq!(ended(path.look(&to_go(9, 0, 0), at(120))), None, "without a reason it may begin any time");
+        assert_eq!(ended(path.look(&waits, at(121))), None);
+        assert_eq!(ended(path.look(&to_go(8, 0, 0), at(170))), None, "something was moved");
+        assert_eq!(ended(path.look(&waits, at(171))), None, "to and fro is movement, too");
+        assert_eq!(ended(path.look(&waits, at(231))), Some(End::Stuck));
+    }
+
+    #[test]
+    fn what_is_missing_is_said() {
+        let waits = Balance { waits_for: vec!["a".to_owned(), "b".to_owned()], ..to_go(1536, 1, 0) };
+        assert_eq!(waits.verdict().unwrap_err().to_string(), "not balanced: a; and 1 more");
+        assert_eq!(
+            waits.line(),
+            "1.5 KiB, 1 leader to move, 0 replicas to repair; 0 operators under way, 0 done; waiting: a; and 1 more"
+        );
+        let moving = to_go(0, 2, 1).verdict().unwrap_err().to_string();
+        assert!(moving.contains("braid admin why"), "{moving}");
+        assert!(waits.text().ends_with("waiting for  a\n             b\n"), "{}", waits.text());
+        let stays = Balance { balanced: true, stays: vec!["labels: s4 has no space".to_owned()], ..Balance::default() };
+        assert!(stays.verdict().is_ok());
+        assert!(
+            stays.text().ends_with("waiting for    nothing\nleft as it is  labels: s4 has no space\n"),
+            "{}",
+            stays.text()
+        );
+        let begun = Balance { waits_for: vec!["o7 on r5".to_owned(), "o8 on r6".to_owned()], ..to_go(0, 0, 2) };
+        assert!(begun.line().ends_with("2 operators under way, 0 done; waiting: o7 on r5"), "{}", begun.line());
+        assert!(Balance { seconds_left: Some(9), ..to_go(1, 0, 1) }.line().ends_with("0 done; about 9 s to go"));
+        let json = serde_json::to_value(&waits).unwrap();
+        assert_eq!((json["bytes_to_move"].as_u64(), json["waits_for"][1].as_str()), (Some(1536), Some("b")));
+    }
+}

@@ -1,0 +1,85 @@
+//! `braid admin`: inspects and changes a running cluster.
+//!
+//! 1. `connection` finds an endpoint that answers, using `turns`. `ask` maps each request to its gRPC call.
+//! 2. A command sends requests and turns the results into an [`answer`]: a table for people, JSON for programs.
+//! 3. Commands that cannot be undone ask for confirmation ([`confirm`]); long-running ones can be followed (`follow`).
+//!
+//! Exit codes: 0 if the command did what was asked, 1 if it was refused or a check found a problem, 2 for an invalid command line. Only
+//! `health` has its own.
+//!
+//! The crate also has [`top`], and what other commands share with these two: values of flags, TLS, logins, keys as text.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::Result;
+
+use crate::args::{AdminArgs, AdminCommand, WayArgs};
+
+pub mod answer;
+pub mod args;
+mod ask;
+mod bundle;
+mod cluster;
+pub mod confirm;
+mod connection;
+mod follow;
+pub mod key_text;
+pub mod login;
+mod member;
+mod operator;
+mod recent;
+mod recover;
+pub mod redact;
+mod region;
+mod scheduler;
+pub mod security;
+pub mod stderr;
+mod store;
+pub mod table;
+pub mod top;
+mod turns;
+
+use connection::Connection;
+
+/// Connects to the cluster at `way`, as the user that it names.
+async fn connect(way: &WayArgs) -> Result<Connection> {
+    let (urls, dial) = security::Dial::of(&way.endpoints, &way.security)?;
+    let mut connection = Connection::open(&urls, dial, way.timeout())?;
+    if let Some((user, password)) = way.login() {
+        connection.log_in(user, password).await?;
+    }
+    Ok(connection)
+}
+
+/// Runs one command. `version` is that of the program. `export` carries out `recover --export`, which needs the store's engine.
+pub async fn run(args: AdminArgs, version: &'static str, export: fn(&Path) -> Result<()>) -> Result<ExitCode> {
+    if let AdminCommand::Recover(recover) = &args.command
+        && let Some(dir) = &recover.export
+    {
+        return export(dir).map(|()| ExitCode::SUCCESS);
+    }
+    if let AdminCommand::Bundle(bundle) = &args.command {
+        return bundle::run(&args.way, args.output, bundle, version).await.map(|()| ExitCode::SUCCESS);
+    }
+    let (connection, output) = (connect(&args.way).await, args.output);
+    if matches!(args.command, AdminCommand::Health) {
+        return Ok(cluster::health::run(connection, output).await);
+    }
+    let connection = &mut connection?;
+    match args.command {
+        AdminCommand::Store(command) => store::run(connection, output, command).await,
+        AdminCommand::Region(command) => region::run(connection, output, command).await,
+        AdminCommand::Member(command) => member::run(connection, output, command).await,
+        AdminCommand::Scheduler(command) => scheduler::run(connection, output, command).await,
+        AdminCommand::Operator(command) => operator::run(connection, output, command).await,
+        AdminCommand::Rebalance { status: true, .. } => cluster::rebalance::status(connection, output).await,
+        AdminCommand::Rebalance { timeout, .. } => cluster::rebalance::run(connection, output, timeout).await,
+        AdminCommand::Recover(args) => recover::run(connection, output, args).await,
+        AdminCommand::Recent(command) => recent::run(connection, output, command).await,
+        AdminCommand::Why => answer::print(output, &cluster::why::run(connection).await?),
+        AdminCommand::Status => answer::print(output, &cluster::status::run(connection).await?),
+        AdminCommand::Health | AdminCommand::Bundle(_) => unreachable!("handled above"),
+    }
+    .map(|()| ExitCode::SUCCESS)
+}

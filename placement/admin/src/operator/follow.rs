@@ -1,0 +1,56 @@
+//! Follows an operator until it has ended.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use braid_proto::id::RegionId;
+
+use super::list;
+use super::view::OperatorView;
+use crate::args::types::Output;
+use crate::connection::Connection;
+use crate::follow::{Look, follow};
+
+/// Waits for `operator` to end, and returns its final state.
+pub async fn run(
+    connection: &mut Connection,
+    output: Output,
+    operator: OperatorView,
+    patience: Duration,
+) -> Result<OperatorView> {
+    let region = operator.region;
+    let what = format!("{} on {}", operator.name(), RegionId(region));
+    let ended = follow(connection, output, patience, &what, async |connection: &mut Connection| {
+        let list = list::run(connection, true, Some(region)).await?;
+        Ok(look(list.operators.into_iter().find(|seen| seen.is_same_as(&operator))))
+    });
+    ended.await?.ok_or_else(|| {
+        anyhow!(
+            "placement's leader has changed and {} was lost with it; see `braid admin region show {}` for the \
+             region's state",
+            operator.name(),
+            RegionId(region)
+        )
+    })
+}
+
+/// `None`: placement no longer knows the operator.
+fn look(seen: Option<OperatorView>) -> Look<Option<OperatorView>> {
+    match seen {
+        Some(operator) if operator.is_running() => Look::Going { share: operator.share(), said: operator.progress() },
+        ended => Look::Ended(ended),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operator::view::tests::operator;
+
+    #[test]
+    fn it_is_followed_while_it_runs() {
+        assert!(matches!(look(Some(operator("running", ""))), Look::Going { share: 0.5, .. }));
+        assert!(matches!(look(Some(operator("failed", "failed: x"))), Look::Ended(Some(_))));
+        assert!(matches!(look(None), Look::Ended(None)));
+    }
+}

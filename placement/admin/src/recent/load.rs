@@ -1,0 +1,112 @@
+//! `braid admin load`: the busiest clients, users, prefixes, keys and watches.
+
+use braid_proto::pb::{LoadResponse, LoadSource};
+use serde::Serialize;
+
+use super::coverage::CoverageView;
+use super::{keys, percent, rate, some_key};
+use crate::answer::Answer;
+use crate::table::{Table, size};
+
+/// Estimated sums over a period. Each list begins with the highest cost.
+#[derive(Serialize)]
+pub struct Load {
+    coverage: CoverageView,
+    total: SourceView,
+    clients: Vec<SourceView>,
+    users: Vec<SourceView>,
+    prefixes: Vec<SourceView>,
+    keys: Vec<SourceView>,
+    watches: Vec<SourceView>,
+}
+
+#[derive(Serialize)]
+struct SourceView {
+    /// Of a client or a user. Keys have a field of their own, which a bundle leaves out.
+    name: Option<String>,
+    key: Option<String>,
+    range_end: Option<String>,
+    hidden: bool,
+    cost: u64,
+    requests: u64,
+    writes: u64,
+    conflicts: u64,
+    keys: u64,
+    bytes: u64,
+    /// Of a typical request.
+    client: String,
+    method: String,
+}
+
+impl Load {
+    /// Converts `answer`, with at most `limit` entries in each list.
+    pub fn new(answer: LoadResponse, limit: usize) -> Self {
+        let sources = answer.sources.unwrap_or_default();
+        let list = |sources: Vec<LoadSource>, view: fn(LoadSource) -> SourceView| -> Vec<SourceView> {
+            sources.into_iter().take(limit).map(view).collect()
+        };
+        Self {
+            coverage: CoverageView::new(answer.coverage, answer.redacted),
+            total: SourceView::with_name(sources.total.unwrap_or_default()),
+            clients: list(sources.clients, SourceView::with_name),
+            users: list(sources.users, SourceView::with_name),
+            prefixes: list(sources.prefixes, SourceView::with_key),
+            keys: list(sources.keys, SourceView::with_key),
+            watches: list(sources.watches, SourceView::with_key),
+        }
+    }
+
+    fn table(&self, title: &'static str, sources: &[SourceView]) -> Table {
+        let ms = self.coverage.ms().max(1);
+        let mut table = Table::new(&[title, "LOAD", "REQUESTS/S", "CONFLICTS/S", "KEYS/S", "BYTES/S", "MOSTLY"]);
+        for source in sources {
+            let range = || keys(source.key.as_deref(), source.range_end.as_deref(), source.hidden);
+            let name = source.name.clone().unwrap_or_else(range);
+            let mostly = match source.client.is_empty() || source.client == name {
+                true => source.method.clone(),
+                false => format!("{} from {}", source.method, source.client),
+            };
+            table.row(vec![
+                name,
+                percent(source.cost, self.total.cost),
+                rate(source.requests, ms),
+                rate(source.conflicts, ms),
+                rate(source.keys, ms),
+                size(source.bytes.saturating_mul(1_000) / ms),
+                mostly,
+            ]);
+        }
+        table
+    }
+}
+
+impl SourceView {
+    fn with_key(source: LoadSource) -> Self {
+        let LoadSource {
+            name, range_end, hidden, cost, requests, writes, conflicts, keys, bytes, client, method, ..
+        } = source;
+        let (key, range_end) = (some_key(&name), some_key(&range_end));
+        Self { name: None, key, range_end, hidden, cost, requests, writes, conflicts, keys, bytes, client, method }
+    }
+
+    fn with_name(source: LoadSource) -> Self {
+        let name = (!source.name.is_empty()).then(|| String::from_utf8_lossy(&source.name).into_owned());
+        Self { name, key: None, ..Self::with_key(source) }
+    }
+}
+
+impl Answer for Load {
+    fn text(&self) -> String {
+        let lists = [
+            ("CLIENT", &self.clients),
+            ("USER", &self.users),
+            ("PREFIX", &self.prefixes),
+            ("WRITTEN KEY", &self.keys),
+            ("WATCH", &self.watches),
+        ];
+        let used = lists.into_iter().filter(|(_, sources)| !sources.is_empty());
+        let tables: Vec<String> = used.map(|(title, sources)| self.table(title, sources).to_string()).collect();
+        let tables = if tables.is_empty() { "No load was reported.\n".to_owned() } else { tables.join("\n") };
+        tables + &self.coverage.footer()
+    }
+}

@@ -1,0 +1,71 @@
+//! Tests the answers about the last hour as text.
+
+use braid_proto::pb::suspect::Kind;
+use braid_proto::pb::*;
+
+use super::{StoreList, calls, events, load, slow};
+use crate::answer::{Answer, json};
+
+/// Would set the title of a terminal, clear it, and turn the text round.
+const HOSTILE: &str = "\x1b]0;x\x07\u{9b}2J\u{202e}\r";
+
+fn words(answer: &impl Answer) -> String {
+    answer.text().split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn must_be_plain(answer: &impl Answer) {
+    let json = json(answer).unwrap();
+    for text in [&answer.text(), &json] {
+        assert!(text.contains("2J") && text.bytes().all(|byte| matches!(byte, b'\n' | b' '..=b'~')), "{text:?}");
+    }
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&json).unwrap(), serde_json::to_value(answer).unwrap());
+}
+
+#[test]
+fn the_text_of_others_stays_text() {
+    let text = || HOSTILE.to_owned();
+    let missing = vec![Reporter { name: text(), ..Default::default() }];
+    let coverage = Some(Coverage { missing, missing_count: 1, ..Default::default() });
+    let suspect = |kind: Kind| Suspect { kind: kind.into(), client: text(), key: text().into(), ..Default::default() };
+    let suspects = vec![Suspect { key: "".into(), ..suspect(Kind::HeavyClient) }, suspect(Kind::ContendedKey)];
+    must_be_plain(&calls::Calls::new(
+        CallsResponse { coverage, suspects, ..Default::default() },
+        &StoreList::default(),
+    ));
+    let requests = vec![SlowRequest { client: text(), user: text(), key: text().into(), ..Default::default() }];
+    must_be_plain(&slow::SlowList::from(SlowRequestsResponse { requests, ..Default::default() }));
+    let list = || vec![LoadSource { name: text().into(), client: text(), ..Default::default() }];
+    let sources = Some(LoadSources { users: list(), prefixes: list(), ..Default::default() });
+    must_be_plain(&load::Load::new(LoadResponse { sources, ..Default::default() }, 5));
+    let events = vec![ClusterEvent { text: text(), ..Default::default() }];
+    must_be_plain(&events::EventList::from(EventsResponse { events, ..Default::default() }));
+}
+
+#[test]
+fn one_bad_step_shows_in_the_hour() {
+    let mut all = CallSeries {
+        kind: "all".to_owned(),
+        requests: vec![1_000; 360],
+        errors: vec![0; 360],
+        p50_micros: vec![500; 360],
+        p99_micros: vec![20_000; 360],
+        total: Some(CallSummary { requests: 360_000, errors: 7, p50_micros: 500, p99_micros: 20_000 }),
+    };
+    (all.errors[40], all.p99_micros[40]) = (7, 2_500_000);
+    let coverage = Some(Coverage { until_ms: 3_600_000, ..Default::default() });
+    let answer = CallsResponse { coverage, step_ms: 10_000, series: vec![all], ..Default::default() };
+    let text = words(&calls::Calls::new(answer, &StoreList::default()));
+    for row in ["all 360000 7 0.50 ms 20 ms", "00:05:00 100 7 0.50 ms 2.5 s 00:10:00", "to 1970-01-01T01:00:00Z."] {
+        assert!(text.contains(row), "{row} in {text}");
+    }
+}
+
+#[test]
+fn a_slow_request_names_its_longest_phases() {
+    let phases = Some(Phases { lock_us: 30_000, log_sync_us: 160_000, proxy_us: 10_000, ..Default::default() });
+    let request =
+        SlowRequest { took_us: 200_000, phases, region_id: 7, store_id: 2, hidden: true, ..Default::default() };
+    let answer = SlowRequestsResponse { requests: vec![request], omitted: 3, ..Default::default() };
+    let text = words(&slow::SlowList::from(answer));
+    assert!(text.contains("200 ms log_sync 80 %, lock 15 % r7@s2 (hidden) (3 more"), "{text}");
+}

@@ -1,0 +1,101 @@
+//! `braid admin region`.
+
+use anyhow::{Context as _, Result};
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::region_plan_request::Plan;
+use braid_proto::pb::{AddPeer, MergeInto, MovePeer, RegionListRequest, RemovePeer};
+
+use super::answer::print;
+use super::confirm::{confirm, copies};
+use super::connection::Connection;
+use super::store;
+use super::store::list::StoreList;
+use crate::args::region::{ListArgs, ListFlags, RegionCommand};
+use crate::args::store::WhichStore;
+use crate::args::types::{Id, Output};
+
+mod check;
+mod list;
+mod plan;
+mod scatter;
+mod show;
+mod split;
+mod transfer_leader;
+pub mod view;
+
+/// Runs one command.
+pub async fn run(connection: &mut Connection, output: Output, command: RegionCommand) -> Result<()> {
+    match command {
+        RegionCommand::List(flags) => {
+            let args = known(connection, flags).await?;
+            print(output, &list::run(connection, args).await?)
+        }
+        RegionCommand::Show { id } => print(output, &show::by_id(connection, id.0).await?),
+        RegionCommand::AtKey { key } => print(output, &show::at_key(connection, &key).await?),
+        RegionCommand::Check { region } => {
+            let check = check::run(connection, region.map(|region| region.0)).await?;
+            print(output, &check)?;
+            check.verdict()
+        }
+        RegionCommand::Split(args) if args.at.len() + args.key.len() > 1 || args.keys_from.is_some() => {
+            print(output, &split::at_all(connection, args).await?)
+        }
+        RegionCommand::Split(args) => print(output, &split::run(connection, args).await?),
+        RegionCommand::Merge { id: Id(region_id), into: Id(target_id), wait } => {
+            let what = format!("merge {} into {}", RegionId(region_id), RegionId(target_id));
+            plan::run(connection, output, Plan::Merge(MergeInto { region_id, target_id }), &what, wait).await
+        }
+        RegionCommand::TransferLeader { id, to } => {
+            let to = store_id(connection, &to).await?;
+            print(output, &transfer_leader::run(connection, id.0, to).await?)
+        }
+        RegionCommand::AddPeer { id: Id(region_id), store, wait } => {
+            let store_id = store_id(connection, &store).await?;
+            let what = format!("add a peer of {} on {}", RegionId(region_id), StoreId(store_id));
+            plan::run(connection, output, Plan::AddPeer(AddPeer { region_id, store_id }), &what, wait).await
+        }
+        RegionCommand::RemovePeer { id: Id(region_id), store, wait, yes } => {
+            let stores = store::list::run(connection).await?;
+            let store_id = stores.which(&store)?.id;
+            let what = format!("remove the peer of {} on {}", RegionId(region_id), StoreId(store_id));
+            if !yes.yes {
+                confirm(false, &what, &left(connection, &stores, region_id, store_id).await?)?;
+            }
+            plan::run(connection, output, Plan::RemovePeer(RemovePeer { region_id, store_id }), &what, wait).await
+        }
+        RegionCommand::MovePeer { id: Id(region_id), from, to, wait } => {
+            let stores = store::list::run(connection).await?;
+            let (from_store, to_store) = (stores.which(&from)?.id, stores.which(&to)?.id);
+            let (from, to) = (StoreId(from_store), StoreId(to_store));
+            let what = format!("move the peer of {} from {from} to {to}", RegionId(region_id));
+            let plan = Plan::MovePeer(MovePeer { region_id, from_store, to_store });
+            plan::run(connection, output, plan, &what, wait).await
+        }
+        RegionCommand::Scatter(args) => print(output, &scatter::run(connection, args).await?),
+    }
+}
+
+/// The id of the store that `which` means.
+async fn store_id(connection: &mut Connection, which: &WhichStore) -> Result<u64> {
+    Ok(store::list::run(connection).await?.which(which)?.id)
+}
+
+/// Replaces the store's name in `flags` by its id.
+async fn known(connection: &mut Connection, flags: ListFlags) -> Result<ListArgs> {
+    let ListFlags { start, end, store, sort, limit } = flags;
+    let store = match store {
+        Some(which) => Some(Id(store_id(connection, &which).await?)),
+        None => None,
+    };
+    Ok(ListArgs { start, end, store, sort, limit })
+}
+
+/// What a region keeps without its replica on a store.
+async fn left(connection: &mut Connection, stores: &StoreList, region_id: u64, store_id: u64) -> Result<String> {
+    let answer = connection.ask(RegionListRequest { region_id, ..Default::default() }).await?;
+    let region = answer.regions.into_iter().next().and_then(|state| state.report?.region);
+    let region = region.with_context(|| {
+        format!("there is no region {}; `braid admin region list` shows the regions", RegionId(region_id))
+    })?;
+    Ok(copies::without_one(StoreId(store_id), &region, |id| stores.title_of(id)))
+}

@@ -1,0 +1,128 @@
+//! `braid admin region split`: splits at keys, or a region in the middle of its size or load.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use braid_proto::id::RegionId;
+use braid_proto::key::user_key;
+use braid_proto::pb::split_region_request::By as SplitBy;
+use braid_proto::pb::{AdminSplitRequest, RegionListRequest};
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::view::RegionShape;
+use crate::answer::Answer;
+use crate::args::region::{By, SplitArgs};
+use crate::args::types::{Id, Key};
+use crate::connection::{CHANGE_PATIENCE, Connection};
+use crate::key_text::escape;
+use crate::table::count;
+
+/// Time limit for a split by size or load. Placement itself waits for these.
+const SPLIT_PATIENCE: Duration = Duration::from_secs(40);
+
+/// The two regions after the split.
+#[derive(Serialize)]
+pub struct RegionSplit {
+    left: RegionShape,
+    right: RegionShape,
+}
+
+/// The result of splitting at several keys.
+#[derive(Serialize)]
+pub struct RegionSplits {
+    /// The ids of the new regions, in key order.
+    created: Vec<u64>,
+    /// Keys at which a region started already.
+    skipped: u64,
+}
+
+/// Splits at every key of `args` at which no region starts yet, so it can be repeated after a failure.
+pub async fn at_all(connection: &mut Connection, args: SplitArgs) -> Result<RegionSplits> {
+    let listed = args.keys_from.as_deref().map(read_keys).transpose()?.unwrap_or_default();
+    let keys: BTreeSet<Bytes> = args.at.into_iter().chain(args.key).chain(listed).map(|key| key.0).collect();
+    let regions = connection.ask(RegionListRequest::default()).await?.regions;
+    let starts: BTreeSet<Bytes> = regions.into_iter().filter_map(|state| Some(state.report?.region?.start)).collect();
+    let missing: Vec<&Bytes> = keys.iter().filter(|key| !starts.contains(&user_key(key))).collect();
+    connection.be_patient(CHANGE_PATIENCE).await?;
+    let mut created = Vec::new();
+    // From the highest key down: the left half keeps its leader, while the right one has to elect one first.
+    for key in missing.iter().rev() {
+        let (request, what) = order_at(key);
+        let so_far =
+            || format!("{} of {} splits are done, and the same command does the rest", created.len(), missing.len());
+        let answer = connection.order(request, what).await.with_context(so_far)?;
+        created.push(answer.right.context("the answer lacks a region")?.id);
+    }
+    created.reverse();
+    Ok(RegionSplits { created, skipped: (keys.len() - missing.len()) as u64 })
+}
+
+fn read_keys(path: &Path) -> Result<Vec<Key>> {
+    let text =
+        if path == Path::new("-") { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
+    let text = text.with_context(|| format!("cannot read {} as UTF-8 text", path.display()))?;
+    ensure!(
+        !text.contains('\0'),
+        "{} has zero bytes: save it as UTF-8, and write such a byte as \\x00",
+        path.display()
+    );
+    let lines = text.trim_start_matches('\u{feff}').lines().enumerate().filter(|(_, line)| !line.is_empty());
+    let keys =
+        lines.map(|(at, line)| line.parse::<Key>().with_context(|| format!("line {} of {}", at + 1, path.display())));
+    let keys = keys.collect::<Result<Vec<Key>>>()?;
+    ensure!(!keys.is_empty(), "there are no keys in {}", path.display());
+    Ok(keys)
+}
+
+/// Splits once, as `args` say.
+pub async fn run(connection: &mut Connection, args: SplitArgs) -> Result<RegionSplit> {
+    let (request, what) = order(args).context("give a key, or a region and what to split it by")?;
+    connection.be_patient(if request.key.is_empty() { SPLIT_PATIENCE } else { CHANGE_PATIENCE }).await?;
+    let answer = connection.order(request, what).await?;
+    let part = |region: Option<_>| region.as_ref().map(RegionShape::from).context("the answer lacks a region");
+    Ok(RegionSplit { left: part(answer.left)?, right: part(answer.right)? })
+}
+
+/// The request, and a description for error messages.
+fn order(args: SplitArgs) -> Option<(AdminSplitRequest, String)> {
+    if let Some(Key(key)) = args.at.first().or(args.key.first()) {
+        return Some(order_at(key));
+    }
+    match args {
+        SplitArgs { region: Some(Id(region_id)), by: Some(by), .. } => {
+            let (by, name) = match by {
+                By::Size => (SplitBy::Size, "size"),
+                By::Load => (SplitBy::Load, "load"),
+            };
+            let request = AdminSplitRequest { region_id, by: by.into(), ..Default::default() };
+            Some((request, format!("split {} by {name}", RegionId(region_id))))
+        }
+        _ => None,
+    }
+}
+
+fn order_at(key: &[u8]) -> (AdminSplitRequest, String) {
+    (AdminSplitRequest { key: user_key(key), ..Default::default() }, format!("split at {:?}", escape(key)))
+}
+
+impl Answer for RegionSplits {
+    fn text(&self) -> String {
+        let created = count(self.created.len() as u64, "new region");
+        match self.skipped {
+            0 => format!("{created}\n"),
+            skipped => format!("{created}; at {}, a region started already\n", count(skipped, "key")),
+        }
+    }
+}
+
+impl Answer for RegionSplit {
+    fn text(&self) -> String {
+        let mut table = RegionShape::table();
+        self.left.row(&mut table);
+        self.right.row(&mut table);
+        table.to_string()
+    }
+}

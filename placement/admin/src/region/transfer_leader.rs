@@ -1,0 +1,65 @@
+//! `braid admin region transfer-leader ID --to STORE`.
+
+use anyhow::Result;
+use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::AdminTransferLeaderRequest;
+use serde::Serialize;
+
+use crate::answer::Answer;
+use crate::connection::{CHANGE_PATIENCE, Connection};
+use crate::table::Table;
+
+/// The new leader.
+#[derive(Serialize)]
+pub struct TransferLeader {
+    region: u64,
+    leader_store: u64,
+}
+
+/// Makes the replica of `region` on `store` the leader.
+pub async fn run(connection: &mut Connection, region: u64, store: u64) -> Result<TransferLeader> {
+    connection.be_patient(CHANGE_PATIENCE).await?;
+    let request = AdminTransferLeaderRequest { region_id: region, to_store: store };
+    connection.order(request, format_args!("make {} lead {}", StoreId(store), RegionId(region))).await?;
+    Ok(TransferLeader { region, leader_store: store })
+}
+
+impl Answer for TransferLeader {
+    fn text(&self) -> String {
+        let mut table = Table::new(&["REGION", "LEADER"]);
+        table.row(vec![RegionId(self.region).to_string(), StoreId(self.leader_store).to_string()]);
+        table.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::args::region::SplitArgs;
+    use crate::args::types::{Key, Url};
+    use crate::region::split;
+    use crate::security::Dial;
+
+    #[tokio::test]
+    async fn changes_that_placement_waits_for_are_not_given_up_before() {
+        let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let urls = [Url::of_address(hangs.local_addr().unwrap().to_string())];
+        let connection = || Connection::open(&urls, Dial::plain(), Duration::from_millis(300)).unwrap();
+        let args = SplitArgs { at: vec![Key("k".into())], key: Vec::new(), keys_from: None, region: None, by: None };
+        let (mut one, mut other) = (connection().answered(), connection().answered());
+        let first = async {
+            tokio::select! {
+                _ = run(&mut one, 7, 3) => {}
+                _ = split::run(&mut other, args) => {}
+            }
+        };
+        assert!(timeout(Duration::from_secs(1), first).await.is_err(), "one of them has given up");
+        let unheard = timeout(Duration::from_secs(5), run(&mut connection(), 7, 3)).await;
+        assert!(unheard.is_ok_and(|ended| ended.is_err()), "nobody answers, so there is nothing to wait for");
+    }
+}

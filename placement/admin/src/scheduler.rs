@@ -1,0 +1,44 @@
+//! `braid admin scheduler`.
+
+use anyhow::Result;
+use braid_proto::pb::{SchedulerListRequest, SchedulerListResponse, SchedulerSetRequest};
+
+use super::answer::print;
+use super::connection::Connection;
+use crate::args::scheduler::SchedulerCommand;
+use crate::args::types::Output;
+
+pub mod list;
+mod set;
+mod settings;
+
+use list::{SchedulerList, SchedulerView};
+use settings::{SettingList, SettingView};
+
+/// Runs one command. Commands that change something then show the schedulers.
+pub async fn run(connection: &mut Connection, output: Output, command: SchedulerCommand) -> Result<()> {
+    match command {
+        SchedulerCommand::List => {}
+        SchedulerCommand::Pause { names } => {
+            let what = format!("pause {}", names.join(", "));
+            connection.order(SchedulerSetRequest { pause: names, ..Default::default() }, what).await?;
+        }
+        SchedulerCommand::Resume { names } => {
+            let what = format!("resume {}", names.join(", "));
+            connection.order(SchedulerSetRequest { resume: names, ..Default::default() }, what).await?;
+        }
+        SchedulerCommand::Set { settings, yes } => {
+            return print(output, &set::run(connection, settings, yes).await?);
+        }
+        SchedulerCommand::Settings => return print(output, &shown(connection).await?.1),
+    }
+    print(output, &shown(connection).await?.0)
+}
+
+/// The schedulers and their settings.
+pub async fn shown(connection: &mut Connection) -> Result<(SchedulerList, SettingList)> {
+    let SchedulerListResponse { schedulers, settings, .. } = connection.ask(SchedulerListRequest {}).await?;
+    let schedulers = schedulers.into_iter().map(SchedulerView::from).collect();
+    let settings = settings.into_iter().map(SettingView::from).collect();
+    Ok((SchedulerList { schedulers }, SettingList { settings }))
+}

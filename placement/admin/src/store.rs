@@ -1,0 +1,132 @@
+//! `braid admin store`.
+
+use std::collections::HashMap;
+
+use anyhow::{Result, bail};
+use braid_proto::id::StoreId;
+use braid_proto::pb::{RegionListRequest, StoreRemoveRequest, StoreSetRequest};
+
+use super::answer::print;
+use super::confirm::{confirm, copies};
+use super::connection::Connection;
+use super::table::span;
+use crate::args::store::{LabelChange, StoreCommand};
+use crate::args::types::Output;
+
+mod drain;
+mod evict;
+pub mod list;
+pub mod view;
+
+use list::StoreList;
+use view::{StoreShow, StoreView};
+
+/// Runs one command. Commands that change something then show the store.
+pub async fn run(connection: &mut Connection, output: Output, command: StoreCommand) -> Result<()> {
+    let stores = list::run(connection).await?;
+    let id = match command {
+        StoreCommand::List { all } => return print(output, &StoreList { all, ..stores }),
+        StoreCommand::Show { store } => stores.which(&store)?.id,
+        StoreCommand::Label { store, labels } => {
+            let store_id = stores.which(&store)?.id;
+            let request = StoreSetRequest { store_id, labels: changes(labels)?, ..Default::default() };
+            connection.order(request, format_args!("label {}", StoreId(store_id))).await?;
+            store_id
+        }
+        StoreCommand::Weight { store, weight } => {
+            let store_id = stores.which(&store)?.id;
+            let request = StoreSetRequest { store_id, weight: Some(weight), ..Default::default() };
+            connection.order(request, format_args!("weight {}", StoreId(store_id))).await?;
+            store_id
+        }
+        StoreCommand::EvictLeaders { store, stop, wait } => {
+            let store = stores.which(&store)?;
+            match stop {
+                true => evict::stop(connection, store).await?,
+                false => evict::begin(connection, output, store, wait).await?,
+            }
+            store.id
+        }
+        StoreCommand::Drain { store, stop: true, .. } => {
+            return drain::stop(connection, output, stores.which(&store)?.id).await;
+        }
+        StoreCommand::Drain { store, and_higher: true, wait, yes, .. } => {
+            let drained = drain::begin(connection, output, &stores, stores.numbered_from(&store)?, wait, yes).await?;
+            return print(output, &StoreList { stores: drained, all: true });
+        }
+        StoreCommand::Drain { store, wait, yes, .. } => {
+            let store = vec![stores.which(&store)?];
+            let drained = drain::begin(connection, output, &stores, store, wait, yes).await?;
+            return drained.into_iter().try_for_each(|store| print(output, &StoreShow { store }));
+        }
+        StoreCommand::Remove { store, force, yes } => {
+            let store = stores.which(&store)?;
+            if !yes.yes {
+                let held = RegionListRequest { store_id: store.id, ..Default::default() };
+                let held = connection.ask(held).await?.regions;
+                let left = copies::without_store(StoreId(store.id), &held, |id| stores.state_of(id));
+                confirm(false, &format!("remove {}", store.title()), &risk(store, &left))?;
+            }
+            let request = StoreRemoveRequest { store_id: store.id, force };
+            connection.order(request, format_args!("remove {}", store.title())).await?;
+            store.id
+        }
+    };
+    let store = list::run(connection).await?.by_id(id)?.clone();
+    print(output, &StoreShow { store })
+}
+
+fn changes(labels: Vec<LabelChange>) -> Result<HashMap<String, String>> {
+    let mut changes = HashMap::new();
+    for LabelChange { name, value } in labels {
+        if changes.contains_key(&name) {
+            bail!("label {name} is given twice; give it once");
+        }
+        changes.insert(name, value);
+    }
+    Ok(changes)
+}
+
+/// The consequences of removing a store. `left`: what happens to the regions with a replica there.
+fn risk(store: &StoreView, left: &str) -> String {
+    let known = match store.unknown.as_str() {
+        "" => left.to_owned(),
+        why => format!("It may hold more than placement knows of: {why}. As far as is known: {left}"),
+    };
+    format!(
+        "{} is {}, last heard from {} ago. {known} The store can never return: once no region needs it, its folder is \
+         refused.",
+        store.title(),
+        store.state,
+        span(store.seconds_since_heartbeat),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use view::tests::store;
+
+    #[test]
+    fn a_label_is_given_once() {
+        let read = |texts: &[&str]| changes(texts.iter().map(|text| text.parse().unwrap()).collect());
+        let both = read(&["zone=a", "rack="]).unwrap();
+        assert_eq!((both["zone"].as_str(), both["rack"].as_str()), ("a", ""));
+        assert_eq!(read(&["a=1", "a="]).unwrap_err().to_string(), "label a is given twice; give it once");
+    }
+
+    #[test]
+    fn the_risk_of_a_removal_names_what_is_there() {
+        let said = risk(&store(3, "down", None), "It holds no replicas.");
+        assert!(
+            said.starts_with("store-3 (s3) is down, last heard from 0 s ago. It holds no replicas. The store can"),
+            "{said}"
+        );
+        let unsure = StoreView { unknown: "no leader has spoken of all keys".to_owned(), ..store(3, "down", None) };
+        let said = risk(&unsure, "It holds no replicas.");
+        assert!(
+            said.contains("It may hold more than placement knows of: no leader has spoken of all keys. As far"),
+            "{said}"
+        );
+    }
+}

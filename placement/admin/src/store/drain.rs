@@ -1,0 +1,203 @@
+//! `braid admin store drain`: starts or stops draining a store, and can follow the drain.
+
+use anyhow::{Result, anyhow, bail};
+use braid_planner::places;
+use braid_proto::id::StoreId;
+use braid_proto::pb::{SchedulerListRequest, Setting, StoreSetRequest};
+
+use super::list::{self, StoreList};
+use super::view::{StoreShow, StoreView};
+use crate::answer::print;
+use crate::args::types::Output;
+use crate::args::{Wait, Yes};
+use crate::confirm::{confirm, confirm_or_warn};
+use crate::connection::Connection;
+use crate::follow::{Look, follow};
+
+/// Starts draining `chosen`, which are in `stores`: all or none. Returns them as they are then, or with `wait` once all are empty.
+pub async fn begin(
+    connection: &mut Connection,
+    output: Output,
+    stores: &StoreList,
+    chosen: Vec<&StoreView>,
+    wait: Wait,
+    yes: Yes,
+) -> Result<Vec<StoreView>> {
+    if chosen.is_empty() {
+        return Ok(Vec::new());
+    }
+    let ids: Vec<u64> = chosen.iter().map(|store| store.id).collect();
+    let titles: Vec<String> = chosen.iter().map(|store| store.title()).collect();
+    let settings = connection.ask(SchedulerListRequest {}).await?.settings;
+    let (replicas, command) = (setting(&settings, "replicas")?.parse()?, format!("drain {}", titles.join(" and ")));
+    if let Some(risk) = risk(stores, &ids, replicas) {
+        confirm(yes.yes, &command, &risk)?;
+    }
+    if let Some(risk) = risk_to_places(stores, &ids, replicas, setting(&settings, "location-labels")?) {
+        confirm_or_warn(yes.yes, &command, &risk)?;
+    }
+    // None of them may receive what another one gives away, so all begin before the first one is followed.
+    let mut begun = Vec::new();
+    for store in &chosen {
+        if let Err(refused) = set(connection, store.id, true).await {
+            for id in begun {
+                set(connection, id, false).await?;
+            }
+            return Err(refused);
+        }
+        begun.extend(store.drain.is_none().then_some(store.id));
+    }
+    if !wait.wait {
+        let stores = list::run(connection).await?;
+        return ids.into_iter().map(|id| stores.by_id(id).cloned()).collect();
+    }
+    let what = format!("the drain of {}", titles.join(" and "));
+    let ended = follow(connection, output, wait.patience(), &what, async |connection: &mut Connection| {
+        let stores = list::run(connection).await?;
+        Ok(look_at_all(ids.iter().map(|id| stores.by_id(*id).cloned())))
+    });
+    ended.await?
+}
+
+/// Stops draining it.
+pub async fn stop(connection: &mut Connection, output: Output, id: u64) -> Result<()> {
+    set(connection, id, false).await?;
+    print(output, &StoreShow { store: list::run(connection).await?.by_id(id)?.clone() })
+}
+
+async fn set(connection: &mut Connection, id: u64, drain: bool) -> Result<()> {
+    let what = format!("{} {}", if drain { "drain" } else { "stop the drain of" }, StoreId(id));
+    connection.order(StoreSetRequest { store_id: id, drain: Some(drain), ..Default::default() }, what).await?;
+    Ok(())
+}
+
+fn setting<'a>(settings: &'a [Setting], name: &str) -> Result<&'a str> {
+    let found = settings.iter().find(|setting| setting.name == name);
+    found.map(|setting| setting.value.as_str()).ok_or_else(|| anyhow!("placement has no setting {name}"))
+}
+
+/// A warning if regions can survive the loss of a zone with the stores `ids`, but not without them.
+fn risk_to_places(stores: &StoreList, ids: &[u64], replicas: usize, location_labels: &str) -> Option<String> {
+    let serving = || stores.stores.iter().filter(|store| !store.is_removed() && store.drain.is_none());
+    let before: Vec<_> = serving().map(|store| &store.labels).collect();
+    let after: Vec<_> = serving().filter(|store| !ids.contains(&store.id)).map(|store| &store.labels).collect();
+    let location_labels: Vec<String> = location_labels.split(',').map(str::to_owned).collect();
+    let label = places::widest(&location_labels, &before)?;
+    let is_worse = places::can_spread(label, &before, replicas) && !places::can_spread(label, &after, replicas);
+    (is_worse && after.len() >= replicas)
+        .then(|| format!("Every region will have most of its replicas in one {label}, and stop if that is lost."))
+}
+
+/// A warning if too few of the remaining stores respond. If there are too few remaining stores at all, placement refuses the drain.
+fn risk(stores: &StoreList, ids: &[u64], replicas: usize) -> Option<String> {
+    let stays = |store: &&StoreView| !ids.contains(&store.id) && store.drain.is_none();
+    let with = |states: &'static [&'static str]| {
+        stores.stores.iter().filter(stays).filter(move |store| states.contains(&store.state.as_str())).count()
+    };
+    let (up, silent) = (with(&["up"]), with(&["disconnected"]));
+    (up < replicas && up + silent >= replicas).then(|| {
+        format!(
+            "Only {up} other stores answer, and each region has {replicas} replicas: the drain cannot finish until \
+             another store is up."
+        )
+    })
+}
+
+/// The progress of several drains. They have ended once all stores are empty at the same time: a drain that is over can still be stopped,
+/// and then its store fills up again.
+fn look_at_all(stores: impl Iterator<Item = Result<StoreView>>) -> Look<Result<Vec<StoreView>>> {
+    let (mut empty, mut shares, mut said) = (Vec::new(), 0.0, Vec::new());
+    for store in stores {
+        match look(store) {
+            Look::Ended(Ok(store)) => empty.push(store),
+            Look::Ended(Err(error)) => return Look::Ended(Err(error)),
+            Look::Going { share, said: of_it } => {
+                shares += share;
+                said.push(of_it);
+            }
+        }
+    }
+    if said.is_empty() {
+        return Look::Ended(Ok(empty));
+    }
+    let share = (shares + empty.len() as f64) / (said.len() + empty.len()) as f64;
+    Look::Going { share, said: said.join("; ") }
+}
+
+/// The progress, the drained store, or why the drain will not finish.
+fn look(store: Result<StoreView>) -> Look<Result<StoreView>> {
+    let store = match store {
+        Ok(store) => store,
+        Err(error) => return Look::Ended(Err(error)),
+    };
+    match &store.drain {
+        _ if store.is_removed() => Look::Ended(Err(anyhow!("{} was removed in the meantime", store.title()))),
+        None => Look::Ended(stopped(&store)),
+        Some(drain) if drain.is_done() => Look::Ended(Ok(store)),
+        Some(drain) => Look::Going { share: drain.share(), said: format!("{}: {}", store.title(), drain.shown()) },
+    }
+}
+
+fn stopped(store: &StoreView) -> Result<StoreView> {
+    bail!("the drain of {} was stopped in the meantime", store.title())
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::pb::DrainProgress;
+
+    use super::*;
+    use crate::store::view::tests::store;
+
+    fn drain(replicas_left: u32) -> Option<DrainProgress> {
+        Some(DrainProgress { replicas_at_start: 4, replicas_left, ..Default::default() })
+    }
+
+    #[test]
+    fn it_is_followed_until_the_store_is_empty() {
+        assert!(matches!(look(Ok(store(4, "up", drain(1)))), Look::Going { share: 0.75, .. }));
+        assert!(matches!(look(Ok(store(4, "up", drain(0)))), Look::Ended(Ok(_))));
+        let ends = [
+            ("up", None, "the drain of store-4 (s4) was stopped"),
+            ("removed", drain(1), "was removed in the meantime"),
+        ];
+        for (state, drain, why) in ends {
+            let Look::Ended(Err(error)) = look(Ok(store(4, state, drain))) else { panic!("{why}") };
+            assert!(error.to_string().contains(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn several_have_to_be_empty_at_the_same_time() {
+        let all = |first, second| look_at_all([store(5, "up", first), store(4, "up", second)].into_iter().map(Ok));
+        assert!(matches!(all(drain(0), drain(2)), Look::Going { share: 0.75, .. }));
+        assert!(matches!(all(drain(0), drain(0)), Look::Ended(Ok(stores)) if stores.len() == 2));
+        let Look::Ended(Err(error)) = all(None, drain(2)) else { panic!("the first one is in use again") };
+        assert_eq!(error.to_string(), "the drain of store-5 (s5) was stopped in the meantime");
+    }
+
+    #[test]
+    fn the_last_store_of_a_third_zone_is_worth_a_question() {
+        let asks = |zones: &str| {
+            let in_zone = |(id, zone): (u64, char)| StoreView {
+                labels: [("zone".to_owned(), zone.to_string())].into(),
+                ..store(id, "up", None)
+            };
+            let stores = (1..).zip(zones.chars()).map(in_zone).collect();
+            risk_to_places(&StoreList { stores, all: false }, &[1], 3, "zone,rack").is_some()
+        };
+        assert!(asks("caab"));
+        assert_eq!(["aabc", "abcd", "aabb", "aaaa", "abc"].map(asks), [false; 5]);
+    }
+
+    #[test]
+    fn too_few_that_answer_is_worth_a_question() {
+        let cluster = |states: &[&str]| {
+            let stores = states.iter().enumerate().map(|(at, state)| store(at as u64 + 1, state, None)).collect();
+            risk(&StoreList { stores, all: false }, &[1], 3)
+        };
+        assert_eq!(cluster(&["up", "up", "up", "up"]), None);
+        assert_eq!(cluster(&["up", "up", "up"]), None, "placement refuses that");
+        assert!(cluster(&["up", "up", "up", "disconnected"]).unwrap().starts_with("Only 2 other stores answer"));
+    }
+}

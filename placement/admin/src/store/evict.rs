@@ -1,0 +1,53 @@
+//! `braid admin store evict-leaders`: sets or removes the label with which a store gives its leaders away, and can follow them.
+
+use anyhow::{Context as _, Result, ensure};
+use braid_planner::Kind;
+use braid_planner::zones::EVICT_LABEL;
+use braid_proto::pb::{SchedulerListRequest, SchedulerState, StoreSetRequest};
+
+use super::list;
+use super::view::StoreView;
+use crate::args::Wait;
+use crate::args::types::Output;
+use crate::connection::Connection;
+use crate::follow::{Look, follow};
+use crate::table::count;
+
+/// Starts the eviction. With `wait`, returns once the store leads no region.
+pub async fn begin(connection: &mut Connection, output: Output, store: &StoreView, wait: Wait) -> Result<()> {
+    let SchedulerState { name, paused, .. } = scheduler(connection).await?;
+    ensure!(!paused, "no leader would move, because {name} is paused: run `braid admin scheduler resume {name}`");
+    label(connection, store, EVICT_LABEL.1, "evict").await?;
+    if !wait.wait {
+        return Ok(());
+    }
+    let what = format!("the eviction of the leaders of {}", store.title());
+    let ended = follow(connection, output, wait.patience(), &what, async |connection: &mut Connection| {
+        let now = list::run(connection).await?.by_id(store.id)?.clone();
+        let left = now.leading.max(if now.is_up() { now.leaders } else { 0 });
+        if left == 0 && now.unknown.is_empty() {
+            return Ok(Look::Ended(()));
+        }
+        let said = format!("{} left; {}", count(left.into(), "leader"), scheduler(connection).await?.said);
+        Ok(Look::Going { share: 1.0 - f64::from(left) / f64::from(store.leading.max(1)), said })
+    });
+    ended.await
+}
+
+/// Lets the store lead again.
+pub async fn stop(connection: &mut Connection, store: &StoreView) -> Result<()> {
+    label(connection, store, "", "stop evicting").await
+}
+
+async fn label(connection: &mut Connection, store: &StoreView, value: &str, verb: &str) -> Result<()> {
+    let labels = [(EVICT_LABEL.0.to_owned(), value.to_owned())].into();
+    let request = StoreSetRequest { store_id: store.id, labels, ..Default::default() };
+    connection.order(request, format!("{verb} the leaders of {}", store.title())).await?;
+    Ok(())
+}
+
+async fn scheduler(connection: &mut Connection) -> Result<SchedulerState> {
+    let schedulers = connection.ask(SchedulerListRequest {}).await?.schedulers;
+    let found = schedulers.into_iter().find(|scheduler| scheduler.name == Kind::Zones.name());
+    found.context("placement's leader has a version that cannot evict leaders; upgrade it first")
+}

@@ -1,0 +1,229 @@
+//! `braid admin store list`.
+
+use std::cmp::Reverse;
+
+use anyhow::{Context as _, Result, bail};
+use braid_proto::id::StoreId;
+use braid_proto::pb::{StoreListRequest, StoreState};
+use serde::Serialize;
+
+use super::view::StoreView;
+use crate::answer::Answer;
+use crate::args::store::WhichStore;
+use crate::connection::Connection;
+use crate::table::count;
+
+/// All stores, by id.
+#[derive(Default, Serialize)]
+pub struct StoreList {
+    pub stores: Vec<StoreView>,
+    /// Whether to show people the removed stores too. The JSON output always has them.
+    #[serde(skip)]
+    pub all: bool,
+}
+
+/// Lists all stores.
+pub async fn run(connection: &mut Connection) -> Result<StoreList> {
+    let answer = connection.ask(StoreListRequest {}).await?;
+    let by_older = answer.header.as_ref().is_some_and(|header| header.member == 0);
+    let mut stores: Vec<StoreView> = answer.stores.into_iter().map(|store| view(store, by_older)).collect();
+    stores.sort_by_key(|store| store.id);
+    Ok(StoreList { stores, all: false })
+}
+
+/// Placement's view of a store. After its election, a leader of an older version says that all drains are done until it has reports on the
+/// regions. So there, a store that is up must have said itself that it is empty.
+fn view(mut store: StoreState, by_older: bool) -> StoreView {
+    if by_older
+        && store.state == "up"
+        && let Some(drain) = &mut store.drain
+    {
+        let held = store.stats.as_ref().map_or(1, |stats| stats.regions);
+        drain.replicas_left = drain.replicas_left.max(held);
+    }
+    StoreView::from(store)
+}
+
+impl StoreList {
+    /// The store with this id.
+    pub fn by_id(&self, id: u64) -> Result<&StoreView> {
+        let found = self.stores.iter().find(|store| store.id == id);
+        found.with_context(|| unknown(&StoreId(id).to_string()))
+    }
+
+    /// Placement's state of a store; empty if placement does not know the store.
+    pub fn state_of(&self, id: StoreId) -> &str {
+        self.by_id(id.0).map_or("", |store| &store.state)
+    }
+
+    /// `name (s3)`.
+    pub fn title_of(&self, id: StoreId) -> String {
+        self.by_id(id.0).map_or_else(|_| id.to_string(), StoreView::title)
+    }
+
+    /// The store that `which` means. A text that is the id of one store and the name of another is refused, because a wrong guess would
+    /// drain the wrong store.
+    ///
+    /// # Errors
+    /// No store matches, or several do.
+    pub fn which(&self, which: &WhichStore) -> Result<&StoreView> {
+        let with_id = |id: u64| self.stores.iter().filter(move |store| store.id == id);
+        let found: Vec<&StoreView> = match which {
+            WhichStore::Id(id) => with_id(*id).collect(),
+            WhichStore::Name(name) => self.called(name),
+            WhichStore::Either(text) => {
+                let by_id: Vec<&StoreView> = WhichStore::id_of(text).into_iter().flat_map(with_id).collect();
+                // A removed store does not match by name if another store has that text as its id.
+                let is_meant = |store: &&StoreView| by_id.is_empty() || !store.is_removed() && by_id[0].id != store.id;
+                let by_name: Vec<&StoreView> = self.called(text).into_iter().filter(is_meant).collect();
+                [by_id, by_name].concat()
+            }
+        };
+        match &found[..] {
+            [store] => Ok(store),
+            [] => bail!(unknown(&which.to_string())),
+            several => {
+                let titles: Vec<String> = several.iter().map(|store| store.title()).collect();
+                let ids: Vec<String> = several.iter().map(|store| format!("id={}", store.id)).collect();
+                bail!("{which} may be {}: say which one with {}", titles.join(" or "), ids.join(" or "))
+            }
+        }
+    }
+
+    /// The stores whose names end with the number of `first` or a higher one, the highest first. Removed stores are left out, because they
+    /// have been given up already.
+    ///
+    /// # Errors
+    /// `first` is not a name that ends with a number.
+    pub fn numbered_from(&self, first: &WhichStore) -> Result<Vec<&StoreView>> {
+        let (WhichStore::Either(name) | WhichStore::Name(name)) = first else {
+            bail!("--and-higher takes a name that ends with a number, not an id");
+        };
+        let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
+        let number = |name: &str| name.strip_prefix(stem).and_then(|number| number.parse::<u64>().ok());
+        let first = number(name).with_context(|| format!("--and-higher: {name} does not end with a number"))?;
+        let there = self.stores.iter().filter(|store| !store.is_removed());
+        let numbered = there.filter_map(|store| number(&store.name).map(|number| (number, store)));
+        let mut numbered: Vec<(u64, &StoreView)> = numbered.filter(|(number, _)| *number >= first).collect();
+        numbered.sort_by_key(|(number, store)| Reverse((*number, store.id)));
+        Ok(numbered.into_iter().map(|(_, store)| store).collect())
+    }
+
+    /// The stores with this name. A removed store matches only if it is the last with the name and no other store has taken it.
+    fn called(&self, name: &str) -> Vec<&StoreView> {
+        let (gone, there): (Vec<&StoreView>, Vec<_>) =
+            self.stores.iter().filter(|store| store.name == name).partition(|store| store.is_removed());
+        if there.is_empty() { gone.last().copied().into_iter().collect() } else { there }
+    }
+}
+
+fn unknown(store: &str) -> String {
+    format!("there is no store {store}; `braid admin store list` shows the stores")
+}
+
+impl Answer for StoreList {
+    fn text(&self) -> String {
+        let (gone, there): (Vec<&StoreView>, Vec<_>) =
+            self.stores.iter().partition(|store| store.is_removed() && !self.all);
+        let mut table = StoreView::table();
+        there.iter().for_each(|store| store.row(&mut table));
+        match gone.len() as u64 {
+            0 => table.to_string(),
+            gone => format!("{table}({}: --all shows them)\n", count(gone, "removed store")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::pb::{DrainProgress, StoreStats};
+
+    use super::*;
+    use crate::store::view::tests::store;
+
+    fn listed(stores: Vec<StoreView>) -> StoreList {
+        StoreList { stores, all: false }
+    }
+
+    #[test]
+    fn an_older_leader_may_not_know_yet_what_a_store_holds() {
+        let is_done = |regions: Option<u32>, state: &str, by_older| {
+            let stats = regions.map(|regions| StoreStats { regions, ..StoreStats::default() });
+            let drain = Some(DrainProgress { replicas_at_start: 4, ..DrainProgress::default() });
+            let store = StoreState { stats, drain, state: state.to_owned(), ..StoreState::default() };
+            view(store, by_older).drain.unwrap().is_done()
+        };
+        assert!(!is_done(None, "up", true) && !is_done(Some(4), "up", true));
+        assert!(is_done(Some(0), "up", true) && is_done(None, "down", true));
+        assert!(is_done(Some(4), "up", false));
+    }
+
+    #[test]
+    fn stores_are_listed_with_what_matters() {
+        let mut list = listed(vec![store(3, "up", None)]);
+        let shown = [
+            "STORE    ID  STATE  HEARD    ADDRESS        REGIONS  LEADERS  USED  FREE  WEIGHT  LABELS         VERSION\n",
+            "store-3  s3  up     0 s ago  10.0.0.1:2380  5        2        0 B   0 B   1.5     rack=7,zone=a\n",
+        ];
+        let shown = shown.concat();
+        assert_eq!(list.text(), shown);
+        assert_eq!(list.by_id(3).unwrap().name, "store-3");
+        let error = list.by_id(4).unwrap_err().to_string();
+        assert_eq!(error, "there is no store s4; `braid admin store list` shows the stores");
+
+        list.stores.push(store(4, "removed", None));
+        assert_eq!(list.text(), format!("{shown}(1 removed store: --all shows them)\n"));
+        assert_eq!(serde_json::to_value(&list).unwrap()["stores"].as_array().unwrap().len(), 2, "programs see all");
+        list.all = true;
+        assert!(list.text().contains("store-4"), "{}", list.text());
+    }
+
+    #[test]
+    fn a_store_is_found_by_id_and_by_name() {
+        let named = |id: u64, name: &str, state: &str| StoreView { name: name.to_owned(), ..store(id, state, None) };
+        // s4 has replaced s2, which lost its folder.
+        let stores = vec![
+            named(1, "s3", "up"),
+            named(2, "n2", "removed"),
+            named(3, "n3", "up"),
+            named(4, "n2", "up"),
+            named(5, "old", "removed"),
+            named(6, "s1", "removed"),
+        ];
+        let list = listed(stores);
+        let which = |text: &str| {
+            let found = list.which(&text.parse().unwrap());
+            found.map(|store| store.id).map_err(|error| error.to_string())
+        };
+        for (text, id) in
+            [("s1", 1), ("1", 1), ("s2", 2), ("n3", 3), ("n2", 4), ("old", 5), ("id=s3", 3), ("name=s3", 1)]
+        {
+            assert_eq!(which(text), Ok(id), "{text}");
+        }
+        assert_eq!(which("s3").unwrap_err(), "s3 may be n3 (s3) or s3 (s1): say which one with id=3 or id=1");
+        assert_eq!(which("s9").unwrap_err(), "there is no store s9; `braid admin store list` shows the stores");
+        assert!(which("name=x").unwrap_err().starts_with("there is no store with the name x;"));
+    }
+
+    #[test]
+    fn stores_are_found_by_the_number_in_their_names() {
+        let named = |id: u64, name: &str, state: &str| StoreView { name: name.to_owned(), ..store(id, state, None) };
+        let list = listed(vec![
+            named(1, "disk-2", "up"),
+            named(2, "disk-3", "up"),
+            named(3, "disk-10", "disconnected"),
+            named(4, "disk-4", "removed"),
+            named(5, "disk-x4", "up"),
+            named(6, "other-4", "up"),
+        ]);
+        let from = |text: &str| {
+            let found = list.numbered_from(&text.parse().unwrap());
+            found.map(|stores| stores.into_iter().map(|store| store.id).collect::<Vec<_>>()).map_err(|e| e.to_string())
+        };
+        assert_eq!(from("disk-3"), Ok(vec![3, 2]));
+        assert_eq!(from("name=disk-4"), Ok(vec![3]));
+        assert_eq!(from("disk-11"), Ok(vec![]));
+        assert_eq!(from("disk").unwrap_err(), "--and-higher: disk does not end with a number");
+        assert!(from("id=3").unwrap_err().contains("not an id"));
+    }
+}

@@ -1,0 +1,321 @@
+//! A store as shown in the output of admin commands.
+
+use std::collections::BTreeMap;
+
+use braid_proto::id::StoreId;
+use braid_proto::pb::store_stats::Full;
+use braid_proto::pb::{DrainProgress, StoreState};
+use serde::Serialize;
+
+use crate::answer::Answer;
+use crate::table::{Table, count, size, span};
+
+/// What is known about a store.
+#[derive(Clone, Debug, Serialize)]
+pub struct StoreView {
+    pub id: u64,
+    pub name: String,
+    /// "up", "disconnected", "down" or "removed".
+    pub state: String,
+    pub peer_addr: String,
+    pub labels: BTreeMap<String, String>,
+    pub version: String,
+    pub seconds_since_heartbeat: u64,
+    /// Its share of the data relative to other stores.
+    pub weight: f64,
+    /// Regions and leaders, as reported by the store itself.
+    pub regions: u32,
+    pub leaders: u32,
+    pub used_bytes: u64,
+    pub available_bytes: u64,
+    pub capacity_bytes: u64,
+    /// Free bytes of its disk, whatever its quota is.
+    pub disk_free_bytes: u64,
+    /// Replicas on this store and their total size, as reported by the leaders of their regions.
+    pub replicas: u32,
+    pub replica_bytes: u64,
+    /// Replicas here that lead, as reported by themselves. The JSON output has `leaders` instead.
+    #[serde(skip)]
+    pub leading: u32,
+    pub ops_per_second: u64,
+    pub written_per_second: u64,
+    /// Peers that are being moved to and from this store.
+    pub receiving: u32,
+    pub sending: u32,
+    /// It refuses puts. `health` has the reason.
+    #[serde(skip)]
+    pub is_full: bool,
+    /// Set while the store is being drained.
+    pub drain: Option<DrainView>,
+    /// Why regions may depend on this store that `replicas` does not count. Empty if placement knows every region.
+    pub unknown: String,
+}
+
+/// The progress of a drain.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct DrainView {
+    pub seconds: u64,
+    pub replicas_at_start: u32,
+    pub replicas_left: u32,
+    pub leaders_left: u32,
+    /// Why nothing is moving; empty if something is.
+    pub waits_for: String,
+    /// About how long the rest will take, if something is moving.
+    pub seconds_left: Option<u64>,
+}
+
+impl From<StoreState> for StoreView {
+    fn from(state: StoreState) -> Self {
+        let store = state.store.unwrap_or_default();
+        let stats = state.stats.unwrap_or_default();
+        Self {
+            id: store.id,
+            name: state.name,
+            state: state.state,
+            peer_addr: store.peer_addr,
+            labels: store.labels.into_iter().collect(),
+            version: store.version,
+            seconds_since_heartbeat: state.seconds_since_heartbeat,
+            weight: state.weight,
+            regions: stats.regions,
+            leaders: stats.leaders,
+            used_bytes: stats.used_bytes,
+            available_bytes: stats.available_bytes,
+            capacity_bytes: stats.capacity_bytes,
+            disk_free_bytes: stats.disk_free_bytes,
+            replicas: state.replicas,
+            replica_bytes: state.bytes,
+            leading: state.leaders,
+            ops_per_second: state.ops_per_second,
+            written_per_second: state.written_per_second,
+            receiving: state.receiving,
+            sending: state.sending,
+            is_full: stats.full() != Full::NotFull,
+            drain: state.drain.map(DrainView::from),
+            unknown: state.unknown,
+        }
+    }
+}
+
+impl From<DrainProgress> for DrainView {
+    fn from(drain: DrainProgress) -> Self {
+        Self {
+            seconds: drain.seconds,
+            replicas_at_start: drain.replicas_at_start,
+            replicas_left: drain.replicas_left,
+            leaders_left: drain.leaders_left,
+            waits_for: drain.waits_for,
+            seconds_left: Some(drain.seconds_left).filter(|seconds| *seconds > 0),
+        }
+    }
+}
+
+impl DrainView {
+    /// Whether nothing is left to move.
+    pub fn is_done(&self) -> bool {
+        self.replicas_left == 0 && self.leaders_left == 0
+    }
+
+    /// The share that is done, 0 to 1.
+    pub fn share(&self) -> f64 {
+        let (left, all) = (self.replicas_left, self.replicas_at_start.max(self.replicas_left));
+        if all == 0 { 1.0 } else { 1.0 - f64::from(left) / f64::from(all) }
+    }
+
+    /// The progress in one line.
+    pub fn shown(&self) -> String {
+        if self.is_done() {
+            return "empty".to_owned();
+        }
+        let waits = if self.waits_for.is_empty() { String::new() } else { format!("; waiting: {}", self.waits_for) };
+        let leaders = count(self.leaders_left.into(), "leader");
+        let time = self.seconds_left.map(|seconds| format!("; about {} to go", span(seconds))).unwrap_or_default();
+        format!("{} of {} replicas left, {leaders}{time}{waits}", self.replicas_left, self.replicas_at_start)
+    }
+}
+
+impl StoreView {
+    /// An empty table of stores.
+    pub fn table() -> Table {
+        Table::new(&[
+            "STORE", "ID", "STATE", "HEARD", "ADDRESS", "REGIONS", "LEADERS", "USED", "FREE", "WEIGHT", "LABELS",
+            "VERSION",
+        ])
+    }
+
+    /// Adds the store to [`StoreView::table`].
+    pub fn row(&self, table: &mut Table) {
+        table.row(vec![
+            self.name.clone(),
+            StoreId(self.id).to_string(),
+            self.state(),
+            self.heard(),
+            self.peer_addr.clone(),
+            self.regions.to_string(),
+            self.leaders.to_string(),
+            size(self.used_bytes),
+            size(self.available_bytes),
+            self.weight.to_string(),
+            self.labels(),
+            self.version.clone(),
+        ]);
+    }
+
+    /// An empty table for a live display.
+    pub fn live_table() -> Table {
+        Table::new(&["STORE", "ID", "STATE", "LEADERS", "REPLICAS", "OPS/S", "USED", "FREE"])
+    }
+
+    /// Adds the store to [`StoreView::live_table`].
+    pub fn live_row(&self, table: &mut Table) {
+        let since = span(self.seconds_since_heartbeat);
+        let state = if self.is_up() { self.state.clone() } else { format!("{} for {since}", self.state) };
+        table.row(vec![
+            self.name.clone(),
+            StoreId(self.id).to_string(),
+            self.with_more(state),
+            self.leading.to_string(),
+            self.replicas.to_string(),
+            self.ops_per_second.to_string(),
+            size(self.used_bytes),
+            size(self.available_bytes),
+        ]);
+    }
+
+    /// Everything about the store.
+    pub fn sheet(&self) -> Table {
+        let mut sheet = Table::sheet();
+        sheet.say("store", &self.name);
+        sheet.say("id", StoreId(self.id));
+        sheet.say("state", &self.state);
+        sheet.say("last heard from", self.heard());
+        sheet.say("address", &self.peer_addr);
+        sheet.say("version", &self.version);
+        sheet.say_lines("labels", self.labels.iter().map(label), "none");
+        sheet.say("weight", self.weight);
+        sheet.say("disk used", size(self.used_bytes));
+        sheet.say("disk free", size(self.disk_free_bytes));
+        sheet.say("room for puts", format_args!("{} of {}", size(self.available_bytes), size(self.capacity_bytes)));
+        let leaders = count(self.leaders.into(), "leader");
+        sheet.say("regions", format_args!("{}, {leaders}, as reported by the store", self.regions));
+        let replicas = count(self.replicas.into(), "replica");
+        sheet.say("replicas", format_args!("{replicas}, {}, as reported by leaders", size(self.replica_bytes)));
+        if !self.unknown.is_empty() {
+            sheet.say("may hold more", &self.unknown);
+        }
+        sheet.say("reads and writes", format_args!("{} per second", self.ops_per_second));
+        sheet.say("written", format_args!("{} per second", size(self.written_per_second)));
+        sheet.say("moving", format_args!("{} in, {} out", count(self.receiving.into(), "replica"), self.sending));
+        match &self.drain {
+            None => sheet.say("drain", "none"),
+            Some(drain) => sheet.say("drain", format_args!("{}; started {} ago", drain.shown(), span(drain.seconds))),
+        }
+        sheet
+    }
+
+    /// Whether it sent a heartbeat recently.
+    pub fn is_up(&self) -> bool {
+        self.state == "up"
+    }
+
+    /// Whether it was removed for good.
+    pub fn is_removed(&self) -> bool {
+        self.state == "removed"
+    }
+
+    /// `name (s3)`.
+    pub fn title(&self) -> String {
+        StoreId(self.id).called(&self.name)
+    }
+
+    fn state(&self) -> String {
+        self.with_more(self.state.clone())
+    }
+
+    /// The state, with what else matters about the store.
+    fn with_more(&self, state: String) -> String {
+        let state = if self.is_full { format!("{state}, full") } else { state };
+        match &self.drain {
+            None => state,
+            Some(drain) if drain.is_done() => format!("{state}, drained"),
+            Some(drain) => format!("{state}, draining: {} left", drain.replicas_left),
+        }
+    }
+
+    fn heard(&self) -> String {
+        format!("{} ago", span(self.seconds_since_heartbeat))
+    }
+
+    fn labels(&self) -> String {
+        self.labels.iter().map(label).collect::<Vec<_>>().join(",")
+    }
+}
+
+fn label((name, value): (&String, &String)) -> String {
+    format!("{name}={value}")
+}
+
+/// One store, as shown by `store show`.
+#[derive(Serialize)]
+pub struct StoreShow {
+    pub store: StoreView,
+}
+
+impl Answer for StoreShow {
+    fn text(&self) -> String {
+        self.store.sheet().to_string()
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use braid_proto::pb::{Store, StoreStats};
+
+    use super::*;
+
+    /// A store of that id with five replicas.
+    pub fn store(id: u64, state: &str, drain: Option<DrainProgress>) -> StoreView {
+        let labels = [("zone".to_owned(), "a".to_owned()), ("rack".to_owned(), "7".to_owned())];
+        StoreView::from(StoreState {
+            store: Some(Store {
+                id,
+                peer_addr: "10.0.0.1:2380".to_owned(),
+                labels: labels.into(),
+                ..Default::default()
+            }),
+            stats: Some(StoreStats { capacity_bytes: 1 << 30, regions: 5, leaders: 2, ..Default::default() }),
+            state: state.to_owned(),
+            weight: 1.5,
+            replicas: 5,
+            name: format!("store-{id}"),
+            drain,
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn a_store_shows_its_drain() {
+        let drain = DrainProgress { replicas_at_start: 8, replicas_left: 2, leaders_left: 1, ..Default::default() };
+        let waiting = DrainProgress { waits_for: "the drain scheduler is paused".to_owned(), ..drain.clone() };
+        let draining = store(4, "up", Some(drain));
+        assert_eq!(draining.state(), "up, draining: 2 left");
+        let view = draining.drain.clone().unwrap();
+        assert_eq!((view.share(), view.shown().as_str()), (0.75, "2 of 8 replicas left, 1 leader"));
+        let waiting = DrainView::from(waiting).shown();
+        assert_eq!(waiting, "2 of 8 replicas left, 1 leader; waiting: the drain scheduler is paused");
+        let empty = DrainProgress { replicas_at_start: 8, ..Default::default() };
+        assert_eq!(store(4, "up", Some(empty)).state(), "up, drained");
+        assert_eq!(StoreView { is_full: true, ..store(4, "up", None) }.state(), "up, full");
+        let sheet = StoreShow { store: draining }.text();
+        assert!(sheet.contains("labels            rack=7\n                  zone=a\n"), "{sheet}");
+    }
+
+    #[test]
+    fn programs_get_numbers_and_null() {
+        let json = serde_json::to_value(StoreShow { store: store(3, "down", None) }).unwrap();
+        assert_eq!(json["store"]["weight"], 1.5);
+        assert_eq!(json["store"]["labels"]["zone"], "a");
+        assert!(json["store"]["drain"].is_null());
+        assert_eq!(json["store"]["replicas"], 5);
+    }
+}

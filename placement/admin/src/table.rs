@@ -1,0 +1,182 @@
+//! Plain tables: each column is as wide as its longest cell, columns are two spaces apart, and there are no lines.
+//!
+//! On a terminal, tables are fitted to its width (`fit`). Otherwise each row is one line, for tools such as `grep`.
+
+use std::{fmt, io};
+
+mod fit;
+mod plain;
+mod screen;
+
+pub use fit::wrap;
+pub use plain::{is_interpreted, plain};
+pub use screen::{columns, size_of};
+
+use fit::{Column, GAP, fit};
+
+/// Rows under a header.
+pub struct Table {
+    head: Vec<&'static str>,
+    rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    /// A table without rows.
+    pub fn new(head: &[&'static str]) -> Self {
+        Self { head: head.to_vec(), rows: Vec::new() }
+    }
+
+    /// A table that describes one thing. Add rows with [`Table::say`].
+    pub fn sheet() -> Self {
+        Self::new(&["WHAT", "NOW"])
+    }
+
+    /// Adds a row to a [`Table::sheet`].
+    pub fn say(&mut self, what: &str, now: impl fmt::Display) {
+        self.row(vec![what.to_owned(), now.to_string()]);
+    }
+
+    /// Adds a row for each of `lines`, or one row with `none`.
+    pub fn say_lines(&mut self, what: &str, lines: impl IntoIterator<Item = String>, none: &str) {
+        let mut lines = lines.into_iter();
+        self.say(what, lines.next().as_deref().unwrap_or(none));
+        lines.for_each(|line| self.say("", line));
+    }
+
+    /// Adds a row with one cell for each column. Control characters in users' text are escaped.
+    pub fn row(&mut self, cells: Vec<String>) {
+        assert_eq!(cells.len(), self.head.len(), "a row has one cell for each column");
+        self.rows.push(cells.iter().map(|cell| plain(cell)).collect());
+    }
+
+    fn widths(&self) -> Vec<usize> {
+        let cells = |column: usize| self.rows.iter().map(move |row| row[column].chars().count());
+        self.head.iter().enumerate().map(|(column, name)| cells(column).fold(name.len(), usize::max)).collect()
+    }
+
+    /// The lines of the header and of each row, at most `room` characters wide where possible.
+    pub fn drawn(&self, room: usize) -> (Vec<String>, Vec<Vec<String>>) {
+        let columns = fit(&self.head, &self.widths(), room);
+        (row(&self.head, &columns), self.rows.iter().map(|cells| row(cells, &columns)).collect())
+    }
+
+    /// The table in lines of at most `room` characters, where possible.
+    fn shown(&self, room: usize) -> String {
+        let columns = fit(&self.head, &self.widths(), room);
+        let (mut lines, rows) = self.drawn(room);
+        lines.extend(rows.into_iter().flatten());
+        let missing: Vec<&str> =
+            (0..self.head.len()).filter(|at| columns.iter().all(|c| c.at != *at)).map(|at| self.head[at]).collect();
+        if !missing.is_empty() {
+            let why = format!("({} not shown for lack of space; see --output json)", missing.join(", "));
+            lines.extend(wrap(&why, room));
+        }
+        lines.iter().map(|line| format!("{line}\n")).collect()
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.shown(columns(io::stdout()).unwrap_or(usize::MAX)))
+    }
+}
+
+/// One row. Text that is wider than its column continues on the next line.
+fn row(cells: &[impl AsRef<str>], columns: &[Column]) -> Vec<String> {
+    let cells: Vec<Vec<String>> = columns.iter().map(|column| wrap(cells[column.at].as_ref(), column.width)).collect();
+    let height = cells.iter().map(Vec::len).max().unwrap_or(0);
+    let line = |at: usize| {
+        let parts = cells.iter().zip(columns).map(|(lines, Column { width, .. })| {
+            let part = lines.get(at).map_or("", String::as_str);
+            // The width in a format string is limited to 65,535, and keys can be longer.
+            part.to_owned() + &" ".repeat(width.saturating_sub(part.chars().count()))
+        });
+        parts.collect::<Vec<_>>().join(&" ".repeat(GAP)).trim_end().to_owned()
+    };
+    (0..height).map(line).collect()
+}
+
+/// A number of bytes for people.
+pub fn size(bytes: u64) -> String {
+    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let unit = (0..UNITS.len() - 1).find(|unit| bytes >> (10 * (unit + 1)) == 0).unwrap_or(UNITS.len() - 1);
+    let value = bytes as f64 / (1u64 << (10 * unit)) as f64;
+    if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", UNITS[unit]) }
+}
+
+/// A span of time for people.
+pub fn span(seconds: u64) -> String {
+    match seconds {
+        0..=119 => format!("{seconds} s"),
+        120..=7_199 => format!("{} min", seconds / 60),
+        7_200..=172_799 => format!("{} h", seconds / 3_600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+/// `3 regions`, `1 region`.
+pub fn count(number: u64, one: &str) -> String {
+    format!("{number} {one}{}", if number == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_line_up() {
+        let mut table = Table::new(&["ID", "STATE"]);
+        table.row(vec!["s1".into(), "up".into()]);
+        table.row(vec!["s1000".into(), "down".into()]);
+        assert_eq!(table.to_string(), "ID     STATE\ns1     up\ns1000  down\n");
+    }
+
+    #[test]
+    fn a_narrow_screen_has_every_text_in_full() {
+        let mut table = Table::new(&["ID", "VERSION", "WHY"]);
+        table.row(vec!["s1".into(), "0.1.0".into(), "its disk is full: free some space on it, or add a store".into()]);
+        assert_eq!(
+            table.shown(36),
+            "ID  WHY\n\
+             s1  its disk is full: free some\n    space on it, or add a store\n\
+             (VERSION not shown for lack of\nspace; see --output json)\n"
+        );
+        assert_eq!(table.shown(usize::MAX).lines().count(), 2);
+    }
+
+    #[test]
+    fn what_users_wrote_stays_in_its_cell() {
+        let mut table = Table::new(&["NAME", "STATE"]);
+        table.row(vec!["a\nb\u{1b}[2J".into(), "up".into()]);
+        assert_eq!(table.to_string(), "NAME           STATE\na\\x0ab\\x1b[2J  up\n");
+    }
+
+    #[test]
+    fn a_very_long_key_has_one_line() {
+        let mut table = Table::new(&["START", "END"]);
+        let key = "k".repeat(70_000);
+        table.row(vec![key.clone(), "z".into()]);
+        assert_eq!(table.shown(usize::MAX).lines().nth(1), Some(&*format!("{key}  z")));
+    }
+
+    #[test]
+    fn sizes_have_the_unit_that_fits() {
+        let shown: Vec<String> = [0, 1023, 1024, 1536, 5 << 30, 3 << 50].map(size).into();
+        assert_eq!(shown, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "5.0 GiB", "3072.0 TiB"]);
+    }
+
+    #[test]
+    fn sheets_have_lines_below_each_other() {
+        let mut sheet = Table::sheet();
+        sheet.say("state", "up");
+        sheet.say_lines("peers", ["p1".to_owned(), "p2".to_owned()], "none");
+        sheet.say_lines("labels", [], "none");
+        assert_eq!(sheet.to_string(), "WHAT    NOW\nstate   up\npeers   p1\n        p2\nlabels  none\n");
+    }
+
+    #[test]
+    fn spans_have_the_unit_that_fits() {
+        assert_eq!([0, 119, 120, 7_200, 200_000].map(span), ["0 s", "119 s", "2 min", "2 h", "2 days"]);
+        assert_eq!([count(0, "region"), count(1, "region")], ["0 regions", "1 region"]);
+    }
+}

@@ -1,0 +1,77 @@
+//! `braid top`: a live view of the console's first two screens in a terminal.
+//!
+//! ```text
+//!  feed ──Seen──► Known ─┐
+//!                        ├─► picture (pure): lines ──► terminal
+//!  keys ──Key───► View ──┘
+//!                  └──Wish──► feed: what is on the screen is asked for, and nothing else
+//! ```
+//!
+//! The terminal is not touched before the first response, so a wrong address or password is reported in one line, as by `braid admin`.
+//! After that, only the user ends it.
+
+use std::io;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use anyhow::Result;
+
+use crate::args::top::TopArgs;
+use crate::cluster::health::UNKNOWN;
+use crate::connection::Connection;
+use crate::stderr::{say, with_causes};
+use crate::table::columns;
+use crate::{answer, connect};
+use feed::{Seen, Wish, figures, health};
+use known::Known;
+
+mod feed;
+mod health_screen;
+mod keys;
+mod known;
+mod live;
+mod picture;
+mod regions_screen;
+mod terminal;
+mod view;
+
+/// The number of regions listed without a terminal.
+const REGIONS_ONCE: u32 = 20;
+
+/// Shows both screens, until the user quits or only once.
+pub async fn run(args: TopArgs) -> Result<ExitCode> {
+    let begun = async {
+        let mut connection = connect(&args.way).await?;
+        match health(&mut connection).await {
+            Seen::Nobody(why) => anyhow::bail!(why),
+            seen => Ok((connection, seen)),
+        }
+    };
+    let (connection, seen) = match begun.await {
+        Ok(begun) => begun,
+        Err(error) => {
+            say(format_args!("braid: {}\n", with_causes(&error)));
+            return Ok(ExitCode::from(UNKNOWN));
+        }
+    };
+    let mut known = Known::default();
+    known.take(seen, Instant::now());
+    if args.once || !terminal::is_there() {
+        return once(connection, known).await;
+    }
+    live::run(connection, known).await
+}
+
+/// Prints both screens, one below the other. Has the exit codes of `braid admin health`.
+async fn once(mut connection: Connection, mut known: Known) -> Result<ExitCode> {
+    for wish in [Wish::Overview, Wish::Places { from: Default::default(), limit: REGIONS_ONCE }] {
+        known.take(figures(&mut connection, &wish).await, Instant::now());
+        // Without a leader, the second query would wait for the same timeout again.
+        if known.missing.is_some() {
+            break;
+        }
+    }
+    let room = columns(io::stdout()).unwrap_or(usize::MAX);
+    answer::write(&view::both(&known, Instant::now(), room))?;
+    Ok(ExitCode::from(known.code()))
+}

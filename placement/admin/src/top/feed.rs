@@ -1,0 +1,141 @@
+//! Polls the cluster: first for its health, which any placement member can answer, then for the figures of the current screen, which only
+//! the leader has.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::Result;
+use braid_proto::pb::{
+    BalanceRequest, CallsRequest, HealthRequest, OperatorListRequest, Period, RegionListRequest, RegionState,
+    StatusRequest, StoreListRequest,
+};
+use bytes::Bytes;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+
+use crate::cluster::health::Health;
+use crate::connection::Connection;
+use crate::member::MemberList;
+use crate::operator::view::OperatorView;
+use crate::recent::calls::Calls;
+use crate::store::list::StoreList;
+use crate::store::view::StoreView;
+
+/// Pause between two queries.
+const PAUSE: Duration = Duration::from_secs(2);
+/// Minimum pause if other figures are requested, so that holding a key down does not cause more queries.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+/// The period over which requests are summed up.
+pub const CALLS_SECONDS: u32 = 30;
+
+/// The requested figures.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wish {
+    /// About the whole cluster.
+    Overview,
+    /// Stores, operators, and this many regions from this internal key on.
+    Places { from: Bytes, limit: u32 },
+}
+
+/// The result of a query.
+pub enum Seen {
+    /// No endpoint answers, for this reason.
+    Nobody(String),
+    /// An endpoint answers.
+    Health(Health, MemberList),
+    /// The figures, or why there are none.
+    Figures(Result<Figures, String>),
+}
+
+/// As requested.
+pub enum Figures {
+    Overview(Overview),
+    Places(Places),
+}
+
+/// Figures about the whole cluster.
+pub struct Overview {
+    pub stores: Vec<StoreView>,
+    pub revision: i64,
+    /// Operators in progress.
+    pub operators: u32,
+    /// What the remaining work is waiting for.
+    pub waits_for: Vec<String>,
+    /// Recent requests, or why they are unknown. Version 0.1.0 has all other figures.
+    pub calls: Result<Box<Calls>, String>,
+}
+
+/// Stores, regions and operators.
+pub struct Places {
+    pub stores: Vec<StoreView>,
+    pub operators: Vec<OperatorView>,
+    /// Some of the regions, in key order.
+    pub regions: Vec<RegionState>,
+}
+
+/// Queries the cluster for ever, and sends the results. Reconnects after a failure.
+pub async fn run(
+    mut connection: Connection,
+    mut wishes: watch::Receiver<Wish>,
+    tells: mpsc::Sender<Seen>,
+) -> Infallible {
+    loop {
+        let mut seen = health(&mut connection).await;
+        if matches!(seen, Seen::Nobody(_)) {
+            seen = match connection.reopen().await {
+                Ok(()) => health(&mut connection).await,
+                Err(error) => Seen::Nobody(format!("{error:#}")),
+            };
+        }
+        let answers = !matches!(seen, Seen::Nobody(_));
+        // Without a quorum the figures fail only after a timeout, and the health must not wait for that.
+        // The receiver also polls this function, so it still exists.
+        _ = tells.send(seen).await;
+        let wish = wishes.borrow_and_update().clone();
+        if answers {
+            _ = tells.send(figures(&mut connection, &wish).await).await;
+        }
+        sleep(PAUSE_MIN).await;
+        tokio::select! {
+            () = sleep(PAUSE - PAUSE_MIN) => {}
+            Ok(()) = wishes.changed() => {}
+        }
+    }
+}
+
+/// Asks for the cluster's health.
+pub async fn health(connection: &mut Connection) -> Seen {
+    match connection.ask(HealthRequest {}).await {
+        Err(error) => Seen::Nobody(format!("{error:#}")),
+        Ok(answer) => Seen::Health(Health::new(answer.findings), MemberList::from(answer.members)),
+    }
+}
+
+/// Asks for the figures that `wish` names.
+pub async fn figures(connection: &mut Connection, wish: &Wish) -> Seen {
+    Seen::Figures(ask_figures(connection, wish).await.map_err(|error| format!("{error:#}")))
+}
+
+async fn ask_figures(connection: &mut Connection, wish: &Wish) -> Result<Figures> {
+    let stores = connection.ask(StoreListRequest {}).await?.stores.into_iter().map(StoreView::from);
+    let stores = stores.filter(|store| !store.is_removed()).collect();
+    Ok(match wish {
+        Wish::Overview => {
+            let revision = connection.ask(StatusRequest {}).await?.revision;
+            let balance = connection.ask(BalanceRequest {}).await?;
+            let (operators, waits_for) = (balance.operators, balance.waits_for);
+            let list = StoreList { stores, all: false };
+            let calls =
+                connection.ask(CallsRequest { period: Some(Period { seconds: CALLS_SECONDS, until_ms: 0 }) }).await;
+            let calls = calls.map(|calls| Box::new(Calls::new(calls, &list))).map_err(|error| format!("{error:#}"));
+            Figures::Overview(Overview { stores: list.stores, revision, operators, waits_for, calls })
+        }
+        Wish::Places { from, limit } => {
+            let operators = connection.ask(OperatorListRequest::default()).await?.operators;
+            let operators = operators.into_iter().map(OperatorView::from).collect();
+            let page = RegionListRequest { start: from.clone(), limit: *limit, ..Default::default() };
+            let regions = connection.ask(page).await?.regions;
+            Figures::Places(Places { stores, operators, regions })
+        }
+    })
+}

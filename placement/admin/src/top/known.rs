@@ -1,0 +1,139 @@
+//! The last known state of the cluster, and its age. Everything is kept until there is a newer version.
+
+use std::time::{Duration, Instant};
+
+use super::feed::{Figures, Overview, Places, Seen};
+use crate::cluster::health::{Health, UNKNOWN};
+use crate::member::MemberList;
+use crate::table::span;
+
+/// Figures older than this are marked as old, because two queries have brought nothing new.
+const OLD: Duration = Duration::from_secs(5);
+
+/// A value with its age.
+pub struct Dated<T> {
+    /// When it arrived.
+    pub at: Instant,
+    pub what: T,
+}
+
+/// The last known state.
+#[derive(Default)]
+pub struct Known {
+    pub health: Option<Dated<(Health, MemberList)>>,
+    pub overview: Option<Dated<Overview>>,
+    pub places: Option<Dated<Places>>,
+    /// Why no endpoint answers; `None` if one does.
+    pub silence: Option<String>,
+    /// Why there are no newer figures, although an endpoint answers.
+    pub missing: Option<String>,
+}
+
+impl Known {
+    /// Updates the state with `seen`, received at `now`.
+    pub fn take(&mut self, seen: Seen, now: Instant) {
+        match seen {
+            Seen::Nobody(why) => self.silence = Some(why),
+            Seen::Health(health, members) => {
+                self.silence = None;
+                self.health = Some(Dated { at: now, what: (health, members) });
+            }
+            Seen::Figures(Err(why)) => self.missing = Some(why),
+            Seen::Figures(Ok(figures)) => {
+                self.missing = None;
+                match figures {
+                    Figures::Overview(what) => self.overview = Some(Dated { at: now, what }),
+                    Figures::Places(what) => self.places = Some(Dated { at: now, what }),
+                }
+            }
+        }
+    }
+
+    /// The message at `now` for figures that arrived `at` a time: their age and the reason. `None` if they are current.
+    pub fn age(&self, at: Option<Instant>, now: Instant) -> Option<String> {
+        let why = match (&self.silence, &self.missing) {
+            (Some(_), _) => "no endpoint answers",
+            (None, Some(why)) => why,
+            // The answer is still on its way.
+            (None, None) if at.is_none_or(|at| now.duration_since(at) < OLD) => return None,
+            (None, None) => "waiting for an answer",
+        };
+        Some(match at {
+            Some(at) => format!("These figures are from {} ago: {why}", span(now.duration_since(at).as_secs())),
+            None => format!("There are no figures yet: {why}"),
+        })
+    }
+
+    /// The exit code of `braid admin health`. Missing figures count as no answer.
+    pub fn code(&self) -> u8 {
+        match &self.health {
+            Some(health) if self.silence.is_none() && self.missing.is_none() => health.what.0.code(),
+            _ => UNKNOWN,
+        }
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use braid_proto::pb::{HealthFinding, MemberState};
+
+    use super::*;
+
+    /// An endpoint answers with these findings and figures.
+    pub fn somebody(findings: &[(&str, &str)], figures: Result<Figures, String>) -> [Seen; 2] {
+        let finding = |(severity, text): &(&str, &str)| HealthFinding {
+            severity: (*severity).to_owned(),
+            text: (*text).to_owned(),
+        };
+        let member = |member_id: u64| MemberState {
+            member_id,
+            name: format!("n{member_id}"),
+            peer_addr: format!("10.0.0.{member_id}:2380"),
+            leads: member_id == 1,
+            votes: true,
+            ..MemberState::default()
+        };
+        let health = Health::new(findings.iter().map(finding).collect());
+        [Seen::Health(health, MemberList::from([1, 2, 3].map(member).to_vec())), Seen::Figures(figures)]
+    }
+
+    impl Known {
+        /// Takes the health and then the figures.
+        pub fn take_all(&mut self, seen: [Seen; 2], now: Instant) {
+            seen.into_iter().for_each(|seen| self.take(seen, now));
+        }
+    }
+
+    fn overview() -> Figures {
+        Figures::Overview(Overview {
+            stores: Vec::new(),
+            revision: 7,
+            operators: 0,
+            waits_for: Vec::new(),
+            calls: Err(String::new()),
+        })
+    }
+
+    #[test]
+    fn what_was_known_stays_and_says_its_age() {
+        let (mut known, begun) = (Known::default(), Instant::now());
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        assert_eq!(known.code(), 2, "nothing is known");
+        known.take_all(somebody(&[], Ok(overview())), at(0));
+        let age = |known: &Known, seconds| known.age(known.overview.as_ref().map(|known| known.at), at(seconds));
+        assert_eq!((known.code(), age(&known, 4)), (0, None));
+        let slow = "These figures are from 9 s ago: waiting for an answer";
+        assert_eq!(age(&known, 9).as_deref(), Some(slow));
+
+        known.take(Seen::Nobody("http://a:1: Connection refused".to_owned()), at(10));
+        assert_eq!(age(&known, 12).as_deref(), Some("These figures are from 12 s ago: no endpoint answers"));
+        assert_eq!(known.code(), 2);
+
+        known.take_all(somebody(&[("error", "x")], Err("placement has no leader".to_owned())), at(20));
+        assert_eq!(age(&known, 130).as_deref(), Some("These figures are from 2 min ago: placement has no leader"));
+        assert_eq!(known.age(None, at(20)).as_deref(), Some("There are no figures yet: placement has no leader"));
+
+        known.take_all(somebody(&[("warning", "x")], Ok(overview())), at(30));
+        assert_eq!((known.code(), age(&known, 31)), (1, None));
+    }
+}

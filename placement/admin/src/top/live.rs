@@ -1,0 +1,69 @@
+//! Redraws the screen when a key is pressed, an answer arrives, the terminal is resized, or a second has passed.
+
+use std::pin::pin;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::feed;
+use super::keys::Keys;
+use super::known::Known;
+use super::terminal::Terminal;
+use super::view::View;
+use crate::connection::Connection;
+
+/// Ages are shown in seconds.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Shows the cluster until a key or a signal ends the program. After a signal, returns the exit code that shells use for it.
+pub async fn run(connection: Connection, mut known: Known) -> Result<ExitCode> {
+    let watched = |kind| signal(kind).context("cannot watch for signals");
+    let mut hangup = watched(SignalKind::hangup())?;
+    let mut interrupt = watched(SignalKind::interrupt())?;
+    let mut terminate = watched(SignalKind::terminate())?;
+    let mut quit = watched(SignalKind::quit())?;
+    let mut suspend = watched(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
+    let mut continued = watched(SignalKind::from_raw(Signal::CONT.as_raw()))?;
+    let mut resized = watched(SignalKind::window_change())?;
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut terminal = Terminal::take()?;
+    let mut keys = Keys::read().context("cannot read keys")?;
+    let mut view = View::default();
+    let (wishes, wished) = watch::channel(view.wish(terminal.size()));
+    let (tells, mut told) = mpsc::channel(1);
+    let mut feed = pin!(feed::run(connection, wished, tells));
+    loop {
+        let size = terminal.size();
+        terminal.draw(view.picture(&known, Instant::now(), size), size)?;
+        wishes.send_if_modified(|wish| {
+            let before = std::mem::replace(wish, view.wish(size));
+            before != *wish
+        });
+        tokio::select! {
+            never = &mut feed => match never {},
+            Some(seen) = told.recv() => known.take(seen, Instant::now()),
+            pressed = keys.next() => {
+                for key in pressed.context("the terminal is gone")? {
+                    if view.press(key, &known, size) {
+                        return Ok(ExitCode::SUCCESS);
+                    }
+                }
+            }
+            _ = hangup.recv() => return Ok(ExitCode::from(129)),
+            _ = interrupt.recv() => return Ok(ExitCode::from(130)),
+            _ = quit.recv() => return Ok(ExitCode::from(131)),
+            _ = terminate.recv() => return Ok(ExitCode::from(143)),
+            _ = suspend.recv() => terminal.suspend()?,
+            _ = continued.recv() => terminal.take_again()?,
+            _ = resized.recv() => {}
+            _ = ticks.tick() => {}
+        }
+    }
+}
