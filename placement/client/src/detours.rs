@@ -3,12 +3,13 @@
 //! 1. A caller that gets no answer from an address reports it ([`Detours::doubt`]). One search runs for each address.
 //! 2. The search probes the address itself, and then through all members.
 //! 3. If a member gets through, the address gets another chance, because it may only have been busy or starting. If it misses that, too,
-//!    the member is its detour.
+//!    and the first probe is still unanswered, the member is its detour.
 //! 4. While there is a detour, the search is repeated with growing pauses, until the link works again or no member gets through.
 //!
 //! Raft's messages take no detours: a majority does without the broken link.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -110,21 +111,15 @@ impl Detours {
     /// The member to go through; `None`: `address` responds directly, or not at all.
     async fn search(&self, address: &str) -> Option<String> {
         let direct = self.link(address, None).ok()?;
-        if responds(direct.clone(), reach(DIRECT_TIMEOUT)).await {
-            return None;
-        }
-        let begun = Instant::now();
-        // A detour that works is kept, because calls may be lost when it changes.
-        let via = match self.first_through(address, Vec::from_iter(self.via(address))).await {
-            Some(via) => via,
-            None => {
-                let members = self.state.lock().members.clone();
-                self.first_through(address, members).await?
+        let relayed = async {
+            // A detour that works is kept, because calls may be lost when it changes.
+            if let Some(via) = self.first_through(address, Vec::from_iter(self.via(address))).await {
+                return Some(via);
             }
+            let members = self.state.lock().members.clone();
+            self.first_through(address, members).await
         };
-        // A link that is merely long is not replaced by a longer way.
-        let limit = reach(DIRECT_TIMEOUT).max(begun.elapsed());
-        (!responds(direct, limit).await).then_some(via)
+        choose(direct.clone().responds(), relayed, direct.responds()).await
     }
 
     /// The first of `members` through which `address` responds.
@@ -187,6 +182,51 @@ async fn keep_searching(detours: Weak<Detours>, address: String, doubted: Arc<No
     }
 }
 
+/// The member that `relayed` finds, unless one of two direct probes is answered. A busy process answers them all late, but in order.
+async fn choose(
+    first: impl Future<Output = bool>,
+    relayed: impl Future<Output = Option<String>>,
+    second: impl Future<Output = bool>,
+) -> Option<String> {
+    let mut first = pin!(first);
+    let answer = timeout(reach(DIRECT_TIMEOUT), &mut first).await.ok();
+    if answer == Some(true) {
+        return None;
+    }
+    let detour = async {
+        let begun = Instant::now();
+        let via = relayed.await?;
+        // A link that is merely long is not replaced by a longer way.
+        let limit = reach(DIRECT_TIMEOUT).max(begun.elapsed());
+        (!timeout(limit, second).await.unwrap_or(false)).then_some(via)
+    };
+    tokio::select! {
+        biased;
+        true = first, if answer.is_none() => None,
+        via = detour => via,
+    }
+}
+
 async fn responds(link: Link, limit: Duration) -> bool {
     timeout(limit, link.responds()).await.unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn after<T>(ms: u64, answer: T) -> T {
+        sleep(Duration::from_millis(ms)).await;
+        answer
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_process_gets_no_detour() {
+        for (first_ms, responds, has_detour) in
+            [(400, true, false), (400, false, true), (0, false, true), (9_000, true, true)]
+        {
+            let via = choose(after(first_ms, responds), after(150, Some(String::new())), after(400, responds)).await;
+            assert_eq!(via.is_some(), has_detour, "{first_ms} ms, {responds}");
+        }
+    }
 }

@@ -261,13 +261,20 @@ impl Shared {
         }
     }
 
-    /// Returns when the connection through `via` has to make room for one that takes another way. A detour that still works is left only
-    /// when nothing is under way on it, so that no request fails because a link has recovered.
+    /// Returns when the connection through `via` has to make room for one that takes another way. A way that still works is left only when
+    /// nothing is under way on it, so that no request fails because a link has recovered, or a busy store has missed a probe.
     async fn leave(&self, via: Option<&str>) {
         for attempt in 0.. {
-            self.detours.changed(&self.address, via).await;
-            if self.outbox.is_refusing() {
-                return;
+            // The outbox stays open meanwhile, because only then does it notice silence.
+            loop {
+                self.detours.changed(&self.address, via).await;
+                if self.outbox.is_refusing() {
+                    return;
+                }
+                if self.detours.via(&self.address).is_none() || !self.outbox.is_owed() {
+                    break;
+                }
+                sleep(DRAIN_LOOK).await;
             }
             self.outbox.wait();
             let drained = async {
