@@ -2,7 +2,7 @@
 //!
 //! 1. Every store reports how long its own work takes: a synced write of its log, the delay until its raft thread wakes up, the responses
 //!    of other stores. It is slow if one of these reaches a limit and is a multiple of the median. If all stores are equally slow, none
-//!    counts as slow.
+//!    counts as slow. A busy store among busy ones is allowed more: its leaders would only overload the next one.
 //! 2. A store counts as slow when it has been slow for some seconds. The slowest ones come first, and never more than a minority of the
 //!    stores counts. A store that is down does not count.
 //! 3. Its leaders move to other stores, the busiest regions first, and no scheduler gives it new ones. Its replicas stay, because a
@@ -34,6 +34,12 @@ const PROBATION_MS: u64 = 60_000;
 const RELAPSE_MS: u64 = 10 * PROBATION_MS;
 /// How often the probation is doubled: up to 16 minutes.
 const DOUBLED_MAX: u32 = 4;
+/// A store that uses this many per cent of its CPU delays its own work.
+const BUSY_PERCENT: u32 = 60;
+/// A store that uses this many per cent cannot take all the leaders of a busy one.
+const OCCUPIED_PERCENT: u32 = 35;
+/// The delay that is put down to load, if a store is busy and most others are occupied.
+const QUEUEING_MS: u32 = 1_000;
 
 /// What a store is slow at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,10 +142,16 @@ impl Judge {
         self.0.retain(|id, _| map.store(*id).is_some_and(|store| store.state != StoreState::Removed));
         let heard = || there().filter(|store| store.is_fresh());
         let usual = Measure::ALL.map(|measure| median(heard().map(|store| measure.of(store.pace)).collect()));
+        // Stores that have just joined cannot take leaders.
+        let holders = heard().filter(|store| !store.replicas.is_empty()).count();
+        let occupied = heard().filter(|store| store.pace.busy_percent >= OCCUPIED_PERCENT).count();
+        let is_crowded = occupied >= holders.div_ceil(2).max(2);
         for store in heard() {
+            let is_queueing = is_crowded && store.pace.busy_percent >= BUSY_PERCENT;
+            let pace = if is_queueing { without_queueing(store.pace) } else { store.pace };
             // The figures cover some seconds, so a store that is slow at the first check has been slow for long enough.
             let since_ms = if self.0.contains_key(&store.id) { now_ms } else { now_ms.saturating_sub(SLOW_MS_MIN) };
-            self.0.entry(store.id).or_default().take(store.pace, usual, now_ms, since_ms);
+            self.0.entry(store.id).or_default().take(pace, usual, now_ms, since_ms);
         }
         for store in there().filter(|store| !store.is_up()) {
             // Nothing is known about it, not even that it is healthy: its probation starts again when it is back.
@@ -197,6 +209,11 @@ impl Course {
         }
         self.counts = Some(self.slow.map_or(slowness, |(newest, _)| newest));
     }
+}
+
+fn without_queueing(pace: StorePace) -> StorePace {
+    let [sync_ms, late_ms, round_trip_ms] = Measure::ALL.map(|measure| measure.of(pace).saturating_sub(QUEUEING_MS));
+    StorePace { sync_ms, late_ms, round_trip_ms, ..pace }
 }
 
 /// The median; of an even number of values, the lower one in the middle; 0 if there are no values.

@@ -252,3 +252,13 @@ fn who_pauses_the_scheduler_has_slow_stores_lead_like_others() {
     cluster.run(30, 200);
     assert_eq!(cluster.leaders(), [2, 2, 2]);
 }
+
+#[test]
+fn a_saturated_store_is_slow_only_if_others_have_time_for_its_leaders() {
+    for (others_percent, late_ms, is_slow) in [(55, 220, false), (10, 220, true), (55, 2_000, true)] {
+        let mut watch = Watch::new(6);
+        watch.says(1, StorePace { late_ms, busy_percent: 100, ..WELL });
+        (2..=3).for_each(|id| watch.says(id, StorePace { busy_percent: others_percent, ..WELL }));
+        assert_eq!(watch.after(10) == [1], is_slow, "{others_percent} %, {late_ms} ms");
+    }
+}
