@@ -1,6 +1,7 @@
 //! Tells placement once a second what this store has and leads, and learns the other stores' addresses.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::Host;
@@ -148,6 +149,7 @@ impl Heartbeat {
         // If this does not arrive, the next one is full.
         let leaders = self.reports.gather(&self.regions, &self.shared, full);
         self.beats += 1;
+        self.shared.busy_percent_max.fetch_max(self.cpu.busy_percent(), Ordering::Relaxed);
         let looks = self.beats.is_multiple_of(LONELY_BEATS);
         let lonely = if looks { self.lonely() } else { Vec::new() };
         let searches = looks || full || self.unled.named.is_some() || self.unled.wants_census;

@@ -398,6 +398,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         flow: Arc::new(Flow::default()),
         log_hangs: false.into(),
         reads_stumble: false.into(),
+        busy_percent_max: 0_u32.into(),
         errands: PerStore { publisher, revocations: Arc::default() },
     })
 }

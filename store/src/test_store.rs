@@ -93,6 +93,7 @@ impl TestStore {
             flow: Arc::new(Flow::default()),
             log_hangs: false.into(),
             reads_stumble: false.into(),
+            busy_percent_max: 0_u32.into(),
             errands: PerStore { publisher, revocations: Arc::default() },
         });
         let region = |id| Region {

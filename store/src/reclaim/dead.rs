@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::{DataRange, Host};
@@ -29,6 +30,10 @@ const DEAD_BYTES_MIN: u64 = 1 << 20;
 /// After a slice, the disk is left to clients for so many times as long as the slice took. Only as long if space is short.
 const REST: u32 = 4;
 const REST_MAX: Duration = Duration::from_secs(2);
+/// A store with room that uses this many per cent of its CPU postpones so many rounds in a row: ten minutes. It is giving replicas away
+/// to get relief, and would flush and rewrite after each.
+const SATURATED_PERCENT: u32 = 90;
+const POSTPONED_MAX: u32 = 120;
 
 /// Runs until `stop` is set. While there is room, each round waits for `delay` more, so that a region's replicas seldom rewrite at once.
 #[allow(clippy::disallowed_methods, reason = "a simulation has no files to rewrite")]
@@ -36,6 +41,9 @@ pub async fn sweep(host: Arc<Host>, regions: Arc<Regions>, delay: Duration, mut 
     let mut sweeper = Sweeper::default();
     while host.db().disk().is_some() && timeout(INTERVAL, stop.changed()).await.is_err() {
         let is_short = !regions.shared().space.admission().leaders;
+        if sweeper.postpones(regions.shared().busy_percent_max.swap(0, Ordering::Relaxed), is_short) {
+            continue;
+        }
         if !is_short && timeout(delay, stop.changed()).await.is_ok() {
             return;
         }
@@ -64,9 +72,17 @@ struct Sweeper {
     deleted: Vec<DataRange>,
     /// Rounds since either has changed.
     unchanged: u32,
+    /// Rounds that were postponed in a row.
+    postponed: u32,
 }
 
 impl Sweeper {
+    fn postpones(&mut self, busy_percent: u32, is_short: bool) -> bool {
+        let postpones = busy_percent >= SATURATED_PERCENT && !is_short && self.postponed < POSTPONED_MAX;
+        self.postponed = if postpones { self.postponed + 1 } else { 0 };
+        postpones
+    }
+
     fn round(
         &mut self,
         db: &DB,
@@ -144,6 +160,15 @@ mod tests {
     fn swept(store: &TestStore) -> u64 {
         Sweeper::default().round(&store.host.db(), &store.regions, &mut |_| true).unwrap();
         store.host.data_bytes() >> 20
+    }
+
+    #[test]
+    fn a_saturated_store_with_room_sweeps_seldom() {
+        let rounds = |busy_percent, is_short| {
+            let mut sweeper = Sweeper::default();
+            (0..300).filter(|_| !sweeper.postpones(busy_percent, is_short)).count()
+        };
+        assert_eq!([rounds(100, false), rounds(100, true), rounds(50, false)], [2, 300, 300]);
     }
 
     #[test]

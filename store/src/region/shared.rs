@@ -1,7 +1,7 @@
 //! What the region peers of a store share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 
 use braid_placement_client::Numbers;
 use braid_proto::id::RegionId;
@@ -45,6 +45,8 @@ pub struct Shared {
     pub log_hangs: AtomicBool,
     /// Set by a read that meets many deleted keys.
     pub reads_stumble: AtomicBool,
+    /// The highest `StorePace::busy_percent` since the last sweep was due.
+    pub busy_percent_max: AtomicU32,
     /// What the modules behind [`Errands`] share.
     pub errands: <RegionPeer as Errands>::PerStore,
 }
