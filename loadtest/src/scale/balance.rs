@@ -69,7 +69,15 @@ pub async fn wait(
     let mut balanced_since = None;
     let (seconds, balance) = loop {
         cluster.check()?;
-        let balance = admin.balance().await?;
+        let balance = match admin.balance().await {
+            // On a saturated machine, placement may be late.
+            Err(error) if since.elapsed() < within => {
+                bar.suspend(|| eprintln!("will ask again: {error:#}"));
+                sleep(STEADY).await;
+                continue;
+            }
+            balance => balance?,
+        };
         bar.set_prefix(format!("{} operators under way, {} done", balance.operators, balance.operators_done));
         bar.set_position(since.elapsed().as_millis() as u64);
         if balance.balanced {
