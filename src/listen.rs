@@ -1,5 +1,5 @@
 //! Ports, bound before anything else happens, and served with gRPC and HTTP together. Requests that nobody may send are refused
-//! ([`braid_proxy::guard`]).
+//! ([`braid_proxy::port::guard`]).
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,10 +11,11 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
-use braid_proxy::serve::arrivals::Arrivals;
-use braid_proxy::serve::descriptor_limit::DescriptorLimit;
-use braid_proxy::serve::{ACCEPT_PAUSE, CANCELLED_MAX, STRAY_FRAMES_MAX};
-use braid_proxy::{guard, paths};
+use braid_proxy::paths;
+use braid_proxy::port::guard;
+use braid_proxy::port::serve::arrivals::Arrivals;
+use braid_proxy::port::serve::descriptor_limit::DescriptorLimit;
+use braid_proxy::port::serve::{ACCEPT_PAUSE, CANCELLED_MAX, STRAY_FRAMES_MAX};
 use braid_tls::{Acceptor, Listener, Socket};
 use thiserror::Error;
 use tokio::net::TcpListener;

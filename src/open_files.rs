@@ -9,7 +9,7 @@
 //! 3. Half of the reserved part is for connections of other processes of the cluster.
 //! 4. If the limit is high, more is reserved, so that large stores can keep their files open.
 
-use braid_proxy::serve::descriptor_limit::{CLIENTS, DescriptorLimit};
+use braid_proxy::port::serve::descriptor_limit::{CLIENTS, DescriptorLimit};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
 

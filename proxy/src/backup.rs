@@ -38,14 +38,15 @@ use tonic::Status;
 
 use crate::kv::unexpected;
 use crate::lease::list;
-use crate::maintenance::alarms;
 use crate::shared::Shared;
+use crate::shared::alarms;
 
 pub mod archival;
 mod book;
 mod file;
 pub mod saved;
 pub mod schema;
+pub(crate) mod settings;
 pub mod spool;
 
 use file::Contents;

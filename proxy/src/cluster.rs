@@ -1,5 +1,15 @@
 //! etcd's Cluster service. The members are the proxies, so that clients that follow the member list find all of them, and servers that were
 //! added but have not started yet. Stores are not included; `braid admin` shows those.
+//!
+//! The modules below serve the other calls about the cluster as a whole.
+
+pub mod admin;
+pub mod bundle;
+pub mod hash_kv;
+pub mod inspect;
+pub mod maintenance;
+pub mod members;
+pub mod region_check;
 
 use std::sync::Arc;
 
@@ -15,8 +25,7 @@ use braid_store_client::deadline::Patience;
 use tonic::{Code, Request, Response, Status};
 
 use crate::auth::RightsAge;
-use crate::members;
-use crate::meters;
+use crate::metrics::meters;
 use crate::presence::ClusterStatus;
 use crate::shared::Shared;
 

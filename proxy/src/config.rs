@@ -11,8 +11,12 @@ use braid_proto::service::BoxFuture;
 use braid_store_client::deadline::request_timeout;
 
 use crate::auth::config::AuthConfig;
-use crate::gateway::door::Door;
-use crate::serve::Terms;
+use door::Door;
+
+pub mod door;
+mod terms;
+
+pub use terms::Terms;
 
 /// etcd's default for `--max-request-bytes`.
 pub const MAX_REQUEST_BYTES: usize = 1_572_864;

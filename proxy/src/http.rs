@@ -22,11 +22,12 @@ use bytes::Bytes;
 use serde_json::json;
 use tonic::Status;
 
-use crate::guard::is_grpc;
-use crate::maintenance::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION, alarms};
+use crate::capabilities::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
+use crate::health_read;
+use crate::metrics::meters;
+use crate::port::guard::is_grpc;
 use crate::ready::HEALTH_KEY;
-use crate::shared::Shared;
-use crate::{health_read, meters};
+use crate::shared::{Shared, alarms};
 use checks::{LIVE, READY};
 
 mod checks;

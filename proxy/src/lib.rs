@@ -14,11 +14,9 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`proxy`] | puts everything together |
-//! | [`serve`], `front`, `in_flight` | the client port: connections, limits, metrics |
-//! | `connection_executor`, `write_buffer` | run the requests of a connection in one task, and send many responses in one write |
-//! | [`paths`], [`guard`] | the table of all paths and who may use them; refuses everything else, on every port |
+//! | [`port`], `in_flight` | the client port: connections, limits, metrics |
+//! | [`paths`], [`port::guard`] | the table of all paths and who may use them; refuses everything else, on every port |
 //! | [`gateway`] | converts JSON over HTTP to gRPC calls |
-//! | `authority` | accepts clients that send an invalid `:authority` |
 //! | [`kv`] | Range, RangeStream, Put, DeleteRange, Txn, Compact |
 //! | [`lease`] | leases: requests to their regions, keep-alive streams |
 //! | `transact` | writes over several regions |
@@ -26,12 +24,11 @@
 //! | [`recipe`] | locks and elections, run by the server |
 //! | [`auth`] | authentication and authorisation |
 //! | `presence`, `shared` | the heartbeat, and what all services share |
-//! | `seen_revision` | what clients may have seen; serializable reads are never older |
 //! | [`backup`], [`restore`] | writes and reads etcd's snapshots |
-//! | `hash_kv`, `inspect`, `region_check` | check whether replicas have the same data |
-//! | `auth_service`, `cluster`, `members`, `maintenance`, `admin`, `http` | the other services |
+//! | `cluster` | members, maintenance, admin calls, comparing replicas |
+//! | `auth_service`, `http`, `console` | the other services |
 //! | `requests` | records slow calls, and the sources of load |
-//! | `byte_counter`, `call_metrics`, `message_counter`, `meters`, `operations` | metrics with etcd's names |
+//! | `metrics` | metrics with etcd's names |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 // Every request in progress has one such future, so rare parts, such as a call to placement, should be boxed.
@@ -40,52 +37,31 @@
 pub mod auth;
 pub mod backup;
 pub mod config;
+pub mod gateway;
+pub mod in_flight;
 pub mod kv;
 pub mod lease;
-pub mod maintenance;
-pub mod proxy;
-pub mod serve;
-
-pub mod front;
-pub mod gateway;
-pub mod guard;
-pub mod in_flight;
 pub mod paths;
+pub mod port;
 pub mod presence;
+pub mod proxy;
 pub mod recipe;
 pub mod restore;
-pub mod seen_revision;
 pub mod shared;
 mod transact;
 pub mod watch;
 
-mod admin;
 mod auth_service;
-mod authority;
-mod bundle;
-mod byte_counter;
-mod call_metrics;
+mod capabilities;
 mod cluster;
-mod connection_executor;
 mod console;
-mod crowd;
-mod hash_kv;
 mod health_read;
 mod http;
-mod inspect;
-mod members;
-mod message_counter;
-mod meters;
-mod operations;
-mod poll_budget;
+mod metrics;
 mod ready;
-mod region_check;
 mod requests;
-mod settings;
 mod user_range;
-mod write_buffer;
-mod write_streak;
 
+pub use capabilities::ETCD_VERSION;
 pub use config::ProxyConfig;
-pub use maintenance::ETCD_VERSION;
 pub use proxy::Proxy;

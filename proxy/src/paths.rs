@@ -1,6 +1,6 @@
 //! Every path that a port serves, and who may use it.
 //!
-//! The guards decide by this table ([`crate::guard`], [`crate::front`]), so nothing is served over HTTP without a row. Services check the
+//! The guards decide by this table ([`crate::port::guard`], [`crate::port::front`]), so nothing is served over HTTP without a row. Services check the
 //! rights of users themselves, because most rights depend on the keys in the request; tests compare each service with its row.
 
 use Pages::{Allowed, Opened, Own, Read, Refused};

@@ -22,8 +22,10 @@ use tokio::time::{Instant, MissedTickBehavior, timeout_at};
 use tonic::Status;
 
 use crate::config::ProxyConfig;
-use crate::meters::{self, Leaders};
-use crate::watch::HeldBack;
+use crate::metrics::meters::{self, Leaders};
+use held_back::HeldBack;
+
+pub mod held_back;
 
 /// Interval of heartbeats.
 const INTERVAL: Duration = Duration::from_secs(1);

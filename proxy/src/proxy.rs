@@ -21,47 +21,43 @@ use hyper_util::server::graceful::GracefulShutdown;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
-use crate::admin::AdminService;
 use crate::auth::Auth;
 use crate::auth_service::AuthService;
 use crate::backup::archival::ArchivalService;
-use crate::bundle::BundleService;
-use crate::call_metrics::CallMetrics;
+use crate::capabilities::GZIP;
 use crate::cluster::ClusterService;
+use crate::cluster::admin::AdminService;
+use crate::cluster::bundle::BundleService;
+use crate::cluster::inspect::InspectService;
+use crate::cluster::maintenance::MaintenanceService;
 use crate::config::ProxyConfig;
 use crate::console;
-use crate::front::Front;
 use crate::http;
 use crate::in_flight::InFlight;
-use crate::inspect::InspectService;
 use crate::kv::KvService;
 use crate::lease::LeaseService;
-use crate::maintenance::MaintenanceService;
-use crate::meters;
+use crate::metrics::call_metrics::CallMetrics;
+use crate::metrics::meters;
+use crate::port::front::Front;
+use crate::port::serve::arrivals::Arrivals;
+use crate::port::serve::{converse, serve};
 use crate::presence::Presence;
 use crate::recipe::Recipes;
 use crate::recipe::election::ElectionService;
 use crate::recipe::lock::LockService;
 use crate::requests::Requests;
 use crate::restore::{PART_BYTES_MAX, RestoreService};
-use crate::serve::arrivals::Arrivals;
-use crate::serve::{converse, serve};
 use crate::shared::Shared;
+use crate::shared::watch_starts::WatchStarts;
 use crate::watch::Source;
 use crate::watch::service::WatchService;
 use crate::watch::shards::Shards;
-use crate::watch::starts::WatchStarts;
 use braid_store_client::RegionClient;
 use braid_store_client::locks::LockTerms;
-
-/// The supported compression of requests, as in etcd. Responses are never compressed, because that would slow down all clients that support
-/// it.
-pub const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
 /// A running proxy. It serves clients wherever [`Proxy::serve`] is called.
 pub struct Proxy {

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tonic::Code;
 
-use crate::call_metrics::{Call, code_name};
 use crate::config::ProxyConfig;
+use crate::metrics::call_metrics::{Call, code_name};
 use note::Notes;
 
 /// The load of a connection's first calls counts for its host. Otherwise a script that connects anew for each list would never stand out.

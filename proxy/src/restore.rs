@@ -50,10 +50,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::backup::patience;
+use crate::backup::settings;
+use crate::cluster::members;
 use crate::kv::{range, unexpected};
 use crate::lease::{self, grant, list};
-use crate::members;
-use crate::settings;
 use crate::shared::Shared;
 
 mod blank;

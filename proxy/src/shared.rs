@@ -1,5 +1,12 @@
 //! What all services of a proxy share.
 
+pub mod alarms;
+pub(crate) mod crowd;
+pub mod page_counts;
+pub mod seen_revision;
+pub mod watch_starts;
+pub(crate) mod write_streak;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,19 +19,18 @@ use tonic::{Request, Status};
 
 use crate::auth::{Auth, Caller, Credentials, RightsAge, Shown};
 use crate::config::ProxyConfig;
-use crate::crowd::Crowd;
 use crate::in_flight::InFlight;
-use crate::kv::page_counts::PageCounts;
-use crate::maintenance::alarms;
 use crate::presence::Presence;
 use crate::requests::Requests;
-use crate::seen_revision::SeenRevision;
-use crate::watch::starts::WatchStarts;
-use crate::write_streak::WriteStreak;
 use braid_store_client::RegionClient;
 use braid_store_client::bound::{self, unheard};
 use braid_store_client::deadline::Patience;
 use braid_store_client::locks::LockTerms;
+use crowd::Crowd;
+use page_counts::PageCounts;
+use seen_revision::SeenRevision;
+use watch_starts::WatchStarts;
+use write_streak::WriteStreak;
 
 /// How long a response that must not depend on the sequencer waits for the current revision.
 const REVISION_PATIENCE: Duration = Duration::from_millis(500);

@@ -10,18 +10,15 @@ pub mod merge;
 pub mod service;
 pub mod session;
 pub mod shards;
-pub mod starts;
 mod upstream;
 pub mod wire;
 
-use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
-use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use futures::future::BoxFuture;
 
+pub use crate::presence::held_back::{HeldBack, Why};
 use batch::Batch;
 
 /// Identifies a subscription of one source.
@@ -79,40 +76,5 @@ pub trait Source: Send + Sync + 'static {
     /// `None` if nothing does.
     fn held_back(&self) -> Option<HeldBack> {
         None
-    }
-}
-
-/// A region that delays watches: events in other regions of their keys are waiting for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldBack {
-    /// The region; invalid if unknown.
-    pub region: RegionId,
-    /// The reason.
-    pub why: Why,
-    /// The duration.
-    pub held: Duration,
-}
-
-/// Why a region delays watches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
-    /// It has no leader.
-    NoLeader,
-    /// Its leader cannot promise anything, most likely because it has no lease.
-    NoLease,
-    /// The leader has not been found yet.
-    Sought,
-    /// Its leader does not promise more, because something is in progress there, or because it has no lease.
-    Unfinished,
-}
-
-impl fmt::Display for Why {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NoLeader => "it has no leader",
-            Self::NoLease => "its leader has no lease",
-            Self::Sought => "its leader is being looked for",
-            Self::Unfinished => "something is in progress there, or its leader has no lease",
-        })
     }
 }

@@ -9,7 +9,7 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::ProxyMember;
 use braid_proxy::auth::config::AuthConfig;
 use braid_proxy::config::Database;
-use braid_proxy::serve::Terms;
+use braid_proxy::config::Terms;
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store::Condition;
 use tokio::task::{JoinHandle, JoinSet};

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{PAGES_READY, hold, leases, must_be_whole, overtaken, patience, users, versions};
-use crate::settings;
+use crate::backup::settings;
 use crate::shared::Shared;
 
 /// Maximum number of parts. A restore holds one block of each in memory.

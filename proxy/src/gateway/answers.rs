@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::HEAD_BYTES;
-use crate::front::FrontFuture;
+use crate::port::front::FrontFuture;
 
 /// The messages in a call's response.
 pub struct Answers {

@@ -31,7 +31,7 @@ use tonic::body::Body;
 use super::answers::{Answers, line, text};
 use super::requests::Requests;
 use super::{call, deadline, failed};
-use crate::front::Front;
+use crate::port::front::Front;
 
 /// The protocol with which a page sends its token: `Sec-WebSocket-Protocol: Bearer, TOKEN`.
 const BEARER: &str = "Bearer";

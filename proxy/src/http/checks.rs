@@ -5,7 +5,7 @@ use axum::response::{IntoResponse, Response};
 use tonic::Status;
 
 use super::{no_page, query_values, read};
-use crate::meters;
+use crate::metrics::meters;
 use crate::ready;
 use crate::shared::Shared;
 

@@ -28,9 +28,9 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::time::timeout_at;
 use tonic::Status;
 
-use super::page_counts::Counted;
 use super::{replicas, unexpected};
 use crate::shared::Shared;
+use crate::shared::page_counts::Counted;
 use crate::user_range::user_range;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;

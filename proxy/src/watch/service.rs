@@ -35,9 +35,9 @@ use super::session::Limits;
 use super::wire::{Frame, WatchCodec};
 use crate::auth::viewer::Viewer;
 use crate::auth::{Credentials, RightsAge};
+use crate::capabilities::GZIP;
 use crate::config::ProxyConfig;
 use crate::in_flight::{InFlight, too_many};
-use crate::proxy::GZIP;
 use crate::shared::Shared;
 use stream::{Gauges, WatchStream};
 

@@ -16,7 +16,7 @@ use braid_proto::pb::members_server::{Members, MembersServer};
 use braid_proto::pb::placement_server::{Placement, PlacementServer};
 use braid_proto::pb::sequencer_server::{Sequencer, SequencerServer};
 use braid_proto::pb::*;
-use braid_proxy::serve::arrivals::Arrivals;
+use braid_proxy::port::serve::arrivals::Arrivals;
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store_client::RegionClient;
 use futures::stream::{BoxStream, StreamExt};

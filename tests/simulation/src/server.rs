@@ -18,7 +18,7 @@ use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
 use braid_proto::service::NumberService;
 use braid_proto::world;
 use braid_proxy::auth::config::AuthConfig;
-use braid_proxy::serve::{CANCELLED_MAX, STRAY_FRAMES_MAX};
+use braid_proxy::port::serve::{CANCELLED_MAX, STRAY_FRAMES_MAX};
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store::{Registered, SpaceLimits, Store, StoreConfig, register};
 use braid_store_client::RegionClient;

@@ -9,7 +9,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use crate::auth::viewer::Viewer;
-use crate::call_metrics::etcd_buckets;
+use crate::metrics::call_metrics::etcd_buckets;
 use crate::requests::{ClientMeter, note};
 use crate::user_range::user_range;
 use crate::watch::SubscriptionId;

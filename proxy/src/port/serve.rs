@@ -19,18 +19,19 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
-use crate::authority::MendAuthority;
-use crate::byte_counter::ByteCounter;
-use crate::connection_executor::ConnectionExecutor;
-use crate::front::{Front, Next};
-use crate::poll_budget::{PollBudget, ReadLimited};
-use crate::write_buffer::WriteBuffer;
+use crate::config::Terms;
+use crate::metrics::byte_counter::ByteCounter;
+use crate::port::authority::MendAuthority;
+use crate::port::connection_executor::ConnectionExecutor;
+use crate::port::front::{Front, Next};
+use crate::port::poll_budget::{PollBudget, ReadLimited};
+use crate::port::write_buffer::WriteBuffer;
 use arrivals::{Arrivals, Arrived, Connection};
 
 pub mod arrivals;
 pub mod descriptor_limit;
 
-pub use crate::poll_budget::CANCELLED_MAX;
+pub use crate::port::poll_budget::CANCELLED_MAX;
 
 /// Bytes of one request that a client may send before they are read.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -48,25 +49,6 @@ const PROBE_PAUSE_MAX: Duration = Duration::from_secs(32_767);
 pub const STRAY_FRAMES_MAX: usize = 1 << 16;
 /// Pause after failing to accept a connection, because files or memory have run out.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-/// Settings for all connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Terms {
-    /// How often a silent client is probed, so that the resources of dead ones are freed. `None`: never.
-    pub probe_every: Option<Duration>,
-    /// How long a client may take to respond to a probe.
-    pub probe_wait: Duration,
-    /// Maximum number of parallel requests of a client.
-    pub streams_max: u32,
-}
-
-impl Default for Terms {
-    /// As in etcd, there is no limit for the parallel requests of a connection in HTTP/2 itself; the proxy limits those in progress. Dead
-    /// clients are detected sooner.
-    fn default() -> Self {
-        Self { probe_every: Some(Duration::from_secs(60)), probe_wait: Duration::from_secs(20), streams_max: u32::MAX }
-    }
-}
 
 impl Terms {
     /// The settings for TCP keepalive. The kernel counts in seconds, within limits.

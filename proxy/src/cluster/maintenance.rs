@@ -27,21 +27,12 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::auth::{Caller, RightsAge};
 use crate::backup;
-use crate::hash_kv;
-use crate::members;
-use crate::shared::Shared;
+use crate::capabilities::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
+use crate::cluster::hash_kv;
+use crate::cluster::members;
+use crate::shared::{Shared, alarms};
 
-pub mod alarms;
 mod downgrade;
-
-/// The version of etcd whose API this is. Clients choose features by it, so it is a plain x.y.z. It is a version that has all calls served
-/// here: RangeStream came with 3.7, whose clients refuse servers below 3.6 if they are told to refuse old ones.
-pub const ETCD_VERSION: &str = "3.7.1";
-/// The same without the patch number, which is what the members of a cluster have in common.
-pub const CLUSTER_VERSION: &str = "3.7";
-/// The storage version that an etcd of this version reports once it has no older members. Upgrade tools wait for it before they continue
-/// with the next version.
-pub const STORAGE_VERSION: &str = "3.7.0";
 
 /// How long Defragment waits for a full store. There may be nothing to reclaim.
 const FULL_PATIENCE: Duration = Duration::from_secs(30);

@@ -8,7 +8,7 @@ use braid_proto::etcd::etcdserverpb::DowngradeRequest;
 use braid_proto::etcd::etcdserverpb::downgrade_request::DowngradeAction;
 use tonic::Status;
 
-use super::CLUSTER_VERSION;
+use crate::capabilities::CLUSTER_VERSION;
 
 /// Validates a request. There is nothing to do for one that succeeds.
 ///

@@ -8,9 +8,9 @@ use braid_proto::pb::{CancelRemovalRequest, CancelRemovalResponse, RegionCheckRe
 use braid_store_client::deadline::Patience;
 use tonic::{Request, Response, Status};
 
-use crate::hash_kv::HASHING_MAX;
-use crate::members;
-use crate::region_check;
+use crate::cluster::hash_kv::HASHING_MAX;
+use crate::cluster::members;
+use crate::cluster::region_check;
 use crate::shared::Shared;
 
 /// The Inspect service of one proxy.

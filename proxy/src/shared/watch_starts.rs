@@ -31,7 +31,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::seen_revision::SeenRevision;
+use crate::shared::seen_revision::SeenRevision;
 
 /// How long to wait for the sequencer before the last known revision is used.
 const PATIENCE: Duration = Duration::from_millis(250);

@@ -7,7 +7,7 @@
 //!
 //! What a read at a revision returns does not change until a later revision is compacted, so its hash is the same before and after its own
 //! compaction, and endpoints can be compared while one is in progress. For the same reason, etcd keeps the hash of each revision that it
-//! compacts, and reports it with the revision compacted before; so does this. [`crate::region_check`] compares history.
+//! compacts, and reports it with the revision compacted before; so does this. [`crate::cluster::region_check`] compares history.
 //!
 //! If a store has dropped more than the bound allowed for, everything is repeated with a newer bound.
 

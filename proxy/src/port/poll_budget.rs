@@ -4,7 +4,7 @@
 //! frames that no request has consumed (some 8,700 keep-alives), or too many requests that were cancelled before they were accepted. A
 //! client that has sent these while the proxy was busy or frozen has done nothing wrong, but would lose everything else on the connection
 //! too, including its watches. So a connection reads only a limited amount, and then its requests are polled
-//! ([`crate::connection_executor`]).
+//! ([`crate::port::connection_executor`]).
 
 use std::future::poll_fn;
 use std::io;

@@ -33,8 +33,8 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::admin::refusal;
-use crate::hash_kv::FANOUT;
+use crate::cluster::admin::refusal;
+use crate::cluster::hash_kv::FANOUT;
 use crate::shared::Shared;
 
 /// How long to wait for a replica to become reachable and to catch up to the bound.

@@ -3,7 +3,7 @@
 
 use metrics::{counter, gauge};
 
-use crate::maintenance::{CLUSTER_VERSION, ETCD_VERSION};
+use crate::capabilities::{CLUSTER_VERSION, ETCD_VERSION};
 
 const HAS_LEADER: &str = "etcd_server_has_leader";
 const IS_LEADER: &str = "etcd_server_is_leader";

@@ -3,7 +3,7 @@
 //! KV and Lease calls, which are nearly all, go directly to their service; all others go through one router. If a message is too large to
 //! be received, the error has gRPC's usual code and text, which differ from tonic's.
 //!
-//! Before that, the [`guard`] refuses calls that a web page could make. Requests other than gRPC go through [`gateway::door`]; calls in
+//! Before that, the [`guard`] refuses calls that a web page could make. Requests other than gRPC go through [`crate::config::door`]; calls in
 //! JSON come back here as gRPC ([`gateway`]).
 
 use std::convert::Infallible;
@@ -27,16 +27,16 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{BoxError, Service};
 
-use crate::call_metrics::{self, CallMetrics};
+use crate::config::door::allow;
 use crate::console;
 use crate::gateway;
-use crate::gateway::door::allow;
-use crate::guard::{self, is_grpc, is_of_a_page};
 use crate::in_flight::{Client, Ticket, too_many};
 use crate::kv::{self, KvService, large, single};
 use crate::lease::LeaseService;
-use crate::message_counter::MessageCounter;
+use crate::metrics::call_metrics::{self, CallMetrics};
+use crate::metrics::message_counter::MessageCounter;
 use crate::paths::{self, Pages, Port};
+use crate::port::guard::{self, is_grpc, is_of_a_page};
 use crate::requests::{ClientMeter, Recording};
 use crate::shared::Shared;
 

@@ -1,0 +1,9 @@
+//! The client port: its connections, and the way of a request to its service.
+
+mod authority;
+mod connection_executor;
+pub mod front;
+pub mod guard;
+mod poll_budget;
+pub mod serve;
+mod write_buffer;
