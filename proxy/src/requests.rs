@@ -22,7 +22,7 @@ use crate::config::ProxyConfig;
 use crate::metrics::call_metrics::{Call, code_name};
 use note::Notes;
 
-/// The load of a connection's first calls counts for its host. Otherwise a script that connects anew for each list would never stand out.
+/// A connection's first calls count for its host. Otherwise a script that connects anew for each list would never stand out.
 const CALLS_OF_HOST: u64 = 2;
 
 /// What a proxy has recorded in the current step.
@@ -131,6 +131,7 @@ impl Recording {
         notes.count(&Usage {
             requests: 1,
             keys: notes.response.keys,
+            further_puts: notes.response.puts.saturating_sub(1),
             bytes: notes.request_bytes + notes.response.bytes,
             took_us,
             scan_us: if notes.range_end.is_empty() { 0 } else { trace.phases.read_us },
@@ -138,9 +139,10 @@ impl Recording {
             is_conflict: notes.is_write && (notes.has_failed_comparison || trace.phases.lock_us > took_us / 2),
             is_watch: false,
         });
-        let ClientMeter { requests, address, .. } = &*notes.meter;
+        let requests = &notes.meter.requests;
         if took_us > requests.slow_us_min {
-            requests.slowest.lock().offer(address, notes.method, took_us, || details(&notes, &trace, took_us, code));
+            let details = || details(&notes, &trace, took_us, code);
+            requests.slowest.lock().offer(notes.client(), notes.method, took_us, details);
         }
     }
 }

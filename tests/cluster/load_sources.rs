@@ -26,7 +26,7 @@ fn lists_failed_comparisons_and_watches_are_traced_to_their_sources() {
     etcdctl.put("/app/pods/a", "1");
     etcdctl.put("/app/pods/b", "2");
     etcdctl.lines(&["get", "/app/", "--prefix"]);
-    etcdctl.lines_with(&["txn"], "version(\"/leader\") = \"7\"\n\nput /leader me\n\n\n");
+    etcdctl.lines_with(&["txn"], "version(\"/guard\") = \"7\"\n\nput /leader me\n\n\n");
     let watch = Running::start(etcdctl.command().args(["watch", "/app/pods/", "--prefix", "--rev", "1"]));
     watch.says("PUT");
 

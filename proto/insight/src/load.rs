@@ -33,6 +33,8 @@ pub struct Usage {
     pub requests: u64,
     /// Keys that were read or deleted, or events.
     pub keys: u64,
+    /// The puts of a transaction after its first.
+    pub further_puts: u64,
     /// Bytes in both directions.
     pub bytes: u64,
     /// Its duration.
@@ -52,7 +54,7 @@ impl Usage {
     pub fn cost(&self) -> u64 {
         match (self.is_watch, self.is_write) {
             (true, _) => 3 * self.requests + self.bytes / 256,
-            (false, true) => 100 * self.requests + 2 * self.keys + self.bytes / 64,
+            (false, true) => 100 * self.requests + 25 * self.further_puts + 2 * self.keys + self.bytes / 64,
             (false, false) => 25 * self.requests + (2 * self.keys).max(self.scan_us) + self.bytes / 256,
         }
     }

@@ -22,6 +22,7 @@ use super::follow::Follow;
 use super::place::Place;
 use super::{By, Recipes, created_at, op, prefix};
 use crate::in_flight::{Ticket, too_many};
+use crate::requests::note;
 
 /// The Election service of one proxy.
 pub struct ElectionService(Arc<Recipes>);
@@ -99,6 +100,7 @@ fn not_leader() -> Status {
 }
 
 async fn campaign(recipes: &Arc<Recipes>, request: CampaignRequest, by: &By) -> Result<CampaignResponse, Status> {
+    note::write(&request.name, &Bytes::new(), request.name.len());
     let CampaignRequest { name, lease, value } = request;
     let (place, header) = Place::take(recipes, &name, lease, value, by).await?;
     if !place.is_first {

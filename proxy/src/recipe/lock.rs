@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 use super::place::Place;
 use super::{By, Recipes};
 use crate::kv::delete_range;
+use crate::requests::note;
 
 /// The Lock service of one proxy.
 pub struct LockService(Arc<Recipes>);
@@ -43,6 +44,7 @@ impl Lock for LockService {
 }
 
 async fn lock(recipes: &Arc<Recipes>, request: LockRequest, by: &By) -> Result<LockResponse, Status> {
+    note::write(&request.name, &Bytes::new(), request.name.len());
     let (place, header) = Place::take(recipes, &request.name, request.lease, Bytes::new(), by).await?;
     if place.is_first {
         return Ok(LockResponse { header: recipes.shared.complete(header), key: place.key });

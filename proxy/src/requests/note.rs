@@ -38,6 +38,8 @@ pub(super) struct Notes {
 pub(super) struct Size {
     pub keys: u64,
     pub bytes: u64,
+    /// The puts of a transaction.
+    pub puts: u64,
 }
 
 /// The call is made by this user.
@@ -61,8 +63,9 @@ pub fn write(key: &Bytes, range_end: &Bytes, bytes: usize) {
 /// It is a transaction of this size.
 pub fn txn(txn: &TxnRequest, bytes: usize) {
     with(|notes| {
-        (notes.key, notes.range_end) = first_keys(txn).unwrap_or_default();
         (notes.is_write, notes.request_bytes) = (txn_writes(txn), bytes as u64);
+        let compared = || txn.compare.first().map(|compare| (compare.key.clone(), compare.range_end.clone()));
+        (notes.key, notes.range_end) = first_keys(txn, notes.is_write).or_else(compared).unwrap_or_default();
     });
 }
 
@@ -86,7 +89,7 @@ pub fn chunk_counter() -> impl Fn(&RangeResponse) + Send + 'static {
     let notes = with(|notes| notes.clone());
     move |chunk: &RangeResponse| {
         if let Some(notes) = &notes {
-            let Size { keys, bytes } = Size::of(&chunk.kvs);
+            let Size { keys, bytes, .. } = Size::of(&chunk.kvs);
             notes.count(&Usage { keys, bytes, ..Usage::default() });
         }
     }
@@ -118,14 +121,19 @@ impl Notes {
         }
     }
 
+    /// The address that the call counts under.
+    pub fn client(&self) -> &str {
+        let address = self.meter.address();
+        match address.rsplit_once(':') {
+            Some((host, port)) if self.counts_for_host && port.parse::<u16>().is_ok() => host,
+            _ => address,
+        }
+    }
+
     /// Counts `usage` for the call's client, user and keys, if it is sampled.
     pub fn count(&self, usage: &Usage) {
         let Some(weight) = self.meter.sample(usage) else { return };
-        let address = self.meter.address();
-        let client = match address.rsplit_once(':') {
-            Some((host, port)) if self.counts_for_host && port.parse::<u16>().is_ok() => host,
-            _ => address,
-        };
+        let client = self.client();
         let user = self.user.as_deref().unwrap_or_default();
         let names = Names { client, user, method: self.method, key: &self.key, range_end: &self.range_end };
         self.meter.add(&names, usage, weight);
@@ -138,7 +146,11 @@ impl Notes {
 
 impl Size {
     fn of(kvs: &[KeyValue]) -> Self {
-        Self { keys: kvs.len() as u64, bytes: kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum() }
+        Self {
+            keys: kvs.len() as u64,
+            bytes: kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum(),
+            puts: 0,
+        }
     }
 
     fn of_delete(answer: &DeleteRangeResponse) -> Self {
@@ -149,26 +161,23 @@ impl Size {
         answer.responses.iter().filter_map(|op| op.response.as_ref()).fold(Self::default(), |sum, response| {
             let more = match response {
                 Response::ResponseRange(range) => Self::of(&range.kvs),
-                Response::ResponsePut(put) => Self::of(put.prev_kv.as_slice()),
+                Response::ResponsePut(put) => Self { puts: 1, ..Self::of(put.prev_kv.as_slice()) },
                 Response::ResponseDeleteRange(delete) => Self::of_delete(delete),
                 Response::ResponseTxn(inner) => Self::of_txn(inner),
             };
-            Self { keys: sum.keys + more.keys, bytes: sum.bytes + more.bytes }
+            Self { keys: sum.keys + more.keys, bytes: sum.bytes + more.bytes, puts: sum.puts + more.puts }
         })
     }
 }
 
-/// The keys of the first comparison, or else of the first operation.
-fn first_keys(txn: &TxnRequest) -> Option<(Bytes, Bytes)> {
-    if let Some(compare) = txn.compare.first() {
-        return Some((compare.key.clone(), compare.range_end.clone()));
-    }
-    match txn.success.first()?.request.as_ref()? {
-        Request::RequestRange(range) => Some((range.key.clone(), range.range_end.clone())),
+/// The keys of the first write or read. Comparisons say less: many clients guard all their writes with the same key.
+fn first_keys(txn: &TxnRequest, of_write: bool) -> Option<(Bytes, Bytes)> {
+    txn.success.iter().chain(&txn.failure).find_map(|op| match op.request.as_ref()? {
+        Request::RequestRange(range) => (!of_write).then(|| (range.key.clone(), range.range_end.clone())),
         Request::RequestPut(put) => Some((put.key.clone(), Bytes::new())),
         Request::RequestDeleteRange(delete) => Some((delete.key.clone(), delete.range_end.clone())),
-        Request::RequestTxn(inner) => first_keys(inner),
-    }
+        Request::RequestTxn(inner) => first_keys(inner, of_write),
+    })
 }
 
 fn with<T>(change: impl FnOnce(&mut Notes) -> T) -> Option<T> {
