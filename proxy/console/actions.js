@@ -2,10 +2,10 @@
 
 import { admin } from "./api.js";
 import { ask, el, say } from "./page.js";
-import { bound, count, holds, internal, keyBytes, size } from "./text.js";
+import { bound, count, holds, internal, keyBytes, size, visible } from "./text.js";
 
 const pick = (name, options) => el("select", { name }, options.map(([value, text]) => el("option", { value }, text)));
-export const title = (store) => `${store.name} (s${store.store.id})`;
+export const title = (store) => `${visible(store.name)} (s${store.store.id})`;
 const isUp = (store) => store.state === "up";
 
 // The title of the store with this id. A removed store is not among `stores`, but may still have replicas.

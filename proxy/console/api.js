@@ -94,6 +94,8 @@ export async function range(body, isShown) {
 export async function admin(method, body) {
   const answer = await post(`/console/api/${method}`, body || {});
   if (answer.failed) throw new Refusal(answer.failed, 9);
+  // An empty answer would look as if nothing had happened.
+  if (answer.coverage && answer.coverage.from_ms === answer.coverage.until_ms) throw new Refusal("Only the last hour is kept.", 11);
   return answer;
 }
 

@@ -5,7 +5,7 @@ import { admin } from "./api.js";
 import { HIDDEN, clientLink, gaps, suspectList } from "./insight.js";
 import { bar, el, facts, section, table } from "./page.js";
 import { REQUESTS_MAX, slowTable } from "./slow.js";
-import { fromBase64, keyText, percent, rangeText, rate, size, visible } from "./text.js";
+import { clock, fromBase64, keyText, percent, rangeText, rate, size, visible } from "./text.js";
 
 export const live = true;
 
@@ -31,7 +31,7 @@ export async function show() {
 
 /** @param {{client?: string, key?: string, prefix?: string}} subject Has one of the three. */
 async function showOne({ client, key, prefix }) {
-  const [answer, { suspects = [] }, { requests = [] }, { stores = [] }] = await Promise.all([
+  const [answer, { suspects = [] }, { requests = [], omitted }, { stores = [] }] = await Promise.all([
     admin("Load", { period: period() }), admin("Calls", { period: { seconds: 10 } }),
     admin("SlowRequests", { period: period(), limit: REQUESTS_MAX }), admin("StoreList")]);
   const { clients = [], users = [], prefixes = [], keys = [], watches = [] } = answer.sources || {};
@@ -50,7 +50,9 @@ async function showOne({ client, key, prefix }) {
       el("a", { href: link("load", chosenTime()) }, "All sources of load")),
     client ? lists(answer, { users: users.filter(isAbout), prefixes: prefixes.filter(isAbout), keys: keys.filter(isAbout), watches: watches.filter(isAbout) })
       : lists(answer, { clients: clients.filter((one) => (source?.conflicts && one.conflicts) || isFrom(source?.client, nameOf(one))) }, "Likely clients"),
-    section("Its slow requests", paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS })),
+    section(period().seconds ? "Its slow requests" : "Its slow requests of the last hour",
+      omitted > 0 && el("p", { class: "note" }, `Only the cluster's slow requests since ${clock(requests.at(-1).unix_ms)} were searched.`),
+      paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS })),
   ];
 }
 

@@ -86,11 +86,13 @@ async function draw(again = false) {
   if (module.live) timer = setTimeout(refresh, PAUSE);
 }
 
-// Another screen begins at its top. The same one stays where it was scrolled to, and so do its tables.
+// Another screen begins at its top. The same one stays where it was scrolled to, and so do its tables. A refresh keeps the focus on a link.
 function replaceScreen(elements, again) {
   const [heading, top] = [screen.querySelector("h1")?.textContent, scrollY];
   const scrolled = [...screen.querySelectorAll(".table")].map((table) => table.scrollLeft);
+  const focused = screen.querySelector("a:focus")?.getAttribute("href");
   screen.replaceChildren(...elements);
+  if (again && focused) [...screen.querySelectorAll("a")].find((link) => link.getAttribute("href") === focused)?.focus({ preventScroll: true });
   const isSame = again || heading === screen.querySelector("h1")?.textContent;
   if (isSame) screen.querySelectorAll(".table").forEach((table, at) => { table.scrollLeft = scrolled[at] || 0; });
   scrollTo(0, isSame ? top : 0);

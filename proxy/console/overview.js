@@ -6,7 +6,7 @@ import { callCharts } from "./calls.js";
 import { readEvents } from "./events.js";
 import { suspectList } from "./insight.js";
 import { el, facts, later, section, table, tag } from "./page.js";
-import { ago, count, size } from "./text.js";
+import { ago, count, size, visible } from "./text.js";
 
 export const live = true;
 
@@ -40,7 +40,7 @@ export async function show(_, { awaitBriefly }) {
     health.replica_check && section("Comparison of replicas", el("p", {}, comparison(health.replica_check))),
     el("h2", {}, "Placement members"),
     table([
-      ["Name", (member) => member.name],
+      ["Name", (member) => visible(member.name)],
       ["Address", (member) => member.peer_addr],
       ["", (member) => member.silent ? tag("does not answer", "error") : member.leads ? tag("leads", "good") : tag("follows")],
       ["", (member) => member.silent || (member.lags && "lags behind the log") || (!member.votes && "has no vote yet"), "wide"],
@@ -68,8 +68,8 @@ async function readFigures(listing) {
 async function readServed() {
   const { members = [] } = await etcd("cluster/member/list");
   return paged(members, (page) => table([
-    ["Name", (member) => member.name],
-    ["Endpoints", (member) => (member.clientURLs || []).join(", "), "wide"],
+    ["Name", (member) => visible(member.name)],
+    ["Endpoints", (member) => visible((member.clientURLs || []).join(", ")), "wide"],
   ], page), { name: "endpoints", length: 10 });
 }
 
@@ -90,10 +90,10 @@ function verdict(findings, suspects) {
   const [first, ...others] = findings;
   return [
     el("section", { class: `verdict ${first.severity}` },
-      el("h1", {}, first.severity === "error" ? "Something is wrong" : "Something needs attention"), el("p", {}, first.text)),
+      el("h1", {}, first.severity === "error" ? "Something is wrong" : "Something needs attention"), el("p", {}, visible(first.text))),
     suspects,
     others.length ? el("h2", {}, `And ${others.length} more`) : null,
-    others.length > 0 && paged(others, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => one.text, "wide"]], page),
+    others.length > 0 && paged(others, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => visible(one.text), "wide"]], page),
       { name: "findings", length: 5 }),
   ];
 }
