@@ -17,11 +17,11 @@ use std::path::{Path, PathBuf};
 
 use braid_admin::args::AdminArgs;
 use braid_admin::args::top::TopArgs;
+use braid_backup::args::{backup, migrate, restore};
 use braid_proxy::ETCD_VERSION;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub mod auth;
-pub mod backup;
 pub mod compaction;
 pub mod discovery;
 pub mod effective;
@@ -34,9 +34,7 @@ mod headings;
 pub mod http;
 mod layers;
 pub mod lists;
-pub mod migrate;
 pub mod replica_check;
-pub mod restore;
 pub mod roles;
 pub mod security;
 pub mod types;

@@ -9,8 +9,6 @@ use args::types::LogFormat;
 use args::{Cli, Command};
 
 mod args;
-mod backup;
-mod behind;
 mod bootstrap;
 mod cache_sizes;
 mod certificates;
@@ -24,11 +22,9 @@ mod logging;
 mod manual;
 mod memory;
 mod metrics;
-mod migrate;
 mod notify;
 mod open_files;
-mod reach;
-mod restore;
+mod program;
 mod roles;
 mod security;
 mod stop;
@@ -80,9 +76,9 @@ fn start(cli: Cli) -> Result<ExitCode> {
             Command::Certificates(args) => certificates::run(&args),
             Command::Admin(args) => return braid_admin::run(args, VERSION, export).await,
             Command::Top(args) => return braid_admin::top::run(args).await,
-            Command::Backup(args) => backup::run(args).await,
-            Command::Restore(args) => restore::run(args).await,
-            Command::Migrate(args) => migrate::run(args).await,
+            Command::Backup(args) => braid_backup::run_backup(&program::Braid, args).await,
+            Command::Restore(args) => braid_backup::run_restore(&program::Braid, args).await,
+            Command::Migrate(args) => braid_backup::run_migrate(&program::Braid, args).await,
             Command::Dev(args) => roles::dev::run(args).await,
             Command::Server(args) => return roles::server::run(args).await,
             Command::Placement(args) => return roles::placement::run(args).await,

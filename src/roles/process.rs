@@ -26,7 +26,7 @@ use crate::listen::{self, Ports, Waiting};
 use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
 use crate::security::Security;
-use crate::stop::Stop;
+use crate::stop::{self, Stop};
 use crate::{VERSION, logging, notify, open_files};
 
 /// Content type of Prometheus text.
@@ -77,7 +77,7 @@ impl Process {
         let metrics = Metrics::install().context("cannot start metrics")?;
         metrics.keep_folded();
         security.begin();
-        let stop = Stop::on_signals().context("cannot watch for signals")?;
+        let stop = stop::on_signals().context("cannot watch for signals")?;
         // The flags, the environment and the data folder have everything that a restart needs.
         braid_host::let_start_again();
         let describe = description::describer(&args.effective, metrics.clone(), log);

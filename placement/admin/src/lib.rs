@@ -35,6 +35,7 @@ mod region;
 mod scheduler;
 pub mod security;
 pub mod stderr;
+pub mod stop;
 mod store;
 pub mod table;
 pub mod top;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use braid_admin::args::types::Url;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, Member, MemberListRequest, StatusRequest};
@@ -18,7 +19,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::notes::{MoveState, Notes};
 use super::sides::{NEW, OLD, Sides};
-use crate::args::types::Url;
 use crate::reach::Reach;
 
 /// Time limit for one response.

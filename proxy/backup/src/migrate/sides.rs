@@ -1,6 +1,7 @@
 //! The two clusters.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use braid_admin::args::types::Target;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
 use braid_proto::pb::RestorePart;
@@ -13,7 +14,6 @@ use super::gate::ROOT;
 use super::notes::MoveState;
 use crate::args::backup::ReachArgs;
 use crate::args::migrate::SidesArgs;
-use crate::args::types::Target;
 use crate::behind::Behind;
 use crate::reach::{Door, Reach};
 

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use braid_admin::stop::Stop;
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::Name;
-use braid_loadtest::judges::seeds;
+use braid_judges::seeds;
 use braid_proto::pb::{RestorePart, UsersAndSettings};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -26,7 +27,6 @@ use crate::backup::read::{Past, Target};
 use crate::backup::{follow, now, prune};
 use crate::behind::Behind;
 use crate::restore::source::Source;
-use crate::stop::Stop;
 
 mod cases;
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use braid_admin::args::types::Url;
 use braid_admin::security::Dial;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{RestoreEnd, RestorePart};
@@ -22,9 +23,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
+use crate::Program;
 use crate::args::backup::ReachArgs;
 use crate::args::restore::RestoreArgs;
-use crate::args::types::Url;
 
 mod branch;
 mod by_key;
@@ -45,13 +46,13 @@ const DIAL: Duration = Duration::from_secs(5);
 const SENT: &str = "{bar:40} {pos} of {len} changes, {eta} left";
 
 /// Runs the command.
-pub async fn run(args: RestoreArgs) -> Result<()> {
+pub async fn run(program: &impl Program, args: RestoreArgs) -> Result<()> {
     let source = Arc::new(Source::open(&args).await.with_context(|| failed(&args))?);
     if let Some(prefix) = &args.prefix {
         return prefix::run(&args, source, &prefix.0).await;
     }
     match args.branch.clone() {
-        Some(url) => branch::run(args, source, url).await,
+        Some(url) => branch::run(program, args, source, url).await,
         None => fill(&args, source).await,
     }
 }

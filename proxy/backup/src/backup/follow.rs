@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use braid_admin::args::types::Url;
+use braid_admin::stop::Stop;
 use braid_archive::chain::Chain;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::Name;
@@ -29,11 +31,10 @@ use super::others::Stored;
 use super::planted::Bug;
 use super::whole::Checked;
 use super::{report, say};
+use crate::Program;
 use crate::args::backup::ReachArgs;
-use crate::args::types::Url;
 use crate::behind::Behind;
 use crate::reach::Reach;
-use crate::stop::Stop;
 
 /// A backup that is larger than this does not grow any further, because all of it is written again each time.
 const FILE_BYTES: u64 = 8 << 20;
@@ -60,10 +61,17 @@ enum End {
 }
 
 /// Runs until it is stopped.
-pub async fn run(reach: &ReachArgs, dest: &str, every: Duration, rate: Option<u64>, pages: &[Url]) -> Result<()> {
-    let stop = Stop::on_signals().context("cannot watch for signals")?;
+pub async fn run(
+    program: &impl Program,
+    reach: &ReachArgs,
+    dest: &str,
+    every: Duration,
+    rate: Option<u64>,
+    pages: &[Url],
+) -> Result<()> {
+    let stop = program.stop_on_signals().context("cannot watch for signals")?;
     let behind = Behind::begin();
-    behind.show("backup", pages, ProgressBar::new_spinner(), &stop).await?;
+    behind.show(program, "backup", pages, ProgressBar::new_spinner(), &stop).await?;
     let reach = Arc::new(Reach::open(reach)?);
     // First of all, so that the cluster also misses a backup that fails from the start.
     tell(report::announce(&reach, dest, Duration::ZERO)).await;

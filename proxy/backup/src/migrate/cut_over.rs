@@ -26,9 +26,9 @@ use super::sides::{self, NEW, OLD, Sides};
 use super::undo::GivenUp;
 use super::users::Users;
 use super::{alive, back, claim, compare, fence, leases, servers, take_over, undo, users};
+use crate::Program;
 use crate::backup::say;
 use crate::reach::Unanswered;
-use crate::stop::Stop;
 
 /// Leases per step.
 const LEASES: usize = 10_000;
@@ -36,12 +36,18 @@ const LEASES: usize = 10_000;
 const NEAR: i64 = 1_000;
 
 /// Runs the command.
-pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, old_side_is_gone: bool) -> Result<()> {
+pub async fn run(
+    program: &impl Program,
+    sides: &Sides,
+    notes: &mut Notes,
+    at_most: Duration,
+    old_side_is_gone: bool,
+) -> Result<()> {
     // Once the new side has everything, the old one is not needed in any case.
     if old_side_is_gone && !matches!(notes.said()?.stage, Stage::Opening | Stage::Moved) {
         return take_over::run(sides, notes).await;
     }
-    let stop = Stop::on_signals().context("cannot watch for signals")?;
+    let stop = program.stop_on_signals().context("cannot watch for signals")?;
     match notes.said()?.stage {
         Stage::Begun | Stage::Following | Stage::Moving | Stage::Granting => {}
         // The new side has everything, and the old one may be gone by now.

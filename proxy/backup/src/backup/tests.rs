@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use braid_admin::args::SecurityArgs;
+use braid_admin::stop::Stop;
 use braid_archive::chain::Chain;
 use braid_archive::name::Name;
-use braid_loadtest::judges::seeds;
+use braid_judges::seeds;
 use braid_proto::backups::announced;
 use braid_proto::service::BoxFuture;
 use braid_proto::world::{self, Simulated};
@@ -32,7 +33,6 @@ use super::{follow, prune, report, verify, whole};
 use crate::args::backup::{Level, ReachArgs};
 use crate::behind::Behind;
 use crate::reach::Reach;
-use crate::stop::Stop;
 
 mod cluster;
 mod dice;

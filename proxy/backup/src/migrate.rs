@@ -15,6 +15,7 @@
 
 use anyhow::{Context as _, Result};
 
+use crate::Program;
 use crate::args::migrate::{MigrateArgs, MigrateCommand};
 
 mod alive;
@@ -45,15 +46,17 @@ use sides::Sides;
 use undo::GivenUp;
 
 /// Runs one command.
-pub async fn run(args: MigrateArgs) -> Result<()> {
+pub async fn run(program: &impl Program, args: MigrateArgs) -> Result<()> {
     use MigrateCommand::{CutOver, Follow, Undo};
     crate::backup::make_private_files();
     let (Follow { notes, .. } | CutOver { notes, .. } | Undo { notes, .. }) = &args.command;
     let mut notes = Notes::open(&notes.folder)?;
     let sides = Sides::open(&args.sides, notes.begun())?;
     let ended = match args.command {
-        Follow { listen_metrics_urls, .. } => follow::run(&sides, &mut notes, &listen_metrics_urls).await,
-        CutOver { at_most, old_side_is_gone, .. } => cut_over::run(&sides, &mut notes, at_most, old_side_is_gone).await,
+        Follow { listen_metrics_urls, .. } => follow::run(program, &sides, &mut notes, &listen_metrics_urls).await,
+        CutOver { at_most, old_side_is_gone, .. } => {
+            cut_over::run(program, &sides, &mut notes, at_most, old_side_is_gone).await
+        }
         Undo { lose_writes, new_side_is_gone, .. } => {
             let given_up = GivenUp { writes: lose_writes, new_side: new_side_is_gone };
             undo::run(&sides, &mut notes, given_up).await

@@ -15,6 +15,7 @@ use braid_admin::answer;
 use braid_proto::world;
 use rustix::fs::Mode;
 
+use crate::Program;
 use crate::args::backup::{BackupArgs, BackupCommand};
 
 mod alive;
@@ -46,14 +47,14 @@ pub fn make_private_files() {
 }
 
 /// Runs one command.
-pub async fn run(args: BackupArgs) -> Result<()> {
+pub async fn run(program: &impl Program, args: BackupArgs) -> Result<()> {
     make_private_files();
     match args.command {
         BackupCommand::Create { dest, full, no_hash, next_within, pace } => {
             create::run(&args.reach, &dest.dest, full, !no_hash, next_within, pace.rate).await
         }
         BackupCommand::Follow { dest, every, pace, listen_metrics_urls } => {
-            follow::run(&args.reach, &dest.dest, every, pace.rate, &listen_metrics_urls).await
+            follow::run(program, &args.reach, &dest.dest, every, pace.rate, &listen_metrics_urls).await
         }
         BackupCommand::List { dest, simple } => list::run(&dest.dest, simple).await,
         BackupCommand::Verify { dest, level } => verify::run(&dest.dest, level).await,

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use braid_admin::stop::Stop;
 use braid_proto::pb::RestoredTxn;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
@@ -26,7 +27,6 @@ use super::sides::{self, NEW, OLD, Sides};
 use super::{alive, claim, compare, fence, gate, leases, servers, undo};
 use crate::backup::{history, say};
 use crate::reach::{Door, Reach};
-use crate::stop::Stop;
 
 /// Time between two queries for the new side's revision.
 const ASK_EVERY: Duration = Duration::from_millis(200);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use braid_admin::args::SecurityArgs;
+use braid_admin::args::types::{Target, Url};
 use braid_admin::login::{self, Token};
 use braid_admin::security::Dial;
 use braid_proto::error::{self, EtcdStatus};
@@ -19,7 +20,6 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use crate::args::backup::ReachArgs;
-use crate::args::types::{Target, Url};
 
 #[cfg(test)]
 pub mod local;

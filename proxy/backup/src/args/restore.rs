@@ -1,12 +1,12 @@
 //! The flags of `braid restore`.
 
+use braid_admin::args::types::{Key, Url};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::backup::ReachArgs;
-use super::types::{Key, Url};
 
 /// `braid restore`. Run once for the whole cluster, while its servers are running; their folders must have been empty.
 #[derive(Args, Clone, Debug)]

@@ -3,24 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use axum::Router;
-use axum::routing::get;
+use anyhow::Result;
+use braid_admin::args::types::Url;
+use braid_admin::stop::Stop;
 use braid_archive::name::shown;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
-use tonic::service::Routes;
 
-use crate::args::types::Url;
+use crate::Program;
 use crate::backup::now;
-use crate::listen::Ports;
-use crate::metrics::Metrics;
-use crate::stop::Stop;
 
 /// Update interval.
 const LOOK: Duration = Duration::from_secs(1);
-/// When the process stops, how long a request for the page may still take.
-const PAGES_GRACE: Duration = Duration::from_millis(200);
 
 /// The progress of the follower. Cheap to clone.
 #[derive(Clone)]
@@ -36,13 +30,16 @@ impl Behind {
     }
 
     /// Starts serving `braid_WHAT_behind_seconds` and `braid_WHAT_revision` on `pages`, and keeps `line` up to date.
-    pub async fn show(&self, what: &str, pages: &[Url], line: ProgressBar, stop: &Stop) -> Result<()> {
+    pub async fn show(
+        &self,
+        program: &impl Program,
+        what: &str,
+        pages: &[Url],
+        line: ProgressBar,
+        stop: &Stop,
+    ) -> Result<()> {
         if !pages.is_empty() {
-            let metrics = Metrics::install().context("cannot start metrics")?;
-            let page = move || std::future::ready(metrics.render());
-            let ports = Ports::bind("--listen-metrics-urls", pages, None).await?;
-            let routes = Routes::from(Router::new().route("/metrics", get(page)));
-            tokio::spawn(ports.serve(routes, stop.clone(), PAGES_GRACE));
+            program.start_metrics(pages, stop).await?;
         }
         let [seconds, revisions] =
             ["behind_seconds", "revision"].map(|name| metrics::gauge!(format!("braid_{what}_{name}")));

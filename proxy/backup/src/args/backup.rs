@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use braid_admin::args::SecurityArgs;
 use braid_admin::args::duration::duration;
+use braid_admin::args::types::{Target, Url};
 use braid_proto::byte_size;
 use clap::{Args, Subcommand, ValueEnum};
-
-use super::types::{Target, Url};
 
 /// `braid backup`.
 #[derive(Args, Clone, Debug)]

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use braid_admin::args::types::Url;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::pb::{RestorePart, RestoredTxn};
 use braid_proto::world;
@@ -19,10 +20,9 @@ use super::filling::{Filling, steps};
 use super::notes::{MoveState, Notes, Stage};
 use super::sides::{NEW, OLD, Sides};
 use super::{back, claim, fence, gate, replay};
-use crate::args::types::Url;
+use crate::Program;
 use crate::backup::say;
 use crate::reach::Unanswered;
-use crate::stop::Stop;
 
 /// Names of the files for the snapshot and for the changes after it.
 pub const SNAPSHOT: &str = "snapshot";
@@ -76,9 +76,9 @@ impl From<anyhow::Error> for Broken {
 }
 
 /// Runs the command until it is stopped. `pages` serve the metrics.
-pub async fn run(sides: &Sides, notes: &mut Notes, pages: &[Url]) -> Result<()> {
-    let stop = Stop::on_signals().context("cannot watch for signals")?;
-    sides.behind.show("migrate", pages, ProgressBar::hidden(), &stop).await?;
+pub async fn run(program: &impl Program, sides: &Sides, notes: &mut Notes, pages: &[Url]) -> Result<()> {
+    let stop = program.stop_on_signals().context("cannot watch for signals")?;
+    sides.behind.show(program, "migrate", pages, ProgressBar::hidden(), &stop).await?;
     tokio::select! {
         ended = async {
             if notes.begun().is_some_and(|said| matches!(said.stage, Stage::Moved | Stage::Returning)) {

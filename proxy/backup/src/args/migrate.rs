@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use braid_admin::args::types::{Target, Url};
 use braid_admin::args::{CertificateFlags, SecurityArgs};
 use clap::{Args, Subcommand};
 
 use super::backup::{ReachArgs, time};
-use super::types::{Target, Url};
 
 /// `braid migrate`.
 #[derive(Args, Clone, Debug)]

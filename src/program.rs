@@ -1,0 +1,48 @@
+//! Gives `braid backup`, `braid restore` and `braid migrate` the signals, ports and roles of this program.
+
+use std::ffi::OsString;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use axum::Router;
+use axum::routing::get;
+use braid_backup::Program;
+use tonic::service::Routes;
+
+use crate::args::types::Url;
+use crate::args::{self, Command};
+use crate::listen::Ports;
+use crate::metrics::Metrics;
+use crate::roles::dev;
+use crate::stop::{self, Stop};
+
+/// When the process stops, how long a request for the page may still take.
+const PAGES_GRACE: Duration = Duration::from_millis(200);
+
+/// This program.
+pub struct Braid;
+
+impl Program for Braid {
+    fn stop_on_signals(&self) -> io::Result<Stop> {
+        stop::on_signals()
+    }
+
+    async fn start_metrics(&self, urls: &[Url], stop: &Stop) -> Result<()> {
+        let metrics = Metrics::install().context("cannot start metrics")?;
+        let page = move || std::future::ready(metrics.render());
+        let ports = Ports::bind("--listen-metrics-urls", urls, None).await?;
+        let routes = Routes::from(Router::new().route("/metrics", get(page)));
+        tokio::spawn(ports.serve(routes, stop.clone(), PAGES_GRACE));
+        Ok(())
+    }
+
+    async fn serve_cluster(&self, url: &Url, folder: PathBuf) -> Result<()> {
+        let line = ["braid", "dev", "--listen-client-urls", &url.to_string(), "--data-dir"].map(OsString::from);
+        let cli = args::parse(line.into_iter().chain([folder.into()]))
+            .map_err(|_| anyhow!("--branch: cannot serve {url}"))?;
+        let Command::Dev(dev) = cli.command else { unreachable!("the line names it") };
+        dev::run(dev).await
+    }
+}
