@@ -46,7 +46,9 @@ impl Journal {
 
     /// When the current step ends.
     pub fn step_due_ms(&self) -> u64 {
-        self.begun_ms + STEP_MS - self.leader_ms(self.begun_ms) % STEP_MS
+        // After a correction of the clock, a step of the leader may end right after this one began. That is the previous one.
+        let within_ms = self.begun_ms + if self.steps.is_empty() { 0 } else { STEP_MS / 2 };
+        within_ms + STEP_MS - self.leader_ms(within_ms) % STEP_MS
     }
 
     /// Ends the current step with what was recorded in it.
