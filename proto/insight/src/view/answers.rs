@@ -65,16 +65,12 @@ impl Answers<'_> {
         LoadResponse { coverage, sources, ..LoadResponse::default() }
     }
 
-    /// Chooses among `events`. They come from placement itself, so they wait for no report.
+    /// Chooses among `events`. They come from placement itself, so they wait for no report, and may be older than an hour.
     pub fn events(&self, request: &EventsRequest, mut events: Vec<ClusterEvent>) -> EventsResponse {
-        let mut period = self.period(request.period, HOUR_MS);
-        let until_ms = request.period.unwrap_or_default().until_ms;
-        if until_ms == 0 || until_ms > period.end {
-            period.end = self.now_ms;
-            events.retain(|event| event.at_ms >= period.start);
-        } else {
-            events.retain(|event| period.contains(&event.at_ms));
-        }
+        let Period { seconds, until_ms } = request.period.unwrap_or_default();
+        let end_ms = if until_ms == 0 { self.now_ms } else { until_ms.min(self.now_ms) };
+        let period = end_ms.saturating_sub(length_ms(seconds, HOUR_MS))..end_ms;
+        events.retain(|event| event.at_ms >= period.start && (until_ms == 0 || event.at_ms <= until_ms));
         events.retain(|event| [0, event.store_id, event.other_store_id].contains(&request.store_id));
         let omitted = events.len().saturating_sub(limit(request.limit)) as u32;
         let events = events::newest(events, limit(request.limit));
@@ -120,7 +116,7 @@ impl Answers<'_> {
         let Period { seconds, until_ms } = asked.unwrap_or_default();
         let (oldest, newest) = (hour_start(self.now_ms), reported_until(self.now_ms));
         let until_ms = if until_ms == 0 { newest } else { until_ms.clamp(oldest, newest) };
-        let length_ms = if seconds == 0 { default_ms } else { u64::from(seconds) * 1_000 };
+        let length_ms = length_ms(seconds, default_ms);
         step_start(until_ms.saturating_sub(length_ms)).max(oldest)..until_ms.next_multiple_of(STEP_MS)
     }
 
@@ -143,6 +139,10 @@ impl Answers<'_> {
         let contact = self.view.reporters.get(&id_of(reporter));
         contact.is_some_and(|contact| self.now_ms < contact.heard_ms + MISSING_AFTER_MS)
     }
+}
+
+fn length_ms(seconds: u32, default_ms: u64) -> u64 {
+    if seconds == 0 { default_ms } else { u64::from(seconds) * 1_000 }
 }
 
 fn limit(asked: u32) -> usize {

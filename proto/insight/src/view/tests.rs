@@ -138,6 +138,15 @@ fn a_new_leader_gets_an_even_past_by_its_own_clock() {
 }
 
 #[test]
+fn a_leader_whose_clock_is_a_little_behind_gets_no_extra_step() {
+    let mut cluster = Cluster::new(1, 0);
+    cluster.run(25);
+    cluster.elect(EPOCH_MS - 500);
+    cluster.run(30);
+    assert_eq!(cluster.requests(), [1; 5]);
+}
+
+#[test]
 fn a_restart_costs_the_past_only_when_the_leader_changes_too_and_the_answer_says_so() {
     let mut cluster = Cluster::new(2, 0);
     cluster.run(25);
@@ -228,4 +237,6 @@ fn events_of_a_store_come_newest_first_and_wait_for_no_step() {
     let all = [(1, 1), (EPOCH_MS, 1), (EPOCH_MS + 34_000, 1), (EPOCH_MS + 35_000, 2)].map(event);
     let found = cluster.answers().events(&EventsRequest { period: None, limit: 1, store_id: 1 }, all.to_vec());
     assert_eq!((found.events.as_slice(), found.omitted), (&all[2..3], 1));
+    let ever = EventsRequest { period: Some(Period { seconds: u32::MAX, until_ms: 0 }), ..Default::default() };
+    assert_eq!(cluster.answers().events(&ever, all.to_vec()).events.len(), 4);
 }
