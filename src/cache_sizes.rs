@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use braid_proto::machine::memory;
+use braid_world::machine::memory;
 use tracing::warn;
 
 /// The memory that is assumed if the system does not tell.

@@ -9,8 +9,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use braid_proto::durable;
 use braid_tls::{Authority, Certificate, Pair, pem};
+use braid_world::durable;
 
 use crate::args::roles::CertificatesArgs;
 use crate::roles::waiting::drawn_id;

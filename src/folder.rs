@@ -15,8 +15,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use braid_admin::args::typed::oddity;
-use braid_proto::durable;
 use braid_store::Registered;
+use braid_world::durable;
 use thiserror::Error;
 use tracing::info;
 
@@ -127,7 +127,7 @@ impl Folder {
             TryLockError::Error(source) => failed("lock")(source),
         })?;
         reserve::release_for_start(path).map_err(failed("release the reserve of"))?;
-        let space = braid_proto::world::disk(path).map_err(failed("determine the free space of"))?;
+        let space = braid_world::world::disk(path).map_err(failed("determine the free space of"))?;
         // Read again under the lock, because another process may have written it in the meantime.
         let identity = Identity::read(path)?;
         let needed = if identity.is_some() { FREE_BYTES_KNOWN } else { FREE_BYTES_NEW };

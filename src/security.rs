@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use braid_proto::pb::{CertificateEnd, ClientBound};
 use braid_proto::service::BoxFuture;
-use braid_proto::world::{self, Dial};
 use braid_proto::{certificate, limits_reached};
 use braid_tls::{
     Acceptor, Allowed, Credentials, Dialler, File, Identity, LoadError, Loaded, Protocol, ProtocolError, Settings,
 };
+use braid_world::world::{self, Dial};
 use tonic::transport::{Channel, Endpoint, Error};
 use tracing::{error, warn};
 

@@ -7,7 +7,7 @@ use braid_insight::events::EventLog;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::{CheckProgress, ChronicleCopy, ClusterEvent};
-use braid_proto::world;
+use braid_world::world;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -20,7 +20,7 @@ use braid_proto::pb::Compact;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
-use braid_proto::world;
+use braid_world::world;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
 

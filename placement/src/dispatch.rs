@@ -27,7 +27,7 @@ use braid_planner::{
 use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest};
-use braid_proto::world;
+use braid_world::world;
 use tokio::time::Instant;
 
 use crate::check_schedule::CheckSchedule;

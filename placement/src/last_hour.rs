@@ -7,9 +7,9 @@ use std::sync::OnceLock;
 
 use braid_insight::STEP_MS;
 use braid_insight::view::View;
-use braid_proto::clocks::Now;
 use braid_proto::id::Term;
-use braid_proto::world;
+use braid_world::clocks::Now;
+use braid_world::world;
 use parking_lot::Mutex;
 
 use crate::planning::Planning;

@@ -10,7 +10,7 @@ use braid_planner::RegionMap;
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};
-use braid_proto::world;
+use braid_world::world;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};

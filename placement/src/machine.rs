@@ -12,8 +12,8 @@ use braid_host::{
 use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{Peer, PlacementCommand, Region, Roll};
-use braid_proto::world;
 use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch};
+use braid_world::world;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use thiserror::Error;

@@ -6,8 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use braid_proto::durable;
 use braid_proto::pb::{MemberFolder, MemberResponse, StoredMember};
+use braid_world::durable;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;

@@ -34,7 +34,7 @@ use std::time::Duration;
 use braid_host::Host;
 use braid_proto::id::RegionId;
 use braid_proto::pb::{JoinRequest, JoinResponse, MemberFolder, MemberResponse, Region};
-use braid_proto::world;
+use braid_world::world;
 use futures::future::join_all;
 use tokio::time::Instant;
 

@@ -13,7 +13,7 @@ use braid_proto::pb::{
     TaggedRequest, TransferLeaderRequest, TransferLeaderResponse,
 };
 use braid_proto::service::BoxFuture;
-use braid_proto::world;
+use braid_world::world;
 use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};

@@ -20,7 +20,7 @@ use braid_proto::pb::sequencer_server::SequencerServer;
 use braid_proto::pb::users_server::UsersServer;
 use braid_proto::pb::{Domain, Peer, ProxyMember, Region, RegionEpoch, Roll};
 use braid_proto::service::NumberService;
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;

@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::task::{Context, Poll};
 
 use braid_proto::service::BoxFuture;
-use braid_proto::world;
+use braid_world::world;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, oneshot};

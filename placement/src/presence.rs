@@ -10,7 +10,7 @@ use braid_proto::pb::{
     CertificateEnd, ClientBound, ProxyHeartbeatRequest, ProxyMember, StoreHeartbeatRequest, StoreLink, StorePace,
     StoreStats, StoreTime, StoreTimes,
 };
-use braid_proto::world;
+use braid_world::world;
 use tokio::time::Instant;
 
 mod earlier_leaders;

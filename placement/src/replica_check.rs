@@ -13,7 +13,7 @@ use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::{KeyRange, prefix_end};
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::{CheckPass, ClusterEvent, ReplicaCheck, ReplicaDifference};
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;

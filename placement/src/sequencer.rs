@@ -29,7 +29,7 @@ use std::time::Duration;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::{NumberAnswer, NumberRequest};
-use braid_proto::world;
+use braid_world::world;
 
 mod clients;
 mod window;

@@ -18,7 +18,7 @@ use braid_proto::id::Term;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, TokenKey, UserChange};
-use braid_proto::world;
+use braid_world::world;
 use tokio::time::{Instant, timeout_at};
 
 use crate::leader::Shared;

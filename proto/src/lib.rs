@@ -1,5 +1,5 @@
 //! What braid's crates share: wire messages, ids, keys and ranges, wire errors, and the traits through which services call each other.
-//! Every other crate may depend on this one; it depends on none of them.
+//! Every other crate may depend on this one; it depends only on `braid-world`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
@@ -7,21 +7,16 @@ pub mod address;
 pub mod admin;
 pub mod alarm;
 pub mod backups;
-pub mod batch;
 pub mod byte_size;
 pub mod certificate;
 pub mod check;
-pub mod clocks;
-pub mod durable;
 pub mod elections;
 pub mod error;
 pub mod etcd;
 pub mod id;
-pub mod invariant;
 pub mod key;
 pub mod key_set;
 pub mod limits_reached;
-pub mod machine;
 pub mod pieces;
 pub mod range;
 pub mod readiness;
@@ -30,7 +25,6 @@ pub mod relay;
 pub mod room;
 pub mod service;
 pub mod span;
-pub mod world;
 
 #[allow(missing_docs, clippy::all, reason = "generated from proto/braid/*.proto, where the docs are")]
 mod generated {

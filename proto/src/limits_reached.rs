@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::pb::ClientBound;
-use crate::world;
+use braid_world::world;
 
 /// How long it is reported that a limit was reached.
 const NEWS_MS: u64 = 60_000;

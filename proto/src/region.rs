@@ -5,7 +5,7 @@ use std::fmt;
 use crate::id::{PeerId, RegionId, StoreId};
 use crate::key::KeyRange;
 use crate::pb::{LonelyPeer, Peer, Region, RegionEpoch};
-use crate::world;
+use braid_world::world;
 
 impl fmt::Display for RegionEpoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

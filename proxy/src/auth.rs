@@ -27,11 +27,11 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_auth::{Access, Book, Keys, Needs};
-use braid_proto::clocks::{Moment, cycles::Rate};
 use braid_proto::error::{self, EtcdStatus};
 use braid_store_client::bound;
 use braid_store_client::deadline::Patience;
 use braid_tls::CommonName;
+use braid_world::clocks::{Moment, cycles::Rate};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName};
 use parking_lot::{Mutex, RwLock};

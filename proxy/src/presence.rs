@@ -14,8 +14,9 @@ use braid_proto::pb::{
     FollowingBackup, FullStore, ProxyHeartbeatRequest, ProxyHeartbeatResponse, ProxyMember, RaisedAlarm, StoresSize,
 };
 use braid_proto::readiness::Standing;
-use braid_proto::{certificate, elections, error, invariant, limits_reached};
+use braid_proto::{certificate, elections, error, limits_reached};
 use braid_store_client::RegionClient;
+use braid_world::invariant;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, timeout_at};

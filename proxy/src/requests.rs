@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_insight::load::{self, NAME_BYTES_MAX, Names, Sketches, Usage, cut};
 use braid_insight::slow::{Phase, Slowest, fit};
-use braid_proto::clocks::Now;
 use braid_proto::pb::{LoadSources, SlowRequest};
 use braid_store_client::trace::{self, Trace};
+use braid_world::clocks::Now;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tonic::Code;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_placement_client::PlacementClient;
-use braid_proto::durable;
+use braid_world::durable;
 
 use super::write_retry::WriteRetry;
 

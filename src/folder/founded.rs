@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use braid_proto::durable;
+use braid_world::durable;
 
 use super::write_retry::WriteRetry;
 

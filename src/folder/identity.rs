@@ -7,8 +7,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use braid_admin::args::typed::oddity;
-use braid_proto::durable;
 use braid_proto::id::{ClusterId, StoreId};
+use braid_world::durable;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 

@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use braid_proto::world::{self, DiskBytes};
+use braid_world::world::{self, DiskBytes};
 use tracing::{error, warn};
 
 use super::FREE_BYTES_NEW;

@@ -6,8 +6,8 @@ use braid_host::transport::AddressBook;
 use braid_proto::id::StoreId;
 use braid_proto::pb::bundle_server::{Bundle, BundleServer};
 use braid_proto::pb::{DescribeRequest, DescribeResponse, Domain, KnownProcess};
-use braid_proto::world;
 use braid_proxy::config::Describe;
+use braid_world::world;
 use tonic::{Request, Response, Status};
 
 use crate::VERSION;

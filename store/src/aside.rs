@@ -15,9 +15,9 @@ use base64::engine::general_purpose::STANDARD;
 use braid_host::{ASIDE, StoppedFolder, is_damage};
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::{Change, CopyRevision, Peer, Region, RegionEntry};
-use braid_proto::{durable, world};
 use braid_rows::DB;
 use braid_store_core::record::Record;
+use braid_world::{durable, world};
 use bytes::Bytes;
 use prost::Message as _;
 

@@ -31,8 +31,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use braid_proto::elections::Elections;
-use braid_proto::world;
 use braid_rows::DB;
+use braid_world::world;
 use parking_lot::{Condvar, Mutex};
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::Host;
-use braid_proto::world;
+use braid_world::world;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use braid_host::Host;
 use braid_host::fitness::Part;
 use braid_placement_client::PlacementClient;
-use braid_proto::clocks::Now;
-use braid_proto::world;
+use braid_world::clocks::Now;
+use braid_world::world;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -21,16 +21,16 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use braid_proto::id::{StoreId, Term};
-use braid_proto::invariant::{self, Invariant};
 use braid_proto::pb::{
     FrontierRequest, FrontierResponse, Refusal, RegionEpoch, RegionResponse, TxnEffect, refusal as refused,
     region_request, region_response,
 };
-use braid_proto::world;
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::Ask;
 use braid_store_client::retry;
 use braid_store_core::pipeline::{busy, timed_out};
+use braid_world::invariant::{self, Invariant};
+use braid_world::world;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -13,7 +13,8 @@ use braid_proto::pb::{
     Domain, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
     StorePace, StoreStats, UnledReplica,
 };
-use braid_proto::{certificate, elections, invariant, world};
+use braid_proto::{certificate, elections};
+use braid_world::{invariant, world};
 use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;

@@ -20,7 +20,7 @@
 //! The behaviour of a store depends only on its input and the clock, so that a simulation can repeat it step by step in one thread:
 //!
 //! - Time comes from tokio. Only threads that sleep on their own use the system's clock (`compaction`).
-//! - Blocking work goes to other threads through `braid_proto::world`.
+//! - Blocking work goes to other threads through `braid_world::world`.
 //! - Where the iteration order of a map has an effect, the map has a defined order.
 //! - `select!` is `biased`. Otherwise it picks at random among the branches that are ready, and no seed controls that. The order is: a stop
 //!   or an end first, and branches that may always be ready last, so that none starves.

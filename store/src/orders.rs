@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::region::RegionPeer;
 use crate::regions::Regions;
-use braid_proto::world;
+use braid_world::world;
 
 mod merge;
 mod split;

@@ -21,10 +21,10 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ReadRequest, RegionEpoch, RegionResponse, region_response};
-use braid_proto::world;
 use braid_store_client::bound::Bound;
 use braid_store_client::deadline::request_timeout;
 use braid_store_core::pipeline::busy;
+use braid_world::world;
 
 use crate::earlier_writes::wait_for_earlier_writes;
 use crate::engine::{Effort, Look};

@@ -18,13 +18,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use braid_host::PeerHandle;
+use braid_proto::error;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::pb::{self, Region, RegionEpoch, RegionResponse, Shortage, StoredLease, region_request};
-use braid_proto::{batch, error};
 use braid_rows::DB;
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{Effect, LeaseWork, Pipeline, Woken, Work};
 use braid_store_core::view::Damaged;
+use braid_world::batch;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

@@ -14,10 +14,10 @@ use braid_host::at_low_priority;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
-use braid_proto::world;
 use braid_store_client::deadline::Patience;
 use braid_store_core::pipeline::timed_out;
 use braid_store_core::view::Damaged;
+use braid_world::world;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 

@@ -17,9 +17,9 @@ use braid_proto::error;
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, RegionEpoch, RegionResponse};
-use braid_proto::world;
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{Pipeline, busy};
+use braid_world::world;
 
 use crate::engine::{Look, Unread};
 use crate::region::{Effects, RegionPeer, Requester, Waker, etcd_error, refusal};

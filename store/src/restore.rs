@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use braid_proto::pb::{EtcdError, RegionEpoch, RegionResponse, RestoreRequest, RestoredTxn, region_response};
 use braid_proto::service::BoxFuture;
-use braid_proto::world;
 use braid_store_core::pipeline::Work;
+use braid_world::world;
 use prost::Message as _;
 use tonic::Code;
 

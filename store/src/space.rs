@@ -30,7 +30,7 @@ use braid_host::{Allowance, Host, PeerHandle};
 use braid_proto::etcd::EMPTY_BYTES;
 use braid_proto::pb::Shortage;
 use braid_proto::pb::store_stats::Full;
-use braid_proto::world::{self, DiskBytes};
+use braid_world::world::{self, DiskBytes};
 use parking_lot::Mutex;
 
 use crate::compaction::rewriting_bytes;

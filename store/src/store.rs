@@ -9,12 +9,12 @@ use braid_host::fitness::Part;
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, PeerHandle, Transport};
 use braid_placement_client::{ClientError, Numbers, PlacementClient, report_steps};
-use braid_proto::clocks::Now;
 use braid_proto::elections;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, InsightStep, Region, RegisterStoreRequest, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
+use braid_world::clocks::Now;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch as signal};
@@ -39,7 +39,7 @@ use crate::service::{LocalRegions, RegionStoreService};
 use crate::space::{Space, SpaceLimits};
 use crate::vitals::VitalsMeter;
 use crate::watch::{self, Following, Publisher, RegionWatchService};
-use braid_proto::world;
+use braid_world::world;
 
 /// How long a planned stop tries to hand over the leadership of its regions.
 const HAND_OVER: Duration = Duration::from_secs(3);

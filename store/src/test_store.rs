@@ -30,7 +30,7 @@ use crate::regions::Regions;
 use crate::service::LocalRegions;
 use crate::space::{Space, SpaceLimits};
 use crate::watch::Publisher;
-use braid_proto::world;
+use braid_world::world;
 
 const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 

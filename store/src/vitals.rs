@@ -9,7 +9,7 @@ use braid_host::Host;
 use braid_insight::vitals::LISTED_MAX;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{StoreVitals, ThreadCpu};
-use braid_proto::{machine, world};
+use braid_world::{machine, world};
 use tokio::time::Instant;
 
 use crate::process::{self, Threads};

@@ -403,7 +403,7 @@ async fn the_writes_of_a_batch_are_evaluated_at_its_end_and_in_order() {
         leader.call(RegionRequest { region_id: 1, epoch: Some(EPOCH), timeout_ms: 5_000, op, ..Default::default() })
     };
     // More than are gathered at a time.
-    let answers: Vec<_> = braid_proto::batch::run(|| {
+    let answers: Vec<_> = braid_world::batch::run(|| {
         drop(put("abandoned", 0));
         (1..=150).map(|value| put("k", value)).collect()
     });

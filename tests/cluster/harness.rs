@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use braid_loadtest::process::{Process, Spec, free_port};
-use braid_proto::invariant;
+use braid_world::invariant;
 use parking_lot::{Condvar, Mutex};
 use tempfile::TempDir;
 

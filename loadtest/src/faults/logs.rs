@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 
 use anyhow::Context;
 use braid_judges::Violation;
-use braid_proto::invariant;
+use braid_world::invariant;
 
 use super::targets::Targets;
 use crate::process::Process;

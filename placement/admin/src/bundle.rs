@@ -10,7 +10,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
-use braid_proto::world;
+use braid_world::world;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -23,7 +23,7 @@ use braid_proto::pb::{
     ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest,
     RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
-use braid_proto::world;
+use braid_world::world;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::watch;

@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
-use braid_proto::world;
+use braid_world::world;
 use thiserror::Error;
 use tokio::time::Instant;
 

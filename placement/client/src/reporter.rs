@@ -6,10 +6,10 @@ use std::time::Duration;
 use braid_insight::STEP_MS;
 use braid_insight::journal::Journal;
 use braid_insight::view::REPORTED_AFTER_MS;
-use braid_proto::clocks::Now;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{InsightReportRequest, InsightStep, Reporter};
-use braid_proto::world;
+use braid_world::clocks::Now;
+use braid_world::world;
 use tokio::time::{Instant, timeout};
 
 use crate::PlacementClient;

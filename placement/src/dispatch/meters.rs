@@ -2,7 +2,7 @@
 
 use braid_planner::{By, Kind, StoreState, StoreView, Tally};
 use braid_proto::backups::Backups;
-use braid_proto::world;
+use braid_world::world;
 use metrics::{counter, gauge};
 use tokio::time::Instant;
 

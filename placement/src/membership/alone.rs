@@ -17,9 +17,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::{Host, LEAP, PeerHandle};
-use braid_proto::durable;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, OpenWindow, PlacementCommand, RegionEpoch, Roll};
+use braid_world::durable;
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message as _;

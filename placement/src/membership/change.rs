@@ -12,7 +12,7 @@ use braid_proto::pb::readiness::Known;
 use braid_proto::pb::{
     AddMember, ChangeMembersRequest, EtcdError, JoinRequest, RaisedAlarm, Readiness, Roll, RollMember, UpdateMember,
 };
-use braid_proto::world;
+use braid_world::world;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;

@@ -10,8 +10,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use braid_proto::elections::reach;
+use braid_proto::relay;
 use braid_proto::service::BoxFuture;
-use braid_proto::{relay, world};
+use braid_world::world;
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;

@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 
 use anyhow::Result;
 use braid_admin::answer;
-use braid_proto::world;
+use braid_world::world;
 use rustix::fs::Mode;
 
 use crate::Program;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use braid_auth::{Book, Name, RowError};
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::clocks::Moment;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
-use braid_proto::world;
 use braid_store_client::bound;
 use braid_store_client::deadline::Patience;
+use braid_world::clocks::Moment;
+use braid_world::world;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};

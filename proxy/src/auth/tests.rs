@@ -13,7 +13,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersResponse, TokenKey};
 use braid_proto::service::BoxFuture;
-use braid_proto::world::{self, Simulated};
+use braid_world::world::{self, Simulated};
 use tonic::transport::{Channel, Endpoint, Error};
 
 use super::viewer::Viewer;

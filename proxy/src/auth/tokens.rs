@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use braid_auth::Book;
 use braid_proto::error::{self, EtcdStatus};
-use braid_proto::world;
+use braid_world::world;
 use parking_lot::RwLock;
 use ring::hmac;
 use rustc_hash::FxHasher;

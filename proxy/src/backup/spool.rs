@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::KeyVersion;
-use braid_proto::world;
+use braid_world::world;
 use prost::Message;
 
 use super::schema::Place;

@@ -22,7 +22,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, region_request, region_response};
 use braid_proto::range::{ends_early, for_each_region, has_filters, merge};
-use braid_proto::world;
+use braid_world::world;
 use futures::future::{BoxFuture, try_join};
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::time::timeout_at;

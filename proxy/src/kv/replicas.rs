@@ -13,10 +13,10 @@ use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeade
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{FrontierRequest, FrontierResponse, region_request, region_response};
 use braid_proto::range::{for_each_region, merge};
-use braid_proto::world;
 use braid_store_client::bound::{Bound, is_compacted};
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
+use braid_world::world;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 

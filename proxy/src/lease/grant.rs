@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
 use braid_proto::pb::{GrantLeaseRequest, region_request, region_response};
-use braid_proto::{elections, error, world};
+use braid_proto::{elections, error};
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
 use braid_store_client::route::Route;
+use braid_world::world;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 

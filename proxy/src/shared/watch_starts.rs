@@ -23,10 +23,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use braid_placement_client::Numbers;
-use braid_proto::world;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;
 use braid_store_client::trace::{self, Phase};
+use braid_world::world;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};

@@ -10,10 +10,8 @@ use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::invariant::{Invariant, broken};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, Share, region_request, region_response};
-use braid_proto::world;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;
 use braid_store_client::locks::{GrantedLock, Locks, NotDecided};
@@ -21,6 +19,8 @@ use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_core::eval::{self, Context, Evaluated, Leases, Request, WaitFor};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::{Judged, View};
+use braid_world::invariant::{Invariant, broken};
+use braid_world::world;
 use futures::future::try_join_all;
 use futures::stream::{StreamExt, TryStreamExt};
 use tokio::time::Instant;

@@ -3,10 +3,10 @@
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
-use braid_proto::world;
 use braid_store_client::deadline::Patience;
 use braid_store_core::eval::judged;
 use braid_store_core::view::Judged;
+use braid_world::world;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest, ResponseHeader};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Share, Wipe, region_response};
-use braid_proto::world;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;
 use braid_store_client::locks::GrantedLock;
 use braid_store_core::eval::changes_at_once;
+use braid_world::world;
 use tonic::Status;
 
 use super::Failed;

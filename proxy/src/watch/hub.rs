@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use braid_placement_client::Numbers;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::invariant::{Invariant, broken};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Nudge, Unfollow, WatchFeed, WatchOrder, watch_news, watch_order};
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
 use braid_store_client::stores::connection::Pause;
+use braid_world::invariant::{Invariant, broken};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;

@@ -43,7 +43,7 @@ use std::time::Duration;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow, Refusal, RegionEpoch, RegionEvents, StoreFrontier};
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 

@@ -9,8 +9,8 @@ use braid_proto::pb::meeting_client::MeetingClient;
 use braid_proto::pb::meeting_server::{Meeting, MeetingServer};
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::{MeetRequest, MeetResponse, MemberRequest};
-use braid_proto::world;
 use braid_tls::error_text;
+use braid_world::world;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 

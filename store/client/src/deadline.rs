@@ -7,10 +7,11 @@
 
 use std::time::Duration;
 
+use braid_proto::elections;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, TxnRequest, request_op};
 use braid_proto::pb::{ReadRequest, region_request};
 use braid_proto::range::{Fetch, fetch};
-use braid_proto::{batch, elections};
+use braid_world::batch;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 

@@ -21,7 +21,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::clocks::Moment;
 use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
@@ -29,7 +28,8 @@ use braid_proto::pb::{
     DecideRequest, DecideResponse, HoldRequest, LockRange, LockRead, LockRequest, LockResponse, LockToken, LockedData,
     OutcomeRequest, ReleaseRequest, Share, TxnId, outcome_response, region_request, region_response,
 };
-use braid_proto::world;
+use braid_world::clocks::Moment;
+use braid_world::world;
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::task::JoinHandle;

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use braid_placement_client::{Detours, PlacementClient};
 use braid_proto::elections::reach;
+use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
@@ -27,7 +28,7 @@ use braid_proto::pb::{
     region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_proto::{batch, error};
+use braid_world::batch;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};

@@ -11,10 +11,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use braid_placement_client::Detours;
-use braid_proto::batch;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{NotLeader, Refusal, RegionRequest, RegionResponse, Store, Unknown, refusal, region_response};
 use braid_proto::service::{BoxFuture, RegionService};
+use braid_world::batch;
 use futures::FutureExt as _;
 use parking_lot::RwLock;
 use tokio::sync::oneshot;

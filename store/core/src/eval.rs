@@ -23,7 +23,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, EtcdError, region_response};
 use braid_proto::range::ends_early;
 use braid_proto::span::txn_accesses;
-use braid_proto::world;
+use braid_world::world;
 
 use crate::view::{Damaged, View};
 

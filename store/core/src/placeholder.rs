@@ -14,7 +14,7 @@
 
 use std::cmp::Ordering;
 
-use braid_proto::world;
+use braid_world::world;
 
 /// The placeholder of a write in flight is `PENDING + seq`. Far above [`UNREACHABLE`].
 pub const PENDING: i64 = 1 << 62;

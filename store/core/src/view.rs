@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::key::KeyRange;
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use thiserror::Error;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use braid_proto::elections::{self, Elections};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
-use braid_proto::world;
 use braid_rows::BufferOptions;
+use braid_world::world;
 
 use crate::support::SupportConfig;
 

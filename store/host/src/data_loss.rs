@@ -28,10 +28,10 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use braid_proto::durable::{self, sync_dir};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Peer, Region};
 use braid_rows::{WriteBatch, WriteOptions};
+use braid_world::durable::{self, sync_dir};
 use prost::Message as _;
 
 use crate::StateMachine;
@@ -270,7 +270,7 @@ pub(crate) fn clear(dir: &Path) {
     if !lost.exists() {
         return;
     }
-    let kept = dir.join(ASIDE).join(format!("folder-{}", braid_proto::world::unix_ms()));
+    let kept = dir.join(ASIDE).join(format!("folder-{}", braid_world::world::unix_ms()));
     let cleared = match lost.join(KEEP).exists() {
         true => durable::create_dir(&dir.join(ASIDE)).and_then(|()| fs::rename(&lost, kept)),
         false => discard(&lost),

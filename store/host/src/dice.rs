@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_proto::world;
+use braid_world::world;
 
 /// The step of the counter.
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use braid_proto::elections::{outlast, reach};
 use braid_proto::pb::Fitness;
-use braid_proto::world;
+use braid_world::world;
 use parking_lot::Mutex;
 
 use crate::support::Now;

@@ -19,7 +19,7 @@
 
 use std::sync::Arc;
 
-use braid_proto::world;
+use braid_world::world;
 
 use crate::support::{Now, SupportCell};
 

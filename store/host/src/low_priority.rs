@@ -2,7 +2,7 @@
 
 use std::io;
 
-use braid_proto::world;
+use braid_world::world;
 use tokio::sync::oneshot;
 
 /// See `nice(1)`.

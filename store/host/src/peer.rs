@@ -29,7 +29,7 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::id::{PeerId, StoreId};
 use braid_proto::pb::RegionEpoch;
-use braid_proto::world;
+use braid_world::world;
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 
 use crate::RegionMachine;

@@ -12,11 +12,11 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use braid_proto::durable;
 use braid_proto::id::StoreId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Domain, Peer, Region};
 use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch, WriteOptions};
+use braid_world::durable;
 use prost::Message as _;
 use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode};
 
@@ -420,7 +420,7 @@ fn lacks_room_to_flush(dir: &Path) -> bool {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let logs = files.filter(|file| file.path().extension().is_some_and(|kind| kind == "log"));
     let bytes: u64 = logs.filter_map(|log| Some(log.metadata().ok()?.len())).sum();
-    braid_proto::world::disk(dir).is_ok_and(|disk| disk.available < 2 * bytes)
+    braid_world::world::disk(dir).is_ok_and(|disk| disk.available < 2 * bytes)
 }
 
 /// How many files a database keeps open: an eighth of the process's limit. So two databases leave enough for logs, snapshots and

@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use braid_proto::durable::sync_dir;
 use braid_proto::pb::{Region, SnapshotFile, SnapshotManifest};
 use braid_rows::{DB, Options, RawRows, ReadOptions, WriteBatch, WriteOptions, until_it_fits};
+use braid_world::durable::sync_dir;
 use crossbeam_channel::Receiver;
 use prost::Message as _;
 use raft::eraftpb::Snapshot;

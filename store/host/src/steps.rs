@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::world;
+use braid_world::world;
 use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 

@@ -19,7 +19,7 @@
 //!    running, and the later one uses a copy of the other's folder. It is not accepted (`Pair::admits`), and gets no votes
 //!    ([`SupportTable::hears_another`]).
 //! 5. The holder uses two clocks, and support ends as soon as either says so, because the machine's own clock may have stood still
-//!    ([`braid_proto::clocks`]). If a granter's clock stood still, it keeps its promise for longer, which does no harm.
+//!    ([`braid_world::clocks`]). If a granter's clock stood still, it keeps its promise for longer, which does no harm.
 //!
 //! The length of a promise is the same everywhere, and nothing may rely on it for longer. With a longer election timeout, a granter stays
 //! with a silent holder for longer than it has promised ([`SupportConfig::patience`]). That is up to each granter, so hosts with different
@@ -38,12 +38,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-pub use braid_proto::clocks::Now;
-#[cfg(not(test))]
-use braid_proto::clocks::cycles;
-use braid_proto::clocks::{Moment, cycles::Rate};
 use braid_proto::pb::{Domain, Fitness, Shortage};
 use braid_proto::{elections, pb};
+pub use braid_world::clocks::Now;
+#[cfg(not(test))]
+use braid_world::clocks::cycles;
+use braid_world::clocks::{Moment, cycles::Rate};
 use parking_lot::{Mutex, RwLock};
 
 use crate::fitness::Vitals;

@@ -19,9 +19,9 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use braid_proto::world;
 use braid_rows::{DB, WriteOptions};
 use braid_store_core::view::Damaged;
+use braid_world::world;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -9,11 +9,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use braid_proto::invariant::{self, Invariant};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::Region;
 use braid_store_core::buckets::{BUCKET_KEYS_MAX, Buckets, Builder, Overfull};
 use braid_store_core::view::Damaged;
+use braid_world::invariant::{self, Invariant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 

@@ -20,9 +20,9 @@ use std::ops::ControlFlow;
 use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::etcd::mvccpb::{Event, KeyValue};
 use braid_proto::key::{KeyRange, strip_user};
-use braid_proto::world;
 use braid_store_core::record::Record;
 use braid_store_core::view::Damaged;
+use braid_world::world;
 use bytes::Bytes;
 
 use super::changes::{Change, ChangeKind};

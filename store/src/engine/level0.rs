@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use braid_proto::world;
 use braid_rows::DB;
+use braid_world::world;
 
 use super::key::LATEST;
 

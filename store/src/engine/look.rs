@@ -12,11 +12,11 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::region_response;
 use braid_proto::range::finish;
-use braid_proto::world;
 use braid_store_core::eval::{self, Context, Evaluated, Looks, Request};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, View, Visit};
+use braid_world::world;
 use bytes::Bytes;
 
 use super::moment::{AsOf, Counting};

@@ -59,7 +59,7 @@ pub struct EngineOptions {
 /// The write buffer in front of memtables of this size. It keeps `record_bytes` of live records after their spill.
 pub fn buffer(memtable_bytes: usize, record_bytes: usize) -> BufferOptions {
     // A write-ahead log has room for several spills.
-    BufferOptions { bytes: braid_proto::world::limit(memtable_bytes / 2), kept: Some((LATEST, record_bytes)) }
+    BufferOptions { bytes: braid_world::world::limit(memtable_bytes / 2), kept: Some((LATEST, record_bytes)) }
 }
 
 /// The column families of region data. Compaction drops history below `boundary`.

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
-use braid_proto::world;
 use braid_store_core::eval::Looks;
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, Found, Visit};
+use braid_world::world;
 use bytes::Bytes;
 use thiserror::Error;
 

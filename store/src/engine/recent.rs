@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use braid_proto::key::KeyRange;
-use braid_proto::world;
+use braid_world::world;
 
 use super::changes::{Change, ChangeKind};
 

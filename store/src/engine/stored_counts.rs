@@ -13,11 +13,11 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
-use braid_proto::world;
 use braid_rows::{DB, WriteBatch};
 use braid_store_core::buckets::{BUCKET_KEYS_MAX, Buckets};
 use braid_store_core::record::{put_varint, take_varint};
 use braid_store_core::view::Damaged;
+use braid_world::world;
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 

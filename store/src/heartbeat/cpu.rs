@@ -29,12 +29,12 @@ impl CpuMeter {
     /// See `StorePace::busy_percent`. 0 where the system does not tell.
     pub fn busy_percent(&mut self) -> u32 {
         let now = Instant::now();
-        if braid_proto::world::is_simulated() || self.last.as_ref().is_some_and(|(at, _)| now - *at < MEASURED_MIN) {
+        if braid_world::world::is_simulated() || self.last.as_ref().is_some_and(|(at, _)| now - *at < MEASURED_MIN) {
             return self.percent;
         }
         let times = times();
         if let Some((at, before)) = &self.last {
-            self.percent = percent(before, &times, (now - *at).as_secs_f64(), braid_proto::machine::cores());
+            self.percent = percent(before, &times, (now - *at).as_secs_f64(), braid_world::machine::cores());
         } else {
             self.percent = u32::from(!times.is_empty());
         }

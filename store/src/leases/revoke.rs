@@ -36,7 +36,6 @@ use braid_proto::pb::{
     AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, DetachLeaseResponse, ListedKeys, LockRange,
     LockRead, Share, Wipe, region_request, region_response,
 };
-use braid_proto::world;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::{Patience, lost_after};
 use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
@@ -45,6 +44,7 @@ use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
 use braid_store_client::route::Route;
 use braid_store_core::pipeline::lease_keys_at_once;
+use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;

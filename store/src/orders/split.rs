@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::{Orders, PATIENCE};
 use crate::engine::NoHalf;
 use crate::region::{LOCKS_PATIENCE, RegionPeer, Undrained};
-use braid_proto::world;
+use braid_world::world;
 
 /// The reason if no key halves the region.
 const TOO_SMALL: &str = "the region is too small to split: no key of user data divides its data in two; \

@@ -9,11 +9,11 @@ use std::time::Duration;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::RegionResponse;
-use braid_proto::world;
 use braid_rows::Hindrance;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::timed_out;
+use braid_world::world;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 

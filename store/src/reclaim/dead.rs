@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::{DataRange, Host};
-use braid_proto::world;
 use braid_rows::DB;
+use braid_world::world;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use braid_proto::world;
 use braid_rows::{DB, LiveFile};
+use braid_world::world;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 

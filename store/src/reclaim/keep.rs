@@ -23,7 +23,7 @@ use crate::compaction::GRACE;
 use crate::engine::level0;
 use crate::region::Shared;
 use crate::space::let_compact;
-use braid_proto::world;
+use braid_world::world;
 
 /// Time between two checks of the disk.
 const LOOK: Duration = Duration::from_secs(1);

@@ -3,11 +3,11 @@
 use braid_proto::error::EtcdStatus;
 use braid_proto::id::Term;
 use braid_proto::pb::{NotLeader, Refusal, RegionEpoch, RegionResponse, refusal as refused, region_response};
-use braid_proto::world;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{busy, not_found, timed_out};
+use braid_world::world;
 use tokio::sync::oneshot;
 
 use super::{RegionPeer, Reply};

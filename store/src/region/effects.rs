@@ -15,11 +15,11 @@ use std::sync::Arc;
 use braid_host::{Burst, Outcome, PROPOSAL_BYTES_MAX};
 use braid_placement_client::{Done, NumberError, holes};
 use braid_proto::id::Term;
-use braid_proto::invariant::{Invariant, broken};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LeaseRange, LockToken, Share, TxnId};
 use braid_store_core::eval::{EFFECT_BYTES_MAX, ROWS_BYTES_MAX};
 use braid_store_core::pipeline::{BATCH_BYTES_MAX, BatchId, Block, Effect, EntryEnd, EntryId, Pipeline};
+use braid_world::invariant::{Invariant, broken};
 use bytes::Bytes;
 use parking_lot::Mutex;
 

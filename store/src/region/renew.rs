@@ -14,7 +14,7 @@
 //! database is replaced. Once the store has no peers left, it begins with an empty database at its next start. Where it may, the process
 //! restarts itself for that ([`braid_host::start_again`]).
 
-use braid_proto::world;
+use braid_world::world;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};

@@ -1,4 +1,4 @@
-//! Gathers the writes of a [batch](braid_proto::batch). At its end, each region takes all of its own under one lock, and their old records
+//! Gathers the writes of a [batch](braid_world::batch). At its end, each region takes all of its own under one lock, and their old records
 //! are looked up in a row, while RocksDB's code and indexes are in the processor's caches.
 //!
 //! The order of writes is still decided when they take the lock (rules N1, O6).
@@ -6,9 +6,9 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use braid_proto::batch;
 use braid_proto::pb::RegionEpoch;
 use braid_store_core::pipeline::Work;
+use braid_world::batch;
 
 use super::{RegionPeer, Reply, Requester};
 

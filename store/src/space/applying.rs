@@ -7,8 +7,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use braid_proto::world;
 use braid_rows::DB;
+use braid_world::world;
 
 use super::{DataSize, Space};
 use crate::compaction::rewriting_bytes;

@@ -22,7 +22,7 @@ use super::feed::{Follow, Full};
 use super::live::fell_behind;
 use crate::engine::{Ahead, Cursor, Moment, Page, PastEvent, known};
 use crate::region::RegionPeer;
-use braid_proto::world;
+use braid_world::world;
 
 /// How a step ended.
 enum Step {

@@ -8,10 +8,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_proto::id::{RegionId, Term};
-use braid_proto::invariant::{Invariant, broken};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Joined, Left, Refusal, RegionEvents, StoreFrontier, WatchNews, watch_news};
-use braid_proto::world;
+use braid_world::invariant::{Invariant, broken};
+use braid_world::world;
 use parking_lot::Mutex;
 use prost::Message;
 use rustc_hash::FxHashMap;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{FollowFrontier, RegionFrontier, StoreFrontier};
-use braid_proto::world;
 use braid_store_core::frontier::{Frontier, LockedRange};
+use braid_world::world;
 
 use super::ranges::Ranges;
 

@@ -11,7 +11,7 @@
 //!
 //! `tests/interleavings` runs through the interleavings.
 
-use braid_proto::world;
+use braid_world::world;
 
 use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicI64, Ordering};

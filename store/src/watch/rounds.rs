@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use braid_host::SupportHeld;
 use braid_proto::id::{RegionId, Term};
-use braid_proto::invariant::{Invariant, broken};
 use braid_proto::key::KeyRange;
 use braid_store_core::frontier::{Frontier, LockedRange};
 use braid_store_core::pipeline::not_found;
+use braid_world::invariant::{Invariant, broken};
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};

@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::key::KeyRange;
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 use tonic::Status;

@@ -138,7 +138,7 @@ impl Copy {
 mod tests {
     use std::collections::BTreeSet;
 
-    use braid_proto::durable;
+    use braid_world::durable;
 
     use super::*;
     use crate::{Setup, machine};

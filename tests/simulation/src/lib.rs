@@ -7,7 +7,7 @@
 //!                          clients ([`client`]) ──► record ──► judges
 //! ```
 //!
-//! The production code runs, including the gRPC calls. Only the machine beneath it is replaced (`braid_proto::world`): one clock that
+//! The production code runs, including the gRPC calls. Only the machine beneath it is replaced (`braid_world::world`): one clock that
 //! advances when no task has work, connections that are slow, cut or broken, rows and logs in memory that lose what was not synced, and
 //! host threads whose steps run in any order.
 //!

@@ -1,4 +1,4 @@
-//! Implements [`braid_proto::world`] for simulated machines: their clock, randomness and connections.
+//! Implements [`braid_world::world`] for simulated machines: their clock, randomness and connections.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use braid_host::memory::MemoryDisk;
 use braid_judges::Random;
 use braid_proto::service::BoxFuture;
-use braid_proto::world::{self, DiskBytes, Simulated};
+use braid_world::world::{self, DiskBytes, Simulated};
 use hyper_util::rt::TokioIo;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};

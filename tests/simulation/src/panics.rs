@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::panic;
 use std::sync::Once;
 
-use braid_proto::world;
+use braid_world::world;
 
 use crate::net;
 

@@ -10,7 +10,7 @@ use braid_proto::pb::{
     StoreListResponse, WatchFeed, WatchNews, WatchOrder, refusal, region_request, region_response, watch_news,
 };
 use braid_proto::service::{BoxFuture, NumberService, RegionService};
-use braid_proto::world;
+use braid_world::world;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use braid_host::{Claim, Inbound, Pace};
 use braid_proto::pb::{RaftFrame, RaftMessage};
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use braid_proto::pb::{HealthFinding, HealthRequest, HealthResponse, ReplicaCheck};
-use braid_proto::world;
+use braid_world::world;
 use serde::Serialize;
 
 use crate::answer::{Answer, print};

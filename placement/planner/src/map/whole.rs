@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::strip_user;
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 
 use super::news::Source;

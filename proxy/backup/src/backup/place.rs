@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::{Name, cluster_of};
-use braid_proto::durable;
+use braid_world::durable;
 use bytes::Bytes;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};

@@ -17,7 +17,7 @@ use braid_archive::name::Name;
 use braid_judges::seeds;
 use braid_proto::backups::announced;
 use braid_proto::service::BoxFuture;
-use braid_proto::world::{self, Simulated};
+use braid_world::world::{self, Simulated};
 use futures::future::try_join_all;
 use object_store::memory::InMemory;
 use tokio::net::{TcpListener, TcpSocket};

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use braid_admin::args::types::Url;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::pb::{RestorePart, RestoredTxn};
-use braid_proto::world;
+use braid_world::world;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tonic::Status;

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use braid_proto::durable;
+use braid_world::durable;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_proto::world;
+use braid_world::world;
 use rustc_hash::FxHashMap;
 
 use super::stream::Stream;

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::WatchRequest;
-use braid_proto::world;
 use braid_store_client::bound::Bound;
+use braid_world::world;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::task::AtomicWaker;

@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use braid_proto::clocks::{Moment, cycles::Rate};
 use braid_proto::id::RegionId;
 use braid_proto::pb::{LockToken, TxnId};
+use braid_world::clocks::{Moment, cycles::Rate};
 use bytes::Bytes;
 use dashmap::DashMap;
 use parking_lot::Mutex;

@@ -4,10 +4,10 @@
 use std::collections::VecDeque;
 
 use braid_placement_client::PlacementClient;
-use braid_proto::clocks::Now;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{OutcomeResponse, Peer, Region, RegionEpoch, RegionRequest, RegionResponse, ReleaseResponse};
 use braid_proto::service::{BoxFuture, RegionService};
+use braid_world::clocks::Now;
 use parking_lot::Mutex;
 
 use super::*;

@@ -12,7 +12,7 @@ use braid_proto::elections::reach;
 use braid_proto::id::StoreId;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{FrontierRequest, region_request, region_response};
-use braid_proto::world;
+use braid_world::world;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 

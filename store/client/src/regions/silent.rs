@@ -8,10 +8,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use braid_proto::batch;
 use braid_proto::elections::reach;
 use braid_proto::id::StoreId;
 use braid_proto::pb::{FrontierRequest, RegionResponse, Unknown, refusal, region_request, region_response};
+use braid_world::batch;
 use futures::future::{BoxFuture, Either, select};
 use tokio::time::sleep;
 

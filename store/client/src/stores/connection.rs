@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use braid_placement_client::Link;
 use braid_proto::elections::reach;
-use braid_proto::world;
+use braid_world::world;
 use thiserror::Error;
 use tokio::time::{error::Elapsed, timeout};
 use tonic::transport::{Channel, Endpoint};

@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use braid_proto::batch;
 use braid_proto::pb::{Busy, RegionRequest, RegionResponse, TaggedRequest, TaggedResponse, TooLarge, refusal};
 use braid_proto::room::{Full, Place, Reserve};
+use braid_world::batch;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;

@@ -13,7 +13,7 @@
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LockRequest, Region};
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 
 use super::multi::{ASK_TICKS, Lock, LockTable, SILENT_TICKS_MAX};

@@ -12,7 +12,7 @@
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LockResponse, LockToken, TxnId, region_response};
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 
 use super::evaluate::Evaluator;

@@ -1,7 +1,7 @@
 //! Assigns numbers to batches and proposes them as raft entries, and handles the outcome of entries (rules N1 to N6).
 
 use braid_proto::pb::{RegionEntry, TxnEffect};
-use braid_proto::world;
+use braid_world::world;
 
 use super::answers::{refuse, reply, timed_out, unknown};
 use super::entries::Entry;

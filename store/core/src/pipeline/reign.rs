@@ -6,7 +6,7 @@
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, StoredLease, StoredLock, region_response};
-use braid_proto::world;
+use braid_world::world;
 
 use super::answers::{judge, refuse};
 use super::barrier::Barrier;

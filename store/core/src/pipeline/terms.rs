@@ -5,7 +5,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     self, CommitResponse, LockResponse, Peer, Refusal, RegionEpoch, StoredLease, StoredLock, refusal, region_response,
 };
-use braid_proto::world;
+use braid_world::world;
 
 use super::answers::{busy, judge, refuse, reply};
 use super::reign::{Led, Reign, ReignId};

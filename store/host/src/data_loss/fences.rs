@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-use braid_proto::durable;
 use braid_proto::id::StoreId;
 use braid_proto::pb::Region;
+use braid_world::durable;
 use prost::Message;
 
 use crate::force::has_leapt;

@@ -16,8 +16,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use braid_proto::durable::sync_dir;
-use braid_proto::world;
+use braid_world::durable::sync_dir;
+use braid_world::world;
 use parking_lot::Mutex;
 
 /// Name of the file, in the log's folder. raft-engine ignores it.

@@ -1,6 +1,6 @@
 //! Requests of this process to a peer.
 
-use braid_proto::world;
+use braid_world::world;
 use raft::StateRole;
 
 use super::{Env, Peer};

@@ -1,7 +1,7 @@
 //! Outgoing messages of a peer.
 
-use braid_proto::invariant::{self, Invariant};
 use braid_proto::pb::{Peer as PeerMeta, RaftMessage, RegionEpoch};
+use braid_world::invariant::{self, Invariant};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 

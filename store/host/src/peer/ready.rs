@@ -1,7 +1,7 @@
 //! What raft wants done: collected in `collect`, acknowledged in `finish`.
 
 use braid_proto::pb::RaftMessage;
-use braid_proto::world;
+use braid_world::world;
 use raft::Ready;
 use raft::eraftpb::Entry;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use braid_proto::id::Term;
 use braid_proto::pb::Peer as PeerMeta;
-use braid_proto::world;
+use braid_world::world;
 use raft::{Raft, StateRole};
 
 use super::{Env, Peer, Reign};

@@ -18,7 +18,7 @@ use std::time::Duration;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::{Domain, Peer, RaftFrame, RaftMessage, Region};
 use braid_proto::service::BoxFuture;
-use braid_proto::world::{self, Simulated};
+use braid_world::world::{self, Simulated};
 use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};

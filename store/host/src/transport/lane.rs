@@ -17,7 +17,7 @@ use std::time::Duration;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage, Support};
-use braid_proto::world;
+use braid_world::world;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Notify;

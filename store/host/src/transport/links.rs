@@ -14,7 +14,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use braid_proto::pb::{Domain, RaftFrame};
-use braid_proto::world;
+use braid_world::world;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_proto::durable::sync_dir;
 use braid_proto::pb::{RaftFrame, SnapshotFile, SnapshotManifest};
-use braid_proto::world;
+use braid_world::durable::sync_dir;
+use braid_world::world;
 use bytes::Bytes;
 use metrics::counter;
 use prost::Message as _;

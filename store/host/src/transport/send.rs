@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, SnapshotChunk};
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use metrics::counter;
 use tokio::sync::mpsc;

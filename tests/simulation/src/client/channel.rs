@@ -3,7 +3,7 @@
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_proto::world;
+use braid_world::world;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::transport::channel::ResponseFuture;

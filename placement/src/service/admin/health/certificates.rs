@@ -1,7 +1,7 @@
 //! Certificates that have expired, or will soon, or that do not name the host that their process announces. Others then refuse to connect.
 
 use braid_proto::pb::CertificateEnd;
-use braid_proto::world;
+use braid_world::world;
 
 use super::{Findings, Scene, processes};
 

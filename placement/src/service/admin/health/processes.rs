@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{CertificateEnd, ClientBound};
-use braid_proto::{certificate, elections, invariant};
+use braid_proto::{certificate, elections};
+use braid_world::invariant;
 
 use super::{Findings, Scene};
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use braid_proto::world;
+use braid_world::world;
 
 use crate::pipeline::queue::Queued;
 

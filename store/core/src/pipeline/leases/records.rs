@@ -6,7 +6,7 @@ use braid_proto::pb::{
     AttachLeaseResponse, Change, GrantLeaseResponse, KeepLeaseResponse, LeaseRange, RegisterLeaseResponse,
     RevokeLeaseResponse, StoredLease, region_response,
 };
-use braid_proto::world;
+use braid_world::world;
 
 use super::keys::Deletes;
 use super::lease::Became;

@@ -19,8 +19,9 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use braid_proto::elections;
 use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
-use braid_proto::{elections, world};
+use braid_world::world;
 
 use super::lease::{Became, Keep, Lease, Tries, end};
 use alarms::Alarms;

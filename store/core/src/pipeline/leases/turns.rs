@@ -4,7 +4,7 @@
 //! A revocation takes a region for lost if a page does not come in time. So pages get smaller while many wait, and revocations and the
 //! queries of clients go first in alternate turns.
 
-use braid_proto::world;
+use braid_world::world;
 
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::queue::Queued;

@@ -7,7 +7,7 @@ use braid_proto::pb::{
     CommitRequest, CommitResponse, DecideRequest, DecideResponse, LockRow, ReleaseResponse, Share, StoredLock, TxnId,
     region_response,
 };
-use braid_proto::world;
+use braid_world::world;
 
 use super::lock::Lock;
 use crate::eval::fill_changes;

@@ -11,7 +11,7 @@
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{LockRange, LockToken, StoredLock, Wipe};
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 
 use super::locks::{OVERDUE_TICKS, SILENT_TICKS_MAX};

@@ -16,7 +16,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     LockRange, LockRead, LockRequest, LockResponse, LockRow, LockToken, LockedData, StoredLock, TxnId, region_response,
 };
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 use prost::Message as _;
 

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, CommitResponse, LockRow, LockToken, Wipe, region_response};
-use braid_proto::world;
+use braid_world::world;
 use bytes::Bytes;
 
 use super::{Blocker, Lock};

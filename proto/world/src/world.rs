@@ -21,11 +21,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
+use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint, Error};
-
-use crate::service::BoxFuture;
 
 /// What a simulation provides.
 pub trait Simulated {
@@ -36,7 +35,7 @@ pub trait Simulated {
     fn draw(&self) -> u64;
 
     /// Connects.
-    fn connect(&self, endpoint: Endpoint) -> BoxFuture<Result<Channel, Error>>;
+    fn connect(&self, endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>>;
 
     /// Connects when the connection is first used.
     fn connect_lazily(&self, endpoint: Endpoint) -> Channel;
@@ -87,7 +86,7 @@ pub trait Simulated {
 /// Replaces plain connections between processes, for example by TLS.
 pub trait Dial: Send + Sync {
     /// Connects.
-    fn connect(&self, endpoint: Endpoint) -> BoxFuture<Result<Channel, Error>>;
+    fn connect(&self, endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>>;
 
     /// Connects when the connection is first used.
     fn connect_lazily(&self, endpoint: Endpoint) -> Channel;
@@ -156,7 +155,7 @@ pub fn draw() -> u64 {
 ///
 /// # Errors
 /// If nothing answers there.
-pub fn connect(endpoint: Endpoint) -> BoxFuture<Result<Channel, Error>> {
+pub fn connect(endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
     match (here(), DIAL.get()) {
         (Some(simulated), _) => simulated.connect(endpoint),
         (None, Some(dial)) => dial.connect(endpoint),

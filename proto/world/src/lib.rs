@@ -1,0 +1,10 @@
+//! What a process takes from its machine: clocks, syncs, threads, connections and randomness. A simulation replaces them.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
+
+pub mod batch;
+pub mod clocks;
+pub mod durable;
+pub mod invariant;
+pub mod machine;
+pub mod world;
