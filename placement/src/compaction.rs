@@ -20,7 +20,7 @@ use braid_proto::pb::Compact;
 use braid_proto::pb::cluster_event::Kind;
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
-use braid_world::world;
+use braid_world::sabotage;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -82,7 +82,9 @@ pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<
         Op::Compact(Compact { revision: revision.0 }),
         Box::new(move |result| {
             // On the apply thread, before the client gets its answer. It also happens if the client has gone.
-            if result == Ok(Applied::Done) && !world::breaks("C3") {
+            let is_done = result == Ok(Applied::Done);
+            sabotage!(C3, let is_done = false);
+            if is_done {
                 sequencer.take_marks();
             }
             _ = sender.send(result);

@@ -27,7 +27,7 @@ use braid_planner::{
 use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::{AbsorbedRegion, LonelyPeer, Region, StoreHeartbeatRequest};
-use braid_world::world;
+use braid_world::{sabotage, world};
 use tokio::time::Instant;
 
 use crate::check_schedule::CheckSchedule;
@@ -231,8 +231,9 @@ impl Dispatch {
         for news in beat.leaders.into_iter().filter_map(RegionNews::of) {
             self.queue.extend(self.planner.report(news, now_ms));
         }
-        let unled = beat.unled.into_iter().filter(|_| !world::breaks("K2"));
-        unled.for_each(|replica| self.planner.unled(replica, now_ms));
+        let unled = beat.unled;
+        sabotage!(K2, let unled = Vec::new());
+        unled.into_iter().for_each(|replica| self.planner.unled(replica, now_ms));
         for AbsorbedRegion { region_id, into } in beat.absorbed {
             self.planner.ended(RegionId(region_id), RegionId(into), now_ms);
         }

@@ -29,7 +29,7 @@ use std::time::Duration;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::{NumberAnswer, NumberRequest};
-use braid_world::world;
+use braid_world::sabotage;
 
 mod clients;
 mod window;
@@ -224,7 +224,8 @@ struct Start {
 impl Start {
     /// The bound to start at: above every earlier window and everything that a client has heard.
     fn base(&self) -> Revision {
-        if world::breaks("N4") { self.given } else { self.before.1.max(self.heard.1) }
+        sabotage!(N4, return self.given);
+        self.before.1.max(self.heard.1)
     }
 
     /// The first unused epoch.
@@ -494,12 +495,15 @@ impl Sequencer {
             )));
         }
         self.compare_heard(SequencerEpoch(request.heard_epoch), Revision(request.heard_revision))?;
-        match self.clients.standing(request, now) {
-            Standing::Repeat(block) if !world::breaks("N5") => return Ok(block),
+        let standing = self.clients.standing(request, now);
+        sabotage!(N5, let standing = if matches!(standing, Standing::Repeat(_)) { Standing::New } else { standing });
+        match standing {
+            Standing::Repeat(block) => return Ok(block),
             Standing::Stale(why) => return Err(Refusal::Stale(why)),
-            Standing::Repeat(_) | Standing::New => {}
+            Standing::New => {}
         }
-        let above = Revision(request.above.max(if world::breaks("R3") { self.counter.0 + 1 } else { 0 }));
+        let above = Revision(request.above);
+        sabotage!(R3, let above = above.max(Revision(self.counter.0 + 1)));
         let block = Block { base: self.counter.max(above), count: request.count };
         if block.last() > self.end {
             self.demand.count = self.demand.count.max(request.count);

@@ -18,7 +18,7 @@ use braid_proto::id::Term;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, TokenKey, UserChange};
-use braid_world::world;
+use braid_world::{sabotage, world};
 use tokio::time::{Instant, timeout_at};
 
 use crate::leader::Shared;
@@ -75,7 +75,9 @@ pub async fn change(shared: &Arc<Shared>, term: Term, change: Change) -> Result<
         Err(_) => return committed.map(drop),
     };
     // While authentication is off, no proxy uses it.
-    if (was_enabled || shared.replica.read(|state| state.users().is_enabled())) && !world::breaks("A1") {
+    let is_used = was_enabled || shared.replica.read(|state| state.users().is_enabled());
+    sabotage!(A1, let is_used = false);
+    if is_used {
         spread(shared, term, version).await;
     }
     committed?;

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::id::{PeerId, RegionId, StoreId};
 use crate::key::KeyRange;
 use crate::pb::{LonelyPeer, Peer, Region, RegionEpoch};
-use braid_world::world;
+use braid_world::sabotage;
 
 impl fmt::Display for RegionEpoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -36,9 +36,7 @@ impl LonelyPeer {
     /// Whether this message proves that the peer belongs to no region any more. It does if it contains a later configuration of the peer's
     /// region without the peer, or the region that has absorbed the peer's region. Peer ids are never reused.
     pub fn is_proven_gone(&self) -> bool {
-        if world::breaks("K1") {
-            return true;
-        }
+        sabotage!(K1, return true);
         let known = self.epoch.unwrap_or_default();
         let lacks_it = |now: &Region| {
             let later = now.region_epoch().conf_ver > known.conf_ver;

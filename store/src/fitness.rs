@@ -10,7 +10,7 @@ use braid_host::Host;
 use braid_host::fitness::Part;
 use braid_placement_client::PlacementClient;
 use braid_world::clocks::Now;
-use braid_world::world;
+use braid_world::sabotage;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -45,7 +45,8 @@ pub async fn run(
             }
             None => tracing::info!("this store can finish requests again"),
         }
-        let hangs = matches!(stalled, Some(Part::Log(_))) && !world::breaks("V2");
+        let hangs = matches!(stalled, Some(Part::Log(_)));
+        sabotage!(V2, let hangs = false);
         shared.log_hangs.store(hangs, Ordering::Relaxed);
         if hangs {
             shared.errands.publisher.disconnect_all();

@@ -30,7 +30,7 @@ use braid_store_client::regions::Ask;
 use braid_store_client::retry;
 use braid_store_core::pipeline::{busy, timed_out};
 use braid_world::invariant::{self, Invariant};
-use braid_world::world;
+use braid_world::sabotage;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -289,11 +289,13 @@ pub async fn has_newest(region: &RegionPeer) -> bool {
     let patience = Patience::within(NEWEST_PATIENCE);
     match region.shared().cluster.ask_store(leader, &region.handle().region(), &op, patience).await {
         // Leaders of an earlier version answer another question.
-        Ok(region_response::Result::Frontier(answer))
-            if answer.newest && (answer.index <= region.handle().applied_index() || world::breaks("Q3")) =>
-        {
-            region.promise().count(answer.revision);
-            true
+        Ok(region_response::Result::Frontier(answer)) if answer.newest => {
+            let is_applied = answer.index <= region.handle().applied_index();
+            sabotage!(Q3, let is_applied = true);
+            if is_applied {
+                region.promise().count(answer.revision);
+            }
+            is_applied
         }
         _ => false,
     }

@@ -24,7 +24,7 @@ use braid_proto::pb::{ReadRequest, RegionEpoch, RegionResponse, region_response}
 use braid_store_client::bound::Bound;
 use braid_store_client::deadline::request_timeout;
 use braid_store_core::pipeline::busy;
-use braid_world::world;
+use braid_world::sabotage;
 
 use crate::earlier_writes::wait_for_earlier_writes;
 use crate::engine::{Effort, Look};
@@ -57,7 +57,9 @@ pub async fn read(
         return *refused;
     }
     if range.serializable {
-        if !frontier::covers(&region, floor) && !world::breaks("Q4")
+        let is_behind = !frontier::covers(&region, floor);
+        sabotage!(Q4, let is_behind = false);
+        if is_behind
             // Boxed, because most reads do not need it, and each would have to reserve memory for it.
             && let Some(answer) = Box::pin(behind::at_the_leader(&region, &range, floor, asked, timeout)).await
         {
@@ -73,7 +75,9 @@ pub async fn read(
             Ok(answer) => return answer,
             // A compaction has overtaken the read's own bound. Sooner or later a new one will do, because compaction never gets ahead of
             // the revisions that are assigned.
-            Err(Unanswered::Compacted) if is_at_own_bound(&range, read_at) && !world::breaks("Q5") => {}
+            Err(Unanswered::Compacted) if is_at_own_bound(&range, read_at) => {
+                sabotage!(Q5, return Unanswered::Compacted.response());
+            }
             Err(why) => return why.response(),
         }
     }
@@ -96,7 +100,8 @@ async fn linearizable(
         0 => waited(timeout, region.bound()).await??,
         given => Bound { revision: given, compacted: 0 },
     };
-    let compacted = if world::breaks("C2") { 0 } else { bound.compacted.max(region.data().boundary()) };
+    let compacted = bound.compacted.max(region.data().boundary());
+    sabotage!(C2, let compacted = 0);
     let revision = Bound { compacted, ..bound }.read_at(range.revision).map_err(etcd_error)?;
     let Some(wiped) = waited(timeout, wait_for_earlier_writes(region, asked.keys, (revision, term), true)).await?
     else {
@@ -129,7 +134,8 @@ async fn serializable(
         if read_at > applied {
             return etcd_error(error::FUTURE_REVISION);
         }
-        let compacted = if world::breaks("C2") { 0 } else { region.data().boundary() };
+        let compacted = region.data().boundary();
+        sabotage!(C2, let compacted = 0);
         let revision = match (Bound { revision: applied, compacted }).read_at(range.revision) {
             Ok(_) if range.revision <= 0 && read_at > 0 => read_at,
             Ok(revision) => revision,

@@ -19,7 +19,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, RegionEpoch, RegionResponse};
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{Pipeline, busy};
-use braid_world::world;
+use braid_world::sabotage;
 
 use crate::engine::{Look, Unread};
 use crate::region::{Effects, RegionPeer, Requester, Waker, etcd_error, refusal};
@@ -110,7 +110,11 @@ impl RegionPeer {
         let replaced = || Unanswered::from(refusal(busy("this replica's data is being replaced")));
         let data = self.handle().replacements().ok_or_else(replaced)?;
         let is_same = || self.handle().replacements() == Some(data);
-        let found = read(&self.data().look(&|| world::breaks("Q6") || is_same() && self.admit(asked).is_ok()));
+        let is_served = || {
+            sabotage!(Q6, return true);
+            is_same() && self.admit(asked).is_ok()
+        };
+        let found = read(&self.data().look(&is_served));
         if let Some(refused) = self.without_data() {
             return Err(refusal(refused).into());
         }

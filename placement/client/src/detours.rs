@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_proto::elections::reach;
-use braid_world::world;
+use braid_world::{sabotage, world};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -76,7 +76,8 @@ impl Detours {
         if let Some(search) = state.searches.get(address) {
             return search.notify_one();
         }
-        if state.members.iter().all(|member| member == address) || world::breaks("V3") {
+        sabotage!(V3, return);
+        if state.members.iter().all(|member| member == address) {
             return;
         }
         let doubted = Arc::clone(state.searches.entry(address.to_owned()).or_default());

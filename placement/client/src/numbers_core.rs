@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
-use braid_world::world;
+use braid_world::sabotage;
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -265,11 +265,11 @@ impl<D> Core<D> {
                 self.heard_epoch = answer.epoch;
                 self.heard_revision = answer.base + i64::from(answer.count);
                 let mut callers = outstanding.callers;
-                if world::breaks("Q1") {
+                sabotage!(Q1, {
                     let readers =
                         (0..self.waiting.len()).rev().filter(|at| self.waiting[*at].count == 0).collect::<Vec<_>>();
                     callers.splice(0..0, readers.into_iter().filter_map(|at| self.waiting.remove(at)));
-                }
+                });
                 return Answered::Dealt(deal(callers, answer));
             }
         };

@@ -7,4 +7,5 @@ pub mod clocks;
 pub mod durable;
 pub mod invariant;
 pub mod machine;
+pub mod rules;
 pub mod world;

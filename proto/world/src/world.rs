@@ -26,6 +26,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint, Error};
 
+use crate::rules::Rule;
+
 /// What a simulation provides.
 pub trait Simulated {
     /// Nanoseconds on a clock that never goes back.
@@ -77,7 +79,7 @@ pub trait Simulated {
     }
 
     /// See [`breaks`].
-    fn breaks(&self, rule: &str) -> bool {
+    fn breaks(&self, rule: Rule) -> bool {
         _ = rule;
         false
     }
@@ -220,10 +222,9 @@ pub fn span(usual: Duration) -> Duration {
     here().map_or(usual, |simulated| simulated.span(usual))
 }
 
-/// Whether the caller should break this rule of `docs/protocol.md`, to test whether the judges of a simulation notice. Never true on a
-/// machine.
+/// Whether this thread's simulation breaks the rule. Only for [`sabotage!`](crate::sabotage).
 #[inline]
-pub fn breaks(rule: &str) -> bool {
+pub fn breaks(rule: Rule) -> bool {
     here().is_some_and(|simulated| simulated.breaks(rule))
 }
 

@@ -22,7 +22,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, region_request, region_response};
 use braid_proto::range::{ends_early, for_each_region, has_filters, merge};
-use braid_world::world;
+use braid_world::sabotage;
 use futures::future::{BoxFuture, try_join};
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::time::timeout_at;
@@ -111,7 +111,8 @@ async fn at_a_bound(
 
 /// Whether a compaction has overtaken a read at a bound, when the client has not named a revision.
 pub(crate) fn overtaken(status: &Status, asked: i64) -> bool {
-    asked <= 0 && is(status, error::COMPACTED) && !world::breaks("Q5")
+    sabotage!(Q5, return false);
+    asked <= 0 && is(status, error::COMPACTED)
 }
 
 /// Reads a range at the revision in `request`, or otherwise at the bound.

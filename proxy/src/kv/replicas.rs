@@ -16,7 +16,7 @@ use braid_proto::range::{for_each_region, merge};
 use braid_store_client::bound::{Bound, is_compacted};
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
-use braid_world::world;
+use braid_world::sabotage;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
@@ -32,11 +32,11 @@ const FANOUT: usize = 64;
 /// # Errors
 /// The same as etcd's; also "future" for a revision that the replicas have not reached yet.
 pub async fn range(shared: &Shared, request: &RangeRequest, patience: Patience) -> Result<RangeResponse, Status> {
-    let named = if world::breaks("N7") { request.revision } else { 0 };
     // A `revision` above the floor is left to the leaders. A filter would silently get older data.
     let before_min = request.min_mod_revision.max(request.min_create_revision).saturating_sub(1);
     let filter = request.max_mod_revision.max(request.max_create_revision).max(before_min);
-    let floor = shared.seen.floor_naming(&shared.numbers, filter).await.max(named);
+    let floor = shared.seen.floor_naming(&shared.numbers, filter).await;
+    sabotage!(N7, let floor = floor.max(request.revision));
     if is_compacted(request.revision, shared.seen.compacted()) {
         return Err(error::COMPACTED.into());
     }

@@ -26,7 +26,7 @@ use braid_placement_client::Numbers;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;
 use braid_store_client::trace::{self, Phase};
-use braid_world::world;
+use braid_world::sabotage;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -72,9 +72,12 @@ impl WatchStarts {
     /// after it.
     pub fn bound(self: &Arc<Self>, begins: bool) -> BoxFuture<'static, Bound> {
         let heard = self.heard();
-        if heard.revision > 0 && world::breaks("F6") {
-            return Box::pin(ready(Bound { revision: heard.revision + 1, ..heard }));
-        }
+        sabotage!(
+            F6,
+            if heard.revision > 0 {
+                return Box::pin(ready(Bound { revision: heard.revision + 1, ..heard }));
+            }
+        );
         if heard.revision > 0 && self.alone.load(Ordering::Relaxed) {
             return Box::pin(ready(heard));
         }

@@ -20,7 +20,7 @@ use braid_store_core::eval::{self, Context, Evaluated, Leases, Request, WaitFor}
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::{Judged, View};
 use braid_world::invariant::{Invariant, broken};
-use braid_world::world;
+use braid_world::{sabotage, world};
 use futures::future::try_join_all;
 use futures::stream::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
@@ -112,9 +112,10 @@ pub async fn run(
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
         Ok(Evaluation::Read(answer)) => {
-            let bound = if world::breaks("M1") { bound } else { bound::take(&shared.numbers, patience).await? };
+            let current = bound::take(&shared.numbers, patience).await?;
+            sabotage!(M1, let current = bound);
             locks::end(shared, locks, patience).await?;
-            unchanged(shared, request, answer, bound, patience).await
+            unchanged(shared, request, answer, current, patience).await
         }
         Ok(Evaluation::Unattached) => {
             locks.give_up().await;
@@ -215,7 +216,7 @@ async fn complete(
 ) -> Result<region_response::Result, Failed> {
     let mut answer = filled(answer, Some(revision), revision - 1);
     let (own, before) = (Own::new(own, revision), Bound { revision: revision - 1, compacted: 0 });
-    let before = if world::breaks("M9") { Bound { revision, ..before } } else { before };
+    sabotage!(M9, let before = Bound { revision, ..before });
     let read = apart::present(shared, request, &mut answer, &own, before, patience).await;
     read.map_err(|why| untold(revision, &why))?;
     Ok(answer)

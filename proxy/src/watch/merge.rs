@@ -43,7 +43,7 @@ use std::time::Duration;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow, Refusal, RegionEpoch, RegionEvents, StoreFrontier};
-use braid_world::world;
+use braid_world::sabotage;
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -399,7 +399,8 @@ impl Merge {
             return;
         }
         // What the group has delivered need not be sent again.
-        let delivered = if world::breaks("R6") { 0 } else { old.frontier.max(group.frontier) };
+        let delivered = old.frontier.max(group.frontier);
+        sabotage!(R6, let delivered = 0);
         let (frontier, attempt, silence) = (delivered, old.attempt, old.silence);
         self.pieces.remove(&piece);
         let mut pieces = Vec::with_capacity(tiles.len());
@@ -542,11 +543,12 @@ impl Merge {
             if !self.account(name, |group| group.hold(index, txn.revision, &txn.events)) {
                 continue;
             }
-            if world::breaks("F4")
-                && let Some(group) = self.groups.get_mut(&name)
-            {
-                group.tiling.change(index, |piece| piece.frontier = piece.frontier.max(txn.revision));
-            }
+            sabotage!(
+                F4,
+                if let Some(group) = self.groups.get_mut(&name) {
+                    group.tiling.change(index, |piece| piece.frontier = piece.frontier.max(txn.revision));
+                }
+            );
             if was_idle && let Some(group) = self.groups.get_mut(&name) {
                 group.idle_since = self.now;
             }

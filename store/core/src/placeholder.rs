@@ -14,7 +14,7 @@
 
 use std::cmp::Ordering;
 
-use braid_world::world;
+use braid_world::sabotage;
 
 /// The placeholder of a write in flight is `PENDING + seq`. Far above [`UNREACHABLE`].
 pub const PENDING: i64 = 1 << 62;
@@ -70,7 +70,8 @@ pub fn compare_unknown(floor: i64, constant: i64) -> Option<Ordering> {
     } else if constant >= UNREACHABLE {
         Some(Ordering::Less)
     } else {
-        world::breaks("O5").then_some(Ordering::Less)
+        sabotage!(O5, return Some(Ordering::Less));
+        None
     }
 }
 

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use braid_proto::etcd::etcdserverpb::Compare;
 use braid_proto::key::KeyRange;
-use braid_world::world;
+use braid_world::sabotage;
 use bytes::Bytes;
 use thiserror::Error;
 
@@ -155,7 +155,8 @@ pub struct View<'a> {
 impl View<'_> {
     /// The live record of `key`, and the row that it was read from.
     pub fn find(&self, key: &[u8]) -> Result<Option<Found>, Damaged> {
-        match self.overlay.newest(key).filter(|_| !world::breaks("O6")) {
+        sabotage!(O6, return self.base.find(key));
+        match self.overlay.newest(key) {
             Some(version) => Ok(version.record.clone().map(Found::from)),
             None => self.base.find(key),
         }

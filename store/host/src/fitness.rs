@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use braid_proto::elections::{outlast, reach};
 use braid_proto::pb::Fitness;
-use braid_world::world;
+use braid_world::sabotage;
 use parking_lot::Mutex;
 
 use crate::support::Now;
@@ -91,7 +91,9 @@ impl Vitals {
 
     /// The fitness of the host.
     pub fn fitness(&self, now: Now) -> Fitness {
-        if self.stalled(now).is_some() && !world::breaks("V1") {
+        let is_stalled = self.stalled(now).is_some();
+        sabotage!(V1, let is_stalled = false);
+        if is_stalled {
             return Fitness::Unfit;
         }
         let state = self.0.lock();

@@ -19,7 +19,7 @@
 
 use std::sync::Arc;
 
-use braid_world::world;
+use braid_world::sabotage;
 
 use crate::support::{Now, SupportCell};
 
@@ -78,9 +78,7 @@ impl LeaseBasis {
             return Now(0);
         }
         let cap = self.cap.unwrap_or(Now(u64::MAX));
-        if world::breaks("O8") {
-            return cap;
-        }
+        sabotage!(O8, return cap);
         let cycles = SupportCell::cycles();
         self.quorum(|voter| voter.until(cycles)).min(cap)
     }

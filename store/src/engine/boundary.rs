@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 
 use braid_rows::{DB, WriteOptions};
 use braid_store_core::view::Damaged;
-use braid_world::world;
+use braid_world::sabotage;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -138,7 +138,9 @@ impl Boundary {
         let _one_writes = self.writing.lock();
         let to = to.min(self.get());
         if to > self.floor() {
-            self.write(to, self.dropped(), !world::breaks("C1"))?;
+            let sync = true;
+            sabotage!(C1, let sync = false);
+            self.write(to, self.dropped(), sync)?;
             // CRASH: durable but not in use. Safe: it is in use after the next start.
             self.floor.store(to, Ordering::SeqCst);
         }

@@ -16,7 +16,7 @@ use braid_store_core::eval::{self, Context, Evaluated, Looks, Request};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, View, Visit};
-use braid_world::world;
+use braid_world::{sabotage, world};
 use bytes::Bytes;
 
 use super::moment::{AsOf, Counting};
@@ -94,7 +94,8 @@ impl Look<'_> {
             _ => eval::read(&Without { base: &within, gone: &Gone::new(gone.to_vec()) }, request, range, revision)?,
         };
         within.end()?;
-        if counting.is_compacted(revision) && !world::breaks("C2") { Err(Unread::Compacted) } else { Ok(answer) }
+        sabotage!(C2, return Ok(answer));
+        if counting.is_compacted(revision) { Err(Unread::Compacted) } else { Ok(answer) }
     }
 
     fn key(

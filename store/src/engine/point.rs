@@ -8,7 +8,7 @@ use braid_proto::key_set::KeySet;
 use braid_store_core::eval::Looks;
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, Found, Visit};
-use braid_world::world;
+use braid_world::sabotage;
 use bytes::Bytes;
 use thiserror::Error;
 
@@ -69,13 +69,21 @@ impl RegionData {
     /// # Errors
     /// It cannot be read, or may be compacted.
     pub fn get_at(&self, key: &[u8], revision: i64) -> Result<Option<Record>, Unread> {
-        match self.get_latest(key)? {
-            Some(record) if record.mod_revision <= revision || world::breaks("R4") => Ok(Some(record)),
+        let latest = self.get_latest(key)?;
+        sabotage!(
+            R4,
+            if latest.is_some() {
+                return Ok(latest);
+            }
+        );
+        match latest {
+            Some(record) if record.mod_revision <= revision => Ok(Some(record)),
             // Checked after reading the key: nothing above `revision` was visible then, so no later delete has hidden the record.
             None if self.ceiling.load(Ordering::SeqCst) <= revision => Ok(None),
             _ => {
                 let found = Reader::now(&self.db).version_at(key, revision)?;
-                if revision < self.boundary() && !world::breaks("C2") { Err(Unread::Compacted) } else { Ok(found) }
+                sabotage!(C2, return Ok(found));
+                if revision < self.boundary() { Err(Unread::Compacted) } else { Ok(found) }
             }
         }
     }

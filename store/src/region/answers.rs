@@ -7,7 +7,7 @@ use braid_store_client::bound::{self, Bound};
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::epoch;
 use braid_store_core::pipeline::{busy, not_found, timed_out};
-use braid_world::world;
+use braid_world::sabotage;
 use tokio::sync::oneshot;
 
 use super::{RegionPeer, Reply};
@@ -37,7 +37,9 @@ impl RegionPeer {
     /// (rule Q2: check lease and term last).
     pub async fn judged(&self, term: Term, epoch: RegionEpoch, answer: region_response::Result) -> RegionResponse {
         let mut response = RegionResponse { result: Some(answer), phases: None };
-        if !self.handle.lease(term) && !world::breaks("Q2") {
+        let has_lease = self.handle.lease(term);
+        sabotage!(Q2, let has_lease = true);
+        if !has_lease {
             let _wait = trace::wait(Phase::Replicas);
             let (to, judged) = oneshot::channel();
             self.judge(to, term, response);
@@ -45,7 +47,9 @@ impl RegionPeer {
         }
         // A leader that applies a split late still leads. It has applied the split by now, and what it read before may be older than what
         // others have written since (rule S2).
-        let is_whole = epoch::serves(&self.handle.region(), epoch) || world::breaks("Q6") || world::breaks("S2");
+        let is_whole = epoch::serves(&self.handle.region(), epoch);
+        sabotage!(Q6, return response);
+        sabotage!(S2, return response);
         if is_whole { response } else { refusal(self.epoch_mismatch()) }
     }
 

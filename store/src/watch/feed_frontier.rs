@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use braid_proto::id::RegionId;
 use braid_proto::pb::{FollowFrontier, RegionFrontier, StoreFrontier};
 use braid_store_core::frontier::{Frontier, LockedRange};
-use braid_world::world;
+use braid_world::sabotage;
 
 use super::ranges::Ranges;
 
@@ -56,7 +56,9 @@ impl FeedFrontier {
             revision = frontier.least();
             named.clear();
         }
-        if revision < self.heard && !world::breaks("F2") {
+        let is_lower = revision < self.heard;
+        sabotage!(F2, let is_lower = false);
+        if is_lower {
             self.lower.push(RegionFrontier { region_id: id.0, revision });
         }
         named.into_iter().for_each(|(id, revision)| least(&mut self.follows, id, revision));

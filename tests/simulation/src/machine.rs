@@ -192,8 +192,8 @@ impl Simulated for Machines {
         }
     }
 
-    fn breaks(&self, rule: &str) -> bool {
-        self.broken == Some(rule)
+    fn breaks(&self, rule: braid_world::rules::Rule) -> bool {
+        self.broken == Some(rule.name())
     }
 
     fn span(&self, usual: Duration) -> Duration {

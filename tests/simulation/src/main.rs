@@ -5,7 +5,7 @@
 //! cargo run -p braid-simulation -- 18                           one seed; RUST_LOG=info shows what its servers say
 //! cargo run -p braid-simulation -- --shrink 18                  the least that still finds what it has found
 //! cargo run -p braid-simulation -- --planted 1 20               which seeds find the planted bugs
-//! cargo run -p braid-simulation -- --broken 1 60 [O7 S2]        the first seed that notices each broken rule, or these
+//! cargo run -p braid-simulation -F sabotage -- --broken 1 60 [O7 S2]  the first seed that notices each broken rule, or these
 //! cargo run -p braid-simulation -- --kept 1 60 [O7 S2]          what the same clusters find if the rules are kept
 //! cargo run -p braid-simulation -- --twice 1 20                 whether each seed does the same again
 //! cargo run --profile measure -p braid-simulation -- --seen 1 300 which lines of the servers' log no seed reaches
@@ -68,6 +68,10 @@ fn main() {
         })),
         "--shrink" => (first..=last).for_each(|seed| print!("{}", shrink(Setup::of(seed)))),
         "--planted" => show_planted(first, last),
+        "--broken" if !braid_world::rules::CAN_BE_BROKEN => {
+            eprintln!("this program cannot break rules; build it with `--features sabotage`");
+            refuse()
+        }
         "--broken" => for_rules(rules, |rule| {
             let noticed = (first..=last).find_map(|seed| rule.noticed(seed));
             println!("{}: {}", rule.name, noticed.as_deref().unwrap_or("nobody notices"));

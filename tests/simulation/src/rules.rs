@@ -46,7 +46,7 @@ pub struct Rule {
 /// How a rule is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Breach {
-    /// At the line that keeps it ([`braid_world::world::breaks`]).
+    /// At the line that keeps it ([`braid_world::sabotage`]).
     Line,
     /// By a part of each server that is replaced by a wrong one.
     Part(Bug),

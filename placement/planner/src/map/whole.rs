@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::strip_user;
-use braid_world::world;
+use braid_world::sabotage;
 use bytes::Bytes;
 
 use super::news::Source;
@@ -63,9 +63,10 @@ impl RegionMap {
     /// # Errors
     /// Keys about which nothing certain is known.
     pub fn whole(&self) -> Result<Whole<'_>, Gaps> {
+        sabotage!(K2, return Ok(Whole(self)));
         match self.gaps(|_| true) {
-            Some(gaps) if !world::breaks("K2") => Err(gaps),
-            _ => Ok(Whole(self)),
+            Some(gaps) => Err(gaps),
+            None => Ok(Whole(self)),
         }
     }
 

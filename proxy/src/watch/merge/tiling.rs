@@ -4,7 +4,7 @@
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
-use braid_world::world;
+use braid_world::sabotage;
 use rustc_hash::FxHashMap;
 
 use super::stream::Stream;
@@ -233,7 +233,9 @@ impl Tiling {
         let from = self.holder.min(self.pieces.len());
         for index in (from..self.pieces.len()).chain(0..from) {
             let piece = &self.pieces[index];
-            if running && piece.place == Place::Paused || piece.place.is_silent() && world::breaks("F3") {
+            let is_skipped = running && piece.place == Place::Paused;
+            sabotage!(F3, let is_skipped = is_skipped || piece.place.is_silent());
+            if is_skipped {
                 settled = false;
                 continue;
             }

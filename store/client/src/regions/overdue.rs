@@ -12,7 +12,7 @@ use braid_proto::elections::reach;
 use braid_proto::id::StoreId;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{FrontierRequest, region_request, region_response};
-use braid_world::world;
+use braid_world::sabotage;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -64,7 +64,8 @@ impl RegionClient {
     /// `store` has not finished a request for `key` in time. Finds out in the background whether another store leads.
     pub(super) fn doubt_leader(&self, key: &[u8], store: StoreId) {
         let (Some(regions), Some(route)) = (self.me.upgrade(), self.router.known(key)) else { return };
-        if world::breaks("V2") || route.is_checked.swap(true, Ordering::Relaxed) {
+        sabotage!(V2, return);
+        if route.is_checked.swap(true, Ordering::Relaxed) {
             return;
         }
         tokio::spawn(async move {

@@ -13,7 +13,7 @@
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LockRequest, Region};
-use braid_world::world;
+use braid_world::sabotage;
 use bytes::Bytes;
 
 use super::multi::{ASK_TICKS, Lock, LockTable, SILENT_TICKS_MAX};
@@ -37,12 +37,22 @@ pub enum Until {
 impl Until {
     /// Whether `lock` must be released first.
     fn waits_for(&self, lock: &Lock) -> bool {
+        sabotage!(
+            S3,
+            if matches!(self, Self::Uncut(_)) {
+                return false;
+            }
+        );
+        sabotage!(
+            S4,
+            if matches!(self, Self::Empty) {
+                return false;
+            }
+        );
         match self {
             Self::Idle => false,
-            Self::Uncut(key) => {
-                lock.stands() && is_cut(key, lock.ranges().map(|(range, _)| range)) && !world::breaks("S3")
-            }
-            Self::Empty => !world::breaks("S4"),
+            Self::Uncut(key) => lock.stands() && is_cut(key, lock.ranges().map(|(range, _)| range)),
+            Self::Empty => true,
         }
     }
 
@@ -141,7 +151,8 @@ impl Barrier {
         if self.stage == Stage::Unlocking && !locks.any(|lock| self.until.waits_for(lock)) {
             self.stage = Stage::Draining;
         }
-        let is_drained = self.stage == Stage::Draining && (is_idle || world::breaks("S1"));
+        sabotage!(S1, let is_idle = true);
+        let is_drained = self.stage == Stage::Draining && is_idle;
         is_drained.then(|| {
             self.stage = Stage::Drained;
             self.id

@@ -12,7 +12,7 @@
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LockResponse, LockToken, TxnId, region_response};
-use braid_world::world;
+use braid_world::sabotage;
 use bytes::Bytes;
 
 use super::evaluate::Evaluator;
@@ -274,9 +274,11 @@ impl<R, W> Reign<R, W> {
             if !lock.is_undecided() || lock.is_record() {
                 continue;
             }
-            if world::breaks("M4") {
+            sabotage!(M4, {
                 lock.over = true;
-            } else if lock.silent.is_multiple_of(ASK_TICKS) {
+                continue;
+            });
+            if lock.silent.is_multiple_of(ASK_TICKS) {
                 let (txn, primary) = (lock.row.txn.unwrap_or_default(), lock.row.primary.clone());
                 effects.push(Effect::Ask { token: lock.token(), txn, primary });
             }

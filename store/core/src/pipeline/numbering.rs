@@ -1,7 +1,7 @@
 //! Assigns numbers to batches and proposes them as raft entries, and handles the outcome of entries (rules N1 to N6).
 
 use braid_proto::pb::{RegionEntry, TxnEffect};
-use braid_world::world;
+use braid_world::sabotage;
 
 use super::answers::{refuse, reply, timed_out, unknown};
 use super::entries::Entry;
@@ -83,7 +83,8 @@ impl<R, W> Reign<R, W> {
                 continue;
             }
             let id = BatchId(lasting.next_id());
-            let count = self.unproposed.ask(id, batch, heard) + u32::from(world::breaks("N6"));
+            let count = self.unproposed.ask(id, batch, heard);
+            sabotage!(N6, let count = count + 1);
             effects.push(Effect::Number { batch: id, count });
         }
     }
@@ -106,7 +107,8 @@ impl<R, W> Reign<R, W> {
         for mut item in batch.items {
             let (own, before) = match item.numbering {
                 Numbering::Bound => {
-                    let bound = if world::breaks("N1") { base - 1 } else { counter };
+                    let bound = counter;
+                    sabotage!(N1, let bound = base - 1);
                     eval::fill(&mut item.response, &|seq| self.numbers.of(seq), None, bound);
                     self.answer(item.to, item.response, item.rests_on, effects);
                     continue;

@@ -6,7 +6,7 @@
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, StoredLease, StoredLock, region_response};
-use braid_world::world;
+use braid_world::sabotage;
 
 use super::answers::{judge, refuse};
 use super::barrier::Barrier;
@@ -86,7 +86,8 @@ impl<R, W> Pipeline<R, W> {
     }
 
     fn complete_up_to(&self, heard: i64) -> i64 {
-        let asked = self.state.reign().and_then(|reign| reign.unproposed.floor()).filter(|_| !world::breaks("N2"));
+        let asked = self.state.reign().and_then(|reign| reign.unproposed.floor());
+        sabotage!(N2, let asked = None);
         let entries = self.lasting.entries.lowest().map(|lowest| lowest - 1);
         asked.into_iter().chain(entries).fold(heard, i64::min)
     }
@@ -178,7 +179,8 @@ impl<R, W> Reign<R, W> {
         effects: &mut Vec<Effect<R, W>>,
     ) {
         let Some(to) = to else { return };
-        match rests_on.filter(|seq| *seq > self.applied && !world::breaks("O4")) {
+        sabotage!(O4, let rests_on = None);
+        match rests_on.filter(|seq| *seq > self.applied) {
             Some(seq) => self.waiters.hold(seq, to, answer),
             None => effects.push(judge(to, self.term(), answer)),
         }

@@ -5,7 +5,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     self, CommitResponse, LockResponse, Peer, Refusal, RegionEpoch, StoredLease, StoredLock, refusal, region_response,
 };
-use braid_world::world;
+use braid_world::sabotage;
 
 use super::answers::{busy, judge, refuse, reply};
 use super::reign::{Led, Reign, ReignId};
@@ -114,11 +114,10 @@ impl<R, W> Pipeline<R, W> {
         effects: &mut Vec<Effect<R, W>>,
     ) {
         self.enter(State::Following, effects);
-        let locks = if world::breaks("O2") { Vec::new() } else { locks };
+        sabotage!(O2, let locks = Vec::new());
         let mut reign = Reign::new(led, locks, leases, &mut self.lasting);
-        if !world::breaks("M6") {
-            reign.carry_all(effects);
-        }
+        reign.carry_all(effects);
+        sabotage!(M6, effects.retain(|effect| !matches!(effect, Effect::Carry { .. })));
         reign.revoke_all(self.lasting.now, effects);
         self.state = State::Leading(Box::new(reign));
     }

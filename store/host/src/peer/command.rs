@@ -1,6 +1,6 @@
 //! Requests of this process to a peer.
 
-use braid_world::world;
+use braid_world::sabotage;
 use raft::StateRole;
 
 use super::{Env, Peer};
@@ -79,7 +79,8 @@ impl Peer {
     /// one (rule S2).
     pub(super) fn begin_reshaping(&mut self, freezes: bool, cut: impl FnOnce(Now) -> Now) {
         let index = self.raw.raft.raft_log.last_index();
-        if let Some(reign) = self.reign_mut().filter(|_| !world::breaks("S2")) {
+        sabotage!(S2, return);
+        if let Some(reign) = self.reign_mut() {
             let lease_ends = cut(reign.lease.until());
             reign.reshape(index, freezes, lease_ends);
             self.publish_lease();

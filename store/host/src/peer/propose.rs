@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use braid_world::world;
+use braid_world::sabotage;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -28,7 +28,8 @@ impl Peer {
             return self.give_up(term);
         }
         let done = meters::proposed(done);
-        let is_next = self.reign().is_none_or(|reign| reign.waiting.is_empty() || world::breaks("O3"));
+        let is_next = self.reign().is_none_or(|reign| reign.waiting.is_empty());
+        sabotage!(O3, let is_next = true);
         if is_next && self.append_data(&data) {
             return self.answer_last(done);
         }

@@ -1,7 +1,7 @@
 //! What raft wants done: collected in `collect`, acknowledged in `finish`.
 
 use braid_proto::pb::RaftMessage;
-use braid_world::world;
+use braid_world::sabotage;
 use raft::Ready;
 use raft::eraftpb::Entry;
 
@@ -151,7 +151,9 @@ impl Peer {
         }
         self.tell_if_urgent();
         self.report_failed_snapshot();
-        if !world::breaks("O3") {
+        let retries = true;
+        sabotage!(O3, let retries = false);
+        if retries {
             self.retry();
         }
         self.observe_role(now, env);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use braid_proto::id::Term;
 use braid_proto::pb::Peer as PeerMeta;
-use braid_world::world;
+use braid_world::sabotage;
 use raft::{Raft, StateRole};
 
 use super::{Env, Peer, Reign};
@@ -84,7 +84,8 @@ impl Peer {
 
     /// Ends the lease for the rest of this term (rule O7).
     pub(super) fn void_lease(&mut self) {
-        if let Some(reign) = self.reign.as_mut().filter(|_| !world::breaks("O7")) {
+        sabotage!(O7, return);
+        if let Some(reign) = self.reign.as_mut() {
             reign.lease = LeaseBasis::default();
             self.publish_lease();
         }

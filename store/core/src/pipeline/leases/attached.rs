@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use braid_world::world;
+use braid_world::sabotage;
 
 use crate::pipeline::queue::Queued;
 
@@ -75,8 +75,9 @@ impl<R> Attached<R> {
             return Vec::new();
         }
         let Some(Question { mut asked, later, is_void, .. }) = self.questions.remove(&id) else { return Vec::new() };
+        sabotage!(L2, let is_void = false);
         match registered {
-            Registered::Found if !is_void || world::breaks("L2") => self.insert(id),
+            Registered::Found if !is_void => self.insert(id),
             Registered::Found | Registered::Unanswered => {}
             Registered::Missing => asked.iter_mut().for_each(|queued| queued.missing.push(id)),
         }
@@ -95,9 +96,7 @@ impl<R> Attached<R> {
 
     /// From now on, no key can be attached to `id` here without asking again. Answers that are in transit are void.
     pub fn close(&mut self, id: i64) {
-        if world::breaks("L2") {
-            return;
-        }
+        sabotage!(L2, return);
         self.known.remove(&id);
         if let Some(question) = self.questions.get_mut(&id) {
             question.is_void = true;

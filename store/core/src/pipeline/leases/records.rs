@@ -6,7 +6,7 @@ use braid_proto::pb::{
     AttachLeaseResponse, Change, GrantLeaseResponse, KeepLeaseResponse, LeaseRange, RegisterLeaseResponse,
     RevokeLeaseResponse, StoredLease, region_response,
 };
-use braid_world::world;
+use braid_world::sabotage;
 
 use super::keys::Deletes;
 use super::lease::Became;
@@ -43,9 +43,8 @@ impl<R, W> Evaluator<'_, R, W> {
             return self.reign.answer(to, answer(true), self.reign.leases.rests_on(id), self.effects);
         }
         let mut row = lease.row.clone();
-        if !world::breaks("L1") {
-            add_range(&mut row.ranges, range);
-        }
+        add_range(&mut row.ranges, range);
+        sabotage!(L1, row = lease.row.clone());
         self.write_lease(to, id, Some(row), Became::Changed, answer(true));
     }
 

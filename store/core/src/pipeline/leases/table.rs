@@ -21,7 +21,7 @@ use std::collections::{HashMap, VecDeque};
 
 use braid_proto::elections;
 use braid_proto::pb::{LeaseRange, LeaseRow, StoredLease};
-use braid_world::world;
+use braid_world::{sabotage, world};
 
 use super::lease::{Became, Keep, Lease, Tries, end};
 use alarms::Alarms;
@@ -98,7 +98,8 @@ impl LeaseTable {
         let mut revoking = Vec::new();
         for (id, row) in rows {
             let left = if row.remaining > 0 { row.remaining } else { row.ttl };
-            let deadline = if world::breaks("L4") { now } else { end(now, left).saturating_add(extension_ms()) };
+            let deadline = end(now, left).saturating_add(extension_ms());
+            sabotage!(L4, let deadline = now);
             if row.revoking {
                 revoking.push((id, row.ranges.clone()));
             }
@@ -219,7 +220,8 @@ impl LeaseTable {
     pub fn keep(&mut self, id: i64, now: u64) -> Keep {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new) else { return Keep::Gone };
         if lease.is_ending() || lease.deadline <= now {
-            return if world::breaks("L3") { Keep::Alive(lease.row.ttl) } else { Keep::Wait };
+            sabotage!(L3, return Keep::Alive(lease.row.ttl));
+            return Keep::Wait;
         }
         // Also if the answer has to wait for the log: the client has asked in time, so the lease must not end meanwhile.
         lease.deadline = end(now, lease.row.ttl);

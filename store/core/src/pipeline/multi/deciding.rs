@@ -7,7 +7,7 @@ use braid_proto::pb::{
     CommitRequest, CommitResponse, DecideRequest, DecideResponse, LockRow, ReleaseResponse, Share, StoredLock, TxnId,
     region_response,
 };
-use braid_world::world;
+use braid_world::sabotage;
 
 use super::lock::Lock;
 use crate::eval::fill_changes;
@@ -84,7 +84,8 @@ impl<R, W> Evaluator<'_, R, W> {
             return self.refuse(to, busy("the share is being done"));
         }
         let seq = self.lasting.next_seq();
-        let revision = request.revision + i64::from(world::breaks("R1"));
+        let revision = request.revision;
+        sabotage!(R1, let revision = revision + 1);
         lock.known = Some(revision);
         self.reign.newest_share = self.reign.newest_share.max(request.revision);
         let (key, freed) = (lock.row_key(), lock.keys());

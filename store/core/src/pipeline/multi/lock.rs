@@ -11,7 +11,7 @@
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{LockRange, LockToken, StoredLock, Wipe};
-use braid_world::world;
+use braid_world::sabotage;
 use bytes::Bytes;
 
 use super::locks::{OVERDUE_TICKS, SILENT_TICKS_MAX};
@@ -134,8 +134,13 @@ impl Lock {
 
     /// Whether evaluations have to respect it.
     pub fn stands(&self) -> bool {
-        let wipes = self.row.revision > 0 && !self.row.wipes.is_empty();
-        self.ended.is_none() && !self.row.ranges.is_empty() && !(wipes && world::breaks("M8"))
+        sabotage!(
+            M8,
+            if self.row.revision > 0 && !self.row.wipes.is_empty() {
+                return false;
+            }
+        );
+        self.ended.is_none() && !self.row.ranges.is_empty()
     }
 
     /// Whether its transaction may still attach `lease` to keys here.
@@ -145,12 +150,8 @@ impl Lock {
 
     /// Whether it blocks a read, or a write, of `span`.
     pub fn hinders(&self, span: &KeyRange, writes: bool) -> bool {
-        self.blocks() && self.has_locked(span, writes)
-    }
-
-    /// Whether work on the keys that it has locked must wait.
-    pub fn blocks(&self) -> bool {
-        self.stands() && !world::breaks("M2")
+        sabotage!(M2, return false);
+        self.stands() && self.has_locked(span, writes)
     }
 
     /// Whether it has locked, or had locked, anything against a read, or a write, of `span`.

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{LockRow, LockToken, StoredLock, TxnId};
+use braid_world::sabotage;
 
 use super::holders::Holders;
 use super::lock::Lock;
@@ -116,12 +117,14 @@ impl LockTable {
 
     /// Whether work that touches `spans` (true: writes) has to wait.
     pub fn hinder(&self, spans: &[(KeyRange, bool)]) -> bool {
-        self.met_by(spans).any(Lock::blocks)
+        sabotage!(M2, return false);
+        self.met_by(spans).any(Lock::stands)
     }
 
     /// Whether `passes` is true for all locks that block work on `spans` (true: writes).
     pub fn hinder_only(&self, spans: &[(KeyRange, bool)], passes: impl Fn(&Lock) -> bool) -> bool {
-        self.met_by(spans).filter(|lock| lock.blocks()).all(passes)
+        sabotage!(M2, return true);
+        self.met_by(spans).filter(|lock| lock.stands()).all(passes)
     }
 
     /// Whether work on `spans` (true: writes) has to wait for a lock that may never end.

@@ -16,7 +16,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{
     LockRange, LockRead, LockRequest, LockResponse, LockRow, LockToken, LockedData, StoredLock, TxnId, region_response,
 };
-use braid_world::world;
+use braid_world::{sabotage, world};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -107,9 +107,8 @@ impl<R, W> Evaluator<'_, R, W> {
     fn comes_too_late(&self, request: &LockRequest) -> bool {
         let led = &self.reign.led;
         let here = request.primary_region == self.lasting.region.id && request.primary_term == led.term.0;
-        request.primary_term != 0
-            && !world::breaks("M3")
-            && !(here && led.denied.allows(request.txn.unwrap_or_default(), request.primary_seq))
+        sabotage!(M3, return false);
+        request.primary_term != 0 && !(here && led.denied.allows(request.txn.unwrap_or_default(), request.primary_seq))
     }
 
     /// Locks keys that nobody has locked, unless the transaction would change nothing.
@@ -163,10 +162,11 @@ impl<R, W> Evaluator<'_, R, W> {
             token: Some(token),
             primary: request.primary,
             ranges: request.ranges,
-            floor: if world::breaks("M7") { self.heard + 100 } else { self.heard.max(self.reign.newest_share) },
+            floor: self.heard.max(self.reign.newest_share),
             attaches: request.attaches,
             ..StoredLock::default()
         };
+        sabotage!(M7, let row = StoredLock { floor: self.heard + 100, ..row });
         let mut lock = Lock::new(row.clone(), seq);
         // Otherwise the response depends on writes in flight (rule O4), and others are likely to want these keys next.
         let is_settled =
