@@ -26,6 +26,8 @@ use crate::trace::{self, Phase};
 
 /// Pause between checks whether another store leads, or the silent one has recovered.
 const LOOK: Duration = Duration::from_millis(100);
+/// A store that speaks again was only busy. If another one leads by then, it gets this time to learn what has become of its writes.
+const CATCHING_UP: Duration = Duration::from_secs(2);
 
 /// A request to a region.
 #[derive(Clone, Copy)]
@@ -131,10 +133,18 @@ impl RegionClient {
         silent: StoreId,
         patience: Patience,
     ) -> Result<region_response::Result, NoAnswer> {
+        let was_silent = self.stores.is_silent(silent);
+        let given_up = async {
+            let ended = self.succession(question, silent, patience).await;
+            if ended.is_ok() && was_silent && !self.stores.is_silent(silent) {
+                sleep(reach(CATCHING_UP)).await;
+            }
+            ended
+        };
         tokio::select! {
             biased;
             answer = answering.by(patience.deadline) => result_of(answer),
-            ended = self.succession(question, silent, patience) => ended.map(|()| silence()),
+            ended = given_up => ended.map(|()| silence()),
         }
     }
 

@@ -266,3 +266,32 @@ async fn a_long_revocation_outlasts_a_transfer() {
     let answer = ask(&regions, region_request::Op::RevokeLease(Default::default())).await;
     assert!(matches!(answer, Ok(region_response::Result::RevokeLease(_))), "{answer:?}");
 }
+
+#[tokio::test]
+async fn a_write_waits_for_a_former_leader_that_speaks_again() {
+    let busy = Frozen::default();
+    let (regions, heir) = led_by(&busy).await;
+    let route = regions.router.known(b"k").expect("known");
+    let (put, patience) = (region_request::Op::Put(PutRequest::default()), Patience::within(LONG));
+    let send = |store| regions.send(&route, store, &put, patience).expect("an address");
+    // It is refused if connecting takes long.
+    let first = loop {
+        if let Word::Silence(rest) = send(FROZEN).word(patience.deadline).await {
+            break rest;
+        }
+        assert!(Instant::now() < patience.deadline, "the store falls silent");
+        sleep(LOOK).await;
+    };
+    regions.add_local(StoreId(3), Arc::new(Hanging));
+    let question = Question { key: b"k", op: &put, kind: Kind::Write };
+    let mut write = pin!(regions.outlast(send(StoreId(3)), question, FROZEN, patience));
+    assert!(futures::FutureExt::now_or_never(write.as_mut()).is_none());
+    busy.goes_on.notify_one();
+    assert!(first.by(patience.deadline).await.is_some());
+
+    tokio::time::pause();
+    heir.leads.store(true, Ordering::SeqCst);
+    route.follow(HEIR);
+    assert!(tokio::time::timeout(CATCHING_UP / 2, write.as_mut()).await.is_err());
+    assert_eq!(write.await.expect("given up before the deadline"), silence());
+}
