@@ -96,7 +96,7 @@ impl Probe {
     }
 
     async fn run(&self, shared: &Shared, check: Check) -> (String, bool) {
-        let (name, found) = (check.name(), check.run(shared).await);
+        let (name, found) = (check.name(), Box::pin(check.run(shared)).await);
         meters::checked(self.name, name, found.is_ok());
         match found {
             Ok(()) => (format!("[+]{name} ok\n"), true),
