@@ -53,7 +53,7 @@ pub enum RecentCommand {
 /// A part of the last hour.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct PeriodArgs {
-    /// Length of the period, such as 5m [default: 1h; for load 30s]
+    /// Length of the period, such as 5m; only events are kept for longer than an hour [default: 1h; for load 30s]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     last: Option<u32>,
     /// End of the period: a time such as 2030-01-31T12:00:00Z [default: now]
@@ -83,7 +83,7 @@ impl From<PeriodArgs> for Period {
 
 fn seconds(text: &str) -> Result<u32, &'static str> {
     let seconds = duration(text).and_then(|time| u32::try_from(time.as_secs()).ok());
-    seconds.filter(|seconds| (1..=3_600).contains(seconds)).ok_or("give a duration from 1s to 1h, such as 5m")
+    seconds.filter(|seconds| *seconds > 0).ok_or("give a duration of at least 1s, such as 5m")
 }
 
 fn unix_ms(text: &str) -> Result<u64, &'static str> {

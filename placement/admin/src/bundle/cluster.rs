@@ -73,7 +73,8 @@ async fn reach_leader(way: &WayArgs) -> Result<(Connection, StoreList)> {
 
 async fn add_recent(bundle: &mut Bundle, connection: &mut Connection, stores: &StoreList) -> Result<()> {
     let slow = SlowRequestsRequest { limit: LIMIT_MAX, ..Default::default() };
-    let events = EventsRequest { limit: LIMIT_MAX, ..Default::default() };
+    let events =
+        EventsRequest { limit: LIMIT_MAX, period: Some(Period { seconds: u32::MAX, until_ms: 0 }), store_id: 0 };
     bundle.add("calls", connection.ask(CallsRequest::default()).await.map(|calls| Calls::new(calls, stores)))?;
     bundle.add("slow", connection.ask(slow).await.map(SlowList::from))?;
     for (name, seconds) in [("load", 30), ("load-hour", 3_600)] {

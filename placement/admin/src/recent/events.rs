@@ -4,7 +4,7 @@ use braid_proto::pb::{ClusterEvent, EventsResponse};
 use serde::Serialize;
 
 use super::coverage::CoverageView;
-use super::{clock, more, some_id};
+use super::{more, some_id, timestamp};
 use crate::answer::Answer;
 use crate::table::Table;
 
@@ -60,10 +60,10 @@ impl Answer for EventList {
         if self.events.is_empty() {
             return format!("There were no events.\n\n{}", self.coverage.period());
         }
-        let mut table = Table::new(&["UTC", "EVENT", "WHAT"]);
+        let mut table = Table::new(&["TIME", "EVENT", "WHAT"]);
         for event in &self.events {
             let warning = if event.is_warning { "warning: " } else { "" };
-            table.row(vec![clock(event.unix_ms), event.kind.clone(), format!("{warning}{}", event.text)]);
+            table.row(vec![timestamp(event.unix_ms), event.kind.clone(), format!("{warning}{}", event.text)]);
         }
         format!("{table}{}\n{}", more(self.omitted), self.coverage.period())
     }
