@@ -707,7 +707,7 @@ async fn a_new_leader_counts_as_caught_up_whatever_its_predecessor_said() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_that_lag_are_listed_without_the_others() {
-    let world = World::start(1, 3, paused).await;
+    let mut world = World::start(1, 3, paused).await;
     let lagging = async |world: &World, limit: u32| {
         let request = Request::new(RegionListRequest { lagging: true, limit, ..Default::default() });
         world.admin().await.region_list(request).await.expect("answered").into_inner().regions.len()
