@@ -19,6 +19,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
