@@ -212,7 +212,9 @@ impl Course {
 }
 
 fn without_queueing(pace: StorePace) -> StorePace {
-    let [sync_ms, late_ms, round_trip_ms] = Measure::ALL.map(|measure| measure.of(pace).saturating_sub(QUEUEING_MS));
+    let [late_ms, round_trip_ms] = [pace.late_ms, pace.round_trip_ms].map(|ms| ms.saturating_sub(QUEUEING_MS));
+    // Round trips wait for the CPU but not for the disk, so they show how much of a sync can be queueing.
+    let sync_ms = pace.sync_ms.saturating_sub(pace.round_trip_ms.saturating_mul(FACTOR).min(QUEUEING_MS));
     StorePace { sync_ms, late_ms, round_trip_ms, ..pace }
 }
 

@@ -262,3 +262,13 @@ fn a_saturated_store_is_slow_only_if_others_have_time_for_its_leaders() {
         assert_eq!(watch.after(10) == [1], is_slow, "{others_percent} %, {late_ms} ms");
     }
 }
+
+#[test]
+fn load_does_not_excuse_a_slow_disk() {
+    let mut watch = Watch::new(3);
+    (2..=3).for_each(|id| watch.says(id, StorePace { busy_percent: 90, ..WELL }));
+    watch.says(1, StorePace { busy_percent: 90, round_trip_ms: 80, ..disk(300) });
+    assert!(watch.after(10).is_empty());
+    watch.says(1, StorePace { busy_percent: 90, ..disk(300) });
+    assert_eq!(watch.after(10), [1]);
+}
