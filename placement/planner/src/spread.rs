@@ -30,6 +30,8 @@ const PARTS_MAX: u64 = 11;
 const NOISE: f64 = 0.03;
 /// After the first wave, another is worth its cost only if a store's level is outside of these multiples of the mean.
 const EVEN_ENOUGH: RangeInclusive<f64> = 0.6..=1.15;
+/// A store above this multiple of the mean does not wait for the end of a long rest.
+const URGENT: f64 = 1.5;
 /// Copies that a store receives and sends at a time. More would take no less CPU in all, and let requests time out.
 const RECEIVING_MAX: usize = 1;
 const SENDING_MAX: usize = 2;
@@ -64,11 +66,10 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     {
         return Proposal::stays(format!("{differ}, but more moves would cost more than they gain"));
     }
-    if pass.now_ms < waves.rests_until_ms {
-        let why = format!(
-            "{differ}; the load is measured for another {} s",
-            (waves.rests_until_ms - pass.now_ms).div_ceil(1_000)
-        );
+    let rests_until_ms = if most.level() > URGENT * mean { waves.short_rest_until_ms() } else { waves.rests_until_ms };
+    if pass.now_ms < rests_until_ms {
+        let why =
+            format!("{differ}; the load is measured for another {} s", (rests_until_ms - pass.now_ms).div_ceil(1_000));
         return if waves.ended > 1 { Proposal::stays(why) } else { Proposal::waits(why) };
     }
     let busiest = map.index().by_ops.iter().rev().take(LOOKED_AT_MAX).filter_map(|(_, id)| map.region(*id));

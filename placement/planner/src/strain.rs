@@ -108,6 +108,7 @@ pub(super) fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
         map.sample_shares(is_moving, now_ms);
     } else {
         map.forget_shares();
+        map.waves.calm(now_ms);
     }
     map.mean_work = mean_work(map);
 }

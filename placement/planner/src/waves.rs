@@ -41,6 +41,17 @@ impl Waves {
         if stores == self.stores { self } else { Self { stores, rests_until_ms: now_ms + STILL_MS, ..Self::default() } }
     }
 
+    /// Forgets earlier waves. Moves that were made without strain must not delay the first relief.
+    pub(super) fn calm(&mut self, now_ms: u64) {
+        (self.moving_since_ms, self.ended) = (None, 0);
+        self.rests_until_ms = self.rests_until_ms.min(now_ms + STILL_MS);
+    }
+
+    /// When the rest ends if a store has far more than its share, as after clients have turned to other keys.
+    pub(super) fn short_rest_until_ms(&self) -> u64 {
+        if self.ended > 1 { self.rests_until_ms.min(self.moved_ms + 2 * REST_MS) } else { self.rests_until_ms }
+    }
+
     /// Notes what the hot scheduler is doing. Call it after the schedulers.
     pub(super) fn note(&mut self, operators: &Operators, now_ms: u64) {
         for operator in operators.active().filter(|operator| operator.plan.by == By::Scheduler(Kind::Hot)) {
@@ -51,6 +62,9 @@ impl Waves {
                 self.moving_since_ms = self.moving_since_ms.or((operator.started_ms == now_ms).then_some(now_ms));
             }
         }
+        if self.is_moving() && self.ended > 1 {
+            self.rests_until_ms = self.rests_until_ms.min(now_ms);
+        }
         match self.moving_since_ms {
             Some(since_ms) if now_ms >= (self.moved_ms + STILL_MS).min(since_ms + WAVE_MS_MAX) => {
                 self.rests_until_ms = now_ms + (REST_MS << self.ended.min(DOUBLINGS_MAX));
@@ -59,5 +73,19 @@ impl Waves {
             None if now_ms >= self.rests_until_ms + FORGOTTEN_MS => self.ended = self.ended.min(1),
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_rest_does_not_delay_urgent_relief() {
+        let mut waves = Waves { ended: 5, rests_until_ms: 480_000, ..Waves::default() };
+        assert_eq!(waves.short_rest_until_ms(), 60_000);
+        waves.calm(1_000);
+        waves.calm(2_000);
+        assert_eq!((waves.ended, waves.rests_until_ms), (0, 1_000 + STILL_MS));
     }
 }
