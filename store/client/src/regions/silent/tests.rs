@@ -280,7 +280,7 @@ async fn a_write_waits_for_a_former_leader_that_speaks_again() {
         if let Word::Silence(rest) = send(FROZEN).word(patience.deadline).await {
             break rest;
         }
-        assert!(tokio::time::Instant::now() < patience.deadline, "the store falls silent");
+        assert!(Instant::now() < patience.deadline, "the store falls silent");
         sleep(LOOK).await;
     };
     regions.add_local(StoreId(3), Arc::new(Hanging));
