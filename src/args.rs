@@ -10,7 +10,7 @@
 //! 4. If the line is invalid, the error is one line of text ([`usage`]), not a page. Messages for the log are kept until logging has
 //!    started ([`Remark`]).
 //!
-//! Settings are checked against each other where they are used (`crate::cluster`, `crate::roles`).
+//! Settings are checked against each other where they are used (`braid_member::cluster`, `crate::roles`).
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};

@@ -6,11 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_admin::args::duration::duration;
-use braid_admin::args::typed::bare;
+use braid_admin::args::typed::{bare, without_gaps};
 use braid_proxy::auth::config::TokenKind;
 use braid_proxy::auth::jwt::{Jwt, TTL};
-
-use super::lists::without_gaps;
 
 /// `simple`, or `jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m`.
 #[derive(Clone, Debug)]

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use braid_host::config::{SNAPSHOT_BYTES_PER_SECOND, THREADS_MAX};
 use braid_host::transport::TransportConfig;
+use braid_member::Settings;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
@@ -304,6 +305,25 @@ pub struct MemberArgs {
     /// Certificates.
     #[command(flatten)]
     pub tls: PeerTlsArgs,
+}
+
+impl MemberArgs {
+    /// The flags that determine its cluster and its id.
+    pub fn settings(&self) -> Settings {
+        Settings {
+            name: self.name.clone(),
+            listen_peer_urls: self.listen_peer_urls.clone(),
+            initial_advertise_peer_urls: self.initial_advertise_peer_urls.clone(),
+            initial_cluster: self.initial_cluster.clone(),
+            initial_cluster_token: self.initial_cluster_token.clone(),
+            is_new: self.initial_cluster_state == ClusterState::New,
+            force_new_cluster: self.force_new_cluster,
+            has_discovery_endpoints: !self.discovery.discovery_endpoints.is_empty(),
+            discovery_token: self.discovery.discovery_token.clone(),
+            discovery_srv: self.discovery.discovery_srv.clone(),
+            discovery_srv_name: self.discovery.discovery_srv_name.clone(),
+        }
+    }
 }
 
 /// Replicas and regions of a new cluster.

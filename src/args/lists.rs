@@ -8,17 +8,11 @@
 use std::env;
 use std::ffi::{OsStr, OsString};
 
-use braid_admin::args::typed::bare;
+use braid_admin::args::typed::without_gaps;
 use clap::{Arg, Command};
 
 use super::go_flags::split;
 use super::layers::{find_flag, names};
-
-/// `list` without its empty entries, if it has others.
-pub fn without_gaps(list: &str) -> String {
-    let entries: Vec<&str> = list.split(',').filter(|entry| !bare(entry).is_empty()).collect();
-    if entries.is_empty() { list.to_owned() } else { entries.join(",") }
-}
 
 /// The values that a file or variable gives to `arg`, without empty entries if it is a list.
 pub fn values(arg: &Arg, values: Vec<OsString>) -> Vec<OsString> {

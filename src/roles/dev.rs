@@ -7,6 +7,9 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use braid_member::cluster::Membership;
+use braid_member::folder::identity::{Claim, Role};
+use braid_member::folder::{Folder, STORE};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_store::Registered;
@@ -21,9 +24,6 @@ use super::waiting::{drawn_id, registered};
 use crate::args::roles::DevArgs;
 use crate::args::types::{ClusterState, Url};
 use crate::bootstrap;
-use crate::cluster::Membership;
-use crate::folder::identity::{Claim, Role};
-use crate::folder::{Folder, STORE};
 use crate::listen::{Ports, Waiting};
 use crate::security::Security;
 
@@ -58,7 +58,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let client_ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&args.data_dir)?;
+    let mut folder = Folder::open(&args.data_dir, crate::logging::writes_to)?;
     let known = folder.identity().is_some();
     let stores = args.stores.or(folder.identity().and_then(|identity| identity.stores())).unwrap_or(1);
     let cluster_id = folder.identity().and_then(|identity| identity.cluster_id()).unwrap_or(ClusterId(drawn_id()));
@@ -108,7 +108,7 @@ impl Dev {
     async fn open_stores(&self, links: &Links, stores: &mut Vec<OpenStore>) -> Result<()> {
         for number in 1..=self.stores {
             let name = format!("store-{number}");
-            let mut folder = Folder::open_nested(&self.folder.part(&name)?)?;
+            let mut folder = Folder::open_nested(&self.folder.part(&name)?, crate::logging::writes_to)?;
             folder.claim(claim(Role::Store, &name, self.membership.cluster_id, None))?;
             let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
             let (cluster, known) = (self.membership.cluster_id, store_part::known(&folder));

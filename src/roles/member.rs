@@ -6,6 +6,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
+use braid_member::cluster::roster::Roster;
+use braid_member::cluster::way::Way;
+use braid_member::cluster::{Listed, Membership};
+use braid_member::folder::identity::Identity;
+use braid_member::folder::{Folder, PLACEMENT, founded};
+use braid_member::member_addresses::{self, MemberAddresses};
 use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, Placement, PlacementConfig};
 use braid_proto::pb::{Domain, ProxyMember};
 use braid_proto::service::NumberService;
@@ -18,20 +24,10 @@ use super::fabric::Fabric;
 use crate::args::groups::{BootstrapArgs, MemberArgs};
 use crate::args::types::ClusterState;
 use crate::bootstrap::{self, BootstrapError};
-use crate::cluster::roster::Roster;
-use crate::cluster::way::Way;
-use crate::cluster::{Listed, Membership};
-use crate::folder::identity::Identity;
-use crate::folder::{Folder, PLACEMENT, founded};
 
 pub mod discovery;
-pub mod force;
-mod identify;
 pub mod meeting;
-mod member_addresses;
 mod registry;
-
-use member_addresses::MemberAddresses;
 
 /// The initial configuration of an empty cluster.
 pub struct Begin {
@@ -61,7 +57,7 @@ pub fn data_dir(args: &MemberArgs, listed: &Listed) -> Result<PathBuf> {
     if args.initial_cluster_state == ClusterState::New || Identity::read(&path)?.is_some() {
         return Ok(path);
     }
-    match Way::of(args)? {
+    match Way::of(&args.settings())? {
         Way::Listed if listed.members.len() == 1 => bail!(
             "--initial-cluster-state existing: {} has never been part of a cluster, and --initial-cluster names no \
              other member to join; correct --data-dir or --initial-cluster, or start a cluster with \
@@ -158,7 +154,8 @@ impl Member {
             placement.has_existed();
         }
         fabric.registry.register(Domain::Placement, id, placement.inbound());
-        let member_addresses = MemberAddresses::follow(membership, state, &fabric.addresses, placement.roll());
+        let member_addresses =
+            MemberAddresses::follow(membership, state == ClusterState::New, &fabric.addresses, placement.roll());
         info!(
             cluster = format!("{:016x}", membership.cluster_id.0),
             member = format!("{id:016x}"),
@@ -213,12 +210,12 @@ mod tests {
     use braid_proto::id::{ClusterId, StoreId};
 
     use super::*;
-    use crate::folder::identity::{Claim, Role};
+    use braid_member::folder::identity::{Claim, Role};
 
     #[test]
     fn a_server_does_not_create_its_cluster_twice() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut folder = Folder::open(dir.path()).expect("it is free");
+        let mut folder = Folder::open(dir.path(), crate::logging::writes_to).expect("it is free");
         let url = "http://127.0.0.1:1".parse().expect("a URL");
         let membership = Membership::alone(ClusterId(5), "n1", url);
         refuse_second_cluster(&folder, &membership).expect("there was none");

@@ -5,37 +5,38 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use braid_host::transport::TransportConfig;
+use braid_member::cluster::Listed;
+use braid_member::folder::Folder;
+use braid_member::folder::identity::Role;
 
 use super::fabric::Fabric;
 use super::member::meeting::{self, Settled};
 use super::member::{self, Begin, Member, discovery};
 use super::process::Process;
 use crate::args::roles::PlacementArgs;
-use crate::cluster::Listed;
-use crate::folder::Folder;
-use crate::folder::identity::Role;
 use crate::listen::Ports;
 use crate::security::Security;
 
 /// Runs until a signal or a failure.
 pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
-    let listed = Listed::of(&args.member)?;
+    let settings = args.member.settings();
+    let listed = Listed::of(&settings)?;
     let begin = Begin::of(&args.member.bootstrap, None)?;
     let auto_compaction = args.compaction.mode()?;
     let checks = args.replica_check.schedule();
     let path = member::data_dir(&args.member, &listed)?;
     let security =
-        Security::default().with_peers(&args.member.tls, &args.process.protocol, listed.urls(&args.member), true)?;
+        Security::default().with_peers(&args.member.tls, &args.process.protocol, listed.urls(&settings), true)?;
     let security = security.announced_at(&[], std::slice::from_ref(&listed.me().1));
 
     let process = Process::begin(&args.process, &security)?;
     let ports = Ports::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path)?;
-    member::force::heed(&args.member, &folder)?;
+    let mut folder = Folder::open(&path, crate::logging::writes_to)?;
+    braid_member::force::heed(&settings, &folder)?;
     let found = discovery::complete(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
-    let settled = meeting::settle(&args.member, Role::Placement, &listed, &mut folder, ports, &process).await?;
+    let settled = meeting::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
     let Some(Settled { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default()));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use braid_member::hash::stable;
 
 use super::links::Links;
 use super::process::Process;
@@ -10,7 +11,6 @@ use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
 use super::waiting::{cluster_of, placement_client};
 use crate::args::roles::ProxyArgs;
 use crate::args::types::Url;
-use crate::hash::stable;
 use crate::listen::Ports;
 use crate::security::Security;
 

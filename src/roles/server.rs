@@ -6,6 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use braid_member::cluster::{Listed, Membership};
+use braid_member::folder::identity::{Claim, Role};
+use braid_member::folder::neighbours;
+use braid_member::folder::{Folder, STORE};
 use braid_placement_client::PlacementClient;
 use braid_store::Registered;
 use tracing::info;
@@ -20,10 +24,6 @@ use super::store_part::{self, StorePart, registration};
 use super::waiting::{copied, refused};
 use crate::args::roles::ServerArgs;
 use crate::args::types::Url;
-use crate::cluster::{Listed, Membership};
-use crate::folder::identity::{Claim, Role};
-use crate::folder::neighbours;
-use crate::folder::{Folder, STORE};
 use crate::listen::{Ports, Waiting};
 use crate::security::Security;
 
@@ -43,7 +43,8 @@ struct Server {
 
 /// Runs until a signal or a failure.
 pub async fn run(args: ServerArgs) -> Result<ExitCode> {
-    let listed = Listed::of(&args.member)?;
+    let settings = args.member.settings();
+    let listed = Listed::of(&settings)?;
     // It is read again once all members are known: until then wrong flags change nothing.
     Begin::of(&args.member.bootstrap, listed.first_members())?;
     let auto_compaction = args.compaction.mode()?;
@@ -53,7 +54,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let security = Security::default().with_clients(&args.client, &args.process.protocol)?.with_peers(
         &args.member.tls,
         &args.process.protocol,
-        listed.urls(&args.member),
+        listed.urls(&settings),
         true,
     )?;
     let security = security.announced_at(&args.client.advertise_client_urls, std::slice::from_ref(&listed.me().1));
@@ -67,12 +68,12 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let client_ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path)?;
-    member::force::heed(&args.member, &folder)?;
+    let mut folder = Folder::open(&path, crate::logging::writes_to)?;
+    braid_member::force::heed(&settings, &folder)?;
     let found = discovery::complete(listed, &args.member, Role::Server, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let begin = Begin::of(&args.member.bootstrap, listed.first_members())?;
-    let settled = meeting::settle(&args.member, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
+    let settled = meeting::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
     let Some(Settled { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let fabric = Arc::new(Fabric::new(membership.cluster_id, args.storage.transport()));

@@ -6,6 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
+use braid_member::folder::contacts::{self, Contacts};
+use braid_member::folder::identity::{Claim, Role};
+use braid_member::folder::neighbours;
+use braid_member::folder::{Folder, STORE};
 use braid_store::Registered;
 
 use super::fabric::{DeferredStore, Fabric};
@@ -15,10 +19,6 @@ use super::store_part::{self, StorePart, registration};
 use super::waiting::{cluster_of, placement_client, refused};
 use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
-use crate::folder::contacts::{self, Contacts};
-use crate::folder::identity::{Claim, Role};
-use crate::folder::neighbours;
-use crate::folder::{Folder, STORE};
 use crate::listen::Ports;
 use crate::security::Security;
 
@@ -51,7 +51,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         (Ports::bind("--listen-peer-urls", &args.listen_peer_urls, security.peer_port()).await?, None)
     };
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let mut folder = Folder::open(&path)?;
+    let mut folder = Folder::open(&path, crate::logging::writes_to)?;
     // A new folder is only written to after placement has admitted the store.
     folder.admit(claim(&args, None))?;
     if let Err(error) = recalled {

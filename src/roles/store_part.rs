@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use braid_member::folder::identity::{Claim, IDENTITY_FILE};
+use braid_member::folder::{Folder, STORE};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{Domain, RegisterStoreRequest};
@@ -17,8 +19,6 @@ use crate::VERSION;
 use crate::args::groups::StorageArgs;
 use crate::args::types::{Label, Url};
 use crate::cache_sizes::CacheSizes;
-use crate::folder::identity::{Claim, IDENTITY_FILE};
-use crate::folder::{Folder, STORE};
 use crate::{open_files, threads};
 
 /// Bytes of raft log, over all regions of a store, after which old files are purged.
@@ -28,7 +28,8 @@ const LOG_PURGE_BYTES: u64 = 64 << 20;
 /// placement offers a new id if the store may have had replicas, and the folder refuses it. So a store that has forgotten its votes does
 /// not start.
 pub fn known(folder: &Folder) -> Option<Registered> {
-    folder.registered().filter(|_| braid_host::is_used(&folder.path().join(STORE)))
+    let (cluster_id, store_id) = folder.registered()?;
+    braid_host::is_used(&folder.path().join(STORE)).then_some(Registered { cluster_id, store_id })
 }
 
 /// Gets an id for the store in `folder`, which has none that is [`known`], and saves it. Placement binds the id before it is
@@ -176,12 +177,12 @@ fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, stores: u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::folder::identity::Role;
+    use braid_member::folder::identity::Role;
 
     #[test]
     fn a_store_of_which_nothing_is_left_does_not_continue_under_its_id() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut folder = Folder::open(dir.path()).expect("it is free");
+        let mut folder = Folder::open(dir.path(), crate::logging::writes_to).expect("it is free");
         let (name, cluster_id, store_id) = ("n1".to_owned(), Some(ClusterId(5)), Some(StoreId(3)));
         folder
             .claim(Claim { role: Role::Store, name, cluster_id, member_id: None, store_id, stores: None })

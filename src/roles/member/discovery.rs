@@ -6,18 +6,19 @@
 use std::net::SocketAddr;
 
 use anyhow::Result;
+use braid_member::cluster::records::{self, Host, RecordsError};
+use braid_member::cluster::way::Way;
+use braid_member::cluster::{Listed, Names};
+use braid_member::folder::Folder;
+use braid_member::folder::identity::Role;
+use braid_member::meeting;
 use futures::future::join_all;
 use tracing::{info, warn};
 
-use super::{meeting, registry};
+use super::registry;
 use crate::args::groups::MemberArgs;
 use crate::args::types::Url;
-use crate::cluster::records::{self, Host, RecordsError};
-use crate::cluster::way::Way;
-use crate::cluster::{Listed, Names};
 use crate::dns::{Resolver, Service};
-use crate::folder::Folder;
-use crate::folder::identity::Role;
 use crate::stop::Stop;
 
 /// Adds the members that the flags do not list. `None`: the process shall stop.
@@ -28,12 +29,13 @@ pub async fn complete(
     folder: &Folder,
     stop: &Stop,
 ) -> Result<Option<Listed>> {
-    let way = Way::of(args)?;
+    let settings = args.settings();
+    let way = Way::of(&settings)?;
     if way == Way::Listed {
         return Ok(Some(listed));
     }
     // Before others hear of a name: it is for ever.
-    folder.admit(meeting::claim(role, args, None))?;
+    folder.admit(meeting::claim(role, &settings, None))?;
     let complete = async {
         if folder.identity().is_none() {
             return find(&listed, args, way).await;

@@ -1,65 +1,20 @@
-//! Determines which cluster a member's process belongs to, and under which ids, before the process opens anything. The answer is in its
-//! folder, or comes from the members at the addresses in `--initial-cluster` (`cluster::meeting`). Until it is known, nothing is written.
-//!
-//! While the process waits for others, it answers their requests on the cluster port. After that, the port is served again with everything
-//! else. Members that were found by DNS, whose names are not known yet, exchange them first (`cluster::names`).
-//!
-//! Two cases need other processes to contact this one, or the other way round. If a member has a new folder, and its flags name no other
-//! member, it waits a moment for a cluster that expects it, before it starts a new one. And if the folder has another address for the
-//! member than the flags, the process asks at that address. If the same member answers there, the folder is a copy.
+//! Lends the cluster port to a member that has to wait for others to learn its cluster ([`braid_member::meeting`]). After that, the port is
+//! served again with everything else.
 
-use std::collections::BTreeSet;
-use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
-use axum::http::{Response, Uri};
-use braid_proto::id::ClusterId;
-use braid_proto::pb::{ClusterMember, MeetRequest, MeetResponse};
-use tokio::task::JoinSet;
-use tokio::time::Instant;
-use tonic::Status;
-use tonic::body::Body;
+use anyhow::{Result, anyhow};
+use braid_member::Settings;
+use braid_member::cluster::{Listed, Membership};
+use braid_member::folder::Folder;
+use braid_member::folder::identity::Role;
 use tonic::service::Routes;
-use tracing::info;
 
-use super::identify::{self, IdentityService};
-use crate::args::groups::MemberArgs;
-use crate::args::types::{ClusterState, Url};
-use crate::cluster::meeting::{Met, Next, Stranger, called, is_alone, is_double, judge};
-use crate::cluster::names::{Named, names};
-use crate::cluster::roster::Roster;
-use crate::cluster::{Listed, Membership};
-use crate::folder::Folder;
-use crate::folder::identity::{Claim, Role};
 use crate::listen::Ports;
 use crate::roles::description::OwnDescription;
 use crate::roles::process::Process;
-use crate::roles::waiting::drawn_id;
 use crate::stop::Stop;
 
-/// Time limit for a member's response.
-const ANSWER: Duration = Duration::from_secs(1);
-/// The same if the response is not essential: members that are gone must not delay a start.
-const GLANCE: Duration = Duration::from_millis(300);
-/// Pause between two rounds.
-const PAUSE: Duration = Duration::from_millis(50);
-/// After creating a new cluster, how long to wait until the others have asked for its id. If they do not, they learn it later.
-const LINGER: Duration = Duration::from_secs(2);
-/// Shorter waits are not logged.
-const MOMENT: Duration = Duration::from_secs(1);
-/// Pause between two log lines about the same wait.
-const REPEAT: Duration = Duration::from_secs(10);
-/// How long a member that knows no others waits for a cluster that expects it. Hosts that share a region with it try to connect twice a
-/// second.
-const LISTEN: Duration = Duration::from_millis(1_500);
-/// The same after a host has connected, until a member says which member it expects. Members check every five seconds.
-const LISTEN_ON: Duration = Duration::from_secs(8);
-/// Of the processes that expect a member here, at most this many are asked which one.
-const CALLERS_MAX: usize = 16;
-/// The path at which raft hosts connect.
-const RAFT: &str = "/braid.Raft/";
 /// Time for running requests to finish when the cluster port changes over.
 const GRACE: Duration = Duration::from_millis(50);
 
@@ -73,354 +28,37 @@ pub struct Settled {
 
 /// Determines which member of which cluster the process is, however long that takes. `None` if the process should stop.
 pub async fn settle(
-    args: &MemberArgs,
+    settings: &Settings,
     role: Role,
     listed: &Listed,
     folder: &mut Folder,
     ports: Ports,
     process: &Process,
 ) -> Result<Option<Settled>> {
-    folder.admit(claim(role, args, None))?;
-    let known = match folder.identity() {
-        Some(_) => Some(folder.roster()?.unwrap_or_else(|| listed.derived())),
-        None => None,
-    };
-    if let Some(roster) = &known {
-        // First of all: if the flags contradict the folder, there is no point in waiting for others.
-        folder.admit(claim(role, args, Some(&Membership::new(listed, roster)?)))?;
-    }
-    if let Some(roster) = &known {
-        refuse_copy(listed, roster, folder.path()).await?;
-    }
-    let mut hall = Hall::new(listed, args.initial_cluster_state == ClusterState::New);
-    let found = match known {
-        Some(roster) => match hall.may_go_on(&roster, GLANCE).await {
-            true => Found::Roster(roster),
-            false => Found::Waits(Some(roster)),
-        },
-        None if listed.members.len() == 1 => Found::Waits(None),
-        None => match hall.next().await? {
-            Next::Join(roster) => Found::Roster(roster),
-            Next::Begin | Next::Wait(_) => Found::Waits(None),
-        },
-    };
     let tls = ports.tls();
-    let (roster, ports) = match found {
-        Found::Roster(roster) => (roster, ports),
-        Found::Waits(known) => {
-            let (stop, wish) = Stop::by_hand();
-            let routes = hall.routes().add_service(OwnDescription::server(&process.describe, Default::default()));
-            let mut serving = tokio::spawn(ports.serve(process.with_pages(routes), wish, GRACE));
-            let roster = tokio::select! {
-                roster = hall.wait(known, |listed, roster| write(args, role, listed, folder, roster)) => roster?,
-                () = process.stop.wanted() => return Ok(None),
-                ended = &mut serving => {
-                    ended??;
-                    bail!("the cluster port is no longer served");
-                }
-            };
-            stop.send_replace(true);
-            serving.await??;
-            (roster, Ports::bind("--listen-peer-urls", &args.listen_peer_urls, tls).await?)
+    let (stop, wish) = Stop::by_hand();
+    let (mut unused, mut serving) = (Some(ports), None);
+    let serve = async |routes: Routes| -> Result<()> {
+        let routes = routes.add_service(OwnDescription::server(&process.describe, Default::default()));
+        let ports = unused.take().expect("this is called once");
+        let task = serving.insert(tokio::spawn(ports.serve(process.with_pages(routes), wish, GRACE)));
+        tokio::select! {
+            () = process.stop.wanted() => Ok(()),
+            ended = task => {
+                ended??;
+                Err(anyhow!("the cluster port is no longer served"))
+            }
         }
     };
-    let membership = write(args, role, &hall.listed(), folder, &roster)?;
+    let settled = braid_member::meeting::settle(settings, role, listed, folder, serve).await?;
+    let Some(membership) = settled else { return Ok(None) };
+    stop.send_replace(true);
+    if let Some(task) = serving {
+        task.await??;
+    }
+    let ports = match unused {
+        Some(ports) => ports,
+        None => Ports::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?,
+    };
     Ok(Some(Settled { membership, ports }))
-}
-
-/// Refuses a folder if its member answers at the address in the folder, because that is another process. Two processes with the same id
-/// could break each other's promises.
-async fn refuse_copy(listed: &Listed, roster: &Roster, folder: &Path) -> Result<()> {
-    let (name, url) = listed.me();
-    let was = roster.members.iter().find(|known| known.name == *name).map(|known| &known.url);
-    let Some(was) = was.filter(|was| was.addr != url.addr) else { return Ok(()) };
-    let request = MeetRequest { name: name.clone(), ..MeetRequest::default() };
-    let met = identify::ask(&was.addr, request, roster.cluster_id, ANSWER).await;
-    if is_double(listed, roster.cluster_id, &met) {
-        bail!(
-            "{name} of cluster {} is running at {was}, so the data folder {} is a copy of its folder; only one \
-             process may use a folder or a copy of it. To experiment, start a cluster with empty folders and restore \
-             a backup",
-            roster.cluster_id,
-            folder.display()
-        );
-    }
-    Ok(())
-}
-
-enum Found {
-    Roster(Roster),
-    /// Other members are needed first. Has the cluster of the folder, if there is one.
-    Waits(Option<Roster>),
-}
-
-/// What the process says it is.
-pub fn claim(role: Role, args: &MemberArgs, membership: Option<&Membership>) -> Claim {
-    Claim {
-        role,
-        name: args.name.clone(),
-        cluster_id: membership.map(|membership| membership.cluster_id),
-        member_id: membership.map(|membership| membership.me().id),
-        store_id: None,
-        stores: None,
-    }
-}
-
-/// Saves in the folder which cluster it belongs to, and the member's current address.
-fn write(args: &MemberArgs, role: Role, listed: &Listed, folder: &mut Folder, roster: &Roster) -> Result<Membership> {
-    Membership::new(listed, roster)?;
-    let roster = roster.with(listed.me());
-    if folder.roster()?.as_ref() != Some(&roster) {
-        // CRASH: the members are saved, but the folder has no identity. Safe: the next start begins again.
-        folder.keep(&roster)?;
-    }
-    let membership = Membership::new(listed, &roster)?;
-    folder.claim(claim(role, args, Some(&membership)))?;
-    Ok(membership)
-}
-
-/// What other members learn from this one while it waits.
-struct Board {
-    /// The members, as far as their names are known.
-    listed: Listed,
-    roster: Option<Roster>,
-    /// The members that have received the roster.
-    told: BTreeSet<String>,
-    /// Addresses of members of a cluster that expect one of theirs here.
-    callers: BTreeSet<String>,
-    /// Whether one of them has asked, or a raft host has connected to reach another one.
-    is_sought: bool,
-}
-
-/// The state of a member that is waiting for others.
-struct Hall {
-    /// The members as they were found. Names that others tell are asked for again each time, because they may be corrected.
-    found: Listed,
-    begins: bool,
-    shared_board: Arc<Mutex<Board>>,
-    /// The reason for waiting and since when, and when it was last logged.
-    waits: (String, Instant),
-    said: Option<Instant>,
-}
-
-impl Hall {
-    fn new(listed: &Listed, begins: bool) -> Self {
-        let (told, callers) = (BTreeSet::new(), BTreeSet::new());
-        let board = Board { listed: listed.clone(), roster: None, told, callers, is_sought: false };
-        Self {
-            found: listed.clone(),
-            begins,
-            shared_board: Arc::new(Mutex::new(board)),
-            waits: (String::new(), Instant::now()),
-            said: None,
-        }
-    }
-
-    fn listed(&self) -> Listed {
-        self.board().listed.clone()
-    }
-
-    /// What follows from who is at the addresses of all others now.
-    async fn next(&self) -> Result<Next, Stranger> {
-        let mut listed = self.found.clone();
-        loop {
-            let met = self.round(&listed, ANSWER).await;
-            match names(&listed, &met) {
-                Named::All => {
-                    self.board().listed = listed.clone();
-                    return judge(&listed, self.begins, &met);
-                }
-                Named::More(more) => listed = more,
-                Named::Waits(why) => return Ok(Next::Wait(why)),
-            }
-        }
-    }
-
-    /// Who is at the addresses of all others now, in their order.
-    async fn round(&self, listed: &Listed, patience: Duration) -> Vec<Met> {
-        let cluster = self.listed().derived().cluster_id;
-        let mut asked = JoinSet::new();
-        for (at, (_, url)) in listed.others().enumerate() {
-            let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
-            let addr = url.addr.clone();
-            asked.spawn(async move { (at, identify::ask(&addr, request, cluster, patience).await) });
-        }
-        let mut met = asked.join_all().await;
-        met.sort_by_key(|(at, _)| *at);
-        met.into_iter().map(|(_, met)| met).collect()
-    }
-
-    /// Whether a majority of the cluster that this member's folder belongs to may be available.
-    async fn may_go_on(&mut self, roster: &Roster, patience: Duration) -> bool {
-        let now = self.listed().with_changes(roster);
-        let why = is_alone(&now, roster.cluster_id, &self.round(&now, patience).await);
-        if let Some(why) = &why {
-            self.say(why);
-        }
-        why.is_none()
-    }
-
-    /// Waits for this member's cluster. `write` saves a new cluster in the folder before any other member learns of it.
-    async fn wait(
-        &mut self,
-        known: Option<Roster>,
-        mut write: impl FnMut(&Listed, &Roster) -> Result<Membership>,
-    ) -> Result<Roster> {
-        if let Some(roster) = known {
-            self.board().roster = Some(roster.clone());
-            while !self.may_go_on(&roster, ANSWER).await {
-                tokio::time::sleep(PAUSE).await;
-            }
-            return Ok(roster);
-        }
-        if self.listed().members.len() == 1 {
-            return Ok(self.listen().await.unwrap_or_else(|| self.listed().begun(ClusterId(drawn_id()))));
-        }
-        loop {
-            match self.next().await? {
-                Next::Join(roster) => return Ok(roster),
-                Next::Begin => {
-                    let listed = self.listed();
-                    let roster = listed.begun(ClusterId(drawn_id()));
-                    write(&listed, &roster)?;
-                    info!(cluster = format!("{:016x}", roster.cluster_id.0), "created a new cluster");
-                    self.board().roster = Some(roster.clone());
-                    self.linger().await;
-                    return Ok(roster);
-                }
-                Next::Wait(why) => match self.successors().await {
-                    Some(roster) => return Ok(roster),
-                    None => self.say(&why),
-                },
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
-    /// The cluster of a member that looks for this one, and is not in the flags. Those in the flags may all have been replaced.
-    async fn successors(&self) -> Option<Roster> {
-        let listed = self.listed();
-        // They call again every few seconds.
-        let callers = std::mem::take(&mut self.board().callers);
-        for caller in callers {
-            let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
-            if listed.others().all(|(_, url)| url.addr != caller)
-                && let Met::Member(said) = identify::ask(&caller, request, ClusterId::INVALID, ANSWER).await
-                && let Some(roster) = called(&listed, &said).filter(|_| said.has_changed)
-            {
-                info!(cluster = %roster.cluster_id, by = said.name, "a cluster expects this member: rejoining it");
-                return Some(roster);
-            }
-        }
-        None
-    }
-
-    /// Waits for a cluster that expects this member. `None` if there is none.
-    async fn listen(&mut self) -> Option<Roster> {
-        let (listed, begun) = (self.listed(), Instant::now());
-        let mut known = BTreeSet::new();
-        loop {
-            let (callers, is_sought) = {
-                let board = self.board();
-                (board.callers.difference(&known).cloned().collect::<Vec<_>>(), board.is_sought)
-            };
-            for caller in callers {
-                let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
-                let Met::Member(said) = identify::ask(&caller, request, ClusterId::INVALID, ANSWER).await else {
-                    continue;
-                };
-                let (cluster, found) = (ClusterId(said.cluster_id), called(&listed, &said));
-                if found.is_some() {
-                    info!(%cluster, by = said.name, "a cluster expects this member: rejoining it");
-                    return found;
-                }
-                info!(%cluster, by = said.name, "a cluster expects another member at this address");
-                known.insert(caller);
-            }
-            let is_open = is_sought && known.is_empty();
-            if begun.elapsed() >= if is_open { LISTEN_ON } else { LISTEN } {
-                return None;
-            }
-            if is_open {
-                self.say("a cluster expects a member at this address: waiting for it to say which one");
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
-    /// Gives the others time to learn of the cluster now, rather than after this member has opened its folder.
-    async fn linger(&self) {
-        let deadline = Instant::now() + LINGER;
-        let others = self.listed().others().count();
-        while self.board().told.len() < others && Instant::now() < deadline {
-            tokio::time::sleep(PAUSE / 5).await;
-        }
-        // The last response is still being sent.
-        tokio::time::sleep(PAUSE / 5).await;
-    }
-
-    fn board(&self) -> MutexGuard<'_, Board> {
-        self.shared_board.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Tells callers which member this is. All other requests are answered with "starting".
-    fn routes(&self) -> Routes {
-        let (begins, shared_board) = (self.begins, Arc::clone(&self.shared_board));
-        let answer = move |request: &MeetRequest| {
-            let mut board = shared_board.lock().unwrap_or_else(PoisonError::into_inner);
-            if board.roster.is_some() {
-                board.told.insert(request.name.clone());
-            }
-            if request.cluster_id != 0 && !request.peer_addr.is_empty() && board.callers.len() < CALLERS_MAX {
-                board.callers.insert(request.peer_addr.clone());
-                board.is_sought = true;
-            }
-            introduction(&board.listed, board.roster.as_ref(), begins)
-        };
-        let (router, shared_board) =
-            (Routes::new(IdentityService::serving(answer)).into_axum_router(), Arc::clone(&self.shared_board));
-        Routes::from(router.fallback(move |uri: Uri| {
-            if uri.path().starts_with(RAFT) {
-                shared_board.lock().unwrap_or_else(PoisonError::into_inner).is_sought = true;
-            }
-            starting()
-        }))
-    }
-
-    /// Logs what this member is waiting for, if it takes longer than a moment, and repeats that from time to time.
-    fn say(&mut self, what: &str) {
-        if self.waits.0 != what {
-            (self.waits, self.said) = ((what.to_owned(), Instant::now()), None);
-        }
-        let (from, patience) = self.said.map_or((self.waits.1, MOMENT), |said| (said, REPEAT));
-        if !what.is_empty() && from.elapsed() >= patience {
-            info!("{what}");
-            self.said = Some(Instant::now());
-        }
-    }
-}
-
-/// How a member introduces itself, whether it knows a cluster or not.
-fn introduction(listed: &Listed, roster: Option<&Roster>, begins: bool) -> MeetResponse {
-    let member = |(name, url): &(String, Url)| {
-        let known = roster.and_then(|roster| roster.members.iter().find(|known| known.name == *name));
-        ClusterMember {
-            id: known.map_or(0, |known| known.id),
-            name: name.clone(),
-            peer_addr: url.addr.clone(),
-            last_addr: known.map_or(&url.addr, |known| &known.url.addr).clone(),
-        }
-    };
-    MeetResponse {
-        name: listed.me().0.clone(),
-        token: listed.token.clone(),
-        cluster_id: roster.map_or(0, |roster| roster.cluster_id.0),
-        members: listed.members.iter().map(member).collect(),
-        begins,
-        has_changed: roster.is_some_and(|roster| roster.has_changed),
-    }
-}
-
-async fn starting() -> Response<Body> {
-    Status::unavailable("braid: this process is waiting for the other members of its cluster").into_http()
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use braid_admin::login::{self, Token};
 use braid_backup::{reason, ways};
+use braid_member::cluster::registry::{Entry, Next, Registry};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
@@ -24,7 +25,6 @@ use tracing::{info, warn};
 
 use crate::args::discovery::DiscoveryArgs;
 use crate::args::types::Url;
-use crate::cluster::registry::{Entry, Next, Registry};
 
 /// Minimum interval between two pings. etcd closes connections that are pinged more often than every five seconds, and Go clients raise the
 /// interval to this.

@@ -13,6 +13,12 @@ pub fn bare(text: &str) -> &str {
     text.trim_matches(|letter: char| letter.is_whitespace() || QUOTES.contains(&letter))
 }
 
+/// `list` without its empty entries, if it has others.
+pub fn without_gaps(list: &str) -> String {
+    let entries: Vec<&str> = list.split(',').filter(|entry| !bare(entry).is_empty()).collect();
+    if entries.is_empty() { list.to_owned() } else { entries.join(",") }
+}
+
 /// Parses one entry of a list of names.
 pub fn entry(text: &str) -> Result<String, Infallible> {
     Ok(bare(text).to_owned())

@@ -7,13 +7,13 @@ use anyhow::{Context as _, Result, bail};
 use braid_placement::alone;
 use tracing::warn;
 
-use crate::args::groups::MemberArgs;
+use crate::Settings;
 use crate::folder::{Folder, PLACEMENT};
 
 /// Checks for the flag, before anything in the folder is opened.
-pub fn heed(args: &MemberArgs, folder: &Folder) -> Result<()> {
+pub fn heed(settings: &Settings, folder: &Folder) -> Result<()> {
     let dir = folder.path().join(PLACEMENT);
-    if !args.force_new_cluster {
+    if !settings.force_new_cluster {
         return alone::forget(&dir).with_context(|| format!("--force-new-cluster: {}", dir.display()));
     }
     if folder.identity().is_none() || !dir.is_dir() {

@@ -4,11 +4,11 @@
 
 use std::net::SocketAddr;
 
+use braid_admin::args::types::Url;
 use braid_placement::MEMBERS_MAX;
 use thiserror::Error;
 
 use super::Names;
-use crate::args::types::Url;
 
 /// A host that a record names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +21,7 @@ pub struct Host {
 
 /// Why the records do not say who the members are.
 #[derive(Debug, Error, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum RecordsError {
     #[error(
         "--discovery-srv: DNS has no SRV records {name}; make one for each member, or correct --discovery-srv and \

@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-use crate::args::groups::MemberArgs;
+use crate::Settings;
 
 /// See the module's page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,13 +10,22 @@ pub enum Way<'a> {
     /// `--initial-cluster` lists them, or there are none.
     Listed,
     /// They register in a running etcd or braid.
-    Registry { token: &'a str },
+    Registry {
+        /// The name of the new cluster there.
+        token: &'a str,
+    },
     /// SRV records in DNS name them.
-    Records { domain: &'a str, service: Option<&'a str> },
+    Records {
+        /// The domain of the records.
+        domain: &'a str,
+        /// The name of the cluster in them.
+        service: Option<&'a str>,
+    },
 }
 
 /// Flags that do not go together.
 #[derive(Debug, Error, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum WayError {
     #[error("{0} and {1} both say who the members are; give one of them")]
     Both(&'static str, &'static str),
@@ -32,22 +41,21 @@ const SERVICE: &str = "--discovery-srv-name";
 
 impl<'a> Way<'a> {
     /// Reads the flags of a placement member.
-    pub fn of(args: &'a MemberArgs) -> Result<Self, WayError> {
-        let discovery = &args.discovery;
+    pub fn of(settings: &'a Settings) -> Result<Self, WayError> {
         let half = |given, missing| Err(WayError::Half { given, missing });
-        let registry = match (&discovery.discovery_token, !discovery.discovery_endpoints.is_empty()) {
+        let registry = match (&settings.discovery_token, settings.has_discovery_endpoints) {
             (Some(token), true) => Some(Self::Registry { token }),
             (Some(_), false) => return half(TOKEN, ENDPOINTS),
             (None, true) => return half(ENDPOINTS, TOKEN),
             (None, false) => None,
         };
-        let service = discovery.discovery_srv_name.as_deref();
-        let records = match (&discovery.discovery_srv, service) {
+        let service = settings.discovery_srv_name.as_deref();
+        let records = match (&settings.discovery_srv, service) {
             (Some(domain), service) => Some(Self::Records { domain, service }),
             (None, Some(_)) => return half(SERVICE, RECORDS),
             (None, None) => None,
         };
-        match (args.initial_cluster.is_some(), registry, records) {
+        match (settings.initial_cluster.is_some(), registry, records) {
             (true, Some(_), _) => Err(WayError::Both(LISTED, ENDPOINTS)),
             (true, _, Some(_)) => Err(WayError::Both(LISTED, RECORDS)),
             (_, Some(_), Some(_)) => Err(WayError::Both(ENDPOINTS, RECORDS)),

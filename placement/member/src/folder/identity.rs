@@ -101,6 +101,7 @@ impl TryFrom<String> for Hex {
 
 /// Why the identity of a folder prevents a process from using it.
 #[derive(Debug, Error)]
+#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum IdentityError {
     #[error("cannot read {path}: {source}", path = path.display())]
     Read { path: PathBuf, source: io::Error },

@@ -1,10 +1,10 @@
 //! Who the members of a cluster are: what folders remember, and what members tell those whose folder is new.
 
+use braid_admin::args::types::Url;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{ClusterMember, MeetResponse};
 
 use super::Names;
-use crate::args::types::Url;
 
 /// See the module's page.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,13 +21,13 @@
 //! A member whose flags name nobody else has nobody to ask. It may have been the first of a cluster that has grown since; then
 //! the others look for it, and it belongs to them ([`called`]). So it does if all that its flags name have been replaced.
 
+use braid_admin::args::types::Url;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::MeetResponse;
 use thiserror::Error;
 
 use super::roster::Roster;
 use super::{Listed, Names};
-use crate::args::types::Url;
 
 /// Who was met at the address of a member.
 #[derive(Clone, Debug)]
@@ -55,6 +55,7 @@ pub enum Next {
 
 /// Why a member with a new folder does not belong to those that it was told to belong to.
 #[derive(Debug, Error, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum Stranger {
     #[error("{name} at {url} is of a cluster with another --initial-cluster-token; correct it, or --initial-cluster")]
     Token { name: String, url: Url },

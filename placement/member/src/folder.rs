@@ -15,7 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use braid_admin::args::typed::oddity;
-use braid_store::Registered;
+use braid_proto::id::{ClusterId, StoreId};
 use braid_world::durable;
 use thiserror::Error;
 use tracing::info;
@@ -31,7 +31,6 @@ mod write_retry;
 use identity::{Claim, IDENTITY_FILE, Identity, IdentityError};
 
 use crate::cluster::roster::Roster;
-use crate::logging;
 
 /// The lock on this file shows that a process is using the folder.
 const LOCK_FILE: &str = "LOCK";
@@ -50,6 +49,7 @@ const HARMLESS: [&str; 6] =
 
 /// Why a data folder cannot be used.
 #[derive(Debug, Error)]
+#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum FolderError {
     #[error("cannot {what} the data folder {path}: {source}", path = path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
@@ -105,21 +105,21 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Opens `path` for this process only, and keeps a reserve of disk space in it.
-    pub fn open(path: &Path) -> Result<Self, FolderError> {
-        let folder = Self::open_nested(path)?;
+    /// Opens `path` for this process only, and keeps a reserve of disk space in it. A new folder may contain the files that `is_log` accepts.
+    pub fn open(path: &Path, is_log: fn(&Path) -> bool) -> Result<Self, FolderError> {
+        let folder = Self::open_nested(path, is_log)?;
         let keeper = reserve::Keeper::start(path).map_err(|source| folder.unwritable(source))?;
         Ok(Self { _reserve: Some(keeper), ..folder })
     }
 
     /// Opens a folder inside of another one, whose reserve it shares.
-    pub fn open_nested(path: &Path) -> Result<Self, FolderError> {
+    pub fn open_nested(path: &Path, is_log: fn(&Path) -> bool) -> Result<Self, FolderError> {
         let failed = |what| move |source| FolderError::Io { what, path: path.to_owned(), source };
         refuse_mistyped(path)?;
         make(path)?;
         let identity = Identity::read(path)?;
         if identity.is_none() {
-            refuse_foreign(path, logging::writes_to)?;
+            refuse_foreign(path, is_log)?;
         }
         let lock = File::options().create(true).append(true).open(path.join(LOCK_FILE)).map_err(failed("write to"))?;
         lock.try_lock().map_err(|error| match error {
@@ -141,9 +141,9 @@ impl Folder {
     }
 
     /// The cluster and the id of the store in the folder, once placement has assigned them.
-    pub fn registered(&self) -> Option<Registered> {
+    pub fn registered(&self) -> Option<(ClusterId, StoreId)> {
         let identity = self.identity.as_ref()?;
-        Some(Registered { cluster_id: identity.cluster_id()?, store_id: identity.store_id()? })
+        Some((identity.cluster_id()?, identity.store_id()?))
     }
 
     /// Whether the folder shows that its cluster has existed: it has had a store, or its member has taken part in placement's group.

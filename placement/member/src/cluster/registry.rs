@@ -10,11 +10,11 @@
 //!
 //! Pure; `roles::member::registry` reads and writes.
 
+use braid_admin::args::types::Url;
 use braid_placement::MEMBERS_MAX;
 use thiserror::Error;
 
 use super::Names;
-use crate::args::types::Url;
 use crate::hash::stable;
 
 /// Where etcd's members look.
@@ -42,7 +42,12 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
     /// It puts this key and looks again: another one may have been faster.
-    Register { key: String, value: String },
+    Register {
+        /// Its key.
+        key: String,
+        /// Its name and address.
+        value: String,
+    },
     /// It waits for a change; the text says for whom.
     Wait(String),
     /// These are the members.
@@ -51,6 +56,7 @@ pub enum Next {
 
 /// Why a member does not belong to the cluster that it was told to begin.
 #[derive(Debug, Error, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum RegistryError {
     #[error(
         "--discovery-token {token}: nobody has set up this cluster; correct the token, or say how many members the cluster \

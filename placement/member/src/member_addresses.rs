@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_admin::args::types::Url;
 use braid_host::transport::AddressBook;
 use braid_proto::pb::meeting_server::MeetingServer;
 use braid_proto::pb::{ClusterMember, Domain, MeetRequest, MeetResponse, Roll, RollMember};
@@ -21,7 +22,6 @@ use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use super::identify::{self, IdentityService};
-use crate::args::types::{ClusterState, Url};
 use crate::cluster::meeting::Met;
 use crate::cluster::roster::Roster;
 use crate::cluster::{Member, Membership};
@@ -57,15 +57,10 @@ pub struct MemberAddresses {
 
 impl MemberAddresses {
     /// Starts with the last known addresses, and keeps `book` up to date. `roll` has the members that are added and removed.
-    pub fn follow(
-        membership: &Membership,
-        state: ClusterState,
-        book: &AddressBook,
-        roll: watch::Receiver<Roll>,
-    ) -> Self {
+    pub fn follow(membership: &Membership, is_new: bool, book: &AddressBook, roll: watch::Receiver<Roll>) -> Self {
         let directory = Arc::new(Directory {
             membership: watch::Sender::new(membership.clone()),
-            begins: state == ClusterState::New,
+            begins: is_new,
             roll: roll.clone(),
             book: book.clone(),
             told: watch::Sender::default(),
@@ -275,27 +270,27 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     use braid_proto::id::ClusterId;
-    use tonic::service::Routes;
+    use tokio::net::TcpListener;
+    use tonic::transport::Server;
+    use tonic::transport::server::TcpIncoming;
 
     use super::*;
-    use crate::args::{Command, parse};
+    use crate::Settings;
     use crate::cluster::Listed;
-    use crate::listen::Ports;
-    use crate::stop::Stop;
+
+    fn address(port: &TcpListener) -> String {
+        port.local_addr().expect("it listens").to_string()
+    }
 
     /// The flags of `name` if n1 and n2 use these ports.
-    fn listed(name: &str, n1: &Ports, n2: &Ports) -> Listed {
-        let (n1, n2) = (&n1.urls()[0], &n2.urls()[0]);
-        let flags = format!("braid server --name {name} --initial-cluster n1={n1},n2={n2}");
-        match parse(flags.split_whitespace().map(Into::into)).map(|cli| cli.command) {
-            Ok(Command::Server(args)) => Listed::of(&args.member).expect("correct flags"),
-            other => panic!("{flags}: {other:?}"),
-        }
+    fn listed(name: &str, n1: &TcpListener, n2: &TcpListener) -> Listed {
+        let flags = format!("--name {name} --initial-cluster n1=http://{},n2=http://{}", address(n1), address(n2));
+        Listed::of(&Settings::of_flags(&flags)).expect("correct flags")
     }
 
     #[tokio::test]
     async fn a_member_that_has_moved_says_so_and_is_found() {
-        let port = || async { Ports::bind_any().await.expect("a free port") };
+        let port = || async { TcpListener::bind("127.0.0.1:0").await.expect("a free port") };
         let (n1, n2, elsewhere) = (port().await, port().await, port().await);
         let old = listed("n1", &n1, &n2);
         let roster = old.begun(ClusterId(7));
@@ -306,13 +301,14 @@ mod tests {
         let book = AddressBook::default();
         let unchanged = watch::Sender::default();
         begin_with(&old, &book);
-        let stays = MemberAddresses::follow(&old, ClusterState::New, &book, unchanged.subscribe());
-        assert_eq!(book.get(Domain::Placement, id).as_deref(), Some(n2.urls()[0].addr.as_str()));
-        let moved = MemberAddresses::follow(&new, ClusterState::New, &AddressBook::default(), unchanged.subscribe());
+        let stays = MemberAddresses::follow(&old, true, &book, unchanged.subscribe());
+        assert_eq!(book.get(Domain::Placement, id).as_deref(), Some(address(&n2).as_str()));
+        let moved = MemberAddresses::follow(&new, true, &AddressBook::default(), unchanged.subscribe());
         drop(n2);
-        let (_stop, wish) = Stop::by_hand();
-        for (ports, member_addresses) in [(n1, &stays), (elsewhere, &moved)] {
-            tokio::spawn(ports.serve(Routes::new(member_addresses.service()), wish.clone(), ANSWER));
+        for (port, member_addresses) in [(n1, &stays), (elsewhere, &moved)] {
+            tokio::spawn(
+                Server::builder().add_service(member_addresses.service()).serve_with_incoming(TcpIncoming::from(port)),
+            );
         }
         let mut changes = book.changes();
         while book.get(Domain::Placement, id).as_deref() != Some(addr.as_str()) {

@@ -7,14 +7,14 @@
 
 use std::fmt;
 
+use braid_admin::args::typed::without_gaps;
+use braid_admin::args::types::Url;
 use braid_placement::MEMBERS_MAX;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Roll, RollMember};
 use thiserror::Error;
 
-use crate::args::groups::MemberArgs;
-use crate::args::lists::without_gaps;
-use crate::args::types::{ClusterState, Url};
+use crate::Settings;
 use crate::hash::stable;
 
 pub mod meeting;
@@ -70,6 +70,7 @@ pub struct Membership {
 
 /// What is wrong with the flags that describe the cluster.
 #[derive(Debug, Error, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum MembershipError {
     #[error("--initial-cluster: {0:?} must be NAME=http://HOST:PORT, for example n1=http://127.0.0.1:2380")]
     Entry(String),
@@ -130,28 +131,28 @@ impl fmt::Display for Names {
 
 impl Listed {
     /// Reads the flags of a placement member. Where they do not list the others, it is alone until those are found.
-    pub fn of(args: &MemberArgs) -> Result<Self, MembershipError> {
-        let are_first = Way::of(args)? == Way::Listed;
-        let advertised = advertised(args, are_first)?;
-        let mut members = match &args.initial_cluster {
+    pub fn of(settings: &Settings) -> Result<Self, MembershipError> {
+        let are_first = Way::of(settings)? == Way::Listed;
+        let advertised = advertised(settings, are_first)?;
+        let mut members = match &settings.initial_cluster {
             Some(text) => entries(text)?,
-            None => vec![(args.name.clone(), advertised.clone())],
+            None => vec![(settings.name.clone(), advertised.clone())],
         };
         // A running cluster may have grown further with an earlier version.
-        if args.initial_cluster_state == ClusterState::New && members.len() > MEMBERS_MAX {
+        if settings.is_new && members.len() > MEMBERS_MAX {
             return Err(MembershipError::Count(members.len()));
         }
         members.sort();
         let names = || Names::of(members.iter().map(|(name, _)| name.as_str()));
         let me = members
             .iter()
-            .position(|(name, _)| *name == args.name)
-            .ok_or_else(|| MembershipError::NotIn { name: args.name.clone(), known: names() })?;
+            .position(|(name, _)| *name == settings.name)
+            .ok_or_else(|| MembershipError::NotIn { name: settings.name.clone(), known: names() })?;
         if members[me].1 != advertised {
             let (name, listed) = members[me].clone();
             return Err(MembershipError::UrlDiffers { name, listed, advertised });
         }
-        Ok(Self { token: args.initial_cluster_token.clone(), members, are_first, me })
+        Ok(Self { token: settings.initial_cluster_token.clone(), members, are_first, me })
     }
 
     /// The same member with these for everybody else. Their names are empty where nobody knows them yet.
@@ -194,7 +195,6 @@ impl Listed {
     }
 
     /// A member that nobody else is listed with.
-    #[cfg(test)]
     pub fn alone(name: &str, url: Url) -> Self {
         Self { token: "t".to_owned(), members: vec![(name.to_owned(), url)], are_first: true, me: 0 }
     }
@@ -222,8 +222,12 @@ impl Listed {
     }
 
     /// All addresses of processes that the flags name.
-    pub fn urls<'a>(&'a self, args: &'a MemberArgs) -> impl Iterator<Item = &'a Url> {
-        self.members.iter().map(|(_, url)| url).chain(&args.listen_peer_urls).chain(&args.initial_advertise_peer_urls)
+    pub fn urls<'a>(&'a self, settings: &'a Settings) -> impl Iterator<Item = &'a Url> {
+        self.members
+            .iter()
+            .map(|(_, url)| url)
+            .chain(&settings.listen_peer_urls)
+            .chain(&settings.initial_advertise_peer_urls)
     }
 
     /// The names, for people.
@@ -368,18 +372,18 @@ fn refuse_exchanged(members: &[Member]) -> Result<(), MembershipError> {
 
 /// The URL that this member gives out: the flag, else its entry in `--initial-cluster`, else where it listens. A member
 /// that is alone and listens everywhere is at home, as in etcd. `is_listed`: it does not look for others.
-fn advertised(args: &MemberArgs, is_listed: bool) -> Result<Url, MembershipError> {
-    if args.initial_advertise_peer_urls.len() > 1 {
-        return Err(MembershipError::OneUrl(args.initial_advertise_peer_urls.len()));
+fn advertised(settings: &Settings, is_listed: bool) -> Result<Url, MembershipError> {
+    if settings.initial_advertise_peer_urls.len() > 1 {
+        return Err(MembershipError::OneUrl(settings.initial_advertise_peer_urls.len()));
     }
-    let listed = match (&args.initial_advertise_peer_urls[..], &args.initial_cluster) {
-        ([], Some(text)) => entries(text)?.into_iter().find(|(name, _)| *name == args.name).map(|(_, url)| url),
+    let listed = match (&settings.initial_advertise_peer_urls[..], &settings.initial_cluster) {
+        ([], Some(text)) => entries(text)?.into_iter().find(|(name, _)| *name == settings.name).map(|(_, url)| url),
         _ => None,
     };
-    let url = args.initial_advertise_peer_urls.first().cloned().or(listed);
-    let listens = &args.listen_peer_urls[0];
+    let url = settings.initial_advertise_peer_urls.first().cloned().or(listed);
+    let listens = &settings.listen_peer_urls[0];
     let url = url.unwrap_or_else(|| match listens.addr.rsplit_once(':') {
-        Some((_, port)) if listens.is_wildcard() && args.initial_cluster.is_none() && is_listed => {
+        Some((_, port)) if listens.is_wildcard() && settings.initial_cluster.is_none() && is_listed => {
             Url { addr: format!("localhost:{port}"), ..listens.clone() }
         }
         _ => listens.clone(),
@@ -410,16 +414,11 @@ fn entries(text: &str) -> Result<Vec<(String, Url)>, MembershipError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Command, parse};
 
     const THREE: &str = "n1=http://127.0.0.1:1,n2=http://127.0.0.1:2,n3=http://127.0.0.1:3";
 
     fn listed(flags: &str) -> Result<Listed, MembershipError> {
-        let line = ["braid", "server"].into_iter().chain(flags.split_whitespace()).map(Into::into);
-        match parse(line).map(|cli| cli.command) {
-            Ok(Command::Server(args)) => Listed::of(&args.member),
-            other => panic!("{flags}: {other:?}"),
-        }
+        Listed::of(&Settings::of_flags(flags))
     }
 
     /// The members as a folder that braid made before there were rosters has them.

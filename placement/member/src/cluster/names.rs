@@ -1,11 +1,11 @@
 //! Members that are known by their addresses alone, as DNS has them, say their names when they are met. A member that has a
 //! cluster already knows everybody's.
 
+use braid_admin::args::types::Url;
 use braid_proto::pb::MeetResponse;
 
 use super::Listed;
 use super::meeting::Met;
-use crate::args::types::Url;
 
 /// What a member knows of the others' names.
 #[derive(Clone, Debug, PartialEq, Eq)]

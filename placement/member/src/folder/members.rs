@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use braid_admin::args::types::Url;
 use braid_host::transport::AddressBook;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 
 use super::identity::{Hex, IdentityError, one_line};
 use super::write_retry::WriteRetry;
-use crate::args::types::Url;
 use crate::cluster::roster::{KnownMember, Roster};
 
 /// The file's name.
