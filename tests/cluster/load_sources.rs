@@ -37,6 +37,8 @@ fn lists_failed_comparisons_and_watches_are_traced_to_their_sources() {
     for (list, name, figure, least) in [("prefixes", "/app/", "keys", 2), ("keys", "/leader", "conflicts", 1)] {
         assert!(find(&load[list], "name", name).is_some_and(|source| number(&source[figure]) >= least), "{load}");
     }
+    let watcher = load["watches"][0]["client"].as_str().expect("a client");
+    assert!(watcher.parse::<std::net::SocketAddr>().is_ok(), "{watcher} has no port");
     // Each command has its own connection, but they count together.
     assert!(number(&load["clients"][0]["requests"]) >= 4, "{load}");
 

@@ -108,6 +108,15 @@ impl Socket {
         }
     }
 
+    /// Like [`Self::from`], but with the port, which tells the clients of one machine apart.
+    pub fn peer_name(&self) -> String {
+        let Self::Tcp(stream) = self else { return self.from() };
+        match stream.peer_addr() {
+            Ok(peer) => std::net::SocketAddr::new(peer.ip().to_canonical(), peer.port()).to_string(),
+            Err(_) => self.from(),
+        }
+    }
+
     /// Where it comes from, for people.
     pub fn from(&self) -> String {
         match (self, self.address()) {

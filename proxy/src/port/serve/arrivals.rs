@@ -108,7 +108,7 @@ impl Port {
                     Ok(stream) if CLIENTS.has_one_for(&stream) => {
                         // Disables Nagle's algorithm. This fails only if the client has disconnected, which the next read reports.
                         _ = stream.hurry();
-                        let from = stream.from();
+                        let from = stream.peer_name();
                         let Some(tls) = self.tls.clone() else {
                             return Arrived { from, connection: Connection::Plain(stream) };
                         };
