@@ -7,13 +7,17 @@ use std::time::Duration;
 
 use braid_placement_client::CLUSTER_KEY;
 use braid_proto::address::host_port;
+use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::bundle_client::BundleClient;
 use braid_proto::pb::bundle_server::Bundle;
-use braid_proto::pb::{DescribeRequest, DescribeResponse, HealthRequest, KnownProcess, StoreListRequest, StoreState};
+use braid_proto::pb::{
+    DescribeRequest, DescribeResponse, HealthRequest, HealthResponse, KnownProcess, StoreListRequest, StoreState,
+};
 use braid_store_client::deadline::Patience;
 use braid_world::world;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::auth::RightsAge;
@@ -82,11 +86,39 @@ impl BundleService {
             // Without a leader this time runs out, and the response must still arrive.
             let deadline = Instant::now() + patience.deadline.saturating_duration_since(Instant::now()) / 2;
             let stores = Box::pin(placement.store_list(StoreListRequest {}, deadline));
-            let (stores, health) = tokio::join!(stores, Box::pin(placement.health(HealthRequest {}, deadline)));
+            let health = Box::pin(placement.health(HealthRequest {}, deadline));
+            let (stores, health, by_any) = tokio::join!(stores, health, self.health_by_any_member(deadline));
             own.known = self.known(stores.ok().map(|answer| answer.stores));
-            own.health = health.ok();
+            own.health = health.ok().or(by_any);
         }
         own
+    }
+
+    /// Asks all members at once. Without a leader, placement's client can spend all its time on one that hangs.
+    async fn health_by_any_member(&self, deadline: Instant) -> Option<HealthResponse> {
+        let mut asked = JoinSet::new();
+        for address in self.shared.placement.endpoints() {
+            let request = self.with_cluster_id(HealthRequest {});
+            asked.spawn(async move {
+                let mut client = AdminClient::new(channel(&address).ok()?);
+                let answer = Box::pin(client.health(request)).await.ok()?.into_inner();
+                // A member that knows a leader only names it.
+                (!answer.members.is_empty()).then_some(answer)
+            });
+        }
+        loop {
+            if let Ok(Some(health)) = timeout_at(deadline, asked.join_next()).await.ok()?? {
+                return Some(health);
+            }
+        }
+    }
+
+    /// A request that processes of other clusters refuse.
+    fn with_cluster_id<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        let cluster = self.shared.config.cluster_id.to_string().parse().expect("an id is ASCII");
+        request.metadata_mut().insert(CLUSTER_KEY, cluster);
+        request
     }
 
     async fn describe_other(&self, request: &DescribeRequest, patience: Patience) -> Result<DescribeResponse, Status> {
@@ -95,15 +127,17 @@ impl BundleService {
         if self.known(None).iter().all(|known| known.peer_addr != *address) {
             return Err(Status::not_found("braid: this server knows no process at that address"));
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| Status::internal(format!("braid: {address}: {error}")))?;
-        let mut ask = Request::new(DescribeRequest { log_bytes_max: request.log_bytes_max, ..Default::default() });
-        let cluster = self.shared.config.cluster_id.to_string().parse().expect("an id is ASCII");
-        ask.metadata_mut().insert(CLUSTER_KEY, cluster);
-        let mut client = BundleClient::new(world::connect_lazily(endpoint));
+        let ask = self.with_cluster_id(DescribeRequest { log_bytes_max: request.log_bytes_max, ..Default::default() });
+        let mut client = BundleClient::new(channel(address)?);
         let answer = timeout_at(patience.deadline, Box::pin(client.describe(ask))).await;
         answer.map_err(|_| Status::deadline_exceeded("braid: it does not answer"))?.map(Response::into_inner)
     }
+}
+
+/// A new connection to a cluster port.
+fn channel(address: &str) -> Result<Channel, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    endpoint.map(world::connect_lazily).map_err(|error| Status::internal(format!("braid: {address}: {error}")))
 }
 
 #[tonic::async_trait]

@@ -84,9 +84,8 @@ fn a_bundle_needs_root_but_no_majority_and_has_no_secrets() {
         must_lack(&text, secret);
     }
 
-    for name in ["n2", "n3"] {
-        cluster.process(name).kill().unwrap();
-    }
+    cluster.process("n2").kill().unwrap();
+    cluster.process("n3").pause().unwrap();
     let (summary, text) = wait_for("a bundle without a leader", || {
         let made = bundle(&cluster, &first, &[ROOT, "--command-timeout=6"]);
         (made.1.contains("no leader of placement answers") && made.1.contains("\"healthy\": false")).then_some(made)
@@ -94,6 +93,7 @@ fn a_bundle_needs_root_but_no_majority_and_has_no_secrets() {
     let missing = summary["missing"].to_string();
     assert!(names(&summary) == ["n1"] && missing.contains("n2 at") && missing.contains("n3 at"), "{summary}");
     must_lack(&text, "planted");
+    cluster.process("n3").kill().unwrap();
     must_refuse(&cluster);
 }
 
