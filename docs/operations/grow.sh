@@ -1,5 +1,5 @@
 #!/bin/sh
-# Shows how a cluster grows: starts three stores in a temporary folder, adds a fourth while a client writes, follows the data as it
+# Shows how a cluster grows: starts three servers in a temporary folder, adds a store while a client writes, follows the data as it
 # moves, and checks that every put is there. Then it stops them and deletes the folder.
 #
 #   docs/operations/grow.sh BRAID [CLIENT_URL PEER_URL PEER_URL PEER_URL PEER_URL]
@@ -52,6 +52,12 @@ start() {
     pids="$pids $!"
 }
 
+# Starts a server with a name, a peer URL and a client URL.
+server() {
+    start server "$1" --listen-peer-urls "$2" --listen-client-urls "$3" \
+        --initial-cluster "n1=$peer1,n2=$peer2,n3=$peer3" --initial-split-keys b,c,d,e,f,g,h
+}
+
 # Repeats a command until it succeeds, for as long as all processes run.
 await() {
     for _ in $(seq 120); do
@@ -80,12 +86,11 @@ write() {
     done
 }
 
-say "What etcd cannot do: grow. A temporary cluster of three processes, with eight regions"
+say "What etcd cannot do: grow. A temporary cluster of three servers, with eight regions"
 prefixes='a b c d e f g h'
-start server disk1 --listen-client-urls "$endpoint" --listen-peer-urls "$peer1" --initial-cluster "disk1=$peer1" \
-    --replicas 3 --initial-split-keys b,c,d,e,f,g,h
-start store disk2 --placement-endpoints "$peer1" --listen-peer-urls "$peer2"
-start store disk3 --placement-endpoints "$peer1" --listen-peer-urls "$peer3"
+server n1 "$peer1" "$endpoint"
+server n2 "$peer2" "unix://$work/n2.sock"
+server n3 "$peer3" "unix://$work/n3.sock"
 await ctl --command-timeout=2s endpoint health
 for prefix in $prefixes; do
     head -c 750000 /dev/urandom | base64 | ctl put "$prefix/old" >/dev/null
