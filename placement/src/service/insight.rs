@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use braid_insight::view::Answers;
-use braid_proto::id::{ClusterId, StoreId, Term};
+use braid_proto::id::{ClusterId, Term};
 use braid_proto::pb::insight_server::Insight;
 use braid_proto::pb::{InsightReportRequest, InsightReportResponse, Reporter};
 use tonic::{Request, Response, Status};
@@ -58,6 +58,10 @@ pub async fn ask<T: Send + 'static>(
 fn reporters(state: &State) -> Vec<Reporter> {
     let proxies =
         state.proxies().map(|proxy| Reporter { store_id: 0, member_id: proxy.member_id, name: proxy.name.clone() });
-    let stores = state.present_stores().map(|record| StoreId(record.store.id));
-    proxies.chain(stores.map(|id| Reporter { store_id: id.0, member_id: 0, name: id.to_string() })).collect()
+    let stores = state.present_stores().map(|record| Reporter {
+        store_id: record.store.id,
+        member_id: 0,
+        name: record.name.clone(),
+    });
+    proxies.chain(stores).collect()
 }
