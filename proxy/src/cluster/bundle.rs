@@ -84,7 +84,7 @@ impl BundleService {
         let mut own = DescribeResponse { member_id: config.member_id, ..(config.describe)(request.log_bytes_max) };
         if request.with_cluster {
             // Without a leader this time runs out, and the response must still arrive.
-            let deadline = Instant::now() + patience.deadline.saturating_duration_since(Instant::now()) / 2;
+            let deadline = Instant::now() + patience.deadline.saturating_duration_since(Instant::now()) * 4 / 5;
             let stores = Box::pin(placement.store_list(StoreListRequest {}, deadline));
             let health = Box::pin(placement.health(HealthRequest {}, deadline));
             let (stores, health, by_any) = tokio::join!(stores, health, self.health_by_any_member(deadline));
