@@ -7,6 +7,9 @@ import { clock, count, fromBase64, keyText, visible } from "./text.js";
 
 export const HIDDEN = "(hidden)";
 
+/** A range from the zero byte is etcd's way to ask for everything. @param {string} prefix */
+export const prefixTitle = (prefix) => (prefix === "\\x00" ? "(all keys)" : prefix);
+
 const SUSPECTS = {
   SLOW_DISK: "Slow disk",
   SLOW_NETWORK: "Slow network",
@@ -29,7 +32,7 @@ function culprit({ kind, store_id, client, key }, stores) {
   if (kind === "CONTENDED_KEY") return [keyText(fromBase64(key)) || HIDDEN, link("load", { key: keyText(fromBase64(key)) })];
   if (store_id) return [titleOf(store_id, stores), link("stores", { id: store_id })];
   // Many clients that list the same keys are one suspect.
-  if (key) return [`lists of ${keyText(fromBase64(key))}`, link("load", { prefix: keyText(fromBase64(key)) })];
+  if (key) return [`lists of ${prefixTitle(keyText(fromBase64(key)))}`, link("load", { prefix: keyText(fromBase64(key)) })];
   return [visible(client) || "several", link("load", { client })];
 }
 

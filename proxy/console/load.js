@@ -2,7 +2,7 @@
 
 import { address, link, paged, period, periodChoice } from "./address.js";
 import { admin } from "./api.js";
-import { HIDDEN, clientLink, gaps, suspectList } from "./insight.js";
+import { HIDDEN, clientLink, gaps, prefixTitle, suspectList } from "./insight.js";
 import { bar, el, facts, section, table } from "./page.js";
 import { REQUESTS_MAX, slowTable } from "./slow.js";
 import { clock, fromBase64, keyText, percent, rangeText, rate, size, visible } from "./text.js";
@@ -40,9 +40,9 @@ async function showOne({ client, key, prefix }) {
     return key ? keyText(fromBase64(one.key)) === key : keyText(fromBase64(one.key)).startsWith(prefix);
   };
   const source = client ? clients.find((one) => nameOf(one) === client) : (key ? keys : prefixes).find((one) => keyOf(one) === (key || prefix));
-  const keysPath = key ? `=${key}` : prefix?.replace(/^=/, "\\x3d");
+  const keysPath = key ? `=${key}` : prefix?.replace(/^\\x00$/, "").replace(/^=/, "\\x3d");
   return [
-    heading(client ? "Client " : key ? "Key " : "Prefix ", el("span", { class: "key" }, visible(client || key || prefix))),
+    heading(client ? "Client " : key ? "Key " : "Prefix ", el("span", { class: "key" }, visible(client || key || prefixTitle(prefix)))),
     suspectList(suspects.filter(isAbout), stores),
     gaps(answer),
     source ? figures(answer, source) : el("p", {}, "It was not among the busiest in this time."),
@@ -84,7 +84,7 @@ function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle
   const kinds = [
     [clientsTitle, "clients", clients, (source) => clientLink(nameOf(source), chosenTime())],
     ["Users", "users", users, (source) => visible(nameOf(source))],
-    ["Prefixes", "prefixes", prefixes, (source) => keyLink(keyOf(source), link("load", { prefix: keyOf(source), ...chosenTime() }))],
+    ["Prefixes", "prefixes", prefixes, (source) => keyLink(prefixTitle(keyOf(source)), link("load", { prefix: keyOf(source), ...chosenTime() }))],
     ["Written keys", "keys", keys, (source) => keyLink(keyOf(source), link("load", { key: keyOf(source), ...chosenTime() }))],
     ["Watches", "watches", watches, (source) => source.name && el("span", { class: "key" }, rangeText(source.name, source.range_end))],
   ];
