@@ -45,7 +45,8 @@ fn the_first_screen_leads_to_each_of_four_troubles() {
     admin.await_no_suspect();
 
     let lister = runtime.spawn(list(Client::at(url)));
-    let client = admin.await_only(Kind::HeavyClient, |suspect| suspect.key.is_empty()).client;
+    let is_one_connection = |suspect: &Suspect| suspect.key.is_empty() && suspect.client.contains(':');
+    let client = admin.await_only(Kind::HeavyClient, is_one_connection).client;
     follow(&browser, url, Cause::HeavyClient { client: &client, prefix: LISTED });
     lister.abort();
 
@@ -150,10 +151,11 @@ fn put(key: &str) -> RequestOp {
     }
 }
 
-/// Writes so many keys that lists of them either reach the rate of a heavy client, or are slow requests.
+/// Writes so many keys that lists of them either reach the rate of a heavy client, or are slow requests. The transactions are too small
+/// to make this client a suspect.
 fn fill(runtime: &Runtime, mut client: Client) {
-    for batch in 0..80 {
-        let success = (0..100).map(|number| put(&format!("{LISTED}{batch}-{number}"))).collect();
+    for batch in 0..100 {
+        let success = (0..80).map(|number| put(&format!("{LISTED}{batch}-{number}"))).collect();
         let txn = TxnRequest { success, ..TxnRequest::default() };
         wait_for("keys to be written", || runtime.block_on(client.kv.txn(txn.clone())).ok());
     }
