@@ -113,7 +113,8 @@ impl Tempo {
         let figures = StoreFigures {
             sync_micros: micros(sync.max(hanging)),
             sync_micros_max: micros(sync_max.max(hanging)),
-            late_micros: micros(state.ticks.take().0),
+            // A tick also waits for a sync in progress, which says nothing about the CPU.
+            late_micros: micros(state.ticks.take().0.saturating_sub(sync)),
             round_trip_micros: usual_micros(&trips),
             ..StoreFigures::default()
         };
@@ -244,6 +245,9 @@ mod tests {
         assert_eq!([syncs(10_000), syncs(20_000)], [[2_000, 800_000], [0, 0]]);
         tempo.write_begins(at(25_000));
         assert_eq!(syncs(30_000), [5_000_000; 2]);
+        tempo.write_ends(at(30_000));
+        tempo.ticked(Duration::from_millis(5_001), at(30_001));
+        assert_eq!(tempo.take_timings(at(40_000)).0.late_micros, 1_000);
     }
 
     #[test]
