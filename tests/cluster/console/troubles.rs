@@ -151,8 +151,7 @@ fn put(key: &str) -> RequestOp {
     }
 }
 
-/// Writes so many keys that lists of them either reach the rate of a heavy client, or are slow requests. The transactions are too small
-/// to make this client a suspect.
+/// Writes so many keys that lists of them either reach the rate of a heavy client, or are slow requests.
 fn fill(runtime: &Runtime, mut client: Client) {
     for batch in 0..100 {
         let success = (0..80).map(|number| put(&format!("{LISTED}{batch}-{number}"))).collect();

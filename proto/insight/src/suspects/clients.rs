@@ -14,6 +14,10 @@ const REPEATED: u64 = 5;
 const LIST_KEYS: u64 = 100;
 /// From this rate on, lists are suspect even while no request is slow.
 const LISTED_KEYS_PER_SECOND: u64 = 10_000;
+/// A request of this cost scans for 10 ms, even if it returns little, as a sort does, or a list that times out.
+const SCAN_COST: u64 = 10_000;
+/// Scans are suspect once they keep a thread busy for a fifth of the time. Two of them can fill the window.
+const SCAN_COST_PER_SECOND: u64 = 200_000;
 /// Other requests are suspect from one of these rates on, while those of other clients are slow.
 const FLOOD_REQUESTS_PER_SECOND: u64 = 1_000;
 const FLOOD_BYTES_PER_SECOND: u64 = 10 << 20;
@@ -24,11 +28,12 @@ const CONFLICTS_PER_SECOND: u64 = 5;
 pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> Vec<Suspect> {
     let total = load.total.as_ref().map_or(0, |total| total.cost);
     let percent = |source: &LoadSource| source.cost.saturating_mul(100) / total.max(source.cost).max(1);
-    let is_large = |source: &&LoadSource| percent(source) >= 25 && source.requests >= REPEATED;
+    let is_large = |source: &&LoadSource| percent(source) >= 25 && source.requests >= 2;
     let slow_lists = slow.iter().filter(|request| request.response_keys >= LIST_KEYS).count() as u64;
     let lists = |source: &LoadSource| {
-        source.keys / source.requests >= LIST_KEYS
-            && (source.keys / seconds >= LISTED_KEYS_PER_SECOND || slow_lists >= REPEATED)
+        let scans = source.cost / source.requests >= SCAN_COST && source.cost / seconds >= SCAN_COST_PER_SECOND;
+        let repeats = source.requests >= REPEATED && source.keys / source.requests >= LIST_KEYS;
+        scans || (repeats && (source.keys / seconds >= LISTED_KEYS_PER_SECOND || slow_lists >= REPEATED))
     };
     let floods = |source: &LoadSource| {
         let others = slow.iter().filter(|request| source.name != request.client.as_bytes());
@@ -40,7 +45,7 @@ pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> 
         let LoadSource { requests, keys, bytes, .. } = source;
         let (percent, mib) = (percent(source), bytes >> 20);
         let evidence =
-            format!("{percent} % of the load: {requests} requests with {keys} keys and {mib} MiB in {seconds} s");
+            format!("{requests} requests with {keys} keys and {mib} MiB in {seconds} s, {percent} % of all work");
         (source.cost, Suspect { kind: Kind::HeavyClient.into(), client, key, evidence, ..Suspect::default() })
     };
     let clients = load.clients.iter().filter(is_large).filter(|client| lists(client) || floods(client));

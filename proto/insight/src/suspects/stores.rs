@@ -57,13 +57,19 @@ fn slow_disk(store: &History, usual: u64) -> Option<(u64, Suspect)> {
 fn slow_network(store: &History, usual: u64) -> Option<(u64, Suspect)> {
     let trip = lasting(store, ROUND_TRIP);
     // A store that wakes up late also reads answers late.
-    if !stands_out(trip, usual) || trip < 2 * lasting(store, LATE) {
+    if trip < NOTICED_MICROS.max(2 * lasting(store, LATE)) {
         return None;
     }
-    let best = store.steps.iter().map(ROUND_TRIP).filter(|micros| *micros > 0).min()?;
-    let evidence = format!("a round trip to other stores takes {}, and {} from most stores", ms(trip), ms(usual));
-    (trip >= DISTANT_MICROS || stands_out(trip, best.into()))
-        .then(|| (trip, suspect(Kind::SlowNetwork, store, evidence)))
+    let best = u64::from(store.steps.iter().map(ROUND_TRIP).filter(|micros| *micros > 0).min()?);
+    let (is_long, has_grown) = (trip >= DISTANT_MICROS, stands_out(trip, best));
+    let evidence = if stands_out(trip, usual) && (is_long || has_grown) {
+        format!("a round trip to other stores takes {}, and {} from most stores", ms(trip), ms(usual))
+    } else if is_long && has_grown {
+        format!("a round trip to other stores takes {}, and took {} earlier", ms(trip), ms(best))
+    } else {
+        return None;
+    };
+    Some((trip, suspect(Kind::SlowNetwork, store, evidence)))
 }
 
 fn short_of_cpu(store: &History) -> Option<(u64, Suspect)> {
@@ -71,7 +77,7 @@ fn short_of_cpu(store: &History) -> Option<(u64, Suspect)> {
     let used = (100 * lasting(store, |step| step.cpu_percent)).checked_div(store.newest.cpu_percent_limit.into());
     let evidence = match used {
         Some(percent @ BUSY_PERCENT..) => format!("its process uses {} % of its cores", percent.min(100)),
-        // The raft thread is also late while it waits for a sync.
+        // Syncs that take longer than usual also make the raft thread late.
         _ if late >= SLOW_MICROS && late > 2 * lasting(store, SYNC) => {
             format!("its raft thread wakes up {} late", ms(late))
         }

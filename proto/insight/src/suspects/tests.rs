@@ -68,6 +68,12 @@ fn of_many_slow_stores_the_worst_are_named_while_they_report() {
 }
 
 #[test]
+fn a_network_that_has_become_slow_for_all_is_named() {
+    let steps = [WELL, [2, 300, 0, 0], [2, 300, 0, 0]];
+    assert_eq!(among(&[steps; 2], NOW_MS), [(Kind::SlowNetwork, 1), (Kind::SlowNetwork, 2)]);
+}
+
+#[test]
 fn the_busiest_client_is_named_only_for_lists_or_for_harm() {
     let slow = |client: &str, response_keys| {
         vec![SlowRequest { client: client.to_owned(), response_keys, ..SlowRequest::default() }; 5]
@@ -80,6 +86,8 @@ fn the_busiest_client_is_named_only_for_lists_or_for_harm() {
         ("a few quick lists", [90, 10, 9_000], vec![], false),
         ("a few slow lists", [90, 10, 9_000], slow("a", 900), true),
         ("lists in a loop", [90, 300, 900_000], vec![], true),
+        ("sorts that return one key", [14_000_000, 300, 300], vec![], true),
+        ("lists of ten seconds each", [30_000_000, 3, 9_000_000], vec![], true),
         ("the same in a large cluster", [5, 300, 900_000], vec![], false),
     ] {
         let total = Some(LoadSource { cost: 100, ..LoadSource::default() });
