@@ -92,7 +92,7 @@ function charts(axis, history) {
       lines: [line("usual", (step) => step.sync_micros), line("longest", (step) => step.sync_micros_max)] },
     { title: "Round trip", format: duration, low: true, lines: [line("median", (step) => step.round_trip_micros)] },
     { title: "CPU", format: percent, low: true, lines: [line("used", (step) => step.cpu_percent || 0)] },
-    { title: "Delay of the raft thread", format: duration, low: true, lines: [line("by CPU or syncs", (step) => step.late_micros)] },
+    { title: "Wait for a CPU", format: duration, low: true, lines: [line("usual", (step) => step.late_micros)] },
     { title: "Memory", format: size, low: true, lines: [line("resident", (step) => Number(step.memory_bytes || 0))] },
     { title: "Disk, per second", format: size, low: true, lines: [
       line("read", (step) => Number(step.disk_read_bytes_per_second || 0)), line("written", (step) => Number(step.disk_written_bytes_per_second || 0))] },
