@@ -14,7 +14,6 @@ use braid_loadtest::judges::differential::{Limits, Plan, Session, run};
 use braid_loadtest::judges::model::Dialect;
 use braid_loadtest::judges::programs::{Shape, universe};
 use braid_loadtest::judges::{Random, seeds};
-use braid_store_core::eval::EFFECT_CHANGES_MAX;
 use bytes::Bytes;
 use etcd_client::{Client, Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp, TxnOpResponse};
 
@@ -181,7 +180,7 @@ async fn values_of_a_range_are_compared_alike_whichever_way_the_range_is_deleted
     for (flags, keys) in [
         (ONE_REGION, 200),
         (&["--stores", "1", "--split-keys", "a/1,a/3"], 200),
-        (ONE_REGION, EFFECT_CHANGES_MAX + 100),
+        (&["--stores", "1", "--regions", "1", "--keys-at-once", "500"], 600),
     ] {
         let cluster = Cluster::dev(flags);
         let mut client = Client::connect(&cluster.endpoints, None).await.expect("a client");
