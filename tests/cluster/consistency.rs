@@ -1,7 +1,7 @@
 //! Replicas hold the same: one hash from every endpoint, whatever has become of regions, leaders and disks; and one
 //! damaged value on one store is found and the store named.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
 
 use braid_loadtest::client::Address;
 use braid_loadtest::judges::durability::Layout;
@@ -150,7 +150,9 @@ async fn replicas_are_compared_at_one_moment_while_clients_write() {
     let mut writer = Writer::start(Plan { clients: 8, layout, ..Plan::new(endpoints) }).await.expect("the load starts");
     writer.acked_more(100, PATIENCE).await.expect("the load runs");
 
-    let stopped = AtomicBool::new(false);
+    // Also dropped by a failure, which would otherwise wait for the other thread for ever.
+    let checking = Arc::new(());
+    let checks = Arc::downgrade(&checking);
     std::thread::scope(|scope| {
         let spread = scope.spawn(|| {
             let etcdctl = Etcdctl::of(&cluster);
@@ -162,7 +164,7 @@ async fn replicas_are_compared_at_one_moment_while_clients_write() {
                 output.status.success()
             };
             let mut txns = 0;
-            while !stopped.load(Ordering::Relaxed) {
+            while checks.strong_count() > 0 {
                 txns += u32::from(is_done(&["txn"], &format!("\nput !x {txns}\nput Qx {txns}\nput ~x {txns}\n\n\n")));
                 is_done(&["del", "!x", "~y"], "");
             }
@@ -170,13 +172,18 @@ async fn replicas_are_compared_at_one_moment_while_clients_write() {
         });
         let mut revisions = Vec::new();
         for _ in 0..5 {
-            let check = cluster.admin(&["region", "check", "--command-timeout", "60"]);
-            assert_eq!(check["same"], true, "{check}");
+            // On a busy machine a replica may be too late, but it never differs.
+            let check = wait_for("every replica to be compared", || {
+                let check = cluster.admin_output(&["region", "check", "--output", "json", "--command-timeout", "60"]);
+                let check: Value = serde_json::from_slice(&check.stdout).ok()?;
+                assert!(check["regions"].as_array()?.iter().all(|region| region["verdict"] != "different"), "{check}");
+                (check["same"] == true).then_some(check)
+            });
             let regions = check["regions"].as_array().expect("a list").clone();
             assert_eq!(regions.len(), 8);
             revisions.extend(regions.iter().filter_map(|region| region["revision"].as_i64()));
         }
-        stopped.store(true, Ordering::Relaxed);
+        drop(checking);
         assert!(spread.join().expect("transactions succeed") > 0);
         assert!(revisions.iter().max() > revisions.iter().min(), "there were writes meanwhile");
     });
