@@ -1,6 +1,7 @@
 //! One server on a real disk that other files fill. Mounting it needs root or `unshare --map-root-user --mount`; without that, these
 //! tests only say so.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 
 use braid_loadtest::disk::{Disk, Medium};
@@ -23,8 +24,21 @@ fn with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &Etcdc
     let etcdctl = Etcdctl::at(&url);
     let noise = std::iter::successors(Some(1_u64), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005)));
     let value: Vec<u8> = noise.map(|state| (state >> 56) as u8).take(1 << 20).collect();
-    (0..keys).for_each(|key| succeed(&mut server, &etcdctl, &["put", &format!("k/{key:03}")], &value));
-    test(&disk, &data, &mut server, &etcdctl);
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        (0..keys).for_each(|key| succeed(&mut server, &etcdctl, &["put", &format!("k/{key:03}")], &value));
+        test(&disk, &data, &mut server, &etcdctl);
+    }));
+    if let Err(panic) = outcome {
+        eprintln!("{}", server.log_tail(100));
+        resume_unwind(panic);
+    }
+}
+
+/// Bytes that have left the store's write buffer.
+fn spilled_bytes(data: &Path) -> u64 {
+    let files = data.join("store-1/store/kv").read_dir().expect("the store's database").flatten();
+    let rows = files.filter(|file| file.path().extension().is_some_and(|kind| kind == "log" || kind == "sst"));
+    rows.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
 fn succeed(server: &mut Process, etcdctl: &Etcdctl, args: &[&str], input: &[u8]) {
@@ -51,7 +65,12 @@ fn without_a_free_byte_a_server_goes_on_and_starts_again() {
     with_server(20, |disk, data, server, etcdctl| {
         let reserve = || data.join("RESERVE").metadata().map_or(0, |file| file.len() >> 20);
         wait_for("the reserve", || (reserve() == 80).then_some(()));
+        // Otherwise the next start applies the puts again, and waits for room after 4 MiB.
+        wait_for("the spill of all keys", || (spilled_bytes(data) >= 20 << 20).then_some(()));
+        // Paused, so that the filler cannot take what the reserve releases.
+        server.pause().expect("paused");
         disk.fill(0).expect("filled");
+        server.resume().expect("resumed");
         // It may be accepted before the disk is measured again.
         etcdctl.output(&["put", "late"], &vec![b'v'; 1 << 20]);
         wait_for("its release", || (reserve() < 80).then_some(()));
@@ -60,7 +79,7 @@ fn without_a_free_byte_a_server_goes_on_and_starts_again() {
         server.kill().expect("killed");
         disk.clear().and_then(|()| disk.fill(0)).expect("filled again");
         server.restart().expect("started");
-        succeed(server, etcdctl, &["get", "k/000"], b"");
+        succeed(server, etcdctl, &["get", "k/019"], b"");
         assert_eq!(etcdctl.json(&["get", "k/", "--prefix", "--keys-only"])["count"], 20);
         assert!(etcdctl.error(&["put", "a", "1"], b"").contains("database space exceeded"));
         assert!(server.log_tail(1_000).contains("remove other files from the disk"));
