@@ -108,7 +108,16 @@ fn lose(cluster: &mut Cluster, names: &[&str]) {
 fn force(cluster: &mut Cluster, name: &str) {
     let mut spec = cluster.process(name).spec().clone();
     spec.args.push("--force-new-cluster".to_owned());
-    *cluster.process(name) = Process::start(spec).expect("it starts");
+    let member = cluster.process(name);
+    *member = Process::start(spec).expect("it starts");
+    wait_for("the member to continue alone", || {
+        // Another survivor believes in its leader for an election timeout, and until then the flag is refused.
+        if member.ended().expect("it can be asked").is_some() {
+            assert!(member.log_tail(10).contains("knows its leader"), "{}", member.log_tail(10));
+            *member = Process::start(member.spec().clone()).expect("it starts");
+        }
+        member.log_tail(1_000).contains("is now the only one").then_some(())
+    });
     wait_for("placement to have a leader", || cluster.admin_output(&["status"]).status.success().then_some(()));
 }
 
