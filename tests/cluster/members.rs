@@ -10,7 +10,7 @@ use braid_loadtest::writer::{Plan, Writer};
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, free_url, http_get, stop, wait_for};
+use crate::harness::{Cluster, PATIENCE, free_url, stop, wait_for};
 use crate::kill::{is_whole, judge, prefixes};
 
 /// Puts that must be acknowledged between two changes.
@@ -135,11 +135,6 @@ fn a_second_survivor_is_a_member_again_after_the_first_has_continued_alone() {
     lose(&mut cluster, &["n3", "n4"]);
     cluster.endpoints.truncate(2);
     cluster.process("n1").kill().expect("it can be killed");
-    // The flag is refused while a member still counts itself the leader.
-    let n2 = cluster.metrics_of("n2");
-    wait_for("n2 not to lead", || {
-        http_get(&n2, "/metrics").ok()?.1.contains("braid_placement_is_leader 0").then_some(())
-    });
     force(&mut cluster, "n1");
     wait_admin(&cluster, &["member", "list"], |list| {
         list["members"].as_array().is_some_and(|all| all.len() == 2 && all.iter().all(|member| member["votes"] == true))
