@@ -34,13 +34,6 @@ fn with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &Etcdc
     }
 }
 
-/// Bytes that have left the store's write buffer.
-fn spilled_bytes(data: &Path) -> u64 {
-    let files = data.join("store-1/store/kv").read_dir().expect("the store's database").flatten();
-    let rows = files.filter(|file| file.path().extension().is_some_and(|kind| kind == "log" || kind == "sst"));
-    rows.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
-}
-
 fn succeed(server: &mut Process, etcdctl: &Etcdctl, args: &[&str], input: &[u8]) {
     wait_for(&args.join(" "), || {
         must_run(server);
@@ -64,16 +57,14 @@ fn a_delete_of_more_than_is_free_ends_after_its_compaction() {
 fn without_a_free_byte_a_server_goes_on_and_starts_again() {
     with_server(20, |disk, data, server, etcdctl| {
         let reserve = || data.join("RESERVE").metadata().map_or(0, |file| file.len() >> 20);
-        wait_for("the reserve", || (reserve() == 80).then_some(()));
-        // Otherwise the next start applies the puts again, and waits for room after 4 MiB.
-        wait_for("the spill of all keys", || (spilled_bytes(data) >= 20 << 20).then_some(()));
+        wait_for("the reserve", || (reserve() == 160).then_some(()));
         // Paused, so that the filler cannot take what the reserve releases.
         server.pause().expect("paused");
         disk.fill(0).expect("filled");
         server.resume().expect("resumed");
         // It may be accepted before the disk is measured again.
         etcdctl.output(&["put", "late"], &vec![b'v'; 1 << 20]);
-        wait_for("its release", || (reserve() < 80).then_some(()));
+        wait_for("its release", || (reserve() < 160).then_some(()));
         succeed(server, etcdctl, &["get", "k/000"], b"");
 
         server.kill().expect("killed");
@@ -92,9 +83,29 @@ fn without_a_free_byte_a_server_goes_on_and_starts_again() {
 #[test]
 fn the_reserve_is_released_for_deletes() {
     with_server(1, |disk, data, server, etcdctl| {
-        wait_for("the reserve", || data.join("RESERVE").metadata().ok().filter(|file| file.len() == 80 << 20));
+        wait_for("the reserve", || data.join("RESERVE").metadata().ok().filter(|file| file.len() == 160 << 20));
         disk.fill(30 << 20).expect("filled");
         wait_for("a refused put", || (!etcdctl.output(&["put", "a", "1"], b"").status.success()).then_some(()));
         succeed(server, etcdctl, &["del", "k/000"], b"");
+    });
+}
+
+#[test]
+fn a_server_that_was_killed_while_it_wrote_serves_reads_from_a_full_disk() {
+    with_server(0, |disk, data, server, etcdctl| {
+        wait_for("the reserve", || data.join("RESERVE").metadata().ok().filter(|file| file.len() == 160 << 20));
+        disk.fill(30 << 20).expect("filled");
+        let kept =
+            wait_for("its release", || data.join("RESERVE").metadata().ok().filter(|file| file.len() < 160 << 20));
+        disk.clear().expect("cleared");
+        // The delete makes a second batch, before which the disk is measured.
+        (0..5).for_each(|key| succeed(server, etcdctl, &["put", &format!("k/{key}")], &vec![b'v'; 1 << 20]));
+        succeed(server, etcdctl, &["del", "k/2"], b"");
+        server.kill().expect("killed");
+        let reserve = std::fs::File::options().write(true).open(data.join("RESERVE")).expect("the reserve");
+        reserve.set_len(kept.len()).expect("only the part for a start is left");
+        disk.fill(0).expect("filled again");
+        server.restart().expect("started");
+        succeed(server, etcdctl, &["get", "k/4"], b"");
     });
 }

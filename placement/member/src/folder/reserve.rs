@@ -1,6 +1,6 @@
 //! A file that holds disk space back for the day when other programs fill the disk.
 //!
-//! It is made once the disk begins to run short. When even deletes have no room, most of it is released, so that the process can delete
+//! It is made once the disk begins to run short. When even deletes have no room, a part of it is released, so that the process can delete
 //! and move replicas away. Whatever has filled the disk may take that too, so the rest is released only for a start.
 
 use std::fs::{self, File};
@@ -24,6 +24,9 @@ const RELEASE_BELOW_BYTES: u64 = 56 << 20;
 /// Its size: one part in so many of the disk, up to [`BYTES_MAX`].
 const DISK_SHARE: u64 = 16;
 const BYTES_MAX: u64 = 80 << 20;
+/// Added to the part for a start if the disk is large enough. After a kill, a start applies the write buffer's entries again before it
+/// serves reads. That takes 32 MiB for RocksDB's log, as much for their flush, and the 24 MiB below which nothing is applied.
+const REPLAY_BYTES: u64 = 80 << 20;
 /// It is not made on a disk with this many free bytes.
 const AMPLE_BYTES: u64 = 16 << 30;
 /// Time between two checks. After an error it doubles, up to [`INTERVAL_MAX`].
@@ -58,7 +61,8 @@ impl Keeper {
 
 /// Releases as much as a start needs.
 pub fn release_for_start(dir: &Path) -> io::Result<()> {
-    for (kept, needed) in [(START_BYTES, RELEASE_BELOW_BYTES), (0, START_BYTES)] {
+    let start = start_part(size(dir));
+    for (kept, needed) in [(start, RELEASE_BELOW_BYTES.max(start)), (0, start)] {
         if size(dir) > kept && world::disk(dir)?.available < needed {
             resize(dir, kept)?;
             report_full(dir);
@@ -85,10 +89,16 @@ fn report_full(dir: &Path) {
 /// The size that a reserve of `held` bytes should have. It never takes the room that a store keeps for deletes.
 fn wanted(held: u64, disk: DiskBytes, is_full: bool) -> u64 {
     if is_full {
-        return held.min(START_BYTES);
+        return held.min(start_part(held));
     }
-    let whole = (disk.total / DISK_SHARE).clamp(START_BYTES, BYTES_MAX);
-    if (FREE_BYTES_NEW + whole..AMPLE_BYTES).contains(&disk.available) { whole.max(held) } else { held }
+    let share = (disk.total / DISK_SHARE).max(START_BYTES);
+    let fits = |bytes: &u64| *bytes <= share && (FREE_BYTES_NEW + bytes..AMPLE_BYTES).contains(&disk.available);
+    [BYTES_MAX + REPLAY_BYTES, share.min(BYTES_MAX)].into_iter().find(fits).map_or(held, |whole| whole.max(held))
+}
+
+/// The part of a reserve of `held` bytes that is released only for a start.
+fn start_part(held: u64) -> u64 {
+    if held > BYTES_MAX { START_BYTES + REPLAY_BYTES } else { START_BYTES }
 }
 
 fn size(dir: &Path) -> u64 {
@@ -120,10 +130,10 @@ mod tests {
     #[test]
     fn it_is_made_when_space_gets_short_and_a_part_outlasts_a_full_disk() {
         let mut held = 0;
-        let sizes = [20_000, 16_000, 100, 0, 64, 0, 335, 336, 20_000].map(|mib: u64| {
+        let sizes = [20_000, 335, 336, 0, 16_000, 100, 0, 64, 0, 415, 416, 20_000].map(|mib: u64| {
             held = wanted(held, DiskBytes { total: 1 << 40, free: mib << 20, available: mib << 20 }, mib == 0);
             held >> 20
         });
-        assert_eq!(sizes, [0, 80, 80, 16, 16, 16, 16, 80, 80]);
+        assert_eq!(sizes, [0, 0, 80, 16, 160, 160, 96, 96, 96, 96, 160, 160]);
     }
 }
