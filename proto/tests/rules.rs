@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// The page's path from the root of the repository.
 const PAGE: &str = "docs/protocol.md";
-/// The first letters of rules' names, and of the failures that they prevent.
-const LETTERS: &str = "RNOQMFSKLCAVH";
-const FAILURE: char = 'H';
+/// The first letters of rules' names.
+const LETTERS: &str = "RNOQMFSKLCAV";
 
 /// The root of the repository, relative to the package, where cargo runs tests. It is not a path from compile time, because the test may
 /// have been compiled in another checkout.
@@ -46,7 +45,7 @@ fn texts(folder: PathBuf, endings: &[&str]) -> BTreeMap<PathBuf, String> {
     texts
 }
 
-/// The rules and failures that `text` names: a letter and a number of one or two digits.
+/// The rules that `text` names: a letter and a number of one or two digits.
 fn names(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
     words.filter(|word| {
@@ -66,13 +65,11 @@ fn the_page_has_the_rules_that_comments_cite_and_no_others() {
     let (page, sources) = (page(), sources());
     let entries = page.lines().filter_map(|line| line.strip_prefix("- **"));
     let rules: BTreeSet<&str> = entries.filter_map(|entry| entry.split(' ').next()).collect();
-    let failures: BTreeSet<&str> = names(&page).filter(|name| name.starts_with(FAILURE)).collect();
     let mut cited = BTreeSet::new();
     for (path, text) in &sources {
         for (line, text) in (1..).zip(text.lines()) {
             for name in text.split_once("//").into_iter().flat_map(|(_, comment)| names(comment)) {
-                let is_known = rules.contains(name) || failures.contains(name);
-                assert!(is_known, "{}:{line} cites {name}, which {PAGE} does not have", path.display());
+                assert!(rules.contains(name), "{}:{line} cites {name}, which {PAGE} does not have", path.display());
                 cited.insert(name);
             }
         }

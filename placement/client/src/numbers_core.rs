@@ -14,7 +14,7 @@
 //!    before it.
 //! 4. If there is no answer, the same request is repeated with the same `seq` (rule N5), to whichever member is the sequencer by then.
 //! 5. At its deadline, a request is given up: its callers learn that they certainly have no number, the next request gets the next `seq`,
-//!    and a late answer is ignored (H48). Callers that have waited too long behind it get an error, too. No number was requested for them,
+//!    and a late answer is ignored (N6). Callers that have waited too long behind it get an error, too. No number was requested for them,
 //!    so they leave no hole.
 //! 6. Numbers that a sequencer may have assigned, and that have not arrived, are added up for [`Core::take_lost`].
 //!

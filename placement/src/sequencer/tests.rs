@@ -127,7 +127,7 @@ fn numbers_above_a_billion_take_one_window_and_what_lies_between_is_nobodys() {
 
 #[test]
 fn n1_a_bound_is_the_number_before_whatever_is_given_next() {
-    // H3: the bound for a failed compare is ordered with the numbers, so every number assigned later is above it.
+    // N1: the bound for a failed compare is ordered with the numbers, so every number assigned later is above it.
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     let (_, bound, _) = block(ask(&mut member, &request(1, 1, 0)));
@@ -137,7 +137,7 @@ fn n1_a_bound_is_the_number_before_whatever_is_given_next() {
 
 #[test]
 fn n5_a_repeated_request_gets_the_same_block() {
-    // H42: the answer was lost. A second block would leave the first one unused.
+    // N5, N6: the answer was lost. A second block would leave the first one unused.
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     let first = request(1, 1, 2);
@@ -164,7 +164,7 @@ fn n5_a_new_life_of_a_client_starts_its_sequence_again() {
 
 #[test]
 fn n3_a_paused_sequencer_that_was_replaced_answers_nothing() {
-    // H11, in the harmful order: counter read, paused, replaced, resumed.
+    // N3, in the harmful order: counter read, paused, replaced, resumed.
     let mut group = Group::default();
     let (mut p1, mut p2) = (sequencer(), sequencer());
     group.elect(&mut p1);
@@ -247,7 +247,7 @@ fn n4_nothing_is_answered_before_the_own_window_is_committed() {
 
 #[test]
 fn n4_a_window_in_the_log_counts_once_the_terms_first_entry_is_applied() {
-    // H12: P1's window is committed, but P2 has not applied it when it is elected.
+    // N4: P1's window is committed, but P2 has not applied it when it is elected.
     let mut group = Group::default();
     let (mut p1, mut p2) = (sequencer(), sequencer());
     group.elect(&mut p1);
@@ -293,7 +293,7 @@ fn n4_reports_during_the_start_raise_it_and_never_lower_it() {
 
 #[test]
 fn n3_a_sequencer_below_what_a_client_heard_stops_and_says_so() {
-    // H47: placement's state was restored from an old copy, and a store has heard more.
+    // N3: placement's state was restored from an old copy, and a store has heard more.
     for (epoch, revision) in [(1, 9_000), (3, 1)] {
         let (mut group, mut member) = (Group::default(), sequencer());
         group.elect(&mut member);

@@ -306,7 +306,7 @@ async fn end_at(cluster: &mut Cluster, point: &Point, lease: i64) {
 }
 
 /// The first put with a lease in region 2 waits for an answer from the record's region, and a message of that exchange is held back. If
-/// nothing else happens, the lease is revoked before it arrives (H29).
+/// nothing else happens, the lease is revoked before it arrives (L2).
 async fn attach_at(cluster: &mut Cluster, point: &Point, lease: i64) {
     let world = Arc::clone(&cluster.world);
     grant(&world, lease, LONG).await;

@@ -281,7 +281,7 @@ async fn a_dead_leader_is_left_for_another_member() {
     assert_eq!((block.epoch, block.base), (2, 500));
 }
 
-/// H48: at the deadline waiting callers get an error, and the numbers in a later answer are never used.
+/// N6: at the deadline waiting callers get an error, and the numbers in a later answer are never used.
 #[tokio::test(flavor = "multi_thread")]
 async fn past_the_deadline_callers_are_told_and_the_next_request_has_its_own_answer() {
     let counter = Counter::new(1, 0);

@@ -130,7 +130,7 @@ fn every_caller_learns_what_travels_with_the_answer() {
     assert_eq!(script.core.answer(&full), Answered::Dealt(vec![('a', block)]));
 }
 
-/// H38, Q1: a question that was already sent does not serve later callers.
+/// Q1: a question that was already sent does not serve later callers.
 #[test]
 fn a_bound_never_joins_a_question_already_sent() {
     let mut script = Script::new();
@@ -160,7 +160,7 @@ fn a_repeat_is_the_same_request_and_may_get_the_same_block_once() {
     assert_eq!(script.core.answer(&answer(1, 2, 50, 5)), Answered::Ignored, "another answer to the same request");
 }
 
-/// H48: a late answer to a request that was given up is ignored, and its numbers are never used.
+/// N6: a late answer to a request that was given up is ignored, and its numbers are never used.
 #[test]
 fn a_late_answer_is_ignored() {
     let mut script = Script::new();

@@ -285,7 +285,7 @@ async fn members_that_do_not_lead_say_who_does() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_has_heard_more_than_was_given_out_stops_the_sequencer() {
-    // H47, through a heartbeat: placement's state was restored from an old copy.
+    // N3, through a heartbeat: placement's state was restored from an old copy.
     let mut group = Group::start(1).await;
     let leader = group.leader().await;
     leader.register(newcomer("n1")).await;

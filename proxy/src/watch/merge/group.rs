@@ -1,7 +1,7 @@
 //! A watched range: the pieces that tile it, the events that wait for its frontier, and the members that receive them.
 //!
 //! - Each piece has its own frontier (`tiling`). The group's frontier is the lowest of them, and never decreases (R6).
-//! - Events wait, by revision, until the frontier reaches them (H18). They are identified by (revision, sub-revision, key), so events that
+//! - Events wait, by revision, until the frontier reaches them (F4). They are identified by (revision, sub-revision, key), so events that
 //!   a piece receives again after it was followed again are dropped (F4).
 //! - Events that members have not accepted yet are in the backlog, as long as that is small.
 

@@ -380,7 +380,7 @@ fn work_that_arrives_while_a_number_is_on_its_way_joins_the_next_batch() {
     assert_eq!(script.applied.0[&user_key(b"a")].create_revision, 11);
 }
 
-/// H1, N2: a read at R waits for a write whose number is still in transit, because it may be below R.
+/// N2: a read at R waits for a write whose number is still in transit, because it may be below R.
 #[test]
 fn a_read_waits_for_a_write_whose_number_is_unknown() {
     let mut script = Script::leading(50);
@@ -409,7 +409,7 @@ fn a_read_does_not_wait_for_a_later_write() {
     assert!(script.pipeline.in_flight(&single("k"), 101).is_some());
 }
 
-/// H3, N1: a failed compare gets its bound from the same ordered request, so its header is below the write that it did not see.
+/// N1: a failed compare gets its bound from the same ordered request, so its header is below the write that it did not see.
 #[test]
 fn a_failed_compare_has_the_bound_of_its_place_in_the_order() {
     let mut script = Script::leading(50).with_key("k", "v1", 40);
@@ -443,7 +443,7 @@ fn bounds_and_numbers_of_one_request_keep_their_order() {
     assert_eq!(script.answers(), ["2 judged txn false @97", "4 judged deleted 0 @98"]);
 }
 
-/// H4, O5: a compare that depends on a number waits until it arrives. Others are decided at once.
+/// O5: a compare that depends on a number waits until it arrives. Others are decided at once.
 #[test]
 fn a_compare_with_an_unknown_revision_waits_for_the_number() {
     let mut script = Script::leading(400);
@@ -541,7 +541,7 @@ fn a_named_revision_is_not_the_future_before_the_numbers_of_seen_writes_are_know
     assert_eq!(script.answers(), ["1 put @51", "2 judged txn true @51"]);
 }
 
-/// H24, O4: a response that depends on a write in flight is lost with it.
+/// O4: a response that depends on a write in flight is lost with it.
 #[test]
 fn an_answer_that_saw_a_lost_write_is_never_given() {
     let mut script = Script::leading(1);
@@ -558,7 +558,7 @@ fn an_answer_that_saw_a_lost_write_is_never_given() {
     assert_eq!(script.answers(), ["2 not leader", "1 not leader"]);
 }
 
-/// H21, O3: if a proposal is dropped, nothing that was evaluated on top of it may be proposed.
+/// O3: if a proposal is dropped, nothing that was evaluated on top of it may be proposed.
 #[test]
 fn work_that_rests_on_a_dropped_proposal_is_dropped_with_it() {
     let mut script = Script::leading(1);
@@ -577,7 +577,7 @@ fn work_that_rests_on_a_dropped_proposal_is_dropped_with_it() {
     assert_eq!(script.unused, 1, "number 3 came too late");
 }
 
-/// H22, O1: a peer leads, follows and leads again. Nothing of the old term is proposed in the new one.
+/// O1: a peer leads, follows and leads again. Nothing of the old term is proposed in the new one.
 #[test]
 fn a_late_number_of_an_older_term_is_ignored() {
     let mut script = Script::leading(1).with_key("k", "old", 1);
@@ -612,7 +612,7 @@ fn a_term_that_comes_at_once_ends_the_former_one() {
     assert_eq!(script.unused, 1);
 }
 
-/// H25, O2: nothing is evaluated before the first entry of the term is applied.
+/// O2: nothing is evaluated before the first entry of the term is applied.
 #[test]
 fn nothing_is_evaluated_before_the_term_is_ready() {
     let mut script = Script::leading(1);
@@ -633,7 +633,7 @@ fn an_older_role_change_is_ignored() {
     assert_eq!(script.pipeline.leading(), None);
 }
 
-/// H48, N5, N6: without numbers in time, the requests certainly did not happen, and a late answer is ignored.
+/// N5, N6: without numbers in time, the requests certainly did not happen, and a late answer is ignored.
 #[test]
 fn unnumbered_work_is_refused_and_leaves_nothing_behind() {
     let mut script = Script::leading(1);

@@ -1,4 +1,4 @@
-//! Leader leases: when they must hold, and when they must not (H13, H14, H15, H26; rules O7, O8, S2).
+//! Leader leases: when they must hold, and when they must not (rules F1, O7, O8, S2).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -29,7 +29,7 @@ struct Question<R> {
     asked: Vec<Queued<R>>,
     /// Work that came later. If the lease is missing, it asks again.
     later: Vec<Queued<R>>,
-    /// The lease was closed meanwhile, so the answer is void (H29).
+    /// The lease was closed meanwhile, so the answer is void (L2).
     is_void: bool,
 }
 

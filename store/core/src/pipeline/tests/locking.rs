@@ -187,7 +187,7 @@ fn a_primary_decides_carries_and_forgets() {
     assert!(!script.pipeline.has_locks());
 }
 
-/// H8, if the primary is locked together with the others: once a participant was told that there is no record, none can be created any
+/// M3, if the primary is locked together with the others: once a participant was told that there is no record, none can be created any
 /// more. The same is true for a lock that was meant for another term or region.
 #[test]
 fn a_primary_that_was_denied_is_not_locked_any_more() {
@@ -207,7 +207,7 @@ fn a_primary_that_was_denied_is_not_locked_any_more() {
     assert_eq!(script.pipeline.outcome(OTHER), TxnOutcome::Later);
 }
 
-/// M2, H5: requests that read or write a locked key wait before they ask for a number. Others pass.
+/// M2: requests that read or write a locked key wait before they ask for a number. Others pass.
 #[test]
 fn evaluations_wait_for_locks_in_order_of_arrival() {
     let mut script = Script::leading(10).with_key("a", "old", 5).with_key("b", "old", 6);
@@ -261,7 +261,7 @@ fn work_that_waits_for_a_lock_leaves_room_for_other_keys() {
     assert_eq!(script.answers(), ["3 put @11"]);
 }
 
-/// H6: a lock does not overtake what was evaluated before it.
+/// M2: a lock does not overtake what was evaluated before it.
 #[test]
 fn a_lock_is_proposed_behind_everything_that_came_before_it() {
     let mut script = Script::leading(10).with_key("a", "old", 5);
@@ -275,7 +275,7 @@ fn a_lock_is_proposed_behind_everything_that_came_before_it() {
     assert_eq!(answer.data[0].kvs[0].mod_revision, 51, "its answer shows the put, with its number");
 }
 
-/// M5, H9: a late copy of a lock request creates another lock, and a decision about the first one does not affect it.
+/// M5: a late copy of a lock request creates another lock, and a decision about the first one does not affect it.
 #[test]
 fn decisions_obey_tokens() {
     let mut script = Script::leading(10).with_key("a", "old", 5);
@@ -330,7 +330,7 @@ fn every_share_counts_once() {
     assert!(!script.pipeline.has_locks());
 }
 
-/// M5, H9: a late copy of the primary's lock does not change what is reported about the transaction, no matter in which order a new leader
+/// M5: a late copy of the primary's lock does not change what is reported about the transaction, no matter in which order a new leader
 /// finds the rows.
 #[test]
 fn the_oldest_record_knows() {
@@ -372,7 +372,7 @@ fn a_decision_that_comes_twice_is_told_what_it_was() {
     assert_eq!(script.value("a"), Some(("new".to_owned(), 41)));
 }
 
-/// M3, H7: after the record is gone, a decision finds nothing.
+/// M3: after the record is gone, a decision finds nothing.
 #[test]
 fn a_decision_after_the_abort_does_nothing() {
     let mut script = Script::leading(10).with_key("a", "old", 5);
@@ -389,7 +389,7 @@ fn a_decision_after_the_abort_does_nothing() {
     assert_eq!(script.value("a"), Some(("old".to_owned(), 5)));
 }
 
-/// H43: a transaction is not given up while its coordinator gives signs of life.
+/// M4: a transaction is not given up while its coordinator gives signs of life.
 #[test]
 fn a_slow_coordinator_keeps_its_locks() {
     let mut script = Script::leading(10);
@@ -427,7 +427,7 @@ fn a_new_leader_awaits_signs_of_life_for_a_limited_time() {
     }
 }
 
-/// H8, M4: a participant does not abort anything by itself. It asks the primary, and acts on the answer.
+/// M3, M4: a participant does not abort anything by itself. It asks the primary, and acts on the answer.
 #[test]
 fn a_participant_asks_the_primary() {
     let mut script = Script::leading(10).with_key("z", "old", 5);

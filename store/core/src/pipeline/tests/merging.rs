@@ -233,7 +233,7 @@ fn a_region_takes_in_its_neighbours_leases_within_its_term() {
     assert!(script.pipeline.is_calm());
 }
 
-/// H8: a lock that was requested before its key was split off may arrive after the key has come back. Meanwhile another leader may have
+/// M3: a lock that was requested before its key was split off may arrive after the key has come back. Meanwhile another leader may have
 /// answered that there is no record, and locks in other regions may have been released because of that.
 #[test]
 fn a_primary_is_not_locked_that_was_tried_before_its_keys_came_back() {
