@@ -37,10 +37,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::kv::unexpected;
 use crate::lease::list;
 use crate::shared::Shared;
 use crate::shared::alarms;
+use crate::store_response::unexpected;
 
 pub mod archival;
 mod book;

@@ -20,7 +20,6 @@ use braid_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
-use braid_proto::pb::region_response;
 use braid_proto::range::{asks_for_keys, forget_leases, forget_leases_in};
 use braid_proto::span::txn_writes;
 use braid_store_client::deadline::{Patience, is_page, reads_pages};
@@ -206,16 +205,5 @@ impl Kv for KvService {
         let (metadata, _, request) = request.into_parts();
         let _wait = trace::wait(Phase::Network);
         compact::compact(&self.shared, request, &metadata).await.map(Response::new)
-    }
-}
-
-/// The error for a response of the wrong type, or for one that is an error itself.
-pub(crate) fn unexpected(answer: region_response::Result) -> Status {
-    match answer {
-        region_response::Result::Error(error) => error.into(),
-        other => {
-            tracing::error!(?other, "a store sent a response of the wrong type");
-            Status::internal("braid: a store sent a response of the wrong type")
-        }
     }
 }

@@ -40,8 +40,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::{Credentials, RightsAge};
 use crate::in_flight::too_many;
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 use allowed::Allowed;
 use keep_alive::KeepAlives;
 

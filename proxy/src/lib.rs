@@ -60,6 +60,7 @@ mod http;
 mod metrics;
 mod ready;
 mod requests;
+mod store_response;
 mod user_range;
 
 pub use capabilities::ETCD_VERSION;

@@ -52,9 +52,10 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::backup::patience;
 use crate::backup::settings;
 use crate::cluster::members;
-use crate::kv::{range, unexpected};
+use crate::kv::range;
 use crate::lease::{self, grant, list};
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 mod blank;
 mod divide;

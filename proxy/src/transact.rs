@@ -41,8 +41,8 @@ use tonic::Status;
 
 use self::plan::Plan;
 use crate::in_flight::too_many;
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// Maximum bytes that a transaction over several regions may read, and that it may change.
 const BYTES_MAX: usize = 32 << 20;

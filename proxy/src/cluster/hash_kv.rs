@@ -26,8 +26,8 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 use std::time::Duration;
 

@@ -10,8 +10,8 @@ use braid_proto::pb::{region_request, region_response};
 use braid_store_core::eval::Request;
 use tonic::Status;
 
-use super::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::bound;
 use braid_store_client::deadline::Patience;

@@ -16,8 +16,8 @@ use braid_store_client::route::Route;
 use futures::future::try_join_all;
 use tonic::Status;
 
-use super::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// The responses at `revision` to those of `ranges` that name one key and no revision. The others are left to the caller, and so are keys
 /// whose region was split meanwhile.

@@ -6,8 +6,8 @@ use braid_proto::pb::{region_request, region_response};
 use braid_proto::{check, error};
 use tonic::Status;
 
-use super::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
 

@@ -28,9 +28,10 @@ use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::time::timeout_at;
 use tonic::Status;
 
-use super::{replicas, unexpected};
+use super::replicas;
 use crate::shared::Shared;
 use crate::shared::page_counts::Counted;
+use crate::store_response::unexpected;
 use crate::user_range::user_range;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;

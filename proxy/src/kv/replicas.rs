@@ -21,8 +21,8 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::range::{At, ask_one, is, is_continued, spread_out};
-use super::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// Replicas that are asked for their frontiers in parallel.
 const FANOUT: usize = 64;

@@ -20,9 +20,10 @@ use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
+use super::gets;
 use super::range::{overtaken, snapshot};
-use super::{gets, unexpected};
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::bound::{self, Bound};
 use braid_store_client::deadline::Patience;

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{anchor, ask, state};
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// Maximum TTL in seconds, the same as etcd's.
 pub const TTL_MAX: i64 = 9_000_000_000;

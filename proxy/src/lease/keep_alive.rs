@@ -35,8 +35,8 @@ use tonic::Status;
 
 use super::{anchor, ask};
 use crate::in_flight::Ticket;
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 use lines::{Lines, Question};
 
 /// The responses of a stream.

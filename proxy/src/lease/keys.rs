@@ -18,8 +18,8 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use crate::kv::range::{next_keys, overtaken};
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 use crate::user_range::user_range;
 
 /// Regions that are asked in parallel.

@@ -11,8 +11,8 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::anchor;
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// Regions that are asked in parallel.
 const FANOUT: usize = 16;

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::backup::patience;
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// The longest key before the end of a range is approximated with this many bytes.
 const TAIL_BYTES: usize = 64;

@@ -24,8 +24,8 @@ use super::apart;
 use super::attempt::{reachable, untold};
 use super::plan::Plan;
 use crate::kv::range::overtaken;
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// Runs `txn`, if it is of this kind.
 pub async fn run(

@@ -18,9 +18,9 @@ use futures::stream::{StreamExt, TryStreamExt};
 
 use super::Failed;
 use super::plan::{Part, part_of};
-use crate::kv::unexpected;
 use crate::lease;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// Requests of one transaction that run in parallel.
 const FANOUT: usize = 64;

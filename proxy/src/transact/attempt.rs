@@ -35,8 +35,8 @@ use super::plan::{self, Look, LookAt, Part, Plan, by_region, surely_writes};
 use super::{BYTES_MAX, CHANGES_MAX, Failed, too_large};
 use crate::kv::range::{is, next_keys, overtaken, snapshot};
 use crate::kv::replicas;
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 use crate::user_range::user_range;
 
 /// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.

@@ -14,8 +14,8 @@ use tonic::Status;
 use super::Failed;
 use super::plan::Part;
 use crate::kv::range::is;
-use crate::kv::unexpected;
 use crate::shared::Shared;
+use crate::store_response::unexpected;
 
 /// How long an unresponsive region may keep the locks in the other regions occupied.
 const HELD_UP: Duration = Duration::from_millis(200);
