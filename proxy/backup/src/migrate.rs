@@ -31,6 +31,7 @@ mod fence;
 mod filling;
 mod follow;
 mod gate;
+mod interruption;
 mod leases;
 mod notes;
 mod replay;

@@ -20,7 +20,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use super::compare::{Differ, Same};
 use super::distance::Distance;
 use super::events::{ChangeBatch, Events};
-use super::follow::{Broken, Goal, patiently, through};
+use super::follow::{Goal, patiently, through};
+use super::interruption::Broken;
 use super::notes::{MoveState, Notes, Stage};
 use super::replay::{Diverged, compact, must_be_at, replay, void};
 use super::sides::{self, NEW, OLD, Sides};

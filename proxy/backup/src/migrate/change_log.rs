@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::events::{ChangeBatch, Events};
-use super::follow::Broken;
+use super::interruption::Broken;
 use super::sides::OLD;
 use crate::reach::{Door, Reach};
 

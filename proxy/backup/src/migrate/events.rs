@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::follow::Broken;
+use super::interruption::Broken;
 use crate::reach::{Door, cancelled};
 
 /// A watch.

@@ -11,12 +11,12 @@ use braid_proto::pb::{RestorePart, RestoredTxn};
 use braid_world::world;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
-use tonic::Status;
 
 use super::base::{self, Parts};
 use super::change_log::{ChangeLog, Changes};
 use super::distance::Distance;
 use super::filling::{Filling, steps};
+use super::interruption::Broken;
 use super::notes::{MoveState, Notes, Stage};
 use super::sides::{NEW, OLD, Sides};
 use super::{back, claim, fence, gate, replay};
@@ -56,22 +56,6 @@ impl Goal {
             Self::Near(lag) => newest.is_some_and(|newest| newest - revision <= lag),
             Self::Revision(wanted) => revision >= wanted,
         }
-    }
-}
-
-/// Why following was interrupted.
-pub enum Broken {
-    /// The old side failed.
-    Old(Status),
-    /// The new side failed.
-    New(Status),
-    /// An error that a retry does not fix.
-    Ended(anyhow::Error),
-}
-
-impl From<anyhow::Error> for Broken {
-    fn from(error: anyhow::Error) -> Self {
-        Self::Ended(error)
     }
 }
 

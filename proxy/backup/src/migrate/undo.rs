@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use tokio::time::{sleep, timeout};
 
 use super::events::{ChangeBatch, Events};
-use super::follow::Broken;
+use super::interruption::Broken;
 use super::notes::{MoveState, Notes, Seen, Stage};
 use super::sides::{self, NEW, OLD, Sides};
 use super::{alive, claim, fence, gate, replay, seen, servers, users};
