@@ -19,6 +19,7 @@ pub use braid_judges as judges;
 pub mod admin;
 pub mod backup;
 pub mod client;
+pub mod clock;
 pub mod cluster;
 pub mod command;
 pub mod compare;

@@ -24,6 +24,7 @@ use indicatif::ProgressBar;
 use tokio::sync::watch;
 
 use crate::client::Address;
+use crate::clock::Clock;
 use crate::histogram::Latencies;
 use crate::keys::{Distribution, KeySpace};
 use crate::report::Report;
@@ -33,9 +34,9 @@ use crate::workload::{Common, Workload};
 pub(crate) mod light;
 mod worker;
 
+pub use worker::Measured;
 pub(crate) use worker::Schedule;
 use worker::Share;
-pub use worker::{Clock, Measured};
 
 /// What to run.
 #[derive(Debug, Clone)]

@@ -6,8 +6,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::clock::Clock;
 use crate::histogram::Latencies;
-use crate::runner::Clock;
 
 pub mod client;
 pub mod contended;

@@ -23,9 +23,10 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
-use super::worker::{Clock, Measured, PAUSE_AFTER_ERROR, Share, Worker};
+use super::worker::{Measured, PAUSE_AFTER_ERROR, Share, Worker};
 use super::{DRAIN, Plan};
 use crate::client::Address;
+use crate::clock::Clock;
 use crate::workload::unary::Unary;
 use crate::workload::{Common, Trouble};
 

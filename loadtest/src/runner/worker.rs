@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::{ByKind, DRAIN, Plan, light};
 use crate::client::unlimited;
+use crate::clock::Clock;
 use crate::histogram::Latencies;
 use crate::keys::Picker;
 use crate::workload::{AnyDriver, Client, Common, Driver, Kind, Trouble};
@@ -25,30 +26,6 @@ pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
 
 /// How many operations of a thread go by between two updates of the counter for the progress bar.
 const PUBLISH_EVERY: u64 = 64;
-
-/// The times of a run.
-#[derive(Debug, Clone, Copy)]
-pub struct Clock {
-    /// Workers start.
-    pub start: Instant,
-    /// From here on, operations count.
-    pub window_start: Instant,
-    /// From here on, operations no longer count.
-    pub end: Instant,
-}
-
-impl Clock {
-    /// A run that starts now.
-    pub fn from_now(warmup: Duration, duration: Duration) -> Self {
-        let start = Instant::now();
-        Self { start, window_start: start + warmup, end: start + warmup + duration }
-    }
-
-    /// Whether an instant is in the window.
-    pub fn counts(&self, instant: Instant) -> bool {
-        (self.window_start..self.end).contains(&instant)
-    }
-}
 
 /// The results of one thread.
 #[derive(Debug, Default)]

@@ -19,9 +19,10 @@ use tonic::Streaming;
 
 use super::PATIENCE;
 use crate::client::{Address, header_revision, prefix_end, range, unlimited};
+use crate::clock::Clock;
 use crate::histogram::Latencies;
 use crate::report::Report;
-use crate::runner::{self, Clock, Plan};
+use crate::runner::{self, Plan};
 
 /// The name in a report of the get and the progress request together.
 pub const WITH_GET: &str = "get-and-progress";

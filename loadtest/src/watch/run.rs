@@ -12,10 +12,11 @@ use tokio::sync::watch;
 use super::Plan;
 use super::ledger::Expected;
 use super::share::{Common, Share, Signals, Written};
+use crate::clock::Clock;
 use crate::histogram::Latencies;
 use crate::report::{Cpu, Report, Watching};
 use crate::resources::{self, Memory};
-use crate::runner::{Clock, Observed, follow, wait_until_ready};
+use crate::runner::{Observed, follow, wait_until_ready};
 
 /// Runs it and checks that no event was lost, repeated or reordered. `name` is its name in the report. Blocks the calling thread, which
 /// must not belong to a runtime.

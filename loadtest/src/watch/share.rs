@@ -19,9 +19,10 @@ use super::stream::{Target, WatchStream};
 use super::wire::WatchMessage;
 use super::{Plan, STAMP_BYTES, Scenario};
 use crate::client::Kv;
+use crate::clock::Clock;
 use crate::histogram::Latencies;
 use crate::keys::{Distribution, Picker};
-use crate::runner::{Clock, DRAIN, Schedule};
+use crate::runner::{DRAIN, Schedule};
 
 /// Pause of a writer after an error, so that it does not flood an endpoint that refuses everything.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);

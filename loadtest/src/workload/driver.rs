@@ -6,9 +6,9 @@ use super::{Client, Driver, Kind, Trouble, Workload};
 use super::{
     contended, delete, get, kubernetes, lease_churn, lease_keepalive, lock, mixed, put, range, txn, watch_past,
 };
+use crate::clock::Clock;
 use crate::histogram::Latencies;
 use crate::keys::Picker;
-use crate::runner::Clock;
 
 /// Declares the enum, and forwards every call to the driver inside.
 macro_rules! any_driver {

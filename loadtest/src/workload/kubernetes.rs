@@ -32,9 +32,9 @@ use super::client::{lost, wrong};
 use super::update::{at_revision, revision_after};
 use super::{Client, Driver, Kind, Trouble};
 use crate::client::{header_revision, prefix_end, range};
+use crate::clock::Clock;
 use crate::histogram::Latencies;
 use crate::keys::Picker;
-use crate::runner::Clock;
 
 pub mod compactor;
 pub mod event_lease;

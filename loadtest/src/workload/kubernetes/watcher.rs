@@ -16,8 +16,8 @@ use tonic::Status;
 use super::objects::{EVENTS, NODE_LEASES, PODS};
 use super::{Client, STAMP_BYTES, Trouble, wrong};
 use crate::client::prefix_end;
+use crate::clock::Clock;
 use crate::histogram::Latencies;
-use crate::runner::Clock;
 use crate::watch::stream::{Target, WatchStream};
 use crate::watch::wire::WatchMessage;
 
