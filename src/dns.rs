@@ -119,12 +119,12 @@ impl Resolver {
     }
 
     async fn services_of(&self, name: &str) -> Result<Vec<Service>, DnsError> {
-        let patience = Duration::from_secs(u64::from(self.config.timeout.max(1)));
+        let time_limit = Duration::from_secs(u64::from(self.config.timeout.max(1)));
         let rounds = (0..self.config.attempts.max(1)).flat_map(|_| &self.servers);
         let mut unanswered = None;
         for server in rounds {
-            let asked = tokio::time::timeout(patience, ask(*server, name)).await;
-            match asked.unwrap_or(Err(Fault::Silent(patience))) {
+            let asked = tokio::time::timeout(time_limit, ask(*server, name)).await;
+            match asked.unwrap_or(Err(Fault::Silent(time_limit))) {
                 Ok(services) => return Ok(services),
                 Err(fault) => unanswered = Some(DnsError::Unanswered { name: name.to_owned(), server: *server, fault }),
             }

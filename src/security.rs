@@ -31,7 +31,7 @@ use crate::args::types::Url;
 use crate::listen::{ListenError, Ports};
 
 /// Pause between two checks of the files.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Days per year, for the validity of self-signed certificates.
 const YEAR_DAYS: i64 = 365;
 
@@ -181,9 +181,9 @@ impl Security {
         let announced = self.announced.clone();
         tell(&all, &announced);
         tokio::spawn(async move {
-            let mut looks = tokio::time::interval(LOOK_EVERY);
+            let mut ticks = tokio::time::interval(RELOAD_INTERVAL);
             loop {
-                looks.tick().await;
+                ticks.tick().await;
                 let (looking, announced) = (all.clone(), announced.clone());
                 let looked = tokio::task::spawn_blocking(move || {
                     looking.iter().for_each(|credentials| credentials.reload_changed());

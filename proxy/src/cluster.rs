@@ -82,7 +82,7 @@ impl Cluster for ClusterService {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         self.shared.root(&request).await?;
-        let (patience, id) = (members::patient(request.metadata()), request.get_ref().id);
+        let (patience, id) = (members::removal_timeout(request.metadata()), request.get_ref().id);
         let status = match members::change(&self.shared, Change::Remove(id), patience).await {
             Ok(_) => self.ask(self.shared.patience(request.metadata())).await?,
             // An older version of placement can only remove proxies from the list.

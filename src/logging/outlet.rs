@@ -20,7 +20,7 @@ use super::repeats::Repeats;
 /// Maximum bytes in the queue.
 const WAITING_MAX: usize = 1 << 20;
 /// How long to wait for the last lines to be written.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before retrying when stderr accepts nothing, which happens if another process has made the pipe non-blocking.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -87,7 +87,7 @@ impl Outlet {
     pub fn drain(&self) {
         let state = self.lock();
         let busy = |state: &mut State| !state.stuck && (state.writes || !state.waiting.is_empty());
-        let waited = self.emptied.wait_timeout_while(state, PATIENCE, busy);
+        let waited = self.emptied.wait_timeout_while(state, FLUSH_TIMEOUT, busy);
         let (mut state, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
         state.stuck |= timeout.timed_out();
     }

@@ -13,7 +13,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::{Duration, Instant};
 
 /// Length of an interval.
-const STRETCH: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(10);
 /// How often the same text is printed in an interval.
 const SAME_MAX: u32 = 5;
 /// Maximum lines from one place in the code in an interval.
@@ -43,7 +43,7 @@ struct RepeatCount {
 impl Repeats {
     /// Takes a line from `place`, and returns it if it is to be printed.
     pub fn hear(&mut self, place: &'static str, line: Vec<u8>, now: Instant) -> Option<Vec<u8>> {
-        self.end.get_or_insert(now + STRETCH);
+        self.end.get_or_insert(now + INTERVAL);
         let text = (place, hash(text(&line)));
         let line = match self.texts.len() < TEXTS_MAX || self.texts.contains_key(&text) {
             true => self.texts.entry(text).or_default().hear(line, SAME_MAX),
@@ -123,7 +123,7 @@ mod tests {
     fn printed(lines: impl IntoIterator<Item = (&'static str, String)>) -> (usize, Vec<String>) {
         let (mut repeats, now) = (Repeats::default(), Instant::now());
         let count = lines.into_iter().filter_map(|(place, line)| repeats.hear(place, line.into_bytes(), now)).count();
-        let end = now + STRETCH;
+        let end = now + INTERVAL;
         assert!(repeats.sum_up(end - Duration::from_millis(1)).is_empty(), "not before its end");
         assert!(repeats.until().is_none_or(|until| until == end));
         let sums = repeats.sum_up(end).into_iter().map(|line| String::from_utf8(line).expect("text"));

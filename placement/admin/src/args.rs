@@ -210,7 +210,7 @@ pub struct Wait {
 
 impl Wait {
     /// How long to follow.
-    pub fn patience(&self) -> Duration {
+    pub fn time_limit(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 }

@@ -27,10 +27,10 @@ use crate::args::types::Url;
 use crate::login::{self, Token};
 
 /// Time limit for connecting to one endpoint.
-const DIAL: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Placement itself waits for splits at a key and for transfers of leadership, for up to 15 s, and cancels them after that. A command that
 /// gave up earlier would not know how they end.
-pub const CHANGE_PATIENCE: Duration = Duration::from_secs(20);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// After this time without a response, the next endpoint is asked too.
 const GO_ON: Duration = Duration::from_millis(1_500);
 /// The first pause before an order that came too early is repeated.
@@ -40,7 +40,7 @@ const EARLY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The cluster's admin service.
 pub struct Connection {
-    doors: Vec<Door>,
+    endpoints: Vec<EndpointChannel>,
     /// The endpoint to ask first.
     at: usize,
     /// Whether it has answered before.
@@ -56,14 +56,14 @@ pub struct Connection {
 }
 
 /// One endpoint.
-struct Door {
+struct EndpointChannel {
     url: Url,
     /// Connects on first use.
     channel: Channel,
 }
 
 /// Why an endpoint has not answered a query.
-enum Failed<A> {
+enum QueryError<A> {
     /// It returned an error or timed out.
     Status(Status),
     /// The answer comes from a placement member that is not the leader.
@@ -75,8 +75,8 @@ enum Failed<A> {
 impl Connection {
     /// Creates a connection to `endpoints`. Dials none of them yet.
     pub fn open(endpoints: &[Url], dial: Dial, timeout: Duration) -> Result<Self> {
-        let doors = endpoints.iter().map(|url| Door::new(url, &dial, timeout)).collect::<Result<_>>()?;
-        Ok(Self { doors, at: 0, answered: false, timeout, dial, login: None, token: None, done: None })
+        let endpoints = endpoints.iter().map(|url| EndpointChannel::new(url, &dial, timeout)).collect::<Result<_>>()?;
+        Ok(Self { endpoints, at: 0, answered: false, timeout, dial, login: None, token: None, done: None })
     }
 
     /// Logs in; all later requests are made as this user. Unnecessary while authentication is off.
@@ -88,9 +88,9 @@ impl Connection {
     async fn renew_token(&mut self) -> Result<()> {
         let Some((name, password)) = &self.login else { return Ok(()) };
         let mut why = Vec::new();
-        for (at, door) in self.doors.iter().enumerate() {
-            let patience = self.timeout / self.doors.len() as u32;
-            let answer = timeout(patience, login::token(&door.channel, name, password)).await;
+        for (at, endpoint) in self.endpoints.iter().enumerate() {
+            let time_limit = self.timeout / self.endpoints.len() as u32;
+            let answer = timeout(time_limit, login::token(&endpoint.channel, name, password)).await;
             match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(""))) {
                 Ok(token) => {
                     self.token = token;
@@ -114,17 +114,17 @@ impl Connection {
     /// expire, and servers that restart forget who has used one.
     pub async fn reopen(&mut self) -> Result<()> {
         self.dial.reload_changed();
-        for door in &mut self.doors {
-            *door = Door::new(&door.url, &self.dial, self.timeout)?;
+        for endpoint in &mut self.endpoints {
+            *endpoint = EndpointChannel::new(&endpoint.url, &self.dial, self.timeout)?;
         }
         self.renew_token().await
     }
 
-    /// Raises the timeout to at least `patience`, but only once an endpoint has answered. So a cluster that hangs takes no more time than
+    /// Raises the timeout to at least `time_limit`, but only once an endpoint has answered. So a cluster that hangs takes no more time than
     /// the user allows.
-    pub async fn be_patient(&mut self, patience: Duration) -> Result<()> {
+    pub async fn extend_timeout(&mut self, time_limit: Duration) -> Result<()> {
         self.answering().await?;
-        self.timeout = self.timeout.max(patience);
+        self.timeout = self.timeout.max(time_limit);
         Ok(())
     }
 
@@ -136,11 +136,11 @@ impl Connection {
 
     /// Returns the answer of placement's leader.
     pub async fn ask<Q: Ask>(&mut self, question: Q) -> Result<Q::Answer> {
-        let (doors, begin, deadline) = (&self.doors, self.at, Instant::now() + self.timeout);
-        let order = (0..doors.len()).map(|turn| (begin + turn) % doors.len());
-        let pause = GO_ON.min(self.timeout / (doors.len() as u32 + 1));
+        let (endpoints, begin, deadline) = (&self.endpoints, self.at, Instant::now() + self.timeout);
+        let order = (0..endpoints.len()).map(|turn| (begin + turn) % endpoints.len());
+        let pause = GO_ON.min(self.timeout / (endpoints.len() as u32 + 1));
         let token = self.token.as_ref();
-        let asked = turns::first(order, pause, |at| doors[at].ask(question.clone(), deadline, token)).await;
+        let asked = turns::first(order, pause, |at| endpoints[at].ask(question.clone(), deadline, token)).await;
         match asked {
             Ok((at, answer)) => {
                 (self.at, self.answered) = (at, true);
@@ -158,7 +158,7 @@ impl Connection {
     /// Has placement's leader carry out `order`; if it refuses, fails with "cannot `what`" and the reason. An order that comes too early,
     /// for example for a new leader, is repeated.
     pub async fn order<Q: Order>(&mut self, order: Q, what: impl fmt::Display) -> Result<Q::Answer> {
-        let (deadline, mut pause) = (Instant::now() + self.timeout.max(CHANGE_PATIENCE), EARLY_PAUSE_MIN);
+        let (deadline, mut pause) = (Instant::now() + self.timeout.max(CHANGE_TIMEOUT), EARLY_PAUSE_MIN);
         loop {
             let answer = self.order_once(order.clone(), &what).await?;
             match Q::failed(&answer) {
@@ -180,7 +180,7 @@ impl Connection {
         match answer {
             Ok(answer) => Ok(answer),
             Err(failed) => {
-                let is_open = matches!(&failed, Failed::Status(status) if may_be_done(status));
+                let is_open = matches!(&failed, QueryError::Status(status) if may_be_done(status));
                 let failed = self.best(vec![(self.at, failed)]);
                 if is_open { failed.with_context(|| unconfirmed(what)) } else { failed }
             }
@@ -191,8 +191,8 @@ impl Connection {
     pub async fn region_check(&mut self, message: RegionCheckRequest) -> Result<RegionCheckResponse> {
         let deadline = Instant::now() + self.timeout;
         let token = self.token.clone();
-        let door = self.answering().await?;
-        let mut client = InspectClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
+        let endpoint = self.answering().await?;
+        let mut client = InspectClient::new(endpoint.channel.clone()).max_decoding_message_size(usize::MAX);
         let answer = client.region_check(request(message, deadline, token.as_ref())).await;
         answer.map(Response::into_inner).map_err(|status| self.explain(self.at, &status))
     }
@@ -207,22 +207,22 @@ impl Connection {
     }
 
     /// Returns an endpoint that answers.
-    async fn answering(&mut self) -> Result<&Door> {
+    async fn answering(&mut self) -> Result<&EndpointChannel> {
         if !self.answered {
             self.ask(StatusRequest {}).await?;
         }
-        Ok(&self.doors[self.at])
+        Ok(&self.endpoints[self.at])
     }
 
     /// Returns the weak answer if there is one, otherwise an error with all the reasons.
-    fn best<A>(&self, failures: Vec<(usize, Failed<A>)>) -> Result<A> {
+    fn best<A>(&self, failures: Vec<(usize, QueryError<A>)>) -> Result<A> {
         let (mut why, mut denied) = (Vec::new(), None);
         for (at, failed) in failures {
             match failed {
-                Failed::Weak(answer) => return Ok(answer),
-                Failed::Status(status) if is_denied(&status) => denied = Some(self.explain(at, &status)),
-                Failed::Status(status) => why.push(self.explain(at, &status)),
-                Failed::Refused(header) => why.push(refused(&self.doors[at].url, &header)),
+                QueryError::Weak(answer) => return Ok(answer),
+                QueryError::Status(status) if is_denied(&status) => denied = Some(self.explain(at, &status)),
+                QueryError::Status(status) => why.push(self.explain(at, &status)),
+                QueryError::Refused(header) => why.push(refused(&self.endpoints[at].url, &header)),
             }
         }
         // All endpoints know the same users, so one of them speaks for all.
@@ -239,7 +239,7 @@ impl Connection {
     }
 
     fn explain(&self, at: usize, status: &Status) -> anyhow::Error {
-        let url = &self.doors[at].url;
+        let url = &self.endpoints[at].url;
         match status.code() {
             _ if status.message() == error::USER_EMPTY.message => {
                 anyhow!("{url} requires a user; give --user and --password of one with the role braid-admin or root")
@@ -261,7 +261,7 @@ impl Connection {
     }
 }
 
-impl Door {
+impl EndpointChannel {
     fn new(url: &Url, dial: &Dial, timeout: Duration) -> Result<Self> {
         Ok(Self { url: url.clone(), channel: channel(url, dial, timeout)? })
     }
@@ -271,15 +271,15 @@ impl Door {
         question: Q,
         deadline: Instant,
         token: Option<&Token>,
-    ) -> Result<Q::Answer, Failed<Q::Answer>> {
+    ) -> Result<Q::Answer, QueryError<Q::Answer>> {
         let mut client = AdminClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         // gRPC's own timeout starts only once there is a connection.
         let answer = timeout_at(deadline, Q::send(&mut client, request(question, deadline, token))).await;
         let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("")));
-        let answer = answer.map_err(Failed::Status)?.into_inner();
+        let answer = answer.map_err(QueryError::Status)?.into_inner();
         match Q::header(&answer) {
-            Some(header) if header.refused => Err(Failed::Refused(header.clone())),
-            _ if Q::is_weak(&answer) => Err(Failed::Weak(answer)),
+            Some(header) if header.refused => Err(QueryError::Refused(header.clone())),
+            _ if Q::is_weak(&answer) => Err(QueryError::Weak(answer)),
             _ => Ok(answer),
         }
     }
@@ -290,7 +290,7 @@ pub fn channel(url: &Url, dial: &Dial, timeout: Duration) -> Result<Channel> {
     // tonic needs a host name, even for a connection through a Unix socket.
     let address = if url.socket().is_some() { "http://localhost".to_owned() } else { url.to_string() };
     let endpoint = Endpoint::from_shared(address).with_context(|| format!("--endpoints: {url}"))?;
-    Ok(dial.to(url).connect_lazily(&endpoint.connect_timeout(DIAL.min(timeout))))
+    Ok(dial.to(url).connect_lazily(&endpoint.connect_timeout(CONNECT_TIMEOUT.min(timeout))))
 }
 
 /// `message` with the remaining time as its timeout, and with the user's token.
@@ -458,9 +458,9 @@ mod tests {
     async fn missing_rights_are_said_once() {
         let urls = ["10.0.0.1:2379", "10.0.0.2:2379"].map(|addr| Url::of_address(addr.to_owned()));
         let connection = Connection::open(&urls, Dial::plain(), Duration::from_secs(1)).unwrap();
-        let denied = |at| (at, Failed::<()>::Status(Status::permission_denied("permission denied")));
+        let denied = |at| (at, QueryError::<()>::Status(Status::permission_denied("permission denied")));
         let error = connection.best(vec![denied(0), denied(1)]).unwrap_err().to_string();
         assert_eq!(error, "http://10.0.0.2:2379: this requires a user with the role braid-admin or root");
-        assert!(connection.best(vec![denied(0), (1, Failed::Weak(()))]).is_ok());
+        assert!(connection.best(vec![denied(0), (1, QueryError::Weak(()))]).is_ok());
     }
 }

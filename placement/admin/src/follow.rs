@@ -15,20 +15,20 @@ use super::table::{columns, wrap};
 use crate::args::types::Output;
 
 /// Pause between two queries.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two lines of output without a terminal.
-const LINE: Duration = Duration::from_secs(2);
+const LINE_INTERVAL: Duration = Duration::from_secs(2);
 /// Resolution of the progress bar.
 const STEPS: u64 = 1_000;
 /// Tasks that end sooner show no bar, because it would only flicker.
-const FLICKER: Duration = Duration::from_millis(1_500);
+const BAR_DELAY: Duration = Duration::from_millis(1_500);
 /// Maximum lines of text under the bar. The final result is always shown in full.
 const TEXT_LINES_MAX: usize = 5;
 
 /// The result of one query.
-pub enum Look<T> {
+pub enum TaskState<T> {
     /// The task is still running.
-    Going {
+    Running {
         /// The share that is done, 0 to 1.
         share: f64,
         /// The current state, and what the task is waiting for.
@@ -38,25 +38,25 @@ pub enum Look<T> {
     Ended(T),
 }
 
-/// Follows `what` by calling `look`, which fails only if it cannot query the cluster.
+/// Follows `what` by calling `poll`, which fails only if it cannot query the cluster.
 pub async fn follow<T>(
     connection: &mut Connection,
     output: Output,
-    patience: Duration,
+    time_limit: Duration,
     what: &str,
-    mut look: impl AsyncFnMut(&mut Connection) -> Result<Look<T>>,
+    mut poll: impl AsyncFnMut(&mut Connection) -> Result<TaskState<T>>,
 ) -> Result<T> {
     let (begun, mut progress) = (Instant::now(), Progress::new(output));
-    let mut ticks = tokio::time::interval(LOOK);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let last = match look(connection).await {
-            Ok(Look::Ended(end)) => {
+        let last = match poll(connection).await {
+            Ok(TaskState::Ended(end)) => {
                 progress.clear();
                 return Ok(end);
             }
-            Ok(Look::Going { share, said }) => {
+            Ok(TaskState::Running { share, said }) => {
                 progress.show(Some(share), &said);
                 said
             }
@@ -68,9 +68,9 @@ pub async fn follow<T>(
                 said
             }
         };
-        if begun.elapsed() >= patience {
+        if begun.elapsed() >= time_limit {
             progress.clear();
-            bail!("{what} has not finished after {} s: {last}", patience.as_secs());
+            bail!("{what} has not finished after {} s: {last}", time_limit.as_secs());
         }
     }
 }
@@ -102,7 +102,7 @@ impl Progress {
 
     fn show(&mut self, share: Option<f64>, said: &str) {
         match self {
-            Self::Bar { begun, .. } if begun.elapsed() < FLICKER => {}
+            Self::Bar { begun, .. } if begun.elapsed() < BAR_DELAY => {}
             Self::Bar { bar, .. } => {
                 if let Some(share) = share {
                     bar.set_position((share.clamp(0.0, 1.0) * STEPS as f64) as u64);
@@ -136,7 +136,7 @@ fn below(said: &str, room: usize) -> String {
     lines.join("\n")
 }
 
-/// Prints a line for each new state, at most once per [`LINE`].
+/// Prints a line for each new state, at most once per [`LINE_INTERVAL`].
 #[derive(Default)]
 struct Lines {
     last: Option<(Instant, String)>,
@@ -147,7 +147,7 @@ impl Lines {
     fn next(&mut self, share: Option<f64>, said: &str, now: Instant) -> Option<String> {
         self.share = share.unwrap_or(self.share);
         let line = format!("{:>3.0} %  {said}", self.share.clamp(0.0, 1.0) * 100.0);
-        if self.last.as_ref().is_some_and(|(at, last)| *last == line || now.duration_since(*at) < LINE) {
+        if self.last.as_ref().is_some_and(|(at, last)| *last == line || now.duration_since(*at) < LINE_INTERVAL) {
             return None;
         }
         self.last = Some((now, line.clone()));

@@ -28,11 +28,11 @@ pub async fn run(connection: &mut Connection, output: Output, command: OperatorC
 
 /// How many operators were cancelled.
 #[derive(Serialize)]
-struct Cancelled {
+struct CancelCount {
     cancelled: u32,
 }
 
-async fn cancel(connection: &mut Connection, args: CancelArgs) -> Result<Cancelled> {
+async fn cancel(connection: &mut Connection, args: CancelArgs) -> Result<CancelCount> {
     let (region_id, what) = if args.all {
         let what = "cancel all operators".to_owned();
         let risk = "All running operators stop at their current step. Schedulers that are not paused will start new \
@@ -44,10 +44,10 @@ async fn cancel(connection: &mut Connection, args: CancelArgs) -> Result<Cancell
         (region, format!("cancel the operator of {}", RegionId(region)))
     };
     let answer = connection.order(OperatorCancelRequest { region_id }, what).await?;
-    Ok(Cancelled { cancelled: answer.cancelled })
+    Ok(CancelCount { cancelled: answer.cancelled })
 }
 
-impl Answer for Cancelled {
+impl Answer for CancelCount {
     fn text(&self) -> String {
         format!("{} cancelled\n", count(self.cancelled.into(), "operator"))
     }

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::answer::{Answer, print};
 use super::confirm::confirm;
 use super::connection::Connection;
-use super::follow::{Look, follow};
+use super::follow::{TaskState, follow};
 use super::region::view::RegionShape;
 use super::store::list;
 use super::table::{Table, count, size, span};
@@ -26,7 +26,7 @@ const WHAT: &str = "recover";
 /// What is given up, and what the regions continue from.
 #[derive(Serialize)]
 pub struct Recovery {
-    lost: Vec<Lost>,
+    lost: Vec<LostStoreView>,
     regions: Vec<Region>,
     /// Keys of which no copy is left.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -40,7 +40,7 @@ pub struct Recovery {
 
 /// A store that is given up.
 #[derive(Serialize)]
-struct Lost {
+struct LostStoreView {
     id: u64,
     name: String,
     silent_seconds: u64,
@@ -90,8 +90,8 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
     confirm(args.yes.yes, &format!("give up {} for good", recovery.stores()), &recovery.risk())?;
     let order = RecoverRequest { lost, go: true, exactly: true };
     connection.order(order.clone(), WHAT).await?;
-    let ended = follow(connection, output, args.patience(), "the recovery", async |connection: &mut Connection| {
-        Ok(look(connection.order(order.clone(), WHAT).await?))
+    let ended = follow(connection, output, args.time_limit(), "the recovery", async |connection: &mut Connection| {
+        Ok(task_state(connection.order(order.clone(), WHAT).await?))
     });
     let ended = ended.await?;
     // Some of these keys may have been in regions that appeared only on the way.
@@ -103,20 +103,20 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
 }
 
 /// The progress, or the last answer.
-fn look(answer: RecoverResponse) -> Look<RecoverResponse> {
+fn task_state(answer: RecoverResponse) -> TaskState<RecoverResponse> {
     let open = answer.regions.iter().filter(|region| !region.copies.is_empty()).count();
     let (back, all) = (answer.back as usize, answer.decided as usize + open);
     if back == all {
-        return Look::Ended(answer);
+        return TaskState::Ended(answer);
     }
     let said = format!("{back} of {} serve again", count(all as u64, "region"));
-    Look::Going { share: back as f64 / all as f64, said }
+    TaskState::Running { share: back as f64 / all as f64, said }
 }
 
 impl From<RecoverResponse> for Recovery {
     fn from(answer: RecoverResponse) -> Self {
         Self {
-            lost: answer.lost.into_iter().map(Lost::from).collect(),
+            lost: answer.lost.into_iter().map(LostStoreView::from).collect(),
             regions: answer.regions.into_iter().map(Region::from).collect(),
             without_copy: answer.without_copy,
             damaged: answer.damaged,
@@ -125,7 +125,7 @@ impl From<RecoverResponse> for Recovery {
     }
 }
 
-impl From<LostStore> for Lost {
+impl From<LostStore> for LostStoreView {
     fn from(store: LostStore) -> Self {
         let LostStore { store_id: id, name, silent_seconds, heard_revision } = store;
         Self { id, name, silent_seconds, heard_revision: (heard_revision > 0).then_some(heard_revision) }

@@ -22,8 +22,8 @@ use crate::connection::Connection;
 use crate::stderr::{say, with_causes};
 use crate::table::columns;
 use crate::{answer, connect};
-use feed::{Seen, Wish, figures, health};
-use known::Known;
+use feed::{Query, QueryResult, figures, health};
+use known::LastState;
 
 mod feed;
 mod health_screen;
@@ -43,7 +43,7 @@ pub async fn run(args: TopArgs) -> Result<ExitCode> {
     let begun = async {
         let mut connection = connect(&args.way).await?;
         match health(&mut connection).await {
-            Seen::Nobody(why) => anyhow::bail!(why),
+            QueryResult::Unanswered(why) => anyhow::bail!(why),
             seen => Ok((connection, seen)),
         }
     };
@@ -54,7 +54,7 @@ pub async fn run(args: TopArgs) -> Result<ExitCode> {
             return Ok(ExitCode::from(UNKNOWN));
         }
     };
-    let mut known = Known::default();
+    let mut known = LastState::default();
     known.take(seen, Instant::now());
     if args.once || !terminal::is_there() {
         return once(connection, known).await;
@@ -63,9 +63,9 @@ pub async fn run(args: TopArgs) -> Result<ExitCode> {
 }
 
 /// Prints both screens, one below the other. Has the exit codes of `braid admin health`.
-async fn once(mut connection: Connection, mut known: Known) -> Result<ExitCode> {
-    for wish in [Wish::Overview, Wish::Places { from: Default::default(), limit: REGIONS_ONCE }] {
-        known.take(figures(&mut connection, &wish).await, Instant::now());
+async fn once(mut connection: Connection, mut known: LastState) -> Result<ExitCode> {
+    for query in [Query::Overview, Query::Places { from: Default::default(), limit: REGIONS_ONCE }] {
+        known.take(figures(&mut connection, &query).await, Instant::now());
         // Without a leader, the second query would wait for the same timeout again.
         if known.missing.is_some() {
             break;

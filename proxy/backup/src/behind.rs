@@ -14,7 +14,7 @@ use crate::Program;
 use crate::backup::now;
 
 /// Update interval.
-const LOOK: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of the follower. Cheap to clone.
 #[derive(Clone)]
@@ -45,9 +45,9 @@ impl Behind {
             ["behind_seconds", "revision"].map(|name| metrics::gauge!(format!("braid_{what}_{name}")));
         let at = Arc::clone(&self.at);
         tokio::spawn(async move {
-            let mut looks = tokio::time::interval(LOOK);
+            let mut ticks = tokio::time::interval(UPDATE_INTERVAL);
             loop {
-                looks.tick().await;
+                ticks.tick().await;
                 let (revision, time) = *at.lock();
                 let behind = now() - time;
                 seconds.set(behind as f64);

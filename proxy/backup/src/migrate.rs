@@ -64,8 +64,8 @@ pub async fn run(program: &impl Program, args: MigrateArgs) -> Result<()> {
         }
     };
     // Another move may have won the new side, and this one's fence would block it.
-    let Some(said) = notes.begun().filter(|said| said.stage == Stage::Begun) else { return ended };
-    let withdrawn = claim::withdraw(&sides, said).await;
+    let Some(state) = notes.begun().filter(|state| state.stage == Stage::Begun) else { return ended };
+    let withdrawn = claim::withdraw(&sides, state).await;
     match (ended, withdrawn.context("this move may still have its claims: run braid migrate undo")) {
         (Err(why), Err(left)) => Err(why.context(format!("{left:#}"))),
         (ended, withdrawn) => ended.and(withdrawn),

@@ -25,13 +25,13 @@ use crate::args::backup::ReachArgs;
 pub mod local;
 
 /// Time limit for connecting to an endpoint.
-const DIAL: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a silent connection is probed, and how long to wait for the response.
-const PULSE: Duration = Duration::from_secs(10);
+const KEEPALIVE: Duration = Duration::from_secs(10);
 /// How long calls are retried without any response.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same before the first response, because the address may be wrong.
-const FIRST_PATIENCE: Duration = Duration::from_secs(5);
+const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Receive windows of HTTP/2. With the default of 64 KiB, each page would take dozens of round trips.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
@@ -79,7 +79,10 @@ impl Reach {
     /// Dials nothing yet.
     pub fn open(args: &ReachArgs) -> Result<Self> {
         let (doors, dial) = dialled(&args.endpoints, &args.security, |endpoint| {
-            let endpoint = endpoint.connect_timeout(DIAL).http2_keep_alive_interval(PULSE).keep_alive_timeout(PULSE);
+            let endpoint = endpoint
+                .connect_timeout(CONNECT_TIMEOUT)
+                .http2_keep_alive_interval(KEEPALIVE)
+                .keep_alive_timeout(KEEPALIVE);
             let endpoint = endpoint.initial_stream_window_size(STREAM_WINDOW);
             endpoint.initial_connection_window_size(CONNECTION_WINDOW).keep_alive_while_idle(true)
         })?;
@@ -134,12 +137,12 @@ impl Reach {
                 Err(status) => status,
             };
             // A call that lasted this long was being answered in the meantime.
-            if begun.elapsed() > PULSE * 3 {
+            if begun.elapsed() > KEEPALIVE * 3 {
                 heard = Instant::now();
             }
-            let patience = if self.answered.load(Ordering::Relaxed) { PATIENCE } else { FIRST_PATIENCE };
+            let time_limit = if self.answered.load(Ordering::Relaxed) { RETRY_TIMEOUT } else { FIRST_RETRY_TIMEOUT };
             // An endpoint that hangs must not use up the time of the others.
-            if !self.may_help(&status) || heard.elapsed() > patience && tries >= self.doors.len() {
+            if !self.may_help(&status) || heard.elapsed() > time_limit && tries >= self.doors.len() {
                 return Err(explain(url, &status));
             }
             tracing::debug!(%url, %status, "asked again");

@@ -31,16 +31,16 @@ mod branch;
 mod by_key;
 pub mod parts;
 mod prefix;
+mod sampler;
 pub mod source;
-mod weighed;
 
+use sampler::KeySampler;
 use source::Source;
-use weighed::Weighed;
 
 /// Parts that are read ahead of sending.
 const PARTS_READY: usize = 4;
 /// Time limit for connecting to an endpoint.
-const DIAL: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The progress bar.
 const SENT: &str = "{bar:40} {pos} of {len} changes, {eta} left";
@@ -66,16 +66,16 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
     let checked = {
         let source = Arc::clone(&source);
         tokio::task::spawn_blocking(move || {
-            let (weighed, leases) = (Mutex::new(Weighed::default()), Mutex::new(Vec::new()));
+            let (sampler, leases) = (Mutex::new(KeySampler::default()), Mutex::new(Vec::new()));
             let summary = source.read(&|part| {
-                weighed.lock().add(&part);
+                sampler.lock().add(&part);
                 leases.lock().extend(part.leases.iter().map(|lease| lease.id));
                 true
             })?;
             for doubt in source.doubts(&leases.into_inner()) {
                 _ = writeln!(io::stderr(), "warning: {doubt}");
             }
-            anyhow::Ok((summary, weighed.into_inner().finish()))
+            anyhow::Ok((summary, sampler.into_inner().finish()))
         })
     };
     let (summary, sample) = checked.await?.with_context(|| failed(args))?;
@@ -147,7 +147,7 @@ async fn connect(args: &ReachArgs) -> Result<(Url, Channel)> {
     let mut why = Vec::new();
     for url in urls {
         let endpoint = Endpoint::from_shared(url.to_string()).with_context(|| format!("--endpoints: {url}"))?;
-        match dial.to(&url).connect(endpoint.connect_timeout(DIAL)).await {
+        match dial.to(&url).connect(endpoint.connect_timeout(CONNECT_TIMEOUT)).await {
             Ok(channel) => return Ok((url, channel)),
             Err(error) => why.push(format!("{url}: {:#}", anyhow!(error))),
         }

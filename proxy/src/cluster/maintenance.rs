@@ -35,7 +35,7 @@ use crate::shared::{Shared, alarms};
 mod downgrade;
 
 /// How long Defragment waits for a full store. There may be nothing to reclaim.
-const FULL_PATIENCE: Duration = Duration::from_secs(30);
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The Maintenance service of one proxy.
 pub struct MaintenanceService {
@@ -116,8 +116,8 @@ impl Maintenance for MaintenanceService {
         let mut errors = if leader == 0 { vec![error::NO_LEADER.message.to_owned()] } else { Vec::new() };
         errors.extend(alarms::raised(&status, self.shared.config.member_id).iter().map(alarms::text));
         let (bytes, capacity) = match &self.shared.config.database {
-            Some(look) => {
-                let database = look();
+            Some(read_database) => {
+                let database = read_database();
                 (database.bytes, database.capacity_bytes)
             }
             None => (status.stores.used_bytes, status.stores.capacity_bytes),
@@ -144,7 +144,7 @@ impl Maintenance for MaintenanceService {
 
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
         self.shared.root(&request).await?;
-        let patience = Patience::of(request.metadata(), FULL_PATIENCE);
+        let patience = Patience::of(request.metadata(), RECLAIM_TIMEOUT);
         let emptied = async {
             let mut attempt = 0;
             while !self.shared.presence.news().await.full.is_empty() {

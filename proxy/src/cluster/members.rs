@@ -13,11 +13,11 @@ use tonic::{Code, Status};
 use crate::shared::Shared;
 
 /// How long a client may wait for the removal of a member, because data that only its store has is moved first.
-const LEAVES_MAX: Duration = Duration::from_secs(600);
+const REMOVAL_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The timeout for the removal of a member: the client's, even if it exceeds that of other requests.
-pub fn patient(metadata: &MetadataMap) -> Patience {
-    Patience::of(metadata, LEAVES_MAX)
+pub fn removal_timeout(metadata: &MetadataMap) -> Patience {
+    Patience::of(metadata, REMOVAL_TIMEOUT_MAX)
 }
 
 /// Has the placement group make a change. Returns the id of an added member.

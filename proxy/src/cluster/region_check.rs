@@ -198,8 +198,8 @@ async fn ask(
             }
         };
         let why = match explain(refusal) {
-            Refused::Failed(why) => return ReplicaResult::Failed(why),
-            Refused::Elsewhere(regions) => {
+            RefusalEffect::Failed(why) => return ReplicaResult::Failed(why),
+            RefusalEffect::Elsewhere(regions) => {
                 shared.regions.router.learn(regions);
                 if !shared.regions.router.is_current(route, &route.range.start) {
                     return ReplicaResult::Moved;
@@ -207,10 +207,10 @@ async fn ask(
                 "it does not know the latest change of the region yet"
             }
             // The replica or the store may have moved.
-            refused @ (Refused::Absent | Refused::Unreachable) => {
+            refused @ (RefusalEffect::Absent | RefusalEffect::Unreachable) => {
                 // Placement was queried just before the check, so for a store that is merely unreachable it is queried again only from time
                 // to time.
-                let asks = matches!(refused, Refused::Absent) || attempt % REFRESH_EVERY == REFRESH_EVERY - 1;
+                let asks = matches!(refused, RefusalEffect::Absent) || attempt % REFRESH_EVERY == REFRESH_EVERY - 1;
                 if asks && let Err(why) = shared.regions.router.refresh(&route.range.start, give_up).await {
                     tracing::debug!(%why, "cannot get a newer route");
                 }
@@ -218,11 +218,11 @@ async fn ask(
                     return ReplicaResult::Moved;
                 }
                 match refused {
-                    Refused::Absent => "the store has no such replica",
+                    RefusalEffect::Absent => "the store has no such replica",
                     _ => "the store cannot be reached",
                 }
             }
-            Refused::Busy => "the store is busy",
+            RefusalEffect::Busy => "the store is busy",
         };
         let pause = retry::pause(attempt);
         if Instant::now() + pause >= give_up {
@@ -234,7 +234,7 @@ async fn ask(
 }
 
 /// What a refusal means for the check.
-enum Refused {
+enum RefusalEffect {
     /// The time is over.
     Failed(String),
     /// The regions that the store knows.
@@ -244,13 +244,13 @@ enum Refused {
     Busy,
 }
 
-fn explain(refusal: Refusal) -> Refused {
+fn explain(refusal: Refusal) -> RefusalEffect {
     match refusal.reason {
-        Some(Reason::TimedOut(late)) => Refused::Failed(late.what),
-        Some(Reason::EpochMismatch(mismatch)) => Refused::Elsewhere(mismatch.current),
-        Some(Reason::RegionNotFound(_)) => Refused::Absent,
-        Some(Reason::NotLeader(_) | Reason::Unknown(_)) => Refused::Unreachable,
-        Some(Reason::Busy(_) | Reason::DiskFull(_) | Reason::TooLarge(_)) | None => Refused::Busy,
+        Some(Reason::TimedOut(late)) => RefusalEffect::Failed(late.what),
+        Some(Reason::EpochMismatch(mismatch)) => RefusalEffect::Elsewhere(mismatch.current),
+        Some(Reason::RegionNotFound(_)) => RefusalEffect::Absent,
+        Some(Reason::NotLeader(_) | Reason::Unknown(_)) => RefusalEffect::Unreachable,
+        Some(Reason::Busy(_) | Reason::DiskFull(_) | Reason::TooLarge(_)) | None => RefusalEffect::Busy,
     }
 }
 

@@ -43,18 +43,18 @@ impl ConnectionExecutor {
     pub async fn run<T>(self, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
         let mut works = FuturesUnordered::new();
-        let bells = Arc::new(Bells::default());
-        let [works_bell, connection_bell] =
-            [WORKS, CONNECTION].map(|whose| Waker::from(Arc::new(Bell { bells: Arc::clone(&bells), whose })));
+        let wake_flags = Arc::new(WakeFlags::default());
+        let [works_bell, connection_bell] = [WORKS, CONNECTION]
+            .map(|whose| Waker::from(Arc::new(FlagWaker { wake_flags: Arc::clone(&wake_flags), whose })));
         let turn = |outer: &mut Context<'_>| {
-            bells.begin(outer.waker());
+            wake_flags.begin(outer.waker());
             let mut fresh = false;
             for _ in 0..ROUNDS_MAX {
-                if bells.was_rung(WORKS) || fresh {
+                if wake_flags.was_rung(WORKS) || fresh {
                     let context = &mut Context::from_waker(&works_bell);
                     batch::run(|| while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {});
                 }
-                if bells.was_rung(CONNECTION)
+                if wake_flags.was_rung(CONNECTION)
                     && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_bell))
                 {
                     return Poll::Ready(ended);
@@ -63,13 +63,13 @@ impl ConnectionExecutor {
                 fresh = !begun.is_empty();
                 works.extend(begun.drain(..));
                 drop(begun);
-                if !fresh && bells.end() {
+                if !fresh && wake_flags.end() {
                     return Poll::Pending;
                 }
             }
             // Other tasks have waited long enough.
-            bells.ring(WORKS);
-            bells.give_way(outer.waker());
+            wake_flags.ring(WORKS);
+            wake_flags.give_way(outer.waker());
             Poll::Pending
         };
         let ended = std::future::poll_fn(turn).await;
@@ -89,19 +89,19 @@ const CONNECTION: u8 = 4;
 
 /// Records what can continue. Wake-ups during a poll are handled within that poll: the runtime would move the task to the end of its queue,
 /// and wake another thread to take it over.
-struct Bells {
+struct WakeFlags {
     task: AtomicWaker,
     state: AtomicU8,
 }
 
-impl Default for Bells {
+impl Default for WakeFlags {
     /// At first, everything has to be polled.
     fn default() -> Self {
         Self { task: AtomicWaker::new(), state: AtomicU8::new(WORKS | CONNECTION) }
     }
 }
 
-impl Bells {
+impl WakeFlags {
     fn begin(&self, task: &Waker) {
         self.task.register(task);
         self.state.fetch_or(RUNS, Ordering::SeqCst);
@@ -131,18 +131,18 @@ impl Bells {
 }
 
 /// A waker for the requests or for the connection.
-struct Bell {
-    bells: Arc<Bells>,
+struct FlagWaker {
+    wake_flags: Arc<WakeFlags>,
     whose: u8,
 }
 
-impl Wake for Bell {
+impl Wake for FlagWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.bells.ring(self.whose);
+        self.wake_flags.ring(self.whose);
     }
 }
 

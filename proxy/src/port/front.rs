@@ -82,7 +82,7 @@ impl Next {
 }
 
 /// A response in progress.
-type Answering = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+type PendingResponse = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 impl Front {
     /// Sends KV calls to `kv`, Lease calls to `lease`, and everything else to `rest`, within the limits.
@@ -129,7 +129,7 @@ impl Front {
     }
 
     /// Fails immediately if placement has no leader, because then there are no revision numbers.
-    fn with_leader(&self, answer: Answering) -> Answering {
+    fn with_leader(&self, answer: PendingResponse) -> PendingResponse {
         if self.shared.presence.status().leader() != 0 {
             return answer;
         }
@@ -161,7 +161,7 @@ impl Front {
     }
 
     /// Dispatches a call, and counts the client's messages if they are a stream.
-    fn count_messages<B>(&self, call: &call_metrics::Call, request: Request<B>) -> Answering
+    fn count_messages<B>(&self, call: &call_metrics::Call, request: Request<B>) -> PendingResponse
     where
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
         B::Error: Into<BoxError> + Send + 'static,
@@ -219,7 +219,7 @@ impl Front {
     }
 
     /// Passes a request on. Except for the most frequent calls, its body is boxed, because services are compiled for each type of body.
-    fn dispatch<B>(&self, mut request: Request<B>) -> Answering
+    fn dispatch<B>(&self, mut request: Request<B>) -> PendingResponse
     where
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
         B::Error: Into<BoxError> + Send + 'static,
@@ -284,7 +284,7 @@ pub struct FrontFuture {
     /// `None` for plain HTTP.
     call: Option<Call>,
     recording: Recording,
-    answer: Answering,
+    answer: PendingResponse,
 }
 
 struct Call {
@@ -377,7 +377,7 @@ fn code_of(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-fn refused(why: impl Into<Status>) -> Answering {
+fn refused(why: impl Into<Status>) -> PendingResponse {
     let response = why.into().into_http();
     Box::pin(std::future::ready(Ok(response)))
 }

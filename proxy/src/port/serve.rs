@@ -26,7 +26,7 @@ use crate::port::connection_executor::ConnectionExecutor;
 use crate::port::front::{Front, Next};
 use crate::port::poll_budget::{PollBudget, ReadLimited};
 use crate::port::write_buffer::WriteBuffer;
-use arrivals::{Arrivals, Arrived, Connection};
+use arrivals::{Arrivals, Connection, NewConnection};
 
 pub mod arrivals;
 pub mod descriptor_limit;
@@ -76,7 +76,7 @@ pub async fn serve(
             () = &mut stop => break,
             // Removes ended connections. If there are none, this branch is skipped.
             Some(_) = connections.join_next() => {}
-            Arrived { from, connection } = arrivals.next() => {
+            NewConnection { from, connection } = arrivals.next() => {
                 let (front, watcher) = (front.for_client(from), graceful.watcher());
                 match connection {
                     Connection::Plain(stream) => {

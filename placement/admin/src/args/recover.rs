@@ -30,7 +30,7 @@ pub struct RecoverArgs {
 
 impl RecoverArgs {
     /// How long to follow.
-    pub fn patience(&self) -> Duration {
+    pub fn time_limit(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 }

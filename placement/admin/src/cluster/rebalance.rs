@@ -4,7 +4,7 @@
 //!
 //! - successfully, once several checks in a row found the cluster balanced, because it also looks balanced for a moment between two
 //!   operators;
-//! - with an error, if nothing has been in progress or changed for [`STUCK`] and placement reports what it is waiting for;
+//! - with an error, if nothing has been in progress or changed for [`STUCK_AFTER`] and placement reports what it is waiting for;
 //! - with an error, after the timeout.
 
 use std::time::{Duration, Instant};
@@ -16,13 +16,13 @@ use serde::Serialize;
 use crate::answer::{Answer, print};
 use crate::args::types::Output;
 use crate::connection::Connection;
-use crate::follow::{Look, follow};
+use crate::follow::{TaskState, follow};
 use crate::table::{Table, count, size, span};
 
 /// Number of checks in a row that must find the cluster balanced.
-const BALANCED_LOOKS: u32 = 3;
+const BALANCED_POLLS: u32 = 3;
 /// How long nothing may move while something should. Longer than the pause after an operator on a region has failed once.
-const STUCK: Duration = Duration::from_secs(60);
+const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 /// The distance from balance.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -70,11 +70,11 @@ pub async fn status(connection: &mut Connection, output: Output) -> Result<()> {
 
 /// Follows the cluster for at most `timeout` seconds.
 pub async fn run(connection: &mut Connection, output: Output, timeout: u64) -> Result<()> {
-    let (mut path, mut last) = (Path::default(), None);
-    let patience = Duration::from_secs(timeout);
-    let end = follow(connection, output, patience, "balancing", async |connection: &mut Connection| {
+    let (mut tracker, mut last) = (Tracker::default(), None);
+    let time_limit = Duration::from_secs(timeout);
+    let end = follow(connection, output, time_limit, "balancing", async |connection: &mut Connection| {
         let seen = last.insert(ask(connection).await?);
-        Ok(path.look(seen, Instant::now()))
+        Ok(tracker.observe(seen, Instant::now()))
     });
     let end = end.await;
     // If nobody has answered, nothing is known, which is not the same as nothing to move.
@@ -84,7 +84,7 @@ pub async fn run(connection: &mut Connection, output: Output, timeout: u64) -> R
     match end? {
         End::Balanced => Ok(()),
         End::Stuck => {
-            bail!("nothing has moved for {} s: {}", STUCK.as_secs(), last.unwrap_or_default().reason())
+            bail!("nothing has moved for {} s: {}", STUCK_AFTER.as_secs(), last.unwrap_or_default().reason())
         }
     }
 }
@@ -101,19 +101,19 @@ enum End {
 
 /// What has been observed so far.
 #[derive(Default)]
-struct Path {
-    balanced_looks: u32,
+struct Tracker {
+    balanced_polls: u32,
     /// The largest amount of work seen, of each kind.
     most: [u64; 3],
     /// When the last change was seen, and the state since then.
     still: Option<(Instant, Balance)>,
 }
 
-impl Path {
-    fn look(&mut self, seen: &Balance, now: Instant) -> Look<End> {
-        self.balanced_looks = if seen.balanced { self.balanced_looks + 1 } else { 0 };
-        if self.balanced_looks >= BALANCED_LOOKS {
-            return Look::Ended(End::Balanced);
+impl Tracker {
+    fn observe(&mut self, seen: &Balance, now: Instant) -> TaskState<End> {
+        self.balanced_polls = if seen.balanced { self.balanced_polls + 1 } else { 0 };
+        if self.balanced_polls >= BALANCED_POLLS {
+            return TaskState::Ended(End::Balanced);
         }
         let moves = seen.operators > 0 || seen.waits_for.is_empty();
         let since = match &self.still {
@@ -123,10 +123,10 @@ impl Path {
                 now
             }
         };
-        if now.duration_since(since) >= STUCK {
-            return Look::Ended(End::Stuck);
+        if now.duration_since(since) >= STUCK_AFTER {
+            return TaskState::Ended(End::Stuck);
         }
-        Look::Going { share: self.share(seen), said: seen.line() }
+        TaskState::Running { share: self.share(seen), said: seen.line() }
     }
 
     /// The share of the work that is done: the mean over bytes, leaders and repairs.
@@ -234,45 +234,46 @@ mod tests {
         Balance { bytes_to_move, leaders_to_move, operators, ..Balance::default() }
     }
 
-    fn ended(look: Look<End>) -> Option<End> {
-        match look {
-            Look::Ended(end) => Some(end),
-            Look::Going { .. } => None,
+    fn ended(state: TaskState<End>) -> Option<End> {
+        match state {
+            TaskState::Ended(end) => Some(end),
+            TaskState::Running { .. } => None,
         }
     }
 
     #[test]
     fn balance_must_last() {
-        let (mut path, now) = (Path::default(), Instant::now());
+        let (mut tracker, now) = (Tracker::default(), Instant::now());
         let balanced = Balance { balanced: true, ..Balance::default() };
         for seen in [&balanced, &balanced, &to_go(1, 0, 1), &balanced, &balanced] {
-            assert_eq!(ended(path.look(seen, now)), None);
+            assert_eq!(ended(tracker.observe(seen, now)), None);
         }
-        assert_eq!(ended(path.look(&balanced, now)), Some(End::Balanced));
+        assert_eq!(ended(tracker.observe(&balanced, now)), Some(End::Balanced));
     }
 
     #[test]
     fn the_share_grows_with_what_is_done() {
-        let mut path = Path::default();
-        let shares = [to_go(0, 0, 1), to_go(100, 4, 1), to_go(50, 4, 1), to_go(0, 0, 1)].map(|seen| path.share(&seen));
+        let mut tracker = Tracker::default();
+        let shares =
+            [to_go(0, 0, 1), to_go(100, 4, 1), to_go(50, 4, 1), to_go(0, 0, 1)].map(|seen| tracker.share(&seen));
         assert_eq!(shares, [0.0, 0.0, 0.25, 1.0]);
     }
 
     #[test]
     fn standing_still_with_a_reason_ends_it() {
-        let (mut path, begun) = (Path::default(), Instant::now());
+        let (mut tracker, begun) = (Tracker::default(), Instant::now());
         let waits = Balance { waits_for: vec!["drain is paused".to_owned()], ..to_go(9, 0, 0) };
         let moving = Balance { operators: 1, ..waits.clone() };
         let at = |seconds| begun + Duration::from_secs(seconds);
-        assert_eq!(ended(path.look(&waits, at(0))), None);
-        assert_eq!(ended(path.look(&moving, at(50))), None, "that begins anew");
-        assert_eq!(ended(path.look(&waits, at(51))), None);
-        assert_eq!(ended(path.look(&waits, at(109))), None);
-        assert_eq!(ended(path.look(&to_go(9, 0, 0), at(120))), None, "without a reason it may begin any time");
-        assert_eq!(ended(path.look(&waits, at(121))), None);
-        assert_eq!(ended(path.look(&to_go(8, 0, 0), at(170))), None, "something was moved");
-        assert_eq!(ended(path.look(&waits, at(171))), None, "to and fro is movement, too");
-        assert_eq!(ended(path.look(&waits, at(231))), Some(End::Stuck));
+        assert_eq!(ended(tracker.observe(&waits, at(0))), None);
+        assert_eq!(ended(tracker.observe(&moving, at(50))), None, "that begins anew");
+        assert_eq!(ended(tracker.observe(&waits, at(51))), None);
+        assert_eq!(ended(tracker.observe(&waits, at(109))), None);
+        assert_eq!(ended(tracker.observe(&to_go(9, 0, 0), at(120))), None, "without a reason it may begin any time");
+        assert_eq!(ended(tracker.observe(&waits, at(121))), None);
+        assert_eq!(ended(tracker.observe(&to_go(8, 0, 0), at(170))), None, "something was moved");
+        assert_eq!(ended(tracker.observe(&waits, at(171))), None, "to and fro is movement, too");
+        assert_eq!(ended(tracker.observe(&waits, at(231))), Some(End::Stuck));
     }
 
     #[test]

@@ -9,20 +9,20 @@ use super::list;
 use super::view::OperatorView;
 use crate::args::types::Output;
 use crate::connection::Connection;
-use crate::follow::{Look, follow};
+use crate::follow::{TaskState, follow};
 
 /// Waits for `operator` to end, and returns its final state.
 pub async fn run(
     connection: &mut Connection,
     output: Output,
     operator: OperatorView,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<OperatorView> {
     let region = operator.region;
     let what = format!("{} on {}", operator.name(), RegionId(region));
-    let ended = follow(connection, output, patience, &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, time_limit, &what, async |connection: &mut Connection| {
         let list = list::run(connection, true, Some(region)).await?;
-        Ok(look(list.operators.into_iter().find(|seen| seen.is_same_as(&operator))))
+        Ok(task_state(list.operators.into_iter().find(|seen| seen.is_same_as(&operator))))
     });
     ended.await?.ok_or_else(|| {
         anyhow!(
@@ -35,10 +35,12 @@ pub async fn run(
 }
 
 /// `None`: placement no longer knows the operator.
-fn look(seen: Option<OperatorView>) -> Look<Option<OperatorView>> {
+fn task_state(seen: Option<OperatorView>) -> TaskState<Option<OperatorView>> {
     match seen {
-        Some(operator) if operator.is_running() => Look::Going { share: operator.share(), said: operator.progress() },
-        ended => Look::Ended(ended),
+        Some(operator) if operator.is_running() => {
+            TaskState::Running { share: operator.share(), said: operator.progress() }
+        }
+        ended => TaskState::Ended(ended),
     }
 }
 
@@ -49,8 +51,8 @@ mod tests {
 
     #[test]
     fn it_is_followed_while_it_runs() {
-        assert!(matches!(look(Some(operator("running", ""))), Look::Going { share: 0.5, .. }));
-        assert!(matches!(look(Some(operator("failed", "failed: x"))), Look::Ended(Some(_))));
-        assert!(matches!(look(None), Look::Ended(None)));
+        assert!(matches!(task_state(Some(operator("running", ""))), TaskState::Running { share: 0.5, .. }));
+        assert!(matches!(task_state(Some(operator("failed", "failed: x"))), TaskState::Ended(Some(_))));
+        assert!(matches!(task_state(None), TaskState::Ended(None)));
     }
 }

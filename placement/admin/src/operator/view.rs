@@ -128,11 +128,11 @@ impl OperatorView {
 
 /// An operator that was started and, if it was followed, how it ended.
 #[derive(Serialize)]
-pub struct Begun {
+pub struct OperatorOutcome {
     pub operator: OperatorView,
 }
 
-impl Answer for Begun {
+impl Answer for OperatorOutcome {
     fn text(&self) -> String {
         let mut table = OperatorView::table();
         self.operator.row(&mut table);
@@ -164,7 +164,7 @@ pub mod tests {
         let running = operator("running", "the peer catches up");
         assert_eq!(running.progress(), "o7 on r5, step 2 of 2, remove peer on s3: the peer catches up");
         assert_eq!((running.share(), running.step().as_str()), (0.5, "remove peer on s3"));
-        let text = Begun { operator: running.clone() }.text();
+        let text = OperatorOutcome { operator: running.clone() }.text();
         assert_eq!(
             text,
             "OPERATOR  REGION  STATE    TIME   WHAT\n\
@@ -174,7 +174,7 @@ pub mod tests {
         let ended = |state, said| operator(state, said).what();
         assert_eq!(ended("done", "done"), "repair: s3 is down");
         assert_eq!(ended("failed", "failed: s4 is full"), "repair: s3 is down; failed: s4 is full");
-        let json = serde_json::to_value(Begun { operator: running }).unwrap();
+        let json = serde_json::to_value(OperatorOutcome { operator: running }).unwrap();
         assert_eq!(json["operator"]["steps_done"], 1);
         assert_eq!(json["operator"]["region"], 5);
     }

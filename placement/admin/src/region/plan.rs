@@ -9,16 +9,16 @@ use crate::args::Wait;
 use crate::args::types::Output;
 use crate::connection::Connection;
 use crate::operator::follow;
-use crate::operator::view::{Begun, OperatorView};
+use crate::operator::view::{OperatorOutcome, OperatorView};
 
 /// Starts `plan`. `what` describes it.
 pub async fn run(connection: &mut Connection, output: Output, plan: Plan, what: &str, wait: Wait) -> Result<()> {
     let answer = connection.order(RegionPlanRequest { plan: Some(plan) }, what).await?;
     let operator = OperatorView::from(answer.operator.context("the answer has no operator")?);
     if !wait.wait {
-        return print(output, &Begun { operator });
+        return print(output, &OperatorOutcome { operator });
     }
-    let ended = follow::run(connection, output, operator, wait.patience()).await?;
-    print(output, &Begun { operator: ended.clone() })?;
+    let ended = follow::run(connection, output, operator, wait.time_limit()).await?;
+    print(output, &OperatorOutcome { operator: ended.clone() })?;
     ended.verdict()
 }

@@ -16,12 +16,12 @@ use super::view::RegionShape;
 use crate::answer::Answer;
 use crate::args::region::{By, SplitArgs};
 use crate::args::types::{Id, Key};
-use crate::connection::{CHANGE_PATIENCE, Connection};
+use crate::connection::{CHANGE_TIMEOUT, Connection};
 use crate::key_text::escape;
 use crate::table::count;
 
 /// Time limit for a split by size or load. Placement itself waits for these.
-const SPLIT_PATIENCE: Duration = Duration::from_secs(40);
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The two regions after the split.
 #[derive(Serialize)]
@@ -46,7 +46,7 @@ pub async fn at_all(connection: &mut Connection, args: SplitArgs) -> Result<Regi
     let regions = connection.ask(RegionListRequest::default()).await?.regions;
     let starts: BTreeSet<Bytes> = regions.into_iter().filter_map(|state| Some(state.report?.region?.start)).collect();
     let missing: Vec<&Bytes> = keys.iter().filter(|key| !starts.contains(&user_key(key))).collect();
-    connection.be_patient(CHANGE_PATIENCE).await?;
+    connection.extend_timeout(CHANGE_TIMEOUT).await?;
     let mut created = Vec::new();
     // From the highest key down: the left half keeps its leader, while the right one has to elect one first.
     for key in missing.iter().rev() {
@@ -80,7 +80,7 @@ fn read_keys(path: &Path) -> Result<Vec<Key>> {
 /// Splits once, as `args` say.
 pub async fn run(connection: &mut Connection, args: SplitArgs) -> Result<RegionSplit> {
     let (request, what) = order(args).context("give a key, or a region and what to split it by")?;
-    connection.be_patient(if request.key.is_empty() { SPLIT_PATIENCE } else { CHANGE_PATIENCE }).await?;
+    connection.extend_timeout(if request.key.is_empty() { SPLIT_TIMEOUT } else { CHANGE_TIMEOUT }).await?;
     let answer = connection.order(request, what).await?;
     let part = |region: Option<_>| region.as_ref().map(RegionShape::from).context("the answer lacks a region");
     Ok(RegionSplit { left: part(answer.left)?, right: part(answer.right)? })

@@ -6,7 +6,7 @@ use braid_proto::pb::AdminTransferLeaderRequest;
 use serde::Serialize;
 
 use crate::answer::Answer;
-use crate::connection::{CHANGE_PATIENCE, Connection};
+use crate::connection::{CHANGE_TIMEOUT, Connection};
 use crate::table::Table;
 
 /// The new leader.
@@ -18,7 +18,7 @@ pub struct TransferLeader {
 
 /// Makes the replica of `region` on `store` the leader.
 pub async fn run(connection: &mut Connection, region: u64, store: u64) -> Result<TransferLeader> {
-    connection.be_patient(CHANGE_PATIENCE).await?;
+    connection.extend_timeout(CHANGE_TIMEOUT).await?;
     let request = AdminTransferLeaderRequest { region_id: region, to_store: store };
     connection.order(request, format_args!("make {} lead {}", StoreId(store), RegionId(region))).await?;
     Ok(TransferLeader { region, leader_store: store })

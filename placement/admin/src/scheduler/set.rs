@@ -27,7 +27,7 @@ const REPLICAS: &str = "replicas";
 
 /// What was changed. The JSON output has all settings with their new values.
 #[derive(Serialize)]
-pub struct Changed {
+pub struct SettingChanges {
     #[serde(flatten)]
     now: SettingList,
     #[serde(skip)]
@@ -37,7 +37,7 @@ pub struct Changed {
 }
 
 /// Changes `settings`.
-pub async fn run(connection: &mut Connection, settings: Vec<SettingChange>, yes: Yes) -> Result<Changed> {
+pub async fn run(connection: &mut Connection, settings: Vec<SettingChange>, yes: Yes) -> Result<SettingChanges> {
     let settings = changes(settings)?;
     let (schedulers, before) = shown(connection).await?;
     let replicas = new_replicas(&before, &settings);
@@ -64,7 +64,7 @@ pub async fn run(connection: &mut Connection, settings: Vec<SettingChange>, yes:
             "repair is still paused: run `braid admin scheduler resume repair` to let it delete the other replicas";
         connection.order(request, "resume repair").await.context(paused)?;
     }
-    Ok(Changed { now: shown(connection).await?.1, before, names })
+    Ok(SettingChanges { now: shown(connection).await?.1, before, names })
 }
 
 fn changes(settings: Vec<SettingChange>) -> Result<HashMap<String, String>> {
@@ -108,7 +108,7 @@ async fn risk(connection: &mut Connection, change: ReplicaChange) -> Result<Opti
     Ok((change.to > there).then(few))
 }
 
-impl Answer for Changed {
+impl Answer for SettingChanges {
     fn text(&self) -> String {
         let mut table = Table::new(&["SETTING", "BEFORE", "NOW", "DEFAULT"]);
         for name in &self.names {
@@ -168,7 +168,7 @@ mod tests {
     fn people_see_what_changed_and_programs_everything() {
         let before = settings(&[("replicas", "3", "3"), ("split-bytes", "268435456", "268435456")]);
         let now = settings(&[("replicas", "3", "3"), ("split-bytes", "1073741824", "268435456")]);
-        let changed = Changed { now, before, names: vec!["split-bytes".to_owned()] };
+        let changed = SettingChanges { now, before, names: vec!["split-bytes".to_owned()] };
         assert_eq!(changed.text(), "SETTING      BEFORE  NOW   DEFAULT\nsplit-bytes  256MiB  1GiB  256MiB\n");
         let json = serde_json::to_value(&changed).unwrap();
         assert_eq!(json["settings"][1]["value"], "1073741824");

@@ -12,7 +12,7 @@ use crate::args::types::Output;
 use crate::args::{Wait, Yes};
 use crate::confirm::{confirm, confirm_or_warn};
 use crate::connection::Connection;
-use crate::follow::{Look, follow};
+use crate::follow::{TaskState, follow};
 
 /// Starts draining `chosen`, which are in `stores`: all or none. Returns them as they are then, or with `wait` once all are empty.
 pub async fn begin(
@@ -52,9 +52,9 @@ pub async fn begin(
         return ids.into_iter().map(|id| stores.by_id(id).cloned()).collect();
     }
     let what = format!("the drain of {}", titles.join(" and "));
-    let ended = follow(connection, output, wait.patience(), &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, wait.time_limit(), &what, async |connection: &mut Connection| {
         let stores = list::run(connection).await?;
-        Ok(look_at_all(ids.iter().map(|id| stores.by_id(*id).cloned())))
+        Ok(combined_state(ids.iter().map(|id| stores.by_id(*id).cloned())))
     });
     ended.await?
 }
@@ -105,36 +105,38 @@ fn risk(stores: &StoreList, ids: &[u64], replicas: usize) -> Option<String> {
 
 /// The progress of several drains. They have ended once all stores are empty at the same time: a drain that is over can still be stopped,
 /// and then its store fills up again.
-fn look_at_all(stores: impl Iterator<Item = Result<StoreView>>) -> Look<Result<Vec<StoreView>>> {
+fn combined_state(stores: impl Iterator<Item = Result<StoreView>>) -> TaskState<Result<Vec<StoreView>>> {
     let (mut empty, mut shares, mut said) = (Vec::new(), 0.0, Vec::new());
     for store in stores {
-        match look(store) {
-            Look::Ended(Ok(store)) => empty.push(store),
-            Look::Ended(Err(error)) => return Look::Ended(Err(error)),
-            Look::Going { share, said: of_it } => {
+        match task_state(store) {
+            TaskState::Ended(Ok(store)) => empty.push(store),
+            TaskState::Ended(Err(error)) => return TaskState::Ended(Err(error)),
+            TaskState::Running { share, said: of_it } => {
                 shares += share;
                 said.push(of_it);
             }
         }
     }
     if said.is_empty() {
-        return Look::Ended(Ok(empty));
+        return TaskState::Ended(Ok(empty));
     }
     let share = (shares + empty.len() as f64) / (said.len() + empty.len()) as f64;
-    Look::Going { share, said: said.join("; ") }
+    TaskState::Running { share, said: said.join("; ") }
 }
 
 /// The progress, the drained store, or why the drain will not finish.
-fn look(store: Result<StoreView>) -> Look<Result<StoreView>> {
+fn task_state(store: Result<StoreView>) -> TaskState<Result<StoreView>> {
     let store = match store {
         Ok(store) => store,
-        Err(error) => return Look::Ended(Err(error)),
+        Err(error) => return TaskState::Ended(Err(error)),
     };
     match &store.drain {
-        _ if store.is_removed() => Look::Ended(Err(anyhow!("{} was removed in the meantime", store.title()))),
-        None => Look::Ended(stopped(&store)),
-        Some(drain) if drain.is_done() => Look::Ended(Ok(store)),
-        Some(drain) => Look::Going { share: drain.share(), said: format!("{}: {}", store.title(), drain.shown()) },
+        _ if store.is_removed() => TaskState::Ended(Err(anyhow!("{} was removed in the meantime", store.title()))),
+        None => TaskState::Ended(stopped(&store)),
+        Some(drain) if drain.is_done() => TaskState::Ended(Ok(store)),
+        Some(drain) => {
+            TaskState::Running { share: drain.share(), said: format!("{}: {}", store.title(), drain.shown()) }
+        }
     }
 }
 
@@ -155,24 +157,24 @@ mod tests {
 
     #[test]
     fn it_is_followed_until_the_store_is_empty() {
-        assert!(matches!(look(Ok(store(4, "up", drain(1)))), Look::Going { share: 0.75, .. }));
-        assert!(matches!(look(Ok(store(4, "up", drain(0)))), Look::Ended(Ok(_))));
+        assert!(matches!(task_state(Ok(store(4, "up", drain(1)))), TaskState::Running { share: 0.75, .. }));
+        assert!(matches!(task_state(Ok(store(4, "up", drain(0)))), TaskState::Ended(Ok(_))));
         let ends = [
             ("up", None, "the drain of store-4 (s4) was stopped"),
             ("removed", drain(1), "was removed in the meantime"),
         ];
         for (state, drain, why) in ends {
-            let Look::Ended(Err(error)) = look(Ok(store(4, state, drain))) else { panic!("{why}") };
+            let TaskState::Ended(Err(error)) = task_state(Ok(store(4, state, drain))) else { panic!("{why}") };
             assert!(error.to_string().contains(why), "{error}");
         }
     }
 
     #[test]
     fn several_have_to_be_empty_at_the_same_time() {
-        let all = |first, second| look_at_all([store(5, "up", first), store(4, "up", second)].into_iter().map(Ok));
-        assert!(matches!(all(drain(0), drain(2)), Look::Going { share: 0.75, .. }));
-        assert!(matches!(all(drain(0), drain(0)), Look::Ended(Ok(stores)) if stores.len() == 2));
-        let Look::Ended(Err(error)) = all(None, drain(2)) else { panic!("the first one is in use again") };
+        let all = |first, second| combined_state([store(5, "up", first), store(4, "up", second)].into_iter().map(Ok));
+        assert!(matches!(all(drain(0), drain(2)), TaskState::Running { share: 0.75, .. }));
+        assert!(matches!(all(drain(0), drain(0)), TaskState::Ended(Ok(stores)) if stores.len() == 2));
+        let TaskState::Ended(Err(error)) = all(None, drain(2)) else { panic!("the first one is in use again") };
         assert_eq!(error.to_string(), "the drain of store-5 (s5) was stopped in the meantime");
     }
 

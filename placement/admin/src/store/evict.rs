@@ -10,7 +10,7 @@ use super::view::StoreView;
 use crate::args::Wait;
 use crate::args::types::Output;
 use crate::connection::Connection;
-use crate::follow::{Look, follow};
+use crate::follow::{TaskState, follow};
 use crate::table::count;
 
 /// Starts the eviction. With `wait`, returns once the store leads no region.
@@ -22,14 +22,14 @@ pub async fn begin(connection: &mut Connection, output: Output, store: &StoreVie
         return Ok(());
     }
     let what = format!("the eviction of the leaders of {}", store.title());
-    let ended = follow(connection, output, wait.patience(), &what, async |connection: &mut Connection| {
+    let ended = follow(connection, output, wait.time_limit(), &what, async |connection: &mut Connection| {
         let now = list::run(connection).await?.by_id(store.id)?.clone();
         let left = now.leading.max(if now.is_up() { now.leaders } else { 0 });
         if left == 0 && now.unknown.is_empty() {
-            return Ok(Look::Ended(()));
+            return Ok(TaskState::Ended(()));
         }
         let said = format!("{} left; {}", count(left.into(), "leader"), scheduler(connection).await?.said);
-        Ok(Look::Going { share: 1.0 - f64::from(left) / f64::from(store.leading.max(1)), said })
+        Ok(TaskState::Running { share: 1.0 - f64::from(left) / f64::from(store.leading.max(1)), said })
     });
     ended.await
 }

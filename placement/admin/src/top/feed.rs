@@ -30,7 +30,7 @@ pub const CALLS_SECONDS: u32 = 30;
 
 /// The requested figures.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Query {
     /// About the whole cluster.
     Overview,
     /// Stores, operators, and this many regions from this internal key on.
@@ -38,9 +38,9 @@ pub enum Wish {
 }
 
 /// The result of a query.
-pub enum Seen {
+pub enum QueryResult {
     /// No endpoint answers, for this reason.
-    Nobody(String),
+    Unanswered(String),
     /// An endpoint answers.
     Health(Health, MemberList),
     /// The figures, or why there are none.
@@ -76,51 +76,51 @@ pub struct Places {
 /// Queries the cluster for ever, and sends the results. Reconnects after a failure.
 pub async fn run(
     mut connection: Connection,
-    mut wishes: watch::Receiver<Wish>,
-    tells: mpsc::Sender<Seen>,
+    mut queries: watch::Receiver<Query>,
+    tells: mpsc::Sender<QueryResult>,
 ) -> Infallible {
     loop {
         let mut seen = health(&mut connection).await;
-        if matches!(seen, Seen::Nobody(_)) {
+        if matches!(seen, QueryResult::Unanswered(_)) {
             seen = match connection.reopen().await {
                 Ok(()) => health(&mut connection).await,
-                Err(error) => Seen::Nobody(format!("{error:#}")),
+                Err(error) => QueryResult::Unanswered(format!("{error:#}")),
             };
         }
-        let answers = !matches!(seen, Seen::Nobody(_));
+        let answers = !matches!(seen, QueryResult::Unanswered(_));
         // Without a quorum the figures fail only after a timeout, and the health must not wait for that.
         // The receiver also polls this function, so it still exists.
         _ = tells.send(seen).await;
-        let wish = wishes.borrow_and_update().clone();
+        let query = queries.borrow_and_update().clone();
         if answers {
-            _ = tells.send(figures(&mut connection, &wish).await).await;
+            _ = tells.send(figures(&mut connection, &query).await).await;
         }
         sleep(PAUSE_MIN).await;
         tokio::select! {
             () = sleep(PAUSE - PAUSE_MIN) => {}
-            Ok(()) = wishes.changed() => {}
+            Ok(()) = queries.changed() => {}
         }
     }
 }
 
 /// Asks for the cluster's health.
-pub async fn health(connection: &mut Connection) -> Seen {
+pub async fn health(connection: &mut Connection) -> QueryResult {
     match connection.ask(HealthRequest {}).await {
-        Err(error) => Seen::Nobody(format!("{error:#}")),
-        Ok(answer) => Seen::Health(Health::new(answer.findings), MemberList::from(answer.members)),
+        Err(error) => QueryResult::Unanswered(format!("{error:#}")),
+        Ok(answer) => QueryResult::Health(Health::new(answer.findings), MemberList::from(answer.members)),
     }
 }
 
-/// Asks for the figures that `wish` names.
-pub async fn figures(connection: &mut Connection, wish: &Wish) -> Seen {
-    Seen::Figures(ask_figures(connection, wish).await.map_err(|error| format!("{error:#}")))
+/// Asks for the figures that `query` names.
+pub async fn figures(connection: &mut Connection, query: &Query) -> QueryResult {
+    QueryResult::Figures(ask_figures(connection, query).await.map_err(|error| format!("{error:#}")))
 }
 
-async fn ask_figures(connection: &mut Connection, wish: &Wish) -> Result<Figures> {
+async fn ask_figures(connection: &mut Connection, query: &Query) -> Result<Figures> {
     let stores = connection.ask(StoreListRequest {}).await?.stores.into_iter().map(StoreView::from);
     let stores = stores.filter(|store| !store.is_removed()).collect();
-    Ok(match wish {
-        Wish::Overview => {
+    Ok(match query {
+        Query::Overview => {
             let revision = connection.ask(StatusRequest {}).await?.revision;
             let balance = connection.ask(BalanceRequest {}).await?;
             let (operators, waits_for) = (balance.operators, balance.waits_for);
@@ -130,7 +130,7 @@ async fn ask_figures(connection: &mut Connection, wish: &Wish) -> Result<Figures
             let calls = calls.map(|calls| Box::new(Calls::new(calls, &list))).map_err(|error| format!("{error:#}"));
             Figures::Overview(Overview { stores: list.stores, revision, operators, waits_for, calls })
         }
-        Wish::Places { from, limit } => {
+        Query::Places { from, limit } => {
             let operators = connection.ask(OperatorListRequest::default()).await?.operators;
             let operators = operators.into_iter().map(OperatorView::from).collect();
             let page = RegionListRequest { start: from.clone(), limit: *limit, ..Default::default() };

@@ -1,7 +1,7 @@
 //! The first screen: whether the cluster is healthy, and if not, the most important problem and what to do about it.
 
 use super::feed::{CALLS_SECONDS, Overview};
-use super::known::Known;
+use super::known::LastState;
 use super::picture::{Section, Tone};
 use crate::cluster::health::Finding;
 use crate::member::{MemberList, MemberView};
@@ -9,7 +9,7 @@ use crate::store::view::StoreView;
 use crate::table::{Table, count, size};
 
 /// The sections of the screen, in lines of at most `room` characters.
-pub fn sections(known: &Known, room: usize) -> Vec<Section> {
+pub fn sections(known: &LastState, room: usize) -> Vec<Section> {
     let health = known.health.as_ref().map(|health| &health.what);
     let findings = health.map_or(&[][..], |(health, _)| &health.findings);
     let mut sections = match &known.silence {

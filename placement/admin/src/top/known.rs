@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::feed::{Figures, Overview, Places, Seen};
+use super::feed::{Figures, Overview, Places, QueryResult};
 use crate::cluster::health::{Health, UNKNOWN};
 use crate::member::MemberList;
 use crate::table::span;
 
 /// Figures older than this are marked as old, because two queries have brought nothing new.
-const OLD: Duration = Duration::from_secs(5);
+const STALE_AFTER: Duration = Duration::from_secs(5);
 
 /// A value with its age.
 pub struct Dated<T> {
@@ -19,7 +19,7 @@ pub struct Dated<T> {
 
 /// The last known state.
 #[derive(Default)]
-pub struct Known {
+pub struct LastState {
     pub health: Option<Dated<(Health, MemberList)>>,
     pub overview: Option<Dated<Overview>>,
     pub places: Option<Dated<Places>>,
@@ -29,17 +29,17 @@ pub struct Known {
     pub missing: Option<String>,
 }
 
-impl Known {
+impl LastState {
     /// Updates the state with `seen`, received at `now`.
-    pub fn take(&mut self, seen: Seen, now: Instant) {
+    pub fn take(&mut self, seen: QueryResult, now: Instant) {
         match seen {
-            Seen::Nobody(why) => self.silence = Some(why),
-            Seen::Health(health, members) => {
+            QueryResult::Unanswered(why) => self.silence = Some(why),
+            QueryResult::Health(health, members) => {
                 self.silence = None;
                 self.health = Some(Dated { at: now, what: (health, members) });
             }
-            Seen::Figures(Err(why)) => self.missing = Some(why),
-            Seen::Figures(Ok(figures)) => {
+            QueryResult::Figures(Err(why)) => self.missing = Some(why),
+            QueryResult::Figures(Ok(figures)) => {
                 self.missing = None;
                 match figures {
                     Figures::Overview(what) => self.overview = Some(Dated { at: now, what }),
@@ -55,7 +55,7 @@ impl Known {
             (Some(_), _) => "no endpoint answers",
             (None, Some(why)) => why,
             // The answer is still on its way.
-            (None, None) if at.is_none_or(|at| now.duration_since(at) < OLD) => return None,
+            (None, None) if at.is_none_or(|at| now.duration_since(at) < STALE_AFTER) => return None,
             (None, None) => "waiting for an answer",
         };
         Some(match at {
@@ -80,7 +80,7 @@ pub mod tests {
     use super::*;
 
     /// An endpoint answers with these findings and figures.
-    pub fn somebody(findings: &[(&str, &str)], figures: Result<Figures, String>) -> [Seen; 2] {
+    pub fn somebody(findings: &[(&str, &str)], figures: Result<Figures, String>) -> [QueryResult; 2] {
         let finding = |(severity, text): &(&str, &str)| HealthFinding {
             severity: (*severity).to_owned(),
             text: (*text).to_owned(),
@@ -94,12 +94,12 @@ pub mod tests {
             ..MemberState::default()
         };
         let health = Health::new(findings.iter().map(finding).collect());
-        [Seen::Health(health, MemberList::from([1, 2, 3].map(member).to_vec())), Seen::Figures(figures)]
+        [QueryResult::Health(health, MemberList::from([1, 2, 3].map(member).to_vec())), QueryResult::Figures(figures)]
     }
 
-    impl Known {
+    impl LastState {
         /// Takes the health and then the figures.
-        pub fn take_all(&mut self, seen: [Seen; 2], now: Instant) {
+        pub fn take_all(&mut self, seen: [QueryResult; 2], now: Instant) {
             seen.into_iter().for_each(|seen| self.take(seen, now));
         }
     }
@@ -116,16 +116,16 @@ pub mod tests {
 
     #[test]
     fn what_was_known_stays_and_says_its_age() {
-        let (mut known, begun) = (Known::default(), Instant::now());
+        let (mut known, begun) = (LastState::default(), Instant::now());
         let at = |seconds| begun + Duration::from_secs(seconds);
         assert_eq!(known.code(), 2, "nothing is known");
         known.take_all(somebody(&[], Ok(overview())), at(0));
-        let age = |known: &Known, seconds| known.age(known.overview.as_ref().map(|known| known.at), at(seconds));
+        let age = |known: &LastState, seconds| known.age(known.overview.as_ref().map(|known| known.at), at(seconds));
         assert_eq!((known.code(), age(&known, 4)), (0, None));
         let slow = "These figures are from 9 s ago: waiting for an answer";
         assert_eq!(age(&known, 9).as_deref(), Some(slow));
 
-        known.take(Seen::Nobody("http://a:1: Connection refused".to_owned()), at(10));
+        known.take(QueryResult::Unanswered("http://a:1: Connection refused".to_owned()), at(10));
         assert_eq!(age(&known, 12).as_deref(), Some("These figures are from 12 s ago: no endpoint answers"));
         assert_eq!(known.code(), 2);
 

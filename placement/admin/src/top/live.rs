@@ -12,7 +12,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::feed;
 use super::keys::Keys;
-use super::known::Known;
+use super::known::LastState;
 use super::terminal::Terminal;
 use super::view::View;
 use crate::connection::Connection;
@@ -21,7 +21,7 @@ use crate::connection::Connection;
 const TICK: Duration = Duration::from_secs(1);
 
 /// Shows the cluster until a key or a signal ends the program. After a signal, returns the exit code that shells use for it.
-pub async fn run(connection: Connection, mut known: Known) -> Result<ExitCode> {
+pub async fn run(connection: Connection, mut known: LastState) -> Result<ExitCode> {
     let watched = |kind| signal(kind).context("cannot watch for signals");
     let mut hangup = watched(SignalKind::hangup())?;
     let mut interrupt = watched(SignalKind::interrupt())?;
@@ -36,15 +36,15 @@ pub async fn run(connection: Connection, mut known: Known) -> Result<ExitCode> {
     let mut terminal = Terminal::take()?;
     let mut keys = Keys::read().context("cannot read keys")?;
     let mut view = View::default();
-    let (wishes, wished) = watch::channel(view.wish(terminal.size()));
+    let (queries, wished) = watch::channel(view.query(terminal.size()));
     let (tells, mut told) = mpsc::channel(1);
     let mut feed = pin!(feed::run(connection, wished, tells));
     loop {
         let size = terminal.size();
         terminal.draw(view.picture(&known, Instant::now(), size), size)?;
-        wishes.send_if_modified(|wish| {
-            let before = std::mem::replace(wish, view.wish(size));
-            before != *wish
+        queries.send_if_modified(|query| {
+            let before = std::mem::replace(query, view.query(size));
+            before != *query
         });
         tokio::select! {
             never = &mut feed => match never {},

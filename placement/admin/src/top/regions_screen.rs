@@ -3,7 +3,7 @@
 use braid_proto::pb::{Region, RegionState};
 use bytes::Bytes;
 
-use super::known::Known;
+use super::known::LastState;
 use super::picture::{Section, Tone};
 use crate::operator::view::OperatorView;
 use crate::region::view::RegionView;
@@ -11,7 +11,7 @@ use crate::store::view::StoreView;
 
 /// The sections of the screen, in lines of at most `room` characters. The last section has the regions, starting with the one that holds
 /// `top`.
-pub fn sections(known: &Known, top: &Bytes, room: usize) -> Vec<Section> {
+pub fn sections(known: &LastState, top: &Bytes, room: usize) -> Vec<Section> {
     let Some(places) = &known.places else { return Vec::new() };
     let places = &places.what;
     let mut stores = StoreView::live_table();
@@ -40,7 +40,7 @@ pub fn sections(known: &Known, top: &Bytes, room: usize) -> Vec<Section> {
 }
 
 /// The known regions, starting with the one that holds `top`.
-pub fn from<'a>(known: &'a Known, top: &'a Bytes) -> impl Iterator<Item = &'a RegionState> {
+pub fn from<'a>(known: &'a LastState, top: &'a Bytes) -> impl Iterator<Item = &'a RegionState> {
     let regions = known.places.iter().flat_map(|places| &places.what.regions);
     regions.skip_while(move |state| region(state).is_some_and(|region| !region.end.is_empty() && region.end <= *top))
 }

@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::feed::Wish;
+use super::feed::Query;
 use super::keys::Key;
-use super::known::Known;
+use super::known::LastState;
 use super::picture::{Line, Section, Tone, lines, rows, rows_within};
 use super::{REGIONS_ONCE, health_screen, regions_screen};
 use crate::table::plain;
@@ -49,17 +49,17 @@ pub struct View {
 
 impl View {
     /// The figures to request: those on the screen and, so that scrolling is fast, the regions of one screen before it and three after it.
-    pub fn wish(&self, (_, height): (usize, usize)) -> Wish {
+    pub fn query(&self, (_, height): (usize, usize)) -> Query {
         if self.screen == Screen::Health {
-            return Wish::Overview;
+            return Query::Overview;
         }
         let above = self.passed.len().checked_sub(height + 1);
         let from = above.map_or_else(Bytes::new, |at| self.passed[at].clone());
-        Wish::Places { from, limit: u32::try_from(5 * height).unwrap_or(u32::MAX) }
+        Query::Places { from, limit: u32::try_from(5 * height).unwrap_or(u32::MAX) }
     }
 
     /// Handles `key`. Returns true to quit.
-    pub fn press(&mut self, key: Key, known: &Known, size: (usize, usize)) -> bool {
+    pub fn press(&mut self, key: Key, known: &LastState, size: (usize, usize)) -> bool {
         match key {
             Key::Interrupt | Key::Letter('q') => return true,
             Key::Escape if !self.helps => return true,
@@ -86,7 +86,7 @@ impl View {
     }
 
     /// The content of the screen at `now`.
-    pub fn picture(&self, known: &Known, now: Instant, (width, height): (usize, usize)) -> Vec<Line> {
+    pub fn picture(&self, known: &LastState, now: Instant, (width, height): (usize, usize)) -> Vec<Line> {
         let mut picture = vec![self.bar(width)];
         if self.helps {
             picture.extend(HELP.map(|text| Line::new(Tone::Plain, text)));
@@ -111,7 +111,7 @@ impl View {
         Line::new(Tone::Bar, &format!("{:<width$}", format!("braid top  {health} {places}   ? help, q quit")))
     }
 
-    fn age(&self, known: &Known, now: Instant, width: usize) -> Vec<Line> {
+    fn age(&self, known: &LastState, now: Instant, width: usize) -> Vec<Line> {
         let at = match self.screen {
             Screen::Health => known.overview.as_ref().map(|overview| overview.at),
             Screen::Places => known.places.as_ref().map(|places| places.at),
@@ -120,12 +120,12 @@ impl View {
         age.into_iter().flatten().take(AGE_LINES_MAX).collect()
     }
 
-    fn body(&self, known: &Known, width: usize) -> Vec<Line> {
+    fn body(&self, known: &LastState, width: usize) -> Vec<Line> {
         let sections = self.sections(known, width);
         lines(&sections, self.skipped(&sections))
     }
 
-    fn sections(&self, known: &Known, width: usize) -> Vec<Section> {
+    fn sections(&self, known: &LastState, width: usize) -> Vec<Section> {
         match self.screen {
             Screen::Health => health_screen::sections(known, width),
             Screen::Places => regions_screen::sections(known, self.top(), width),
@@ -153,7 +153,7 @@ impl View {
     }
 
     /// Scrolls down by `count` rows, unless the end is already visible.
-    fn down(&mut self, known: &Known, (width, height): (usize, usize), count: usize) {
+    fn down(&mut self, known: &LastState, (width, height): (usize, usize), count: usize) {
         let sections = self.sections(known, width);
         let begin = self.skipped(&sections);
         // The first line is the bar.
@@ -170,14 +170,14 @@ impl View {
     }
 
     /// The number of rows that are certainly on the screen in full, but at least one. A row may have several lines.
-    fn page(&self, known: &Known, (width, height): (usize, usize)) -> usize {
+    fn page(&self, known: &LastState, (width, height): (usize, usize)) -> usize {
         let sections = self.sections(known, width);
         // The other two lines are the bar and "more below".
         rows_within(&sections, self.skipped(&sections), height.saturating_sub(AGE_LINES_MAX + 2)).max(1)
     }
 
     /// Scrolls up by a screen, without passing a row that is not shown.
-    fn page_up(&mut self, known: &Known, size: (usize, usize)) {
+    fn page_up(&mut self, known: &LastState, size: (usize, usize)) {
         let mut moved = self.up(known, size, size.1.saturating_sub(AGE_LINES_MAX + 2).max(1));
         // That is too far if there are titles, or rows with several lines.
         while moved > self.page(known, size) {
@@ -187,7 +187,7 @@ impl View {
     }
 
     /// Scrolls up by at most `count` rows. Returns by how many.
-    fn up(&mut self, known: &Known, (width, _): (usize, usize), count: usize) -> usize {
+    fn up(&mut self, known: &LastState, (width, _): (usize, usize), count: usize) -> usize {
         let skipped = self.skipped(&self.sections(known, width));
         let regions = if self.screen == Screen::Places { count.min(self.passed.len()) } else { 0 };
         self.passed.truncate(self.passed.len() - regions);
@@ -197,7 +197,7 @@ impl View {
 }
 
 /// Both screens as plain text, for use without a terminal.
-pub fn both(known: &Known, now: Instant, room: usize) -> String {
+pub fn both(known: &LastState, now: Instant, room: usize) -> String {
     let mut sections = health_screen::sections(known, room);
     sections.extend(regions_screen::sections(known, &Bytes::new(), room));
     let mut text: String = lines(&sections, 0).into_iter().map(|line| line.text + "\n").collect();

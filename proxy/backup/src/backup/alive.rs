@@ -15,10 +15,10 @@ use super::place::{Files, Place};
 /// Prefix of the file's name. The run's id follows.
 const ALIVE: &str = "alive-";
 /// Time between two renewals.
-const RENEWED: Duration = Duration::from_secs(2);
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// After this time without a renewal, a run is considered dead. If it is not, it will notice that others have continued its parts.
-const DEAD: Duration = Duration::from_secs(10);
-/// The file cycles through this many lengths, so that two checks within [`DEAD`] never see the same length by chance.
+const DEAD_AFTER: Duration = Duration::from_secs(10);
+/// The file cycles through this many lengths, so that two checks within [`DEAD_AFTER`] never see the same length by chance.
 const LENGTHS: usize = 60;
 
 /// A run's sign of life, renewed until this is dropped.
@@ -34,7 +34,7 @@ impl Sign {
         let place = place.clone();
         let renewing = tokio::spawn(async move {
             for at in (0..LENGTHS).cycle().skip(1) {
-                sleep(RENEWED).await;
+                sleep(RENEW_INTERVAL).await;
                 // Other runs may then consider this one dead and repeat its work.
                 if let Err(error) = place.put_soon(backup, &name, text(at)).await {
                     tracing::debug!(%error, "cannot renew the sign of life");
@@ -71,8 +71,8 @@ pub async fn is_written(place: &Place, backup: Name, files: &Files) -> Result<bo
     if seen.is_empty() {
         return Ok(false);
     }
-    while since.elapsed() < DEAD {
-        sleep(RENEWED).await;
+    while since.elapsed() < DEAD_AFTER {
+        sleep(RENEW_INTERVAL).await;
         if signs(&place.files(backup).await?) != seen {
             return Ok(true);
         }

@@ -82,7 +82,7 @@ pub struct Changes {
 /// Some changes could not be written to this machine's disk, so what follows them is of no use.
 #[derive(Debug, Error)]
 #[error("cannot keep the latest changes on this machine's disk; set TMPDIR to use another folder")]
-pub struct Unkept;
+pub struct SpoolError;
 
 struct Watch {
     answers: Streaming<WatchResponse>,
@@ -104,7 +104,7 @@ pub enum Gap {
 
 /// The result of listening to a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Taken {
+pub enum WatchOutcome {
     /// Everything up to this revision was received.
     UpTo(i64),
     /// The changes cannot follow those received before.
@@ -115,7 +115,7 @@ pub enum Taken {
 
 impl Log {
     fn after(revision: i64) -> Result<Self> {
-        tempfile::tempfile().and_then(|file| Self::within(file, revision)).context(Unkept)
+        tempfile::tempfile().and_then(|file| Self::within(file, revision)).context(SpoolError)
     }
 
     fn within(file: File, revision: i64) -> io::Result<Self> {
@@ -131,7 +131,7 @@ impl Log {
 
     /// Writes everything added so far. If that fails, the file lacks some of it for good.
     fn pause(&mut self) -> Result<Seal> {
-        self.writer.pause().context(Unkept)
+        self.writer.pause().context(SpoolError)
     }
 
     /// Makes a backup, whose newest revision is `revision`. `last` is the checksum of the changes at that revision.
@@ -201,15 +201,15 @@ impl Changes {
     pub async fn take_until(&mut self, work: &Work, then: Instant) -> Result<Option<Gap>> {
         let taken = work.reach.ask(async |door| {
             let taken = self.listen(work, &door, then).await;
-            if !matches!(taken, Ok(Ok(Taken::UpTo(_)))) {
+            if !matches!(taken, Ok(Ok(WatchOutcome::UpTo(_)))) {
                 self.watch = None;
             }
             taken
         });
-        let revision = match taken.await?.context(Unkept)? {
-            Taken::UpTo(revision) => revision,
-            Taken::Gap(gap) => return Ok(Some(gap)),
-            Taken::Elsewhere(other) => return Err(OtherCluster { cluster: self.cluster, other }.into()),
+        let revision = match taken.await?.context(SpoolError)? {
+            WatchOutcome::UpTo(revision) => revision,
+            WatchOutcome::Gap(gap) => return Ok(Some(gap)),
+            WatchOutcome::Elsewhere(other) => return Err(OtherCluster { cluster: self.cluster, other }.into()),
         };
         if revision < self.written.0 {
             bail!("the watch has gone back from {} to {revision}; is this the same cluster?", self.written.0);
@@ -223,14 +223,14 @@ impl Changes {
     }
 
     /// Returns how far the watch is. The inner error is the disk's.
-    async fn listen(&mut self, work: &Work, door: &Door, then: Instant) -> Result<io::Result<Taken>, Status> {
+    async fn listen(&mut self, work: &Work, door: &Door, then: Instant) -> Result<io::Result<WatchOutcome>, Status> {
         let mut watch = match self.watch.take() {
             Some(watch) => watch,
             None => {
                 // A watch would prevent a restore into the cluster if it is new and empty.
                 let cluster = cluster_at(door).await?;
                 if cluster != self.cluster {
-                    return Ok(Ok(Taken::Elsewhere(cluster)));
+                    return Ok(Ok(WatchOutcome::Elsewhere(cluster)));
                 }
                 self.begin(door).await?
             }
@@ -250,7 +250,7 @@ impl Changes {
             };
             let answer = answer.ok_or_else(|| Status::unavailable("the watch has ended"))?;
             if answer.canceled && answer.compact_revision > 0 {
-                return Ok(Ok(Taken::Gap(Gap::Compacted)));
+                return Ok(Ok(WatchOutcome::Gap(Gap::Compacted)));
             }
             if answer.canceled {
                 return Err(cancelled(&answer.cancel_reason));
@@ -261,16 +261,16 @@ impl Changes {
             for event in answer.events {
                 match self.take(&mut watch, event) {
                     Ok(true) => {}
-                    Ok(false) => return Ok(Ok(Taken::Gap(Gap::OtherHistory))),
+                    Ok(false) => return Ok(Ok(WatchOutcome::Gap(Gap::OtherHistory))),
                     Err(error) => return Ok(Err(error)),
                 }
             }
             if is_report {
                 if revision >= self.written.0 && !self.is_continued_by(&mut watch) {
-                    return Ok(Ok(Taken::Gap(Gap::OtherHistory)));
+                    return Ok(Ok(WatchOutcome::Gap(Gap::OtherHistory)));
                 }
                 self.watch = Some(watch);
-                return Ok(Ok(Taken::UpTo(revision)));
+                return Ok(Ok(WatchOutcome::UpTo(revision)));
             }
         }
     }
@@ -397,6 +397,6 @@ mod tests {
         let file = File::open(&path).expect("it is there");
         let mut log = Log::within(file, 1).expect("nothing is written yet");
         log.add(2, RestoredChange::default()).expect("it is in memory");
-        assert!(log.pause().expect_err("it cannot be written").is::<Unkept>());
+        assert!(log.pause().expect_err("it cannot be written").is::<SpoolError>());
     }
 }

@@ -50,7 +50,7 @@ pub async fn run(
     let (work, begun) = (begin(reach, dest, rate)?, super::now());
     let made = make(&work, full, with_hash).await;
     work.place.clean_up().await;
-    let Made { last, is_new } = made?;
+    let CreateOutcome { last, is_new } = made?;
     if !is_new {
         say(format_args!("nothing has changed since {}, at revision {}", shown(last.time), last.revision));
     }
@@ -70,7 +70,7 @@ pub fn begin(reach: Arc<Reach>, dest: &str, rate: Option<u64>) -> Result<Arc<Wor
 }
 
 /// The result.
-pub struct Made {
+pub struct CreateOutcome {
     /// The newest backup.
     pub last: Name,
     /// Whether this run has made a backup.
@@ -78,8 +78,8 @@ pub struct Made {
 }
 
 /// Makes the missing backups, and prints a line about each.
-pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<Made> {
-    let now = look(work, full).await?.said.clone();
+pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<CreateOutcome> {
+    let now = keep_history(work, full).await?.said.clone();
     let cluster = now.cluster_id;
     let (mut is_new, mut told) = (false, BTreeSet::new());
     // The full backup that this run has made from its start.
@@ -97,7 +97,7 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
         }
         if let Some(&(last, ref manifest)) = newest.filter(|_| !full) {
             if last.revision > now.revision || fresh == Some(last) {
-                return Ok(Made { last, is_new });
+                return Ok(CreateOutcome { last, is_new });
             }
             // A backup that this run has just made needs no comparison.
             let known = links.iter().rfind(|(name, _)| !name.is_without_keys()).filter(|_| !is_new);
@@ -112,9 +112,9 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<M
             match made {
                 Ok(Some((last, manifest))) => {
                     say(line(work, last, &manifest));
-                    return Ok(Made { last, is_new: true });
+                    return Ok(CreateOutcome { last, is_new: true });
                 }
-                Ok(None) => return Ok(Made { last, is_new }),
+                Ok(None) => return Ok(CreateOutcome { last, is_new }),
                 Err(found) => gap = Some(found),
             }
         }
@@ -159,7 +159,7 @@ fn why_everything(gap: Gap, revision: i64) -> String {
 ///
 /// If there are only backups of other clusters, a cluster without keys is most likely the new one that they are to be restored into. So it
 /// is refused, unless `full` is given explicitly.
-pub async fn look(work: &Work, full: bool) -> Result<History> {
+pub async fn keep_history(work: &Work, full: bool) -> Result<History> {
     let history = History::keep(&work.reach, 0).await?;
     if full {
         return Ok(history);

@@ -23,13 +23,13 @@ use braid_archive::timeline;
 use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::changes::{Changes, Gap, Unkept};
+use super::changes::{Changes, Gap, SpoolError};
 use super::create::{self, line};
 use super::full::Work;
 use super::history::OtherCluster;
 use super::others::Stored;
 use super::planted::Bug;
-use super::whole::Checked;
+use super::whole::ManifestCache;
 use super::{report, say};
 use crate::Program;
 use crate::args::backup::ReachArgs;
@@ -43,9 +43,9 @@ const FILE_LASTS: Duration = Duration::from_secs(600);
 /// If there are more parts, one backup replaces them.
 const PARTS_MAX: usize = 12;
 /// When stopping, how long to wait for the cluster to send the last changes.
-const LAST: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for reporting progress to the cluster. The next report comes soon.
-const REPORTED: Duration = Duration::from_secs(5);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two checks of the earlier backups. Each lists the folder or bucket.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// What a failed check means.
@@ -86,7 +86,7 @@ pub async fn run(
 
 /// Waits for a report to the cluster, but not for long.
 async fn tell(report: impl Future<Output = Result<()>>) {
-    if !matches!(timeout(REPORTED, report).await, Ok(Ok(()))) {
+    if !matches!(timeout(REPORT_TIMEOUT, report).await, Ok(Ok(()))) {
         tracing::debug!("cannot report the progress of the backup to the cluster");
     }
 }
@@ -95,7 +95,7 @@ async fn tell(report: impl Future<Output = Result<()>>) {
 pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behind, stop: &Stop) -> Result<()> {
     let mut is_linked = true;
     loop {
-        let history = create::look(work, false).await?;
+        let history = create::keep_history(work, false).await?;
         let mut changes = Changes::after(history.said.cluster_id, history.said.revision)?;
         let last = tokio::select! {
             last = copy(work, &mut changes, every) => last?,
@@ -143,13 +143,13 @@ async fn copy(work: &Arc<Work>, changes: &mut Changes, every: Duration) -> Resul
 }
 
 /// What is backed up of the changes that are being followed.
-struct Written {
+struct BackupProgress {
     /// Backups that will be replaced by one. Each continues the one before.
     parts: Vec<(Name, Manifest)>,
     /// The newest backup, with its users.
     stored: Stored,
     /// The chain that leads there.
-    checked: Checked,
+    checked: ManifestCache,
 }
 
 /// Backs up `changes`, which include everything after `last`, until stopped or until there is a gap.
@@ -163,7 +163,7 @@ async fn follow(
     stop: &Stop,
 ) -> Result<End> {
     let stored = Stored { newest: last, users: None };
-    let mut written = Written { parts: Vec::new(), stored, checked: Checked::default() };
+    let mut written = BackupProgress { parts: Vec::new(), stored, checked: ManifestCache::default() };
     let (mut begun, mut next_check) = (Instant::now(), Instant::now());
     loop {
         if Instant::now() >= next_check {
@@ -179,7 +179,7 @@ async fn follow(
         let (taken, is_last) = tokio::select! {
             taken = changes.take_until(work, then) => (taken, false),
             () = stop.wanted() => {
-                let last = timeout(LAST, changes.take_until(work, Instant::now())).await;
+                let last = timeout(DRAIN_TIMEOUT, changes.take_until(work, Instant::now())).await;
                 (last.unwrap_or_else(|_| Err(anyhow!("the cluster does not report its latest changes"))), true)
             }
         };
@@ -230,7 +230,7 @@ async fn follow(
 }
 
 /// Whether what was written can be restored. Also looks up which users that would bring back, because other runs write here too.
-async fn check(work: &Work, written: &mut Written) -> Result<bool> {
+async fn check(work: &Work, written: &mut BackupProgress) -> Result<bool> {
     let own = written.stored.newest;
     let choice = written.checked.chain(&work.place, own.cluster, Chain::to_newest).await?;
     let last = choice.chain.and_then(|mut chain| chain.links.pop()).filter(|(last, _)| last.revision >= own.revision);
@@ -245,11 +245,11 @@ async fn check(work: &Work, written: &mut Written) -> Result<bool> {
 
 /// Whether it is of no use to try again.
 fn is_final(error: &anyhow::Error) -> bool {
-    error.is::<OtherCluster>() || error.is::<Unkept>()
+    error.is::<OtherCluster>() || error.is::<SpoolError>()
 }
 
 /// Backs up what `written` lacks of `changes`.
-async fn put(work: &Work, changes: &mut Changes, written: &mut Written) -> Result<()> {
+async fn put(work: &Work, changes: &mut Changes, written: &mut BackupProgress) -> Result<()> {
     if changes.revision() > written.stored.newest.revision {
         let part = changes.put_recent(work).await?;
         let users = changes.reading().map(|reading| timeline::users(&reading.others));
@@ -264,7 +264,7 @@ async fn put(work: &Work, changes: &mut Changes, written: &mut Written) -> Resul
 }
 
 /// Replaces the parts by one backup of all changes.
-async fn join(work: &Work, changes: &mut Changes, written: &mut Written) -> Result<()> {
+async fn join(work: &Work, changes: &mut Changes, written: &mut BackupProgress) -> Result<()> {
     let with_hash = changes.needs_hash();
     let whole = changes.put(work, with_hash).await?;
     // The other run's backup lacks the moments of the parts.

@@ -58,7 +58,7 @@ const READ: &str = "{bar:40} {pos} of {len} parts, {elapsed}";
 
 /// What a run needs to continue a backup.
 #[derive(Serialize, Deserialize)]
-struct Begun {
+struct ResumeState {
     /// The keys at which the data is divided, in hexadecimal.
     cuts: Vec<String>,
     /// The file with leases, users, roles and settings, and when they were read. Version 0.1.0 writes it last.
@@ -67,7 +67,7 @@ struct Begun {
 
 /// A part that has been written.
 #[derive(Debug, Serialize, Deserialize)]
-struct Done {
+struct FinishedPart {
     part: Part,
     changes: u64,
     /// Leases of live keys, in case version 0.1.0 continues the backup.
@@ -100,7 +100,7 @@ struct Plan {
     cuts: Vec<String>,
     others: (Part, Moment),
     /// Parts that exist already.
-    done: Vec<Done>,
+    done: Vec<FinishedPart>,
 }
 
 /// Makes a full backup of `cluster`, or completes `unfinished`, which no other run is writing. `newest` is the newest finished one.
@@ -142,7 +142,7 @@ async fn begin(work: &Work, cluster: u64, newest: Option<Name>, run: &str) -> Re
     let cuts: Vec<String> = said.cuts.iter().map(|cut| hex(cut)).collect();
     let sign = Sign::give(&work.place, name, run).await?;
     let others = (others::put(work, name, run, others).await?, moment);
-    let begun = serde_json::to_vec(&Begun { cuts: cuts.clone(), others: Some(others.clone()) })?;
+    let begun = serde_json::to_vec(&ResumeState { cuts: cuts.clone(), others: Some(others.clone()) })?;
     work.place.put(name, &format!("{BEGUN}-{run}"), begun).await?;
     Ok((sign, Plan { history, name, cuts, others, done: Vec::new() }))
 }
@@ -155,7 +155,7 @@ async fn go_on(work: &Work, name: Name, files: &Files) -> Result<Option<Plan>> {
         Some(file) => work.place.get_if_there(name, file).await?,
         None => None,
     };
-    let begun = begun.map(|begun| serde_json::from_slice::<Begun>(&begun)).transpose().context(BEGUN)?;
+    let begun = begun.map(|begun| serde_json::from_slice::<ResumeState>(&begun)).transpose().context(BEGUN)?;
     let is_there = |part: &Part| files.get(&part.name) == Some(&part.bytes);
     let begun = begun.and_then(|begun| Some((begun.cuts, begun.others.filter(|(part, _)| is_there(part))?)));
     let Some((cuts, others)) = begun else {
@@ -164,10 +164,10 @@ async fn go_on(work: &Work, name: Name, files: &Files) -> Result<Option<Plan>> {
         ));
         return Ok(None);
     };
-    let mut done = Vec::<Done>::new();
+    let mut done = Vec::<FinishedPart>::new();
     for file in files.keys().filter(|file| file.ends_with(DONE)) {
         let Some(note) = work.place.get_if_there(name, file).await? else { continue };
-        let note: Done = serde_json::from_slice(&note).with_context(|| file.clone())?;
+        let note: FinishedPart = serde_json::from_slice(&note).with_context(|| file.clone())?;
         // Several runs may have written the same part.
         if is_there(&note.part) && done.iter().all(|done| done.part.from != note.part.from) {
             done.push(note);
@@ -206,7 +206,7 @@ async fn write(work: &Arc<Work>, plan: Plan, run: &str, with_hash: bool) -> Resu
 }
 
 /// Reads one part and writes it. Each `turn` uses another endpoint.
-async fn read_part(work: &Work, backup: Name, mut part: Part, turn: usize, compacted: i64) -> Result<Done> {
+async fn read_part(work: &Work, backup: Name, mut part: Part, turn: usize, compacted: i64) -> Result<FinishedPart> {
     let request = ReadVersionsRequest { revision: backup.revision, start: unhex(&part.from), end: unhex(&part.to) };
     // Each server reads from its own replicas.
     let sorted = work.reach.ask_in_turn(turn, async |door| {
@@ -243,7 +243,7 @@ async fn read_part(work: &Work, backup: Name, mut part: Part, turn: usize, compa
     let (seal, changes) = packing.await?.context("cannot compress")?;
     file.end().await?;
     (part.bytes, part.check) = (seal.bytes, seal.check);
-    let done = Done { part, changes, leases, floor };
+    let done = FinishedPart { part, changes, leases, floor };
     work.place.put(backup, &format!("{}{DONE}", done.part.name), serde_json::to_vec(&done)?).await?;
     Ok(done)
 }
@@ -293,7 +293,7 @@ async fn end(
     work: &Work,
     history: &History,
     name: Name,
-    all: Vec<Done>,
+    all: Vec<FinishedPart>,
     (others, moment): (Part, Moment),
     with_hash: bool,
 ) -> Result<Manifest> {

@@ -16,21 +16,21 @@ use super::upload::Upload;
 const SYNCED: usize = 1 << 20;
 
 /// See the module documentation.
-pub struct Growing {
+pub struct GrowingFile {
     out: Out,
     /// The name for people.
     shown: String,
 }
 
 enum Out {
-    Folder(Steady),
+    Folder(PendingFile),
     Bucket(Upload),
 }
 
-impl Growing {
+impl GrowingFile {
     /// A file in a folder.
     pub fn in_folder(path: &FilePath, shown: String) -> Result<Self> {
-        let steady = Steady::begin(path).with_context(|| format!("cannot write {shown}"))?;
+        let steady = PendingFile::begin(path).with_context(|| format!("cannot write {shown}"))?;
         Ok(Self { out: Out::Folder(steady), shown })
     }
 
@@ -59,7 +59,7 @@ impl Growing {
 }
 
 /// A file that gets its name once it is complete.
-struct Steady {
+struct PendingFile {
     path: PathBuf,
     /// Its temporary name, `#` and a number, which is never taken for a part of a backup. Declared before `file` so that it is deleted
     /// before the lock is released.
@@ -69,7 +69,7 @@ struct Steady {
     unsynced: usize,
 }
 
-impl Steady {
+impl PendingFile {
     fn begin(path: &FilePath) -> io::Result<Self> {
         if let Some(folder) = path.parent() {
             fs::create_dir_all(folder)?;
@@ -186,7 +186,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let folder = dir.path().join("cluster/backup");
         let path = folder.join("keys");
-        let mut file = Growing::in_folder(&path, "it".to_owned()).expect("room");
+        let mut file = GrowingFile::in_folder(&path, "it".to_owned()).expect("room");
         let piece = Bytes::from(vec![7; SYNCED / 2 + 1]);
         for _ in 0..3 {
             file.add(piece.clone()).await.expect("room");
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(fs::read(&path).expect("there"), vec![7; piece.len() * 3]);
         assert_eq!(names(&folder), ["keys"]);
 
-        let mut given_up = Growing::in_folder(&folder.join("other"), "it".to_owned()).expect("room");
+        let mut given_up = GrowingFile::in_folder(&folder.join("other"), "it".to_owned()).expect("room");
         given_up.add(piece).await.expect("room");
         drop(given_up);
         assert_eq!(names(&folder), ["keys"]);
@@ -204,7 +204,7 @@ mod tests {
         // Like the file of a killed process.
         fs::write(folder.join("keys#1"), vec![1; 100]).expect("room");
         // Two processes in different containers can have the same process id and write the same file.
-        let [mut one, mut other] = [(); 2].map(|()| Growing::in_folder(&path, "it".to_owned()).expect("room"));
+        let [mut one, mut other] = [(); 2].map(|()| GrowingFile::in_folder(&path, "it".to_owned()).expect("room"));
         for _ in 0..3 {
             one.add(Bytes::from_static(b"one")).await.expect("room");
             other.add(Bytes::from_static(b"other")).await.expect("room");

@@ -6,7 +6,7 @@ use anyhow::Result;
 use braid_archive::chain::{Chain, linked};
 use braid_archive::name::{Name, shown};
 
-use super::place::{Found, Place, State};
+use super::place::{Listing, Place, State};
 use super::{now, print, size, whole};
 
 /// A run in progress writes something at least this often, in seconds, with some tolerance for clocks that differ.
@@ -66,7 +66,7 @@ fn mark_unlinked(states: &mut BTreeMap<Name, State>) {
     }
 }
 
-fn simply(found: &Found, name: Name, state: &State) -> String {
+fn simply(found: &Listing, name: Name, state: &State) -> String {
     let state = match state {
         State::Whole(_) => "whole",
         State::Broken(_) => "broken",
@@ -76,7 +76,7 @@ fn simply(found: &Found, name: Name, state: &State) -> String {
     format!("{:016x}\t{time}\t{after}\t{revision}\t{bytes}\t{state}", name.cluster)
 }
 
-fn bytes(found: &Found, name: Name) -> u64 {
+fn bytes(found: &Listing, name: Name) -> u64 {
     found.files(name).values().sum()
 }
 

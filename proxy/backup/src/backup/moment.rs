@@ -19,7 +19,7 @@ use braid_proto::pb::{RestorePart, RestoredLease, UsersAndSettings};
 use super::others;
 use super::place::Place;
 use super::planted::Bug;
-use super::whole::{self, Checked, Picked};
+use super::whole::{self, ManifestCache, Selection};
 
 /// TTL in seconds of a lease that was granted and ended between two readings. Its client may still exist and renew it.
 pub const UNKNOWN_TTL: i64 = 60;
@@ -51,8 +51,8 @@ struct Sample<'f> {
 
 /// The last moment up to `time` that a backup of `cluster` knows. Fails if a later one was probably in a backup that is lost.
 pub async fn at(place: &Place, cluster: u64, time: i64) -> Result<Moment> {
-    let Picked { mut whole, broken, .. } =
-        Checked::default().pick(place, cluster, |names| around_time(names, time)).await?;
+    let Selection { mut whole, broken, .. } =
+        ManifestCache::default().pick(place, cluster, |names| around_time(names, time)).await?;
     let next = whole.iter().map(|(name, _)| *name).find(|name| name.time > time);
     if Bug::NextBackupOnly.is_planted() {
         whole.retain(|(name, _)| name.time <= time || Some(*name) == next);
@@ -145,7 +145,7 @@ impl Sample<'_> {
 
 /// The backups around `revision`, with what they have besides keys. Damaged ones are left out, unless that is `last`.
 async fn files_around(place: &Place, last: Name, revision: i64) -> Result<Vec<(Name, Manifest, RestorePart)>> {
-    let mut checked = Checked::default();
+    let mut checked = ManifestCache::default();
     'listing: for _ in 0..whole::LISTED_AGAIN {
         let picked = checked.pick(place, last.cluster, |names| around_revision(names, revision)).await?;
         let mut files = Vec::new();

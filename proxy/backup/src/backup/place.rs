@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
-use super::growing::{Growing, clear, settle_name};
+use super::growing::{GrowingFile, clear, settle_name};
 use super::https;
 use super::upload::{GivenUp, Upload};
 
@@ -50,12 +50,12 @@ const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_EN
 const REQUEST: &str = "180s";
 const TIMEOUT: &str = "AWS_TIMEOUT";
 /// Requests to a bucket are repeated for this long. Must be less than five minutes, because they are signed only once.
-const TROUBLE: Duration = Duration::from_secs(240);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(240);
 /// Pauses before repetitions grow by this factor, from the first to the longest.
 const PAUSES: BackoffConfig =
     BackoffConfig { init_backoff: Duration::from_millis(500), max_backoff: Duration::from_secs(15), base: 3.0 };
 /// After this time without a listing, the user is told about the wait.
-const QUIET: Duration = Duration::from_secs(10);
+const NOTICE_AFTER: Duration = Duration::from_secs(10);
 
 /// A folder or bucket with backups.
 #[derive(Clone)]
@@ -90,7 +90,7 @@ struct BackupFiles {
 
 /// Everything that a listing found.
 #[derive(Debug, Default)]
-pub struct Found(BTreeMap<Name, BackupFiles>);
+pub struct Listing(BTreeMap<Name, BackupFiles>);
 
 /// The state of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,7 +147,7 @@ impl Place {
     }
 
     /// All backups, whole or not.
-    pub async fn find(&self) -> Result<Found> {
+    pub async fn find(&self) -> Result<Listing> {
         self.list(None).await
     }
 
@@ -158,20 +158,20 @@ impl Place {
     }
 
     /// Lists everything, or only what is below a path.
-    async fn list(&self, below: Option<&Path>) -> Result<Found> {
+    async fn list(&self, below: Option<&Path>) -> Result<Listing> {
         let mut listed = pin!(self.listed(below));
-        let listed = match timeout(QUIET, &mut listed).await {
+        let listed = match timeout(NOTICE_AFTER, &mut listed).await {
             Ok(listed) => listed,
             Err(_) => {
                 // Not to stdout, which others may parse.
-                _ = writeln!(io::stderr(), "{} has not answered yet; waiting for up to {TROUBLE:?}", self.shown);
+                _ = writeln!(io::stderr(), "{} has not answered yet; waiting for up to {RETRY_TIMEOUT:?}", self.shown);
                 listed.await
             }
         };
         listed.map_err(https::shorten).with_context(|| format!("cannot list {}", self.shown))
     }
 
-    async fn listed(&self, below: Option<&Path>) -> Result<Found> {
+    async fn listed(&self, below: Option<&Path>) -> Result<Listing> {
         let folders = match below {
             Some(below) => vec![below.clone()],
             // Other folders are not opened, because they may be unreadable, or contain names that this store does not allow.
@@ -180,7 +180,7 @@ impl Place {
                 all.into_iter().filter(|folder| cluster_of(folder.as_ref()).is_some()).collect()
             }
         };
-        let (mut found, mut misnamed) = (Found::default(), BTreeMap::new());
+        let (mut found, mut misnamed) = (Listing::default(), BTreeMap::new());
         for folder in folders {
             let mut files = self.store.list(Some(&folder));
             while let Some(file) = files.try_next().await? {
@@ -276,14 +276,14 @@ impl Place {
     }
 
     /// Starts a large file.
-    pub fn begin(&self, backup: Name, name: &str) -> Result<Growing> {
+    pub fn begin(&self, backup: Name, name: &str) -> Result<GrowingFile> {
         let path = path(backup, name);
         let shown = format!("{}/{path}", self.shown);
         match &self.folder {
-            Some(folder) => Growing::in_folder(&folder.join(path.as_ref()), shown),
+            Some(folder) => GrowingFile::in_folder(&folder.join(path.as_ref()), shown),
             None => {
                 let upload = Upload::new(Arc::clone(&self.store), path, self.given_up.clone());
-                Ok(Growing::in_bucket(upload, shown))
+                Ok(GrowingFile::in_bucket(upload, shown))
             }
         }
     }
@@ -365,7 +365,7 @@ impl Place {
     }
 }
 
-impl Found {
+impl Listing {
     /// All of them.
     pub fn names(&self) -> Vec<Name> {
         self.0.keys().copied().collect()
@@ -440,7 +440,7 @@ fn path(backup: Name, name: &str) -> Path {
 
 fn bucket_of(bucket: &str) -> Result<AmazonS3> {
     must_have_credentials(|name| env::var_os(name).is_some())?;
-    let mut builder = patient(AmazonS3Builder::from_env()).with_bucket_name(bucket);
+    let mut builder = with_retries(AmazonS3Builder::from_env()).with_bucket_name(bucket);
     if let Ok(timeout) = env::var(TIMEOUT) {
         builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), timeout);
     }
@@ -468,10 +468,10 @@ fn must_have_credentials(is_set: impl Fn(&str) -> bool) -> Result<()> {
 }
 
 /// Sets what a bucket needs that is slow, fails for some minutes, or has Object Lock, which requires checksums.
-fn patient(bucket: AmazonS3Builder) -> AmazonS3Builder {
+fn with_retries(bucket: AmazonS3Builder) -> AmazonS3Builder {
     bucket
         .with_http_connector(https::Connector)
-        .with_retry(RetryConfig { backoff: PAUSES, max_retries: usize::MAX, retry_timeout: TROUBLE })
+        .with_retry(RetryConfig { backoff: PAUSES, max_retries: usize::MAX, retry_timeout: RETRY_TIMEOUT })
         .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST)
         .with_checksum_algorithm(Checksum::SHA256)
 }
@@ -564,7 +564,7 @@ mod tests {
         let credentials = Credentials::load(Settings { identity, ..Settings::default() }).expect("a certificate");
         let acceptor = Acceptor::new(Arc::new(credentials));
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let bucket = patient(AmazonS3Builder::new())
+        let bucket = with_retries(AmazonS3Builder::new())
             .with_endpoint(format!("https://{}", port.local_addr().expect("it is bound")))
             .with_bucket_name("bucket")
             .with_access_key_id("id")
@@ -587,7 +587,7 @@ mod tests {
 
         const BODY: &str = "<ListBucketResult></ListBucketResult>";
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let bucket = patient(AmazonS3Builder::new())
+        let bucket = with_retries(AmazonS3Builder::new())
             .with_allow_http(true)
             .with_endpoint(format!("http://{}", port.local_addr().expect("it is bound")))
             .with_bucket_name("bucket")

@@ -8,7 +8,7 @@ use braid_archive::chain::unneeded;
 use braid_archive::manifest::MANIFEST;
 use braid_archive::name::Name;
 
-use super::place::{Found, Place, State};
+use super::place::{Listing, Place, State};
 use super::{now, print, say, size, whole};
 
 /// Seconds without a sign of life after which an interrupted backup is given up.
@@ -64,7 +64,7 @@ pub async fn prune(place: &Place, keep: usize, older_than: Option<Duration>, dry
 }
 
 /// The backups to delete, in order. Only complete backups count as kept; damaged ones are deleted together with those of the same age.
-fn gone(found: &Found, states: &BTreeMap<Name, State>, keep: usize, since: Option<i64>, now: i64) -> Vec<Name> {
+fn gone(found: &Listing, states: &BTreeMap<Name, State>, keep: usize, since: Option<i64>, now: i64) -> Vec<Name> {
     let is_given_up = |name: &Name| found.written(*name) < now - GIVEN_UP;
     let unfinished = states.iter().filter(|(_, state)| **state == State::Unfinished).map(|(name, _)| *name);
     let mut gone: Vec<Name> = unfinished.filter(is_given_up).collect();

@@ -13,10 +13,10 @@ use braid_proto::pb::RestoredChange;
 use bytes::Bytes;
 
 use super::moment::{self, Others};
-use super::place::{Found, Object, Place};
+use super::place::{Listing, Object, Place};
 use super::planted::Bug;
 use super::size;
-use super::whole::{self, Choice, Sound};
+use super::whole::{self, Choice, CompleteChain};
 
 /// The newest files are held in memory, up to this many bytes. That is more than `braid backup follow` replaces.
 const HELD_BYTES: u64 = 64 << 20;
@@ -36,7 +36,7 @@ pub enum Target {
 pub struct Past {
     place: Place,
     /// The newest files, in memory because `braid backup follow` may replace and delete them while others are being read.
-    held: Held,
+    held: LoadedFiles,
     /// Each backup with its manifest.
     pub links: Vec<(Name, Manifest)>,
     /// The requested revision. The last backup may go beyond it.
@@ -46,7 +46,7 @@ pub struct Past {
 }
 
 /// Files in memory.
-type Held = HashMap<(Name, String), Bytes>;
+type LoadedFiles = HashMap<(Name, String), Bytes>;
 
 impl Past {
     /// Finds the chain among the backups of `cluster`. `None` is possible if there are backups of only one cluster.
@@ -90,8 +90,9 @@ impl Past {
         Self::of(place, choice.chain, held)
     }
 
-    fn of(place: Place, chain: Option<Sound>, held: Held) -> Result<Self> {
-        let Sound { links, revision } = chain.context("no full backup leads to that moment; see braid backup list")?;
+    fn of(place: Place, chain: Option<CompleteChain>, held: LoadedFiles) -> Result<Self> {
+        let CompleteChain { links, revision } =
+            chain.context("no full backup leads to that moment; see braid backup list")?;
         let compacted = links[0].1.compacted;
         if revision < compacted {
             bail!(
@@ -214,7 +215,7 @@ fn overlaps(part: &Part, (start, end): (&[u8], &[u8])) -> bool {
 }
 
 /// The cluster to restore: `cluster`, or the only one. With several, the newest is often the empty cluster that is to be filled.
-fn one_of(found: &Found, cluster: Option<u64>) -> Result<u64> {
+fn one_of(found: &Listing, cluster: Option<u64>) -> Result<u64> {
     let finished = found.finished();
     let clusters: BTreeSet<u64> = finished.iter().map(|name| name.cluster).collect();
     if let Some(cluster) = cluster {
@@ -250,7 +251,7 @@ async fn choose_and_hold(
     place: &Place,
     cluster: u64,
     choose: &dyn Fn(&[Name]) -> Option<Chain>,
-) -> Result<(Choice, Held)> {
+) -> Result<(Choice, LoadedFiles)> {
     for _ in 0..whole::LISTED_AGAIN {
         let choice = whole::chain(place, cluster, choose).await?;
         let links = choice.chain.as_ref().map_or(&[][..], |chain| &chain.links[..]);
@@ -262,7 +263,7 @@ async fn choose_and_hold(
 }
 
 /// Returns `None` if one of the files was deleted after the choice.
-async fn hold(place: &Place, links: &[(Name, Manifest)]) -> Result<Option<Held>> {
+async fn hold(place: &Place, links: &[(Name, Manifest)]) -> Result<Option<LoadedFiles>> {
     let (mut held, mut bytes) = (HashMap::new(), 0);
     for (name, manifest) in links.iter().rev().filter(|(name, _)| !name.is_full()) {
         bytes += manifest.files.iter().map(|part| part.bytes).sum::<u64>();
@@ -288,9 +289,9 @@ fn chain_at(whole: &[Name], revision: i64, time: i64) -> Option<Chain> {
 
 /// The leases of live keys. Keys whose lease has ended since the backup must not stay for ever.
 #[derive(Default)]
-pub struct Leased(HashMap<Bytes, i64>);
+pub struct LiveLeases(HashMap<Bytes, i64>);
 
-impl Leased {
+impl LiveLeases {
     /// Records a change. It must be newer than all earlier ones.
     pub fn take(&mut self, change: &RestoredChange) {
         let Some(kv) = &change.kv else { return };

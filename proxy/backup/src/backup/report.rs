@@ -15,7 +15,7 @@ use crate::args::backup::ReachArgs;
 use crate::reach::Reach;
 
 /// Time limit for the response of one endpoint.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The name under which the cluster knows what `braid backup create` writes to `dest`. What `follow` writes there is another backup, and has
 /// the name `dest`.
@@ -62,7 +62,7 @@ pub async fn forget(reach: &ReachArgs, dest: &str) -> Result<()> {
 async fn tell(reach: &Reach, report: impl Fn() -> FollowingBackup) -> Result<()> {
     let told = reach.ask(async |door| {
         let request = door.request(FollowedRequest { backup: Some(report()) });
-        let told = timeout(PATIENCE, ArchivalClient::new(door.channel.clone()).followed(request)).await;
+        let told = timeout(RESPONSE_TIMEOUT, ArchivalClient::new(door.channel.clone()).followed(request)).await;
         told.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))).map(drop)
     });
     told.await

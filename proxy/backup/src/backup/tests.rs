@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint, Error};
 
-use super::create::{self, Made};
+use super::create::{self, CreateOutcome};
 use super::full::Work;
 use super::pace::Pace;
 use super::place::{Place, State};
@@ -45,7 +45,7 @@ use dice::Dice;
 use steps::Steps;
 
 /// Simulated time limit for everything, including waits for runs that have died.
-const PATIENCE: Duration = Duration::from_secs(3_600);
+const RUN_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Simulated time at the start, in seconds since 1970.
 const BEGIN: u64 = 1_700_000_000;
 /// A command is killed or stopped after at most this many milliseconds.
@@ -179,7 +179,7 @@ impl World {
 
     async fn create(&self, place: Place, full: bool) -> Result<()> {
         let newest = self.cluster.newest();
-        let Made { last, .. } = create::make(&self.work(place), full, false).await?;
+        let CreateOutcome { last, .. } = create::make(&self.work(place), full, false).await?;
         assert!(last.revision >= newest, "create was called at @{newest} and has ended at @{}", last.revision);
         self.promises.borrow_mut().push(last.revision);
         Ok(())
@@ -288,7 +288,7 @@ async fn run(dice: Dice) -> Result<()> {
     let world = World::new();
     let all = try_join_all((0..2 + dice.below(3)).map(|_| world.administrate(dice.fork())));
     tokio::select! {
-        ended = timeout(PATIENCE, all) => {
+        ended = timeout(RUN_TIMEOUT, all) => {
             ended.context("they wait for each other")??;
         }
         () = world.live(dice.fork()) => {}

@@ -23,7 +23,7 @@ const LATE_PART_BYTES: usize = 64 << 20;
 /// Parts that are sent in parallel. They share the line with those of other files, and each has to arrive within the time limit.
 const AT_ONCE: usize = 2;
 /// How long to wait for uploads to be aborted.
-const PATIENCE: Duration = Duration::from_secs(10);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Uploads that were given up and are being aborted.
 #[derive(Clone, Default)]
@@ -34,7 +34,7 @@ impl GivenUp {
     pub async fn end(&self) {
         let mut all = std::mem::take(&mut *self.0.lock());
         let end = async { while all.join_next().await.is_some() {} };
-        if timeout(PATIENCE, end).await.is_err() {
+        if timeout(ABORT_TIMEOUT, end).await.is_err() {
             tracing::debug!("the bucket may keep parts of incomplete files");
         }
     }

@@ -15,7 +15,7 @@ use braid_archive::merge::Merge;
 use braid_archive::name::Name;
 use braid_store_core::hash::RangeHash;
 
-use super::place::{Found, Place, State};
+use super::place::{Listing, Place, State};
 use super::read::Past;
 use super::say;
 use crate::args::backup::Level;
@@ -51,7 +51,7 @@ pub async fn verify(place: &Place, level: Level) -> Result<()> {
     Ok(())
 }
 
-async fn check(place: &Place, found: &Found, name: Name, level: Level) -> Result<String> {
+async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Result<String> {
     let manifest = match place.state(name, found.files(name)).await? {
         State::Whole(manifest) => manifest,
         State::Broken(why) => bail!(why),

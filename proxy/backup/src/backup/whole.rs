@@ -12,7 +12,7 @@ use braid_archive::manifest::Manifest;
 use braid_archive::name::Name;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
-use super::place::{Found, Place, State};
+use super::place::{Listing, Place, State};
 
 /// Manifests that are read in parallel. In a bucket, each takes a round trip.
 const AT_ONCE: usize = 16;
@@ -25,13 +25,13 @@ pub const TOO_FAST: &str =
 pub const UNLINKED: &str = "a backup that it depends on is missing or incomplete";
 
 /// The state of each of `names`.
-pub async fn states(place: &Place, found: &Found, names: Vec<Name>) -> Result<BTreeMap<Name, State>> {
+pub async fn states(place: &Place, found: &Listing, names: Vec<Name>) -> Result<BTreeMap<Name, State>> {
     let state = |name| async move { anyhow::Ok((name, place.state(name, found.files(name)).await?)) };
     stream::iter(names).map(state).buffer_unordered(AT_ONCE).try_collect().await
 }
 
 /// A chain of complete backups.
-pub struct Sound {
+pub struct CompleteChain {
     /// Each backup with its manifest.
     pub links: Vec<(Name, Manifest)>,
     /// The revision that the chain was chosen for.
@@ -42,15 +42,15 @@ pub struct Sound {
 #[derive(Default)]
 pub struct Choice {
     /// `None` if no complete backups lead there.
-    pub chain: Option<Sound>,
+    pub chain: Option<CompleteChain>,
     /// Backups that would have been chosen, and why they were not.
     pub broken: Vec<(Name, String)>,
     /// The newest finished backup, whether it can be restored or not.
     pub newest: Option<Name>,
 }
 
-/// The result of [`Checked::pick`].
-pub struct Picked {
+/// The result of [`ManifestCache::pick`].
+pub struct Selection {
     /// Each backup with its manifest.
     pub whole: Vec<(Name, Manifest)>,
     /// As in [`Choice`].
@@ -60,14 +60,14 @@ pub struct Picked {
 
 /// The manifests of the last choice. With them, a listing is enough to check the same backups again.
 #[derive(Default)]
-pub struct Checked(BTreeMap<Name, Manifest>);
+pub struct ManifestCache(BTreeMap<Name, Manifest>);
 
 /// The chain that `choose` picks from the backups of `cluster`, if all of it is complete.
 pub async fn chain(place: &Place, cluster: u64, choose: impl Fn(&[Name]) -> Option<Chain>) -> Result<Choice> {
-    Checked::default().chain(place, cluster, choose).await
+    ManifestCache::default().chain(place, cluster, choose).await
 }
 
-impl Checked {
+impl ManifestCache {
     /// See [`chain`].
     pub async fn chain(
         &mut self,
@@ -81,12 +81,17 @@ impl Checked {
             revision.set(chain.as_ref().map(|chain| chain.revision));
             chain.map_or_else(Vec::new, |chain| chain.links)
         };
-        let Picked { whole: links, broken, newest } = self.pick(place, cluster, links).await?;
-        Ok(Choice { chain: revision.get().map(|revision| Sound { links, revision }), broken, newest })
+        let Selection { whole: links, broken, newest } = self.pick(place, cluster, links).await?;
+        Ok(Choice { chain: revision.get().map(|revision| CompleteChain { links, revision }), broken, newest })
     }
 
     /// What `choose` picks from the complete backups of `cluster`.
-    pub async fn pick(&mut self, place: &Place, cluster: u64, choose: impl Fn(&[Name]) -> Vec<Name>) -> Result<Picked> {
+    pub async fn pick(
+        &mut self,
+        place: &Place,
+        cluster: u64,
+        choose: impl Fn(&[Name]) -> Vec<Name>,
+    ) -> Result<Selection> {
         for _ in 0..LISTED_AGAIN {
             let found = place.find().await?;
             if let Some(picked) = self.pick_from(place, &found, cluster, &choose).await? {
@@ -100,10 +105,10 @@ impl Checked {
     async fn pick_from(
         &mut self,
         place: &Place,
-        found: &Found,
+        found: &Listing,
         cluster: u64,
         choose: impl Fn(&[Name]) -> Vec<Name>,
-    ) -> Result<Option<Picked>> {
+    ) -> Result<Option<Selection>> {
         let mut names: Vec<Name> = found.finished().into_iter().filter(|name| name.cluster == cluster).collect();
         let newest = names.iter().copied().max_by_key(|name| name.end().order());
         self.0.retain(|name, manifest| manifest.lacks(found.files(*name)).is_none());
@@ -123,7 +128,7 @@ impl Checked {
                 let whole: Vec<(Name, Manifest)> =
                     chosen.into_iter().filter_map(|name| Some((name, self.0.remove(&name)?))).collect();
                 self.0 = whole.iter().cloned().collect();
-                return Ok(Some(Picked { whole, broken, newest }));
+                return Ok(Some(Selection { whole, broken, newest }));
             }
             names.retain(|name| broken.iter().all(|(broken, _)| broken != name));
         }

@@ -38,10 +38,10 @@ const ROUND: Duration = Duration::from_secs(2);
 /// Calls that renew leases in parallel. etcd renews those of one call one after the other.
 const AT_ONCE: usize = 8;
 /// Time limit for each renewal. etcd does not answer for an expired lease until it could end it.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for electing another leader, and for one member to take over.
-const ELECTION: Duration = Duration::from_secs(10);
-const HANDOVER: Duration = Duration::from_secs(3);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Renews all leases once. If one has expired, another member is made the leader first.
 pub async fn renew_all(old: &Reach) -> Result<()> {
@@ -107,7 +107,7 @@ async fn renew_part(reach: &Reach, ids: &[i64]) -> Result<Option<Duration>> {
         let mut answers = pin!(answers.map_ok(Response::into_inner).try_flatten_stream());
         let (mut left, mut shortest) = (ids.iter().copied().collect::<BTreeSet<i64>>(), Duration::MAX);
         while let Some(next) = left.first().copied() {
-            let Ok(answer) = timeout(PATIENCE, answers.try_next()).await else {
+            let Ok(answer) = timeout(RENEW_TIMEOUT, answers.try_next()).await else {
                 // Only the lease itself tells whether it has expired, or whether etcd is slow.
                 return match has_expired(&door, next).await? {
                     true => Ok(None),
@@ -142,7 +142,7 @@ async fn has_another_lead(old: &Reach) -> Result<bool> {
         let may_lead = |member: &&Member| member.id != leader && !member.is_learner && !member.name.is_empty();
         for heir in members.iter().filter(may_lead) {
             let request = door.request(MoveLeaderRequest { target_id: heir.id });
-            match timeout(HANDOVER, client.move_leader(request)).await {
+            match timeout(HANDOVER_TIMEOUT, client.move_leader(request)).await {
                 Ok(Ok(_)) => return Ok(true),
                 // Only the leader's endpoint can do this, so the next one is asked.
                 Ok(Err(status)) if status.message() == error::NOT_LEADER.message => {
@@ -154,5 +154,5 @@ async fn has_another_lead(old: &Reach) -> Result<bool> {
         }
         Ok(false)
     });
-    timeout(ELECTION, moved).await.unwrap_or(Ok(false)).context(OLD)
+    timeout(ELECTION_TIMEOUT, moved).await.unwrap_or(Ok(false)).context(OLD)
 }

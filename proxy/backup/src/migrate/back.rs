@@ -17,11 +17,11 @@ use braid_admin::stop::Stop;
 use braid_proto::pb::RestoredTxn;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
-use super::compare::{Differ, Same};
+use super::compare::{Mismatch, Same};
 use super::distance::Distance;
 use super::events::{ChangeBatch, Events};
-use super::follow::{Goal, patiently, through};
-use super::interruption::Broken;
+use super::follow::{Goal, retry_unanswered, through};
+use super::interruption::Interruption;
 use super::notes::{MoveState, Notes, Stage};
 use super::replay::{Diverged, compact, must_be_at, replay, void};
 use super::sides::{self, NEW, OLD, Sides};
@@ -46,48 +46,48 @@ const DIVERGED: &str = "the old side can no longer be kept in sync, and refuses 
 
 /// Changes the old side from refusing all writes to accepting only ours. Returns connections that can write to it. Idempotent.
 pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<Sides> {
-    sides.must_be(&notes.said()?.clone()).await?;
+    sides.must_be(&notes.state()?.clone()).await?;
     ensure!(
-        !fence::is_up(&sides.new, notes.said()?.id).await.context(NEW)?,
+        !fence::is_up(&sides.new, notes.state()?.id).await.context(NEW)?,
         "a cut-over was interrupted, and {NEW} refuses writes: run braid migrate cut-over again, or braid migrate undo"
     );
-    if notes.said()?.stage == Stage::Moved {
+    if notes.state()?.stage == Stage::Moved {
         if let Some(why) = gate::leak(sides).await? {
             bail!(why);
         }
-        claim::old_must_be_closed(sides, notes.said()?).await?;
-        fence::must_be_alone(&sides.old, notes.said()?.id).await.context(OLD)?;
+        claim::old_must_be_closed(sides, notes.state()?).await?;
+        fence::must_be_alone(&sides.old, notes.state()?.id).await.context(OLD)?;
         // Before anything changes, because an expired lease would end at once.
         alive::renew_all(&sides.old).await?;
         notes.is_at(Stage::Returning)?;
     }
-    let sides = sides.again(notes.said()?)?;
+    let sides = sides.again(notes.state()?)?;
     lock(&sides, notes).await?;
     Ok(sides)
 }
 
 /// Locks everyone else out of the old side, and removes its fence. Idempotent.
 async fn lock(sides: &Sides, notes: &Notes) -> Result<()> {
-    let said = notes.said()?;
-    ensure!(!said.has_diverged, DIVERGED);
-    claim::old_must_be_closed(sides, said).await?;
-    gate::close(&sides.old, &said.password).await?;
-    alive::lower_fence(&sides.old, said.id).await
+    let state = notes.state()?;
+    ensure!(!state.has_diverged, DIVERGED);
+    claim::old_must_be_closed(sides, state).await?;
+    gate::close(&sides.old, &state.password).await?;
+    alive::lower_fence(&sides.old, state.id).await
 }
 
 /// Keeps the old side in sync until `goal` is reached. Returns the result of the first comparison.
 pub async fn follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<Same> {
-    let followed = patiently(async || alive::during(sides, compare_and_follow(sides, notes, goal)).await).await;
+    let followed = retry_unanswered(async || alive::during(sides, compare_and_follow(sides, notes, goal)).await).await;
     fence_if_diverged(sides, notes, followed).await
 }
 
 /// Passes `result` on. If it shows that the old side has changes of its own, that side is fenced first, so that it accepts no more.
 async fn fence_if_diverged<T>(sides: &Sides, notes: &mut Notes, result: Result<T>) -> Result<T> {
     match result {
-        Err(why) if why.is::<Diverged>() || why.is::<Differ>() => {
-            let fenced = fence::raise(&sides.old, notes.said()?.id).await;
+        Err(why) if why.is::<Diverged>() || why.is::<Mismatch>() => {
+            let fenced = fence::raise(&sides.old, notes.state()?.id).await;
             fenced.with_context(|| format!("{why:#}; {OLD} may still accept writes: run this again"))?;
-            notes.say(MoveState { has_diverged: true, ..notes.said()?.clone() })?;
+            notes.set_state(MoveState { has_diverged: true, ..notes.state()?.clone() })?;
             Err(why.context(DIVERGED))
         }
         result => result,
@@ -126,8 +126,8 @@ struct Replaying<'r> {
 
 impl Replaying<'_> {
     /// Replays the events of one watch.
-    async fn session(&mut self, goal: Goal) -> Result<(), Broken> {
-        let (_, door) = self.new.door().await.map_err(|(_, status)| Broken::New(status))?;
+    async fn session(&mut self, goal: Goal) -> Result<(), Interruption> {
+        let (_, door) = self.new.door().await.map_err(|(_, status)| Interruption::New(status))?;
         let mut events = Events::of_new(&door, self.at).await?;
         let (mut distance, mut next_sweep) = (Distance::begin(&self.sides.behind), Instant::now() + SWEEP_EVERY);
         let mut ticks = interval(ASK_EVERY);
@@ -142,18 +142,18 @@ impl Replaying<'_> {
             }
             tokio::select! {
                 told = events.next() => {
-                    let ChangeBatch { txns, newest: said, is_report, .. } = told?;
+                    let ChangeBatch { txns, newest: reported, is_report, .. } = told?;
                     let known = self.at;
                     for txn in txns.iter().filter(|txn| txn.revision > known) {
                         self.take(txn).await?;
                     }
                     if is_report {
-                        self.skip_to(said).await?;
+                        self.skip_to(reported).await?;
                     }
                 }
                 // The newest revision reported by the watch is as old as its events, so the new side is asked directly.
                 _ = ticks.tick() => {
-                    distance.hears(sides::now_by(&door).await.map_err(Broken::New)?.revision);
+                    distance.hears(sides::now_by(&door).await.map_err(Interruption::New)?.revision);
                     events.ask();
                     must_be_at(self.at, sides::now(self.old).await.context(OLD)?.revision)?;
                 }
@@ -186,8 +186,8 @@ impl Replaying<'_> {
     }
 
     /// Compacts the old side where the new one is compacted, because otherwise it would keep all history until its quota is used up.
-    async fn compact(&mut self, new: &Door) -> Result<(), Broken> {
-        let revision = history::compacted_at(new).await.map_err(Broken::New)?.min(self.at);
+    async fn compact(&mut self, new: &Door) -> Result<(), Interruption> {
+        let revision = history::compacted_at(new).await.map_err(Interruption::New)?.min(self.at);
         if revision > self.compacted {
             compact(self.old, revision).await?;
             self.compacted = revision;
@@ -216,15 +216,15 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
         }
         Err(why) => why,
     };
-    if notes.said()?.stage == Stage::Reopening {
+    if notes.state()?.stage == Stage::Reopening {
         return Err(
             why.context("the old side may be open, and the new one refuses writes: run braid migrate cut-over again")
         );
     }
     // Even if this command has not closed it: an earlier one may have, and was killed.
     let reopened = async {
-        sides.must_be_new(notes.said()?).await?;
-        claim::open_new(sides, notes.said()?).await
+        sides.must_be_new(notes.state()?).await?;
+        claim::open_new(sides, notes.state()?).await
     };
     match reopened.await {
         Ok(()) => Err(why.context("clients stay on the new side, which accepts writes as before")),
@@ -237,16 +237,16 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
 
 /// Does whatever takes long while clients still write to the new side.
 async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<Same> {
-    sides.must_be_old(notes.said()?).await?;
-    if notes.said()?.stage == Stage::Reopening {
+    sides.must_be_old(notes.state()?).await?;
+    if notes.state()?.stage == Stage::Reopening {
         return Ok(Same::default());
     }
     // The command that started this may have been killed before.
     lock(sides, notes).await?;
     let ready = async {
-        sides.must_be_new(notes.said()?).await?;
+        sides.must_be_new(notes.state()?).await?;
         must_have_no_users(sides).await?;
-        servers::must_answer(sides, notes.said()?).await?;
+        servers::must_answer(sides, notes.state()?).await?;
         leases::copy_back(sides).await
     };
     alive::during(sides, ready).await?;
@@ -264,21 +264,21 @@ async fn must_have_no_users(sides: &Sides) -> Result<()> {
 }
 
 async fn go(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
-    if notes.said()?.stage == Stage::Returning {
+    if notes.state()?.stage == Stage::Returning {
         let closed = alive::during(sides, close(sides, notes, before)).await;
         fence_if_diverged(sides, notes, closed).await?;
         notes.is_at(Stage::Reopening)?;
     }
-    claim::new_must_be_closed(sides, notes.said()?).await?;
+    claim::new_must_be_closed(sides, notes.state()?).await?;
     undo::reopen(sides, notes).await
 }
 
 /// Makes the new side refuse writes, and brings the rest to the old one.
 async fn close(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
-    let said = notes.said()?.clone();
+    let state = notes.state()?.clone();
     say("the new side refuses writes from now on");
-    fence::raise(&sides.new, said.id).await.context(NEW)?;
-    servers::must_refuse(sides, &said).await?;
+    fence::raise(&sides.new, state.id).await.context(NEW)?;
+    servers::must_refuse(sides, &state).await?;
     let mut settled = Instant::now() + fence::SETTLED;
     // Most writes that were let in before end within moments.
     sleep(MOMENT).await;
@@ -290,7 +290,7 @@ async fn close(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
         leases::copy_back(sides).await?;
         sleep_until(settled).await;
         let asked = Instant::now();
-        servers::must_refuse(sides, &said).await?;
+        servers::must_refuse(sides, &state).await?;
         if asked.elapsed() > PAUSED {
             // A server that was paused may only now continue with what it had let in.
             settled = Instant::now() + fence::SETTLED;

@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::events::{ChangeBatch, Events};
-use super::interruption::Broken;
+use super::interruption::Interruption;
 use super::sides::OLD;
 use crate::reach::{Door, Reach};
 
@@ -38,7 +38,7 @@ pub struct ChangeLog {
 }
 
 struct Writer {
-    task: JoinHandle<Result<Events, Broken>>,
+    task: JoinHandle<Result<Events, Interruption>>,
     /// Set to true to ask for the watch.
     wish: watch::Sender<bool>,
 }
@@ -80,8 +80,8 @@ impl ChangeLog {
     async fn write(old: Reach, place: PathBuf, file: File, revision: i64) -> Result<Self> {
         let events = old.ask(async |door| match open(&door, revision).await {
             Ok(events) => Ok(Ok(events)),
-            Err(Broken::Old(status) | Broken::New(status)) => Err(status),
-            Err(Broken::Ended(error)) => Ok(Err(error)),
+            Err(Interruption::Old(status) | Interruption::New(status)) => Err(status),
+            Err(Interruption::Ended(error)) => Ok(Err(error)),
         });
         let events = events.await.context(OLD)??;
         let (wish, wanted) = watch::channel(false);
@@ -97,7 +97,7 @@ fn continues_after(written: i64, revision: i64, base: i64) -> Option<i64> {
 }
 
 /// Opens a watch, and waits until the old side has registered it.
-async fn open(door: &Door, revision: i64) -> Result<Events, Broken> {
+async fn open(door: &Door, revision: i64) -> Result<Events, Interruption> {
     let mut events = Events::of_old(door, revision).await?;
     // The first response only confirms the creation.
     events.next().await?;
@@ -111,7 +111,7 @@ async fn write(
     mut file: File,
     mut revision: i64,
     mut wanted: watch::Receiver<bool>,
-) -> Result<Events, Broken> {
+) -> Result<Events, Interruption> {
     loop {
         let told = tokio::select! {
             told = events.next() => told,
@@ -125,22 +125,22 @@ async fn write(
                 }
                 continue;
             }
-            Err(Broken::Old(status)) => status,
+            Err(Interruption::Old(status)) => status,
             Err(broken) => return Err(broken),
         };
         events = loop {
             if let Some(why) = old.must_end(&status) {
-                return Err(Broken::Ended(why.context(OLD)));
+                return Err(Interruption::Ended(why.context(OLD)));
             }
             old.pass_over();
             sleep(PAUSE).await;
             let opened = match old.door().await {
                 Ok((_, door)) => open(&door, revision).await,
-                Err((_, status)) => Err(Broken::Old(status)),
+                Err((_, status)) => Err(Interruption::Old(status)),
             };
             match opened {
                 Ok(events) => break events,
-                Err(Broken::Old(why)) => status = why,
+                Err(Interruption::Old(why)) => status = why,
                 Err(broken) => return Err(broken),
             }
         };
@@ -236,7 +236,7 @@ impl<'a> Changes<'a> {
     }
 
     /// The next changes. Cancel-safe.
-    pub async fn next(&mut self) -> Result<ChangeBatch, Broken> {
+    pub async fn next(&mut self) -> Result<ChangeBatch, Interruption> {
         loop {
             if let Some(file) = &mut self.file {
                 if let Some(told) = file.next().context("cannot read what the old side has changed")? {

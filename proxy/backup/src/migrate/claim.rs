@@ -22,7 +22,7 @@ pub const LEASE: i64 = 0x0062_7261_6964;
 /// Its TTL is between this many seconds and twice as many. etcd accepts nine billion.
 const TTL_MIN: u64 = 4_000_000_000;
 /// How long a side that may be gone is waited for. Clients can use neither side meanwhile.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fails unless the move `id` could claim both sides.
 pub async fn must_be_free(sides: &Sides, id: u64) -> Result<()> {
@@ -59,37 +59,37 @@ pub async fn release_old(sides: &Sides, id: u64) -> Result<()> {
 }
 
 /// Takes back both claims of a move that has copied nothing.
-pub async fn withdraw(sides: &Sides, said: &MoveState) -> Result<()> {
-    let both = async { tokio::join!(fence::withdraw(&sides.new, said.id), release_old(sides, said.id)) };
-    let (new, old) = timeout(PATIENCE, both).await?;
+pub async fn withdraw(sides: &Sides, state: &MoveState) -> Result<()> {
+    let both = async { tokio::join!(fence::withdraw(&sides.new, state.id), release_old(sides, state.id)) };
+    let (new, old) = timeout(RESPONSE_TIMEOUT, both).await?;
     new.context(NEW).and(old)
 }
 
 /// Lets clients write to the new side, unless the old one says that it is open. Idempotent.
-pub async fn open_new(sides: &Sides, said: &MoveState) -> Result<()> {
-    if fence::is_up(&sides.new, said.id).await.context(NEW)? {
-        unless_silent(OLD, old_must_be_closed(sides, said)).await?;
+pub async fn open_new(sides: &Sides, state: &MoveState) -> Result<()> {
+    if fence::is_up(&sides.new, state.id).await.context(NEW)? {
+        unless_silent(OLD, old_must_be_closed(sides, state)).await?;
     }
     fence::withdraw(&sides.new, UNFINISHED_MOVE.member_id).await.context(NEW)?;
-    fence::lower(&sides.new, said.id).await.context(NEW)
+    fence::lower(&sides.new, state.id).await.context(NEW)
 }
 
 /// Fails unless this move keeps clients from writing to the old side.
-pub async fn old_must_be_closed(sides: &Sides, said: &MoveState) -> Result<()> {
+pub async fn old_must_be_closed(sides: &Sides, state: &MoveState) -> Result<()> {
     // If it was lost, another cluster may have its addresses by now.
-    let is_closed = sides::now(&sides.old).await.context(OLD)?.cluster != said.from
-        || fence::is_up(&sides.old, said.id).await.context(OLD)?
-        || said.has_gate() && gate::has_users(&sides.old).await.context(OLD)?;
+    let is_closed = sides::now(&sides.old).await.context(OLD)?.cluster != state.from
+        || fence::is_up(&sides.old, state.id).await.context(OLD)?
+        || state.has_gate() && gate::has_users(&sides.old).await.context(OLD)?;
     ensure!(is_closed, is_open(OLD));
     Ok(())
 }
 
 /// Fails if the new side says that it is open.
-pub async fn new_must_be_closed(sides: &Sides, said: &MoveState) -> Result<()> {
+pub async fn new_must_be_closed(sides: &Sides, state: &MoveState) -> Result<()> {
     let asked = async {
         // If its folders were emptied, it is another cluster.
-        let is_ours = sides::now(&sides.new).await.context(NEW)?.cluster == said.to;
-        ensure!(!is_ours || fence::is_up(&sides.new, said.id).await.context(NEW)?, is_open(NEW));
+        let is_ours = sides::now(&sides.new).await.context(NEW)?.cluster == state.to;
+        ensure!(!is_ours || fence::is_up(&sides.new, state.id).await.context(NEW)?, is_open(NEW));
         Ok(())
     };
     unless_silent(NEW, asked).await
@@ -120,7 +120,7 @@ fn is_open(side: &str) -> String {
 
 /// The result of a check at a side that may be lost. Without an answer, the notes count.
 async fn unless_silent(side: &str, check: impl Future<Output = Result<()>>) -> Result<()> {
-    match timeout(PATIENCE, check).await {
+    match timeout(RESPONSE_TIMEOUT, check).await {
         Ok(Ok(())) => {}
         Ok(Err(why)) if !why.is::<Unanswered>() => return Err(why),
         _ => say(format_args!("{side} does not answer; according to the folder, it refuses writes")),

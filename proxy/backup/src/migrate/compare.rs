@@ -36,7 +36,7 @@ const PAGE_KEYS_MAX: i64 = 10_000;
 /// Both sides have answered, and their data is not the same.
 #[derive(Debug, thiserror::Error)]
 #[error("the two sides differ: {0}")]
-pub struct Differ(String);
+pub struct Mismatch(String);
 
 /// What both sides have.
 #[derive(Default)]
@@ -57,7 +57,7 @@ pub async fn are_the_same(old: (&Reach, i64), new: (&Reach, i64), before: &Same)
         return Ok(Same { keys: here.keys, marks });
     }
     let [mut old, mut new] = [old, new].map(Keys::all);
-    bail!(Differ(difference(&mut old, &mut new).await?))
+    bail!(Mismatch(difference(&mut old, &mut new).await?))
 }
 
 async fn read_and_hash(moment: (&Reach, i64), before: &Same) -> Result<(RangeHash, Vec<Bytes>)> {

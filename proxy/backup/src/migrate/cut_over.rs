@@ -44,22 +44,22 @@ pub async fn run(
     old_side_is_gone: bool,
 ) -> Result<()> {
     // Once the new side has everything, the old one is not needed in any case.
-    if old_side_is_gone && !matches!(notes.said()?.stage, Stage::Opening | Stage::Moved) {
+    if old_side_is_gone && !matches!(notes.state()?.stage, Stage::Opening | Stage::Moved) {
         return take_over::run(sides, notes).await;
     }
     let stop = program.stop_on_signals().context("cannot watch for signals")?;
-    match notes.said()?.stage {
+    match notes.state()?.stage {
         Stage::Begun | Stage::Following | Stage::Moving | Stage::Granting => {}
         // The new side has everything, and the old one may be gone by now.
-        Stage::Opening => sides.must_be_new(notes.said()?).await?,
-        Stage::Moved => return reopen(sides, notes.said()?).await,
+        Stage::Opening => sides.must_be_new(notes.state()?).await?,
+        Stage::Moved => return reopen(sides, notes.state()?).await,
         Stage::Returning | Stage::Reopening => return back::run(sides, notes, at_most, &stop).await,
         Stage::Undoing => bail!("clients are being moved back to the old side: run braid migrate undo again"),
         Stage::Undone => {
             bail!("this move was undone; start again with empty folders for the new cluster and for this move")
         }
     }
-    let was_killed = matches!(notes.said()?.stage, Stage::Moving | Stage::Granting);
+    let was_killed = matches!(notes.state()?.stage, Stage::Moving | Stage::Granting);
     let prepared = tokio::select! {
         prepared = prepare(sides, notes) => prepared,
         () = stop.wanted() => Err(anyhow!("stopped before anything was changed")),
@@ -88,23 +88,23 @@ pub async fn run(
             "clients can use the new cluster, from revision {} on; writes were refused for {:.1} s. The old side \
              still refuses writes; unless it has users, braid migrate follow keeps it in sync from now on. braid \
              migrate undo reverts the cut-over",
-            notes.said()?.opened,
+            notes.state()?.opened,
             begun.elapsed().as_secs_f64()
         ));
         return Ok(());
     };
     let undone = async {
         // Until now, it was not needed if an earlier command had been killed while it opened the new side.
-        sides.must_be_old(notes.said()?).await?;
+        sides.must_be_old(notes.state()?).await?;
         undo::back(sides, notes, GivenUp::default()).await
     };
     match undone.await {
-        Ok(()) if notes.said()?.stage == Stage::Undone => Err(why.context(
+        Ok(()) if notes.state()?.stage == Stage::Undone => Err(why.context(
             "clients were not moved, and the old side accepts writes as before. The new cluster has leases or users \
              already: start again with empty folders for it and for this move",
         )),
         Ok(()) => Err(why.context("clients were not moved, and the old side accepts writes as before")),
-        Err(error) if notes.said().is_ok_and(|said| said.stage == Stage::Moved) => Err(why.context(format!(
+        Err(error) if notes.state().is_ok_and(|state| state.stage == Stage::Moved) => Err(why.context(format!(
             "clients can use the new cluster all the same, and the old side refuses writes, because that could not be \
              undone ({error:#})"
         ))),
@@ -117,11 +117,11 @@ pub async fn run(
 
 /// Does whatever takes long while clients use the old side. Returns its users, and what both sides have.
 async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Same)> {
-    let is_first = match notes.said()?.stage {
+    let is_first = match notes.state()?.stage {
         Stage::Opening => return Ok((Users::default(), Same::default())),
         Stage::Moving | Stage::Granting => {
-            sides.must_be(notes.said()?).await?;
-            claim::take_old(sides, notes.said()?.id).await?;
+            sides.must_be(notes.state()?).await?;
+            claim::take_old(sides, notes.state()?.id).await?;
             false
         }
         _ => {
@@ -139,13 +139,13 @@ async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<(Users, Same)> {
 }
 
 /// Lets clients write to the new side again if an undo that was killed has closed it.
-async fn reopen(sides: &Sides, said: &MoveState) -> Result<()> {
-    sides.must_be_new(said).await?;
+async fn reopen(sides: &Sides, state: &MoveState) -> Result<()> {
+    sides.must_be_new(state).await?;
     ensure!(
-        fence::is_up(&sides.new, said.id).await.context(NEW)?,
+        fence::is_up(&sides.new, state.id).await.context(NEW)?,
         "this move is finished; to go back, use braid migrate follow or braid migrate undo"
     );
-    claim::open_new(sides, said).await?;
+    claim::open_new(sides, state).await?;
     say("clients can use the new cluster again");
     Ok(())
 }
@@ -153,7 +153,7 @@ async fn reopen(sides: &Sides, said: &MoveState) -> Result<()> {
 /// Compares both sides while clients keep working. A difference found now costs clients nothing, and the comparison makes the next one
 /// faster.
 async fn rehearse(sides: &Sides, notes: &Notes) -> Result<Same> {
-    let (begun, revision) = (Instant::now(), notes.said()?.revision);
+    let (begun, revision) = (Instant::now(), notes.state()?.revision);
     let newest = show(sides, revision, 0).await?;
     let same = compare::are_the_same((&sides.old, revision), (&sides.new, newest), &Same::default()).await?;
     let seconds = begun.elapsed().as_secs_f64();
@@ -172,30 +172,30 @@ pub async fn show(sides: &Sides, revision: i64, compacted: i64) -> Result<i64> {
 
 /// Does the cut-over. The old side is fenced from the start.
 async fn go(sides: &Sides, notes: &mut Notes, users: &Users, before: &Same) -> Result<()> {
-    if notes.said()?.stage != Stage::Opening {
-        if notes.said()?.stage != Stage::Granting {
+    if notes.state()?.stage != Stage::Opening {
+        if notes.state()?.stage != Stage::Granting {
             notes.is_at(Stage::Moving)?;
         }
         say("the old side refuses writes from now on");
-        fence::raise(&sides.old, notes.said()?.id).await.context(OLD)?;
+        fence::raise(&sides.old, notes.state()?.id).await.context(OLD)?;
         // Behind the fence, the claim cannot change hands.
-        claim::take_old(sides, notes.said()?.id).await?;
+        claim::take_old(sides, notes.state()?.id).await?;
         let last = sides::now(&sides.old).await.context(OLD)?.revision;
         follow::until(sides, notes, Goal::Revision(last)).await?;
 
-        let newest = show(sides, last, notes.said()?.compacted).await?;
+        let newest = show(sides, last, notes.state()?.compacted).await?;
         let Same { keys, .. } = compare::are_the_same((&sides.old, last), (&sides.new, newest), before).await?;
         say(format_args!("both sides have the same {keys} keys at revision {last}"));
         ensure!(users.are_those_of(&sides.old).await?, "users or roles have changed in the meantime: run it again");
         // Those that exist on the new side already would keep their passwords and rights.
         ensure!(
-            !notes.said()?.has_outdated_users(users.revision),
+            !notes.state()?.has_outdated_users(users.revision),
             "users or roles have changed since an earlier cut-over began to copy them"
         );
 
         // Read before the next stage, in which a failure ends the move.
         let leases = leases::of(&sides.old).await.context(OLD)?;
-        notes.say(MoveState { old_users: users.revision, stage: Stage::Granting, ..notes.said()?.clone() })?;
+        notes.set_state(MoveState { old_users: users.revision, stage: Stage::Granting, ..notes.state()?.clone() })?;
         grant(sides, leases, users.changes.clone()).await?;
         users.are_heard(&sides.new).await.context(NEW)?;
         // A command that was killed may have granted some of them long ago.
@@ -208,12 +208,12 @@ async fn go(sides: &Sides, notes: &mut Notes, users: &Users, before: &Same) -> R
 
 /// Lets clients write to the new side, which has everything.
 pub async fn open(sides: &Sides, notes: &mut Notes) -> Result<()> {
-    if notes.said()?.stage != Stage::Opening {
+    if notes.state()?.stage != Stage::Opening {
         let opened = sides::now(&sides.new).await.context(NEW)?.revision;
         let users = users::revision(&sides.new).await.context(NEW)?;
-        notes.say(MoveState { opened, users, stage: Stage::Opening, ..notes.said()?.clone() })?;
+        notes.set_state(MoveState { opened, users, stage: Stage::Opening, ..notes.state()?.clone() })?;
     }
-    claim::open_new(sides, notes.said()?).await?;
+    claim::open_new(sides, notes.state()?).await?;
     notes.is_at(Stage::Moved)
 }
 

@@ -18,13 +18,13 @@ pub struct Distance {
     ahead: VecDeque<(i64, i64)>,
     newest: Option<i64>,
     next: Instant,
-    said: Option<(i64, i64)>,
+    reported: Option<(i64, i64)>,
 }
 
 impl Distance {
     /// The first message is printed immediately.
     pub fn begin(behind: &Behind) -> Self {
-        Self { behind: behind.clone(), ahead: VecDeque::new(), newest: None, next: Instant::now(), said: None }
+        Self { behind: behind.clone(), ahead: VecDeque::new(), newest: None, next: Instant::now(), reported: None }
     }
 
     /// The newest revision of the other side, if known.
@@ -54,7 +54,7 @@ impl Distance {
         let Some(newest) = self.newest.filter(|_| self.next <= Instant::now()) else { return };
         self.next = Instant::now() + SAY_EVERY;
         // Prints nothing if nothing has changed.
-        if self.said.replace((revision, newest)) != Some((revision, newest)) {
+        if self.reported.replace((revision, newest)) != Some((revision, newest)) {
             say(format_args!("{side} is at revision {revision}, {} behind", i64::max(newest - revision, 0)));
         }
     }

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::interruption::Broken;
+use super::interruption::Interruption;
 use crate::reach::{Door, cancelled};
 
 /// A watch.
@@ -29,7 +29,7 @@ pub struct Events {
     held: Vec<Event>,
     after: i64,
     /// Identifies the side in errors, and says what to do if changes were compacted.
-    broken: fn(Status) -> Broken,
+    broken: fn(Status) -> Interruption,
     advice: &'static str,
 }
 
@@ -47,24 +47,24 @@ pub struct ChangeBatch {
 
 impl Events {
     /// The changes of the old side after `revision`.
-    pub async fn of_old(door: &Door, revision: i64) -> Result<Self, Broken> {
+    pub async fn of_old(door: &Door, revision: i64) -> Result<Self, Interruption> {
         let advice = "Start again with empty folders for the new cluster and for this move, and keep it running";
-        Self::begin(door, revision + 1, Broken::Old, advice).await
+        Self::begin(door, revision + 1, Interruption::Old, advice).await
     }
 
     /// The changes of the new side from `revision` on. It must not be in the future, because braid does not report the progress of such a
     /// watch.
-    pub async fn of_new(door: &Door, revision: i64) -> Result<Self, Broken> {
+    pub async fn of_new(door: &Door, revision: i64) -> Result<Self, Interruption> {
         let advice = "The old side can no longer be kept in sync; to go back, restore a snapshot of the new side";
-        Self::begin(door, revision, Broken::New, advice).await
+        Self::begin(door, revision, Interruption::New, advice).await
     }
 
     async fn begin(
         door: &Door,
         start_revision: i64,
-        broken: fn(Status) -> Broken,
+        broken: fn(Status) -> Interruption,
         advice: &'static str,
-    ) -> Result<Self, Broken> {
+    ) -> Result<Self, Interruption> {
         let (ask, asked) = mpsc::channel(2);
         let create = WatchCreateRequest {
             key: vec![0].into(),
@@ -87,11 +87,11 @@ impl Events {
     }
 
     /// The next changes. Cancel-safe.
-    pub async fn next(&mut self) -> Result<ChangeBatch, Broken> {
+    pub async fn next(&mut self) -> Result<ChangeBatch, Interruption> {
         let answer = self.answers.message().await.map_err(self.broken)?;
         let answer = answer.ok_or_else(|| (self.broken)(Status::unavailable("the watch has ended")))?;
         if answer.canceled && answer.compact_revision > 0 {
-            return Err(Broken::Ended(anyhow!(
+            return Err(Interruption::Ended(anyhow!(
                 "changes after revision {} are missing, because everything before {} has been compacted. {}",
                 self.after,
                 answer.compact_revision,

@@ -18,16 +18,16 @@ use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType, DeleteRangeRequest};
 use tokio::time::{Instant, sleep};
 
-use super::sides::NOBODYS;
+use super::sides::UNUSED_KEY;
 use crate::reach::Reach;
 
 /// Time for writes that a braid server of an earlier version let in before it learnt of the fence. Servers of this version confirm the fence
 /// only once such writes have ended.
 pub const SETTLED: Duration = Duration::from_secs(3);
 /// Time within which a server must refuse writes. Those of braid ask for alarms once a second.
-const HEARD: Duration = Duration::from_secs(3);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two checks whether writes are accepted.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Blocks writes, and verifies that.
 pub async fn raise(reach: &Reach, id: u64) -> Result<()> {
@@ -35,10 +35,10 @@ pub async fn raise(reach: &Reach, id: u64) -> Result<()> {
     let raised = Instant::now();
     while !refuses(reach).await? {
         ensure!(
-            raised.elapsed() < HEARD,
+            raised.elapsed() < REFUSAL_TIMEOUT,
             "writes are accepted in spite of an alarm; is every member running etcd 3.4 or later?"
         );
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -50,7 +50,7 @@ pub async fn lower(reach: &Reach, id: u64) -> Result<()> {
         if let Some(other) = foreign(reach, id).await? {
             bail!("another alarm, CORRUPT of member {other}, still blocks writes: see etcdctl alarm list");
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -102,7 +102,7 @@ async fn alarm(reach: &Reach, action: AlarmAction, id: u64) -> Result<AlarmRespo
 /// Checks whether writes are refused, with a write that changes nothing.
 async fn refuses(reach: &Reach) -> Result<bool> {
     let tried = reach.ask(async |door| {
-        let delete = DeleteRangeRequest { key: NOBODYS.into(), ..DeleteRangeRequest::default() };
+        let delete = DeleteRangeRequest { key: UNUSED_KEY.into(), ..DeleteRangeRequest::default() };
         match KvClient::new(door.channel.clone()).delete_range(door.request(delete)).await {
             Ok(_) => Ok(false),
             Err(status) if status.message() == error::CORRUPT.message => Ok(true),

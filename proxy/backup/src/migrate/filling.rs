@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::interruption::Broken;
+use super::interruption::Interruption;
 use crate::reach::Door;
 use crate::restore::parts::Parts;
 
@@ -53,8 +53,8 @@ impl Filling {
     }
 
     /// Waits for the oldest step. Returns the revision up to which the data is complete. Cancel-safe.
-    pub async fn done(&mut self) -> Result<i64, Broken> {
-        self.answer().await.map_err(Broken::New)
+    pub async fn done(&mut self) -> Result<i64, Interruption> {
+        self.answer().await.map_err(Interruption::New)
     }
 
     async fn answer(&mut self) -> Result<i64, Status> {

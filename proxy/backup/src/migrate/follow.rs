@@ -16,7 +16,7 @@ use super::base::{self, Parts};
 use super::change_log::{ChangeLog, Changes};
 use super::distance::Distance;
 use super::filling::{Filling, steps};
-use super::interruption::Broken;
+use super::interruption::Interruption;
 use super::notes::{MoveState, Notes, Stage};
 use super::sides::{NEW, OLD, Sides};
 use super::{back, claim, fence, gate, replay};
@@ -65,7 +65,7 @@ pub async fn run(program: &impl Program, sides: &Sides, notes: &mut Notes, pages
     sides.behind.show(program, "migrate", pages, ProgressBar::hidden(), &stop).await?;
     tokio::select! {
         ended = async {
-            if notes.begun().is_some_and(|said| matches!(said.stage, Stage::Moved | Stage::Returning)) {
+            if notes.begun().is_some_and(|state| matches!(state.stage, Stage::Moved | Stage::Returning)) {
                 return back::follow(&back::begin(sides, notes).await?, notes, Goal::Never).await.map(drop);
             }
             begin(sides, notes).await?;
@@ -74,27 +74,27 @@ pub async fn run(program: &impl Program, sides: &Sides, notes: &mut Notes, pages
         () = stop.wanted() => {}
     }
     notes.write()?;
-    if let Some(said) = notes.begun().filter(|said| said.stage == Stage::Following) {
-        say(format_args!("stopped: the new cluster has everything up to revision {}", said.revision));
+    if let Some(state) = notes.begun().filter(|state| state.stage == Stage::Following) {
+        say(format_args!("stopped: the new cluster has everything up to revision {}", state.revision));
     }
     Ok(())
 }
 
 /// Checks that both sides belong to this move, and starts the move if necessary.
 pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
-    let said = match notes.begun() {
-        Some(said) => said.clone(),
+    let state = match notes.begun() {
+        Some(state) => state.clone(),
         None => first(sides, notes).await?,
     };
-    let (old, _) = sides.must_be(&said).await?;
+    let (old, _) = sides.must_be(&state).await?;
     ensure!(
-        old.revision >= said.revision,
+        old.revision >= state.revision,
         "{OLD} is at revision {}, but the new one has everything up to {}: the old side was restored from an older \
          copy. Start again with empty folders for the new cluster and for this move",
         old.revision,
-        said.revision
+        state.revision
     );
-    match said.stage {
+    match state.stage {
         Stage::Begun | Stage::Following => {}
         Stage::Moving | Stage::Granting | Stage::Opening => bail!(
             "a cut-over was interrupted, and {OLD} may refuse writes: run braid migrate cut-over again, or braid \
@@ -107,18 +107,18 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
              and for this move"
         ),
     }
-    claim::take_old(sides, said.id).await?;
-    if said.stage == Stage::Begun {
-        claim::take_new(sides, said.id).await?;
+    claim::take_old(sides, state.id).await?;
+    if state.stage == Stage::Begun {
+        claim::take_new(sides, state.id).await?;
         notes.is_at(Stage::Following)?;
     }
     ensure!(
-        fence::is_up(&sides.new, said.id).await.context(NEW)?,
+        fence::is_up(&sides.new, state.id).await.context(NEW)?,
         "{NEW} no longer knows this move: its folders were emptied, or the alarm that blocks writes was disarmed. \
          Start again with empty folders for the new cluster and for this move"
     );
     // Another fence would keep the new side closed at the end of a cut-over.
-    fence::must_be_alone(&sides.new, said.id).await.context(NEW)?;
+    fence::must_be_alone(&sides.new, state.id).await.context(NEW)?;
     if let Some(why) = gate::leak(sides).await? {
         say(why);
     }
@@ -138,7 +138,7 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
         Some(ChangeLog::begin(sides.old_anew()?, notes.path(CHANGES), old.revision).await?);
     let saved = base::take(&sides.old, &notes.path(SNAPSHOT)).await?;
     let summary = base::check(saved).await?;
-    let said = MoveState {
+    let state = MoveState {
         id,
         from: old.cluster,
         to: new.cluster,
@@ -154,9 +154,9 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
         seen: None,
         stage: Stage::Begun,
     };
-    say(format_args!("the snapshot has {} changes up to revision {}", summary.changes, said.base));
-    notes.say(said.clone())?;
-    Ok(said)
+    say(format_args!("the snapshot has {} changes up to revision {}", summary.changes, state.base));
+    notes.set_state(state.clone())?;
+    Ok(state)
 }
 
 /// Follows until `goal` is reached.
@@ -164,7 +164,7 @@ pub async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
     {
         let mut change_log = sides.change_log.lock().await;
         if change_log.is_none() {
-            let MoveState { revision, base, .. } = *notes.said()?;
+            let MoveState { revision, base, .. } = *notes.state()?;
             *change_log = ChangeLog::resume(sides.old_anew()?, notes.path(CHANGES), revision, base).await?;
         }
     }
@@ -173,14 +173,14 @@ pub async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
 }
 
 /// Repeats `session` through whichever endpoints answer, until it succeeds.
-pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(), Broken>) -> Result<()> {
+pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(), Interruption>) -> Result<()> {
     let mut complained = None::<Instant>;
     loop {
         let (side, what, status) = match session().await {
             Ok(()) => return Ok(()),
-            Err(Broken::Old(status)) => (&sides.old, OLD, status),
-            Err(Broken::New(status)) => (&sides.new, NEW, status),
-            Err(Broken::Ended(why)) => return Err(why),
+            Err(Interruption::Old(status)) => (&sides.old, OLD, status),
+            Err(Interruption::New(status)) => (&sides.new, NEW, status),
+            Err(Interruption::Ended(why)) => return Err(why),
         };
         if let Some(why) = side.must_end(&status) {
             return Err(why.context(what));
@@ -195,7 +195,7 @@ pub async fn through(sides: &Sides, mut session: impl AsyncFnMut() -> Result<(),
 }
 
 /// Repeats `attempt` for as long as it fails because a side does not answer. Each attempt has waited for that side before it fails.
-pub async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub async fn retry_unanswered<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     loop {
         match attempt().await {
             Err(why) if why.is::<Unanswered>() => say(format_args!("a side does not answer, retrying: {why:#}")),
@@ -205,15 +205,15 @@ pub async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result
 }
 
 /// Follows through one endpoint of each side.
-async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Broken> {
-    let (_, old) = sides.old.door().await.map_err(|(_, status)| Broken::Old(status))?;
-    let (_, new) = sides.new.door().await.map_err(|(_, status)| Broken::New(status))?;
-    let mut filling = Filling::begin(&new, true).await.map_err(Broken::New)?;
-    if notes.said()?.revision < notes.said()?.base {
+async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Interruption> {
+    let (_, old) = sides.old.door().await.map_err(|(_, status)| Interruption::Old(status))?;
+    let (_, new) = sides.new.door().await.map_err(|(_, status)| Interruption::New(status))?;
+    let mut filling = Filling::begin(&new, true).await.map_err(Interruption::New)?;
+    if notes.state()?.revision < notes.state()?.base {
         fill(&mut filling, notes).await?;
     }
     let mut change_log = sides.change_log.lock().await;
-    let mut events = Changes::after(notes.said()?.revision, &mut change_log, &old)?;
+    let mut events = Changes::after(notes.state()?.revision, &mut change_log, &old)?;
     let (mut waiting, mut bytes, mut ready) = (Vec::<RestoredTxn>::new(), 0, VecDeque::new());
     let mut distance = Distance::begin(&sides.behind);
     let mut ticks = interval(ASK_EVERY);
@@ -229,7 +229,7 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Bro
                 continue;
             }
         }
-        let revision = notes.said()?.revision;
+        let revision = notes.state()?.revision;
         if goal.is_reached(revision, distance.newest()) {
             while filling.is_busy() {
                 notes.reached(filling.done().await?)?;
@@ -254,9 +254,9 @@ async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Bro
 }
 
 /// Copies the snapshot to the new side.
-async fn fill(filling: &mut Filling, notes: &mut Notes) -> Result<(), Broken> {
-    let (place, base) = (notes.path(SNAPSHOT), notes.said()?.base);
-    let Parts { mut ready, reading } = base::read(&place, notes.said()?.revision);
+async fn fill(filling: &mut Filling, notes: &mut Notes) -> Result<(), Interruption> {
+    let (place, base) = (notes.path(SNAPSHOT), notes.state()?.base);
+    let Parts { mut ready, reading } = base::read(&place, notes.state()?.revision);
     // Draws nothing without a terminal.
     let filled =
         ProgressBar::no_length().with_style(ProgressStyle::with_template(FILLED).map_err(anyhow::Error::from)?);
@@ -306,7 +306,7 @@ mod tests {
             |_: Uri| async { Err::<TokioIo<DuplexStream>, _>(io::Error::from(io::ErrorKind::ConnectionRefused)) };
         let nobody = Endpoint::from_static("http://nobody").connect_with_connector_lazy(service_fn(refuse));
         let (nobody, mut attempts) = (Reach::through(nobody), 0);
-        let ended = patiently(async || {
+        let ended = retry_unanswered(async || {
             attempts += 1;
             match attempts {
                 1 => sides::now(&nobody).await.context(NEW).context("cannot keep the old side in sync"),

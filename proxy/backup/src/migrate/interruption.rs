@@ -3,7 +3,7 @@
 use tonic::Status;
 
 /// Why following was interrupted.
-pub enum Broken {
+pub enum Interruption {
     /// The old side failed.
     Old(Status),
     /// The new side failed.
@@ -12,7 +12,7 @@ pub enum Broken {
     Ended(anyhow::Error),
 }
 
-impl From<anyhow::Error> for Broken {
+impl From<anyhow::Error> for Interruption {
     fn from(error: anyhow::Error) -> Self {
         Self::Ended(error)
     }

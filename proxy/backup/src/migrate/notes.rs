@@ -17,7 +17,7 @@ const LOCK: &str = "lock";
 /// The file with the revision that the new side has reached. It is written at every step, but not synced.
 const REACHED: &str = "reached";
 /// Maximum age of the synced notes. After a failure of the machine, a command repeats some of the work.
-const EVERY: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The saved state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -52,14 +52,14 @@ pub struct MoveState {
     pub has_diverged: bool,
     /// Set by an undo if clients may have seen revisions that the old side does not have.
     #[serde(default)]
-    pub seen: Option<Seen>,
+    pub seen: Option<ClosedRevisions>,
     /// The stage of the move.
     pub stage: Stage,
 }
 
 /// The newest revisions of both sides while both were closed.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Seen {
+pub struct ClosedRevisions {
     /// That of the old side.
     pub old: i64,
     /// That of the new side, or an estimate if it is gone.
@@ -109,7 +109,7 @@ pub enum Stage {
 /// An open folder. No other command can use it in the meantime.
 pub struct Notes {
     folder: PathBuf,
-    said: Option<MoveState>,
+    state: Option<MoveState>,
     written: Instant,
     reached: File,
     _lock: File,
@@ -130,21 +130,22 @@ impl Notes {
             ),
             Err(TryLockError::Error(error)) => return Err(error).with_context(failed),
         }
-        let said = match fs::read(folder.join(NOTES)) {
+        let state = match fs::read(folder.join(NOTES)) {
             Ok(text) => Some(serde_json::from_slice::<MoveState>(&text).with_context(|| format!("{NOTES} is damaged"))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => Some(Err(error.into())),
         };
-        let mut said = said.transpose().with_context(failed)?;
+        let mut state = state.transpose().with_context(failed)?;
         let reached = File::options().read(true).write(true).create(true).truncate(false).open(folder.join(REACHED));
         let reached = reached.with_context(failed)?;
-        if let Some(said) = &mut said {
+        if let Some(state) = &mut state {
             let mut bytes = [0; 24];
             // The file may be new.
             let read = reached.read_exact_at(&mut bytes, 0).is_ok();
-            said.revision = said.revision.max(read.then(|| revision_in(bytes, said.id)).flatten().unwrap_or_default());
+            state.revision =
+                state.revision.max(read.then(|| revision_in(bytes, state.id)).flatten().unwrap_or_default());
         }
-        Ok(Self { folder: folder.to_owned(), said, written: Instant::now(), reached, _lock: lock })
+        Ok(Self { folder: folder.to_owned(), state, written: Instant::now(), reached, _lock: lock })
     }
 
     /// The path of a file in the folder.
@@ -154,45 +155,45 @@ impl Notes {
 
     /// The saved state; `None` if no move has started.
     pub fn begun(&self) -> Option<&MoveState> {
-        self.said.as_ref()
+        self.state.as_ref()
     }
 
     /// The saved state.
     ///
     /// # Errors
     /// No move has started.
-    pub fn said(&self) -> Result<&MoveState> {
+    pub fn state(&self) -> Result<&MoveState> {
         let nothing =
             || format!("{} does not contain a move: start one with braid migrate follow", self.folder.display());
-        self.said.as_ref().with_context(nothing)
+        self.state.as_ref().with_context(nothing)
     }
 
     /// Saves a new state.
-    pub fn say(&mut self, said: MoveState) -> Result<()> {
-        self.said = Some(said);
+    pub fn set_state(&mut self, state: MoveState) -> Result<()> {
+        self.state = Some(state);
         self.write()
     }
 
     /// Saves the stage.
     pub fn is_at(&mut self, stage: Stage) -> Result<()> {
-        let said = MoveState { stage, ..self.said()?.clone() };
-        self.say(said)
+        let state = MoveState { stage, ..self.state()?.clone() };
+        self.set_state(state)
     }
 
     /// Records the revision up to which the new side has everything. Synced only from time to time.
     pub fn reached(&mut self, revision: i64) -> Result<()> {
-        if let Some(said) = self.said.as_mut().filter(|said| said.revision < revision) {
-            said.revision = revision;
-            let written = self.reached.write_all_at(&bytes_of(revision, said.id), 0);
+        if let Some(state) = self.state.as_mut().filter(|state| state.revision < revision) {
+            state.revision = revision;
+            let written = self.reached.write_all_at(&bytes_of(revision, state.id), 0);
             written.with_context(|| format!("cannot write {}", self.folder.join(REACHED).display()))?;
         }
-        if self.written.elapsed() < EVERY { Ok(()) } else { self.write() }
+        if self.written.elapsed() < SYNC_INTERVAL { Ok(()) } else { self.write() }
     }
 
     /// Writes the notes to disk atomically.
     pub fn write(&mut self) -> Result<()> {
-        let Some(said) = &self.said else { return Ok(()) };
-        let written = durable::replace(&self.folder, NOTES, "migration.next", &serde_json::to_vec_pretty(said)?);
+        let Some(state) = &self.state else { return Ok(()) };
+        let written = durable::replace(&self.folder, NOTES, "migration.next", &serde_json::to_vec_pretty(state)?);
         written.with_context(|| format!("cannot write {}", self.path(NOTES).display()))?;
         self.written = Instant::now();
         Ok(())
@@ -218,7 +219,7 @@ fn revision_in(bytes: [u8; 24], id: u64) -> Option<i64> {
 mod tests {
     use super::*;
 
-    fn said() -> MoveState {
+    fn state() -> MoveState {
         MoveState {
             id: u64::MAX,
             from: 1,
@@ -241,27 +242,27 @@ mod tests {
     fn what_the_new_side_has_is_known_after_a_kill() {
         let folder = tempfile::tempdir().expect("a folder");
         let mut notes = Notes::open(folder.path()).expect("a new one");
-        notes.say(said()).expect("it is written");
+        notes.set_state(state()).expect("it is written");
         for revision in [11, 12, 11] {
             notes.reached(revision).expect("it is noted");
         }
         // Nothing more is written, like after a kill.
         drop(notes);
         let mut notes = Notes::open(folder.path()).expect("it is free");
-        assert_eq!(notes.said().expect("notes").revision, 12);
-        notes.say(MoveState { id: 7, ..said() }).expect("it is written");
+        assert_eq!(notes.state().expect("notes").revision, 12);
+        notes.set_state(MoveState { id: 7, ..state() }).expect("it is written");
         drop(notes);
         let notes = Notes::open(folder.path()).expect("it is free");
-        assert_eq!(notes.said().expect("notes").revision, 10, "that was another move");
+        assert_eq!(notes.state().expect("notes").revision, 10, "that was another move");
     }
 
     #[test]
     fn users_that_have_changed_after_a_kill_are_not_mixed_with_those_from_before() {
-        let killed = MoveState { old_users: Some(4), stage: Stage::Granting, ..said() };
+        let killed = MoveState { old_users: Some(4), stage: Stage::Granting, ..state() };
         assert!(killed.has_outdated_users(Some(5)) && !killed.has_outdated_users(Some(4)));
         assert!(!MoveState { stage: Stage::Moving, ..killed }.has_outdated_users(Some(5)), "none are copied yet");
         assert!(
-            !MoveState { stage: Stage::Granting, ..said() }.has_outdated_users(Some(5)),
+            !MoveState { stage: Stage::Granting, ..state() }.has_outdated_users(Some(5)),
             "an older version's notes"
         );
     }
@@ -270,13 +271,13 @@ mod tests {
     fn notes_are_found_again_and_used_by_one_at_a_time() {
         let folder = tempfile::tempdir().expect("a folder");
         let mut notes = Notes::open(folder.path()).expect("a new one");
-        assert!(notes.said().unwrap_err().to_string().contains("braid migrate follow"));
-        notes.say(said()).expect("it is written");
+        assert!(notes.state().unwrap_err().to_string().contains("braid migrate follow"));
+        notes.set_state(state()).expect("it is written");
         notes.reached(12).expect("it is noted");
         assert!(Notes::open(folder.path()).err().expect("it is locked").to_string().contains("stop that first"));
         notes.is_at(Stage::Moving).expect("it is written");
         drop(notes);
-        let said = Notes::open(folder.path()).expect("it is free").said().expect("notes").clone();
-        assert_eq!((said.id, said.revision, said.stage), (u64::MAX, 12, Stage::Moving));
+        let state = Notes::open(folder.path()).expect("it is free").state().expect("notes").clone();
+        assert_eq!((state.id, state.revision, state.stage), (u64::MAX, 12, Stage::Moving));
     }
 }

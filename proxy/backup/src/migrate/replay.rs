@@ -49,7 +49,7 @@ pub struct Diverged {
 
 /// Replays `txn`.
 pub async fn replay(old: &Reach, txn: &RestoredTxn) -> Result<()> {
-    let twice = Twice::of(&txn.changes);
+    let twice = RepeatedKeys::of(&txn.changes);
     let is_shown_by_void = !twice.is_empty();
     let mut ops = ops(old, &txn.changes, twice).await?;
     let before = match is_shown_by_void {
@@ -152,14 +152,14 @@ pub fn must_be_at(revision: i64, at: i64) -> Result<()> {
 
 /// Keys that a transaction changes twice. etcd accepts only two forms of that, so it has to be asked in these forms again.
 #[derive(Default)]
-struct Twice {
+struct RepeatedKeys {
     /// The first key that is deleted and then put. All keys from there on are deleted before the puts.
     replaced: Option<Bytes>,
     /// Keys that one transaction within the transaction puts, and a later one deletes.
     undone: BTreeSet<Bytes>,
 }
 
-impl Twice {
+impl RepeatedKeys {
     fn of(changes: &[RestoredChange]) -> Self {
         let (mut twice, mut last) = (Self::default(), HashMap::new());
         for RestoredChange { kv, deleted, .. } in changes {
@@ -198,7 +198,7 @@ impl Twice {
 }
 
 /// The changes as operations.
-async fn ops(old: &Reach, changes: &[RestoredChange], twice: Twice) -> Result<Vec<Request>> {
+async fn ops(old: &Reach, changes: &[RestoredChange], twice: RepeatedKeys) -> Result<Vec<Request>> {
     let kvs = changes.iter().map(|change| (change.deleted, change.kv.clone().unwrap_or_default()));
     let deleted = kvs.clone().filter(|(deleted, kv)| *deleted && !twice.deletes(&kv.key));
     let deleted: Vec<Bytes> = deleted.map(|(_, kv)| kv.key).collect();

@@ -5,7 +5,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::notes::Seen;
+use super::notes::ClosedRevisions;
 use super::replay::{Diverged, compact, void};
 use super::sides::{self, OLD};
 use crate::backup::say;
@@ -15,7 +15,7 @@ use crate::reach::Reach;
 const SKIPPED_MAX: i64 = 1_000_000;
 
 /// Brings the old side, which accepts the move's writes, beyond what clients have seen. Idempotent.
-pub async fn pass(old: &Reach, seen: Seen) -> Result<()> {
+pub async fn pass(old: &Reach, seen: ClosedRevisions) -> Result<()> {
     // A watch continues at the next revision, and ends only if that is below the compacted one.
     let beyond = seen.new + 2;
     let at = sides::now(old).await.context(OLD)?.revision;

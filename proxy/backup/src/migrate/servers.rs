@@ -22,14 +22,14 @@ use super::sides::{NEW, OLD, Sides};
 use crate::reach::Reach;
 
 /// Time limit for one response.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the servers are asked, and how long a connection may take. They poll for alarms once a second.
-const PATIENCE: Duration = Duration::from_secs(10);
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before silent servers are asked again.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// What the server at one address has said.
-struct Word {
+struct ServerReply {
     cluster: u64,
     member: u64,
     fences: Vec<u64>,
@@ -40,16 +40,16 @@ const ADVICE: &str = "If it was stopped for good, remove it (etcdctl member remo
                       address to --to if it cannot be reached from here";
 
 /// Fails unless every server answers.
-pub async fn must_answer(sides: &Sides, said: &MoveState) -> Result<()> {
-    match silent(sides, said, |_| true).await? {
+pub async fn must_answer(sides: &Sides, state: &MoveState) -> Result<()> {
+    match silent(sides, state, |_| true).await? {
         Some(server) => bail!("{server} does not answer. {ADVICE}"),
         None => Ok(()),
     }
 }
 
 /// Fails unless every server knows of the fence, and so refuses writes. Servers say so only once the writes that they had let in have ended.
-pub async fn must_refuse(sides: &Sides, said: &MoveState) -> Result<()> {
-    match silent(sides, said, |word| word.fences.contains(&said.id)).await? {
+pub async fn must_refuse(sides: &Sides, state: &MoveState) -> Result<()> {
+    match silent(sides, state, |word| word.fences.contains(&state.id)).await? {
         Some(server) => bail!("{server} does not confirm that it refuses writes. {ADVICE}"),
         None => Ok(()),
     }
@@ -59,18 +59,18 @@ pub async fn must_refuse(sides: &Sides, said: &MoveState) -> Result<()> {
 pub async fn note(new: &Reach, notes: &mut Notes) -> Result<()> {
     let members = members(new).await.context(NEW)?;
     let servers: BTreeSet<String> = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
-    if notes.said()?.servers != servers {
-        notes.say(MoveState { servers, ..notes.said()?.clone() })?;
+    if notes.state()?.servers != servers {
+        notes.set_state(MoveState { servers, ..notes.state()?.clone() })?;
     }
     Ok(())
 }
 
 /// Fails if a server of the new side may still be running: one of --to, or one that was there when the move was last at work.
-pub async fn must_be_gone(sides: &Sides, said: &MoveState) -> Result<()> {
-    let known: Vec<&str> = said.servers.iter().map(String::as_str).collect();
+pub async fn must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
+    let known: Vec<&str> = state.servers.iter().map(String::as_str).collect();
     // A login would wait for a leader, and a server without one is not gone.
     let ways = sides.new_each(&known, false)?;
-    if let Some(url) = any_running(&ways, said.to).await {
+    if let Some(url) = any_running(&ways, state.to).await {
         bail!(
             "{url} still accepts connections, so clients may write to {NEW}: stop all of its servers, or leave out \
              --new-side-is-gone"
@@ -80,8 +80,8 @@ pub async fn must_be_gone(sides: &Sides, said: &MoveState) -> Result<()> {
 }
 
 /// Fails if a member of the old side may still be running at an address in --from.
-pub async fn old_must_be_gone(sides: &Sides, said: &MoveState) -> Result<()> {
-    if let Some(url) = any_running(&sides.old_each()?, said.from).await {
+pub async fn old_must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
+    if let Some(url) = any_running(&sides.old_each()?, state.from).await {
         bail!(
             "{url} still accepts connections, so clients may write to {OLD}: stop all of its members, or leave out \
              --old-side-is-gone"
@@ -95,7 +95,7 @@ async fn any_running(ways: &[Reach], cluster: u64) -> Option<String> {
 }
 
 /// Returns a server whose responses were not `enough` in time.
-async fn silent(sides: &Sides, said: &MoveState, enough: impl Fn(&Word) -> bool) -> Result<Option<String>> {
+async fn silent(sides: &Sides, state: &MoveState, enough: impl Fn(&ServerReply) -> bool) -> Result<Option<String>> {
     let members = members(&sides.new).await.context(NEW)?;
     let urls: Vec<&str> = members.iter().flat_map(|member| &member.client_ur_ls).map(String::as_str).collect();
     let ways = sides.new_each(&urls, true)?;
@@ -107,10 +107,10 @@ async fn silent(sides: &Sides, said: &MoveState, enough: impl Fn(&Word) -> bool)
         while find_silent(&heard).is_some()
             && let Some(word) = words.next().await
         {
-            heard.extend(word.filter(|word| word.cluster == said.to && enough(word)).map(|word| word.member));
+            heard.extend(word.filter(|word| word.cluster == state.to && enough(word)).map(|word| word.member));
         }
         let Some(silent) = find_silent(&heard) else { return Ok(None) };
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > POLL_TIMEOUT {
             let Member { name, id, client_ur_ls, .. } = silent;
             return Ok(Some(format!("server {name} ({id:x}, {}) of {NEW}", client_ur_ls.join(", "))));
         }
@@ -138,7 +138,8 @@ async fn running(way: &Reach, cluster: u64) -> Option<String> {
         return None;
     }
     let mut client = MaintenanceClient::new(door.channel.clone());
-    let answer = timeout(ANSWER, client.status(door.request(StatusRequest {}))).await.ok().and_then(Result::ok);
+    let answer =
+        timeout(RESPONSE_TIMEOUT, client.status(door.request(StatusRequest {}))).await.ok().and_then(Result::ok);
     let found = answer.and_then(|answer| answer.into_inner().header).map(|header| header.cluster_id);
     found.is_none_or(|found| found == cluster).then(|| url.to_string())
 }
@@ -151,11 +152,11 @@ async fn accepts(url: &Url) -> bool {
             None => TcpStream::connect(&url.addr).await.map(drop),
         }
     };
-    timeout(PATIENCE, connecting).await.is_ok_and(|connected| connected.is_ok())
+    timeout(POLL_TIMEOUT, connecting).await.is_ok_and(|connected| connected.is_ok())
 }
 
 /// `None` if nobody answers in time. An address may also lead to another cluster, for example if it is a loopback address.
-async fn ask(way: &Reach) -> Option<Word> {
+async fn ask(way: &Reach) -> Option<ServerReply> {
     let asked = async {
         let (_, door) = way.door().await.ok()?;
         // Without an action, it lists all alarms.
@@ -163,7 +164,7 @@ async fn ask(way: &Reach) -> Option<Word> {
         let answer = MaintenanceClient::new(door.channel.clone()).alarm(request).await.ok()?.into_inner();
         let header = answer.header?;
         let fences = answer.alarms.iter().map(|alarm| alarm.member_id).collect();
-        Some(Word { cluster: header.cluster_id, member: header.member_id, fences })
+        Some(ServerReply { cluster: header.cluster_id, member: header.member_id, fences })
     };
-    timeout(ANSWER, asked).await.ok().flatten()
+    timeout(RESPONSE_TIMEOUT, asked).await.ok().flatten()
 }

@@ -18,7 +18,7 @@ use crate::behind::Behind;
 use crate::reach::{Door, Reach};
 
 /// A key that does not exist, so reading or deleting it changes nothing.
-pub const NOBODYS: &[u8] = b"\0braid migrate";
+pub const UNUSED_KEY: &[u8] = b"\0braid migrate";
 
 /// The names of the two sides in messages.
 pub const OLD: &str = "the old side (--from)";
@@ -51,13 +51,13 @@ pub struct Now {
 }
 
 impl Sides {
-    /// Dials nothing yet. `said` has the password for the old side, if that is locked.
-    pub fn open(args: &SidesArgs, said: Option<&MoveState>) -> Result<Self> {
+    /// Dials nothing yet. `state` has the password for the old side, if that is locked.
+    pub fn open(args: &SidesArgs, state: Option<&MoveState>) -> Result<Self> {
         let (mut old, new) = (args.old_side(), args.new_side());
         ensure!(!old.endpoints.is_empty(), "--from is missing: the client addresses of the etcd that clients use");
         ensure!(!new.endpoints.is_empty(), "--to is missing: the client addresses of the new cluster");
-        if let Some(said) = said.filter(|said| said.has_gate()) {
-            (old.user, old.password) = (Some(ROOT.to_owned()), Some(said.password.clone()));
+        if let Some(state) = state.filter(|state| state.has_gate()) {
+            (old.user, old.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
         }
         let (old, new) = (Reach::open(&old).context("--from")?, Reach::open(&new).context("--to")?);
         Ok(Self {
@@ -100,8 +100,8 @@ impl Sides {
     }
 
     /// New connections that use the current notes.
-    pub fn again(&self, said: &MoveState) -> Result<Self> {
-        Ok(Self { behind: self.behind.clone(), ..Self::open(&self.args, Some(said))? })
+    pub fn again(&self, state: &MoveState) -> Result<Self> {
+        Ok(Self { behind: self.behind.clone(), ..Self::open(&self.args, Some(state))? })
     }
 
     /// The current state of both clusters.
@@ -110,14 +110,14 @@ impl Sides {
     }
 
     /// Fails unless these are the clusters of the move in the notes.
-    pub async fn must_be(&self, said: &MoveState) -> Result<(Now, Now)> {
+    pub async fn must_be(&self, state: &MoveState) -> Result<(Now, Now)> {
         let (old, new) = self.now().await?;
         ensure!(
-            (old.cluster, new.cluster) == (said.from, said.to),
+            (old.cluster, new.cluster) == (state.from, state.to),
             "the folder belongs to a move from cluster {:x} to {:x}, but these are {:x} and {:x}: use the same --from \
              and --to, or another folder for another move",
-            said.from,
-            said.to,
+            state.from,
+            state.to,
             old.cluster,
             new.cluster
         );
@@ -125,13 +125,13 @@ impl Sides {
     }
 
     /// Fails unless the old side is that of the move in the notes. For when the new side is gone.
-    pub async fn must_be_old(&self, said: &MoveState) -> Result<()> {
-        must_be_cluster(now(&self.old).await.context(OLD)?, OLD, said.from)
+    pub async fn must_be_old(&self, state: &MoveState) -> Result<()> {
+        must_be_cluster(now(&self.old).await.context(OLD)?, OLD, state.from)
     }
 
     /// The same for the new side, for when the old one may be gone.
-    pub async fn must_be_new(&self, said: &MoveState) -> Result<()> {
-        must_be_cluster(now(&self.new).await.context(NEW)?, NEW, said.to)
+    pub async fn must_be_new(&self, state: &MoveState) -> Result<()> {
+        must_be_cluster(now(&self.new).await.context(NEW)?, NEW, state.to)
     }
 
     /// Fails if the old side is a braid, because its alarms do not block all writes at a single moment.
@@ -171,7 +171,7 @@ pub async fn now(reach: &Reach) -> Result<Now> {
 
 /// The same, from one endpoint.
 pub async fn now_by(door: &Door) -> Result<Now, Status> {
-    let request = RangeRequest { key: NOBODYS.into(), count_only: true, ..RangeRequest::default() };
+    let request = RangeRequest { key: UNUSED_KEY.into(), count_only: true, ..RangeRequest::default() };
     let answer = KvClient::new(door.channel.clone()).range(door.request(request)).await?.into_inner();
     let ResponseHeader { cluster_id, revision, .. } = answer.header.unwrap_or_default();
     Ok(Now { cluster: cluster_id, revision })

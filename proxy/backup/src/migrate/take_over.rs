@@ -31,8 +31,8 @@ const TTL: i64 = 60;
 
 /// Runs the command.
 pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
-    let said = notes.said()?.clone();
-    match said.stage {
+    let state = notes.state()?.clone();
+    match state.stage {
         Stage::Returning => bail!("clients use the new side already: stop braid migrate follow, and let them stay"),
         Stage::Undone => bail!(
             "this move was undone, so {NEW} lacks what clients have written to {OLD} since: start a new cluster from a \
@@ -41,16 +41,16 @@ pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
         _ => {}
     }
     ensure!(
-        said.revision >= said.base,
+        state.revision >= state.base,
         "{NEW} does not have all keys yet. Start again there with empty folders, and restore the snapshot of {OLD}, which \
          has everything up to revision {}: braid restore {}",
-        said.base,
+        state.base,
         notes.path(SNAPSHOT).display()
     );
-    sides.must_be_new(&said).await?;
-    servers::old_must_be_gone(sides, &said).await?;
+    sides.must_be_new(&state).await?;
+    servers::old_must_be_gone(sides, &state).await?;
 
-    let revision = said.revision + SKIPPED;
+    let revision = state.revision + SKIPPED;
     let newest = show(sides, revision, revision).await?;
     let leases = lost_leases(sides, newest).await.context(NEW)?;
     grant_leases(sides, &leases).await?;
@@ -62,7 +62,7 @@ pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
         "clients can use the new cluster, from revision {newest} on. It has everything up to revision {} of the old side. \
          Later changes are lost, and so are users and roles that it does not have yet. {} leases end in {TTL} s, with \
          their keys, unless clients renew them",
-        said.revision,
+        state.revision,
         leases.len()
     ));
     Ok(())

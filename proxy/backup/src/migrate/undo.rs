@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use tokio::time::{sleep, timeout};
 
 use super::events::{ChangeBatch, Events};
-use super::interruption::Broken;
-use super::notes::{MoveState, Notes, Seen, Stage};
+use super::interruption::Interruption;
+use super::notes::{ClosedRevisions, MoveState, Notes, Stage};
 use super::sides::{self, NEW, OLD, Sides};
 use super::{alive, claim, fence, gate, replay, seen, servers, users};
 use crate::backup::say;
@@ -34,30 +34,30 @@ pub struct GivenUp {
 
 /// Runs the command.
 pub async fn run(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
-    let said = notes.said()?.clone();
-    match said.stage {
+    let state = notes.state()?.clone();
+    match state.stage {
         Stage::Begun | Stage::Following => {
-            sides.must_be_old(&said).await?;
-            claim::release_old(sides, said.id).await?;
+            sides.must_be_old(&state).await?;
+            claim::release_old(sides, state.id).await?;
             say("no clients were moved; another move can use the old side now, and needs an empty cluster");
             return Ok(());
         }
         _ if given_up.new_side => {
-            sides.must_be_old(&said).await?;
-            servers::must_be_gone(sides, &said).await?;
+            sides.must_be_old(&state).await?;
+            servers::must_be_gone(sides, &state).await?;
         }
         // The new side is closed, or was never open. It may be out of reach.
         Stage::Moving | Stage::Granting | Stage::Undoing | Stage::Reopening | Stage::Undone => {
-            sides.must_be_old(&said).await?;
+            sides.must_be_old(&state).await?;
         }
-        stage if stays(stage, given_up) => sides.must_be_new(&said).await?,
+        stage if stays(stage, given_up) => sides.must_be_new(&state).await?,
         _ => {
             let hint = "cannot ask both clusters; if the new one is lost for good, use --new-side-is-gone";
-            sides.must_be(&said).await.context(hint)?;
+            sides.must_be(&state).await.context(hint)?;
         }
     }
     back(sides, notes, given_up).await?;
-    say(match notes.said()?.stage {
+    say(match notes.state()?.stage {
         Stage::Returning => "the new side accepts writes, and braid migrate follow keeps the old one in sync",
         Stage::Following => {
             "the old side accepts writes again; braid migrate follow continues with the same new cluster"
@@ -78,12 +78,12 @@ fn stays(stage: Stage, given_up: GivenUp) -> bool {
 
 /// Undoes what was done last: reopens the side that clients have used before.
 pub async fn back(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
-    match notes.said()?.stage {
-        stage if stays(stage, given_up) => return claim::open_new(sides, notes.said()?).await,
+    match notes.state()?.stage {
+        stage if stays(stage, given_up) => return claim::open_new(sides, notes.state()?).await,
         Stage::Opening | Stage::Moved | Stage::Returning => {
             renew_leases(sides, notes).await?;
             if !given_up.new_side {
-                let closed = alive::during(sides, close(sides, notes.said()?, given_up.writes)).await;
+                let closed = alive::during(sides, close(sides, notes.state()?, given_up.writes)).await;
                 if let Err(why) = closed {
                     return Err(stay(sides, notes, why).await);
                 }
@@ -91,18 +91,18 @@ pub async fn back(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result
             note_closed(sides, notes, given_up).await?;
         }
         _ if given_up.new_side => {}
-        _ => claim::new_must_be_closed(sides, notes.said()?).await?,
+        _ => claim::new_must_be_closed(sides, notes.state()?).await?,
     }
     reopen(sides, notes).await
 }
 
 /// Notes that clients go back, and which revisions they may have seen.
 async fn note_closed(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
-    let said = notes.said()?.clone();
+    let state = notes.state()?.clone();
     let old = sides::now(&sides.old).await.context(OLD)?.revision;
     let new = if given_up.new_side {
         say(format_args!("the newest revision of the new side is not known: {RESTART}"));
-        old.max(said.opened) + AHEAD
+        old.max(state.opened) + AHEAD
     } else {
         sides::now(&sides.new).await.context(NEW)?.revision
     };
@@ -110,23 +110,23 @@ async fn note_closed(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Res
     if is_lost {
         say(format_args!("the old side has everything up to revision {old}; later writes are lost"));
     }
-    let seen = (is_lost || new > old).then_some(Seen { old, new, is_lost });
-    let stage = if said.has_gate() { Stage::Reopening } else { Stage::Undoing };
-    notes.say(MoveState { seen, stage, ..said })
+    let seen = (is_lost || new > old).then_some(ClosedRevisions { old, new, is_lost });
+    let stage = if state.has_gate() { Stage::Reopening } else { Stage::Undoing };
+    notes.set_state(MoveState { seen, stage, ..state })
 }
 
 /// Gives the leases of the old side their full time again, because it ends those that have run out as soon as it is reopened.
 async fn renew_leases(sides: &Sides, notes: &Notes) -> Result<()> {
     let renewed = alive::renew_all(&sides.old).await;
-    let is_fenced = fence::is_up(&sides.old, notes.said()?.id).await.context(OLD)?;
+    let is_fenced = fence::is_up(&sides.old, notes.state()?.id).await.context(OLD)?;
     // Without a fence, the old side has ended them already.
     if is_fenced { renewed } else { Ok(()) }
 }
 
 /// Makes every server of the new side refuse writes. Unless writes may be lost, this fails if clients have changed anything there.
-async fn close(sides: &Sides, said: &MoveState, may_lose_writes: bool) -> Result<()> {
-    fence::raise(&sides.new, said.id).await.context(NEW)?;
-    match servers::must_refuse(sides, said).await {
+async fn close(sides: &Sides, state: &MoveState, may_lose_writes: bool) -> Result<()> {
+    fence::raise(&sides.new, state.id).await.context(NEW)?;
+    match servers::must_refuse(sides, state).await {
         Err(why) if may_lose_writes => say(format_args!("{why:#}. Whatever it still accepts is lost")),
         refused => refused?,
     }
@@ -135,14 +135,14 @@ async fn close(sides: &Sides, said: &MoveState, may_lose_writes: bool) -> Result
     }
     // What has been let in before may still change something.
     sleep(fence::SETTLED).await;
-    must_be_unchanged(sides, said.opened, said.users).await
+    must_be_unchanged(sides, state.opened, state.users).await
 }
 
 /// Reopens the new side, because clients cannot leave it. Returns `why`.
 async fn stay(sides: &Sides, notes: &mut Notes, why: anyhow::Error) -> anyhow::Error {
     let reopened = async {
-        claim::open_new(sides, notes.said()?).await?;
-        if notes.said()?.stage == Stage::Opening {
+        claim::open_new(sides, notes.state()?).await?;
+        if notes.state()?.stage == Stage::Opening {
             notes.is_at(Stage::Moved)?;
         }
         anyhow::Ok(())
@@ -180,15 +180,15 @@ async fn has_changes(new: &Reach, since: i64, newest: i64) -> Result<bool> {
                 let ChangeBatch { txns, newest: told, is_report, .. } = told?;
                 let has_changes = txns.iter().any(|txn| txn.revision > since);
                 if has_changes || is_report && told >= newest {
-                    return Ok::<_, Broken>(has_changes);
+                    return Ok::<_, Interruption>(has_changes);
                 }
             }
         };
         match found.await {
             Ok(found) => Ok(found),
-            Err(Broken::Old(status) | Broken::New(status)) => Err(status),
+            Err(Interruption::Old(status) | Interruption::New(status)) => Err(status),
             // Somebody has compacted it.
-            Err(Broken::Ended(_)) => Ok(true),
+            Err(Interruption::Ended(_)) => Ok(true),
         }
     });
     found.await
@@ -196,17 +196,17 @@ async fn has_changes(new: &Reach, since: i64, newest: i64) -> Result<bool> {
 
 /// Lets clients write to the old side. The new side refuses writes by now. Idempotent.
 pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
-    let said = notes.said()?.clone();
-    match said.stage {
+    let state = notes.state()?.clone();
+    match state.stage {
         // An earlier command may have been killed here long ago. In the other stages, clients renew their leases on the old side.
-        Stage::Undoing | Stage::Reopening => alive::lower_fence(&sides.old, said.id).await?,
-        _ => fence::lower(&sides.old, said.id).await.context(OLD)?,
+        Stage::Undoing | Stage::Reopening => alive::lower_fence(&sides.old, state.id).await?,
+        _ => fence::lower(&sides.old, state.id).await.context(OLD)?,
     }
-    if matches!(said.stage, Stage::Begun | Stage::Following | Stage::Moving) {
+    if matches!(state.stage, Stage::Begun | Stage::Following | Stage::Moving) {
         // The new side has no leases yet, so it can continue to follow.
         return notes.is_at(Stage::Following);
     }
-    if let Some(seen) = said.seen {
+    if let Some(seen) = state.seen {
         match alive::during(sides, seen::pass(&sides.old, seen)).await {
             // Clients have no other side to use, so it is opened even if it is full, for example.
             Err(why) if !why.is::<Unanswered>() => say(format_args!("{why:#}: {RESTART}")),
@@ -214,9 +214,9 @@ pub async fn reopen(sides: &Sides, notes: &mut Notes) -> Result<()> {
         }
     }
     replay::delete_void(&sides.old).await?;
-    if said.has_gate() {
+    if state.has_gate() {
         gate::open(&sides.old).await?;
     }
-    claim::release_old(sides, said.id).await?;
-    notes.say(MoveState { seen: None, stage: Stage::Undone, ..said })
+    claim::release_old(sides, state.id).await?;
+    notes.set_state(MoveState { seen: None, stage: Stage::Undone, ..state })
 }

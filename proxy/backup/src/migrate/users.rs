@@ -20,7 +20,7 @@ use crate::reach::Reach;
 /// Name of the file for the snapshot.
 const SNAPSHOT: &str = "users";
 /// Time between two checks whether a server knows the users.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Users and roles.
 #[derive(Default)]
@@ -61,7 +61,7 @@ impl Users {
         use braid_proto::pb::user_change::Change;
         if self.changes.iter().any(|change| matches!(change.change, Some(Change::Enable(_)))) {
             while !status(reach).await?.is_some_and(|status| status.enabled) {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())

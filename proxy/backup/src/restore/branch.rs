@@ -11,7 +11,7 @@ use crate::Program;
 use crate::args::restore::RestoreArgs;
 
 /// Time between two checks whether it is listening.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves it until a signal or a failure.
 pub async fn run(program: &impl Program, mut args: RestoreArgs, source: Arc<Source>, url: Url) -> Result<()> {
@@ -22,7 +22,7 @@ pub async fn run(program: &impl Program, mut args: RestoreArgs, source: Arc<Sour
     let filled = async {
         // It listens before it is ready, and answers once it is.
         while super::connect(&args.reach).await.is_err() {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         super::fill(&args, source).await?;
         crate::backup::say(format_args!("served at {url} until Ctrl-C, then deleted"));

@@ -36,7 +36,7 @@ const PAGE: i64 = 500;
 const AT_ONCE: usize = 32;
 
 /// The old state of a key.
-struct Then {
+struct OldState {
     /// Revision of its last change, and the change's index within that revision.
     place: (i64, u32),
     value: Value,
@@ -115,14 +115,14 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, prefix: &Bytes) -> Res
 }
 
 /// The live keys, and where the value of each one is.
-fn keys(source: &Source, range: (&[u8], &[u8])) -> Result<BTreeMap<Bytes, Then>> {
+fn keys(source: &Source, range: (&[u8], &[u8])) -> Result<BTreeMap<Bytes, OldState>> {
     let mut keys = BTreeMap::new();
     source.changes(range, &mut |revision, change| {
         let kv = change.kv.unwrap_or_default();
         if change.deleted {
             keys.remove(&kv.key);
         } else {
-            let then = Then { place: (revision, change.sub), value: Value::of(&kv.value), leased: kv.lease != 0 };
+            let then = OldState { place: (revision, change.sub), value: Value::of(&kv.value), leased: kv.lease != 0 };
             // A copy, because a slice would keep the whole part in memory.
             keys.insert(Bytes::copy_from_slice(&kv.key), then);
         }
@@ -131,7 +131,12 @@ fn keys(source: &Source, range: (&[u8], &[u8])) -> Result<BTreeMap<Bytes, Then>>
 }
 
 /// Compares the cluster with its old state.
-async fn compare(reach: &Reach, mut then: BTreeMap<Bytes, Then>, prefix: &Bytes, end: &Bytes) -> Result<Difference> {
+async fn compare(
+    reach: &Reach,
+    mut then: BTreeMap<Bytes, OldState>,
+    prefix: &Bytes,
+    end: &Bytes,
+) -> Result<Difference> {
     let leased = then.values().filter(|then| then.leased).count();
     let mut found = Difference { leased, ..Difference::default() };
     let first = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };

@@ -23,11 +23,11 @@ use crate::args::restore::RestoreArgs;
 use crate::backup::full::has_keys;
 use crate::backup::moment::Others;
 use crate::backup::place::{Place, dest_around};
-use crate::backup::read::{Leased, Past, Target};
+use crate::backup::read::{LiveLeases, Past, Target};
 
 use super::by_key::ByKey;
 use super::parts::Parts;
-use super::weighed::Sample;
+use super::sampler::Sample;
 
 /// Groups of files that are read in parallel, and the bytes in each. Uncompressed, that is about the size of a region.
 const GROUPS_AT_ONCE: usize = 4;
@@ -160,21 +160,21 @@ impl Source {
 
 /// What was read, apart from the changes that were passed on.
 #[derive(Default)]
-struct Seen {
+struct ReadSummary {
     changes: u64,
-    leased: Leased,
+    leased: LiveLeases,
 }
 
 /// Passes changes on in parts.
 struct Reader<'t> {
     take: Take<'t>,
     parts: Parts,
-    seen: Seen,
+    seen: ReadSummary,
 }
 
 impl<'t> Reader<'t> {
     fn new(take: Take<'t>) -> Self {
-        Self { take, parts: Parts::default(), seen: Seen::default() }
+        Self { take, parts: Parts::default(), seen: ReadSummary::default() }
     }
 
     fn see(&mut self, change: &RestoredChange) {
@@ -275,7 +275,7 @@ fn pieces<'p>(group: &'p [Part], sample: Option<&Sample>) -> Vec<Piece<'p>> {
 }
 
 /// Reads the full backup, several groups of files in parallel. No two groups share keys, so they rarely share regions.
-fn read_full(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<Seen> {
+fn read_full(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<ReadSummary> {
     let groups = past.full_groups(GROUP_BYTES);
     let pieces: Vec<Piece<'_>> = groups.into_iter().flat_map(|group| pieces(group, sample)).collect();
     let (next, on) = (AtomicUsize::new(0), Handle::current());
@@ -305,13 +305,13 @@ fn read_full(past: &Past, sample: Option<&Sample>, take: Take<'_>) -> Result<See
         }
         Ok(reader.seen)
     };
-    let all: Vec<Result<Seen>> = thread::scope(|scope| {
+    let all: Vec<Result<ReadSummary>> = thread::scope(|scope| {
         let readers: Vec<_> = (0..GROUPS_AT_ONCE).map(|_| scope.spawn(some)).collect();
         readers.into_iter().map(|reader| reader.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
     });
-    let mut whole = Seen::default();
+    let mut whole = ReadSummary::default();
     for seen in all {
-        let Seen { changes, leased } = seen?;
+        let ReadSummary { changes, leased } = seen?;
         whole.changes += changes;
         whole.leased.join(leased);
     }

@@ -27,19 +27,19 @@ const READS: [u8; 2] = [b'G', b'H'];
 pub struct Arrivals {
     port: Port,
     /// Connections of which it is not yet known whether they only read a page.
-    greeted: JoinSet<Option<Arrived>>,
-    kept: Vec<Arrived>,
+    greeted: JoinSet<Option<NewConnection>>,
+    kept: Vec<NewConnection>,
 }
 
 struct Port {
     listener: Listener,
     tls: Option<Acceptor>,
     /// Handshakes that are still running when the port closes are dropped.
-    handshakes: JoinSet<Option<Arrived>>,
+    handshakes: JoinSet<Option<NewConnection>>,
 }
 
 /// A new connection.
-pub struct Arrived {
+pub struct NewConnection {
     /// The client's address, for people.
     pub from: String,
     /// The connection itself.
@@ -80,7 +80,7 @@ impl Arrivals {
     }
 
     /// The next connection. Cancel-safe: no connection is lost.
-    pub(super) async fn next(&mut self) -> Arrived {
+    pub(super) async fn next(&mut self) -> NewConnection {
         loop {
             if let Some(arrived) = self.kept.pop() {
                 return arrived;
@@ -95,7 +95,7 @@ impl Arrivals {
 }
 
 impl Port {
-    async fn next(&mut self) -> Arrived {
+    async fn next(&mut self) -> NewConnection {
         loop {
             tokio::select! {
                 biased;
@@ -110,14 +110,14 @@ impl Port {
                         _ = stream.hurry();
                         let from = stream.peer_name();
                         let Some(tls) = self.tls.clone() else {
-                            return Arrived { from, connection: Connection::Plain(stream) };
+                            return NewConnection { from, connection: Connection::Plain(stream) };
                         };
                         self.handshakes.spawn(async move {
                             let connection = match tls.accept_any(stream).await? {
                                 Caller::Secured(accepted) => Connection::Secured(accepted),
                                 Caller::Plain(stream) => Connection::Plain(stream),
                             };
-                            Some(Arrived { from, connection })
+                            Some(NewConnection { from, connection })
                         });
                     }
                     Ok(_) => {}
@@ -129,7 +129,7 @@ impl Port {
 }
 
 /// Answers a client that only reads a page. Returns all other connections, at the latest when there is a `proxy`.
-async fn greet(mut arrived: Arrived, pages: Router, mut proxy: watch::Receiver<bool>) -> Option<Arrived> {
+async fn greet(mut arrived: NewConnection, pages: Router, mut proxy: watch::Receiver<bool>) -> Option<NewConnection> {
     let first = tokio::select! {
         biased;
         _ = proxy.wait_for(|is_here| *is_here) => return Some(arrived),

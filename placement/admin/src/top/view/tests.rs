@@ -12,7 +12,7 @@ use super::*;
 use crate::operator::view::OperatorView;
 use crate::recent::calls::Calls;
 use crate::store::view::StoreView;
-use crate::top::feed::{Figures, Overview, Places, Seen};
+use crate::top::feed::{Figures, Overview, Places, QueryResult};
 use crate::top::known::tests::somebody;
 
 const SIZE: (usize, usize) = (80, 24);
@@ -48,9 +48,9 @@ fn start(at: usize) -> Bytes {
     if at == 0 { Bytes::new() } else { user_key(format!("/key/{at:05}").as_bytes()) }
 }
 
-/// The response of a cluster with `count` regions to `wish`.
-fn places(wish: &Wish, count: usize) -> Figures {
-    let Wish::Places { from, limit } = wish else { panic!("the second screen is shown") };
+/// The response of a cluster with `count` regions to `query`.
+fn places(query: &Query, count: usize) -> Figures {
+    let Query::Places { from, limit } = query else { panic!("the second screen is shown") };
     let region = |at: usize| {
         let end = if at + 1 == count { Bytes::new() } else { start(at + 1) };
         let peers = (1..=3).map(|store| Peer::voter(10 * at as u64 + store, store)).collect();
@@ -77,15 +77,15 @@ fn places(wish: &Wish, count: usize) -> Figures {
 }
 
 /// A user who is looking at a cluster.
-struct Looker {
+struct Viewer {
     view: View,
-    known: Known,
+    known: LastState,
     size: (usize, usize),
 }
 
-impl Looker {
-    fn at(seen: [Seen; 2]) -> Self {
-        let mut known = Known::default();
+impl Viewer {
+    fn at(seen: [QueryResult; 2]) -> Self {
+        let mut known = LastState::default();
         known.take_all(seen, Instant::now());
         Self { view: View::default(), known, size: SIZE }
     }
@@ -94,8 +94,8 @@ impl Looker {
     fn press(&mut self, keys: &[Key], regions: usize) {
         for key in keys {
             assert!(!self.view.press(*key, &self.known, self.size), "{key:?} ends it");
-            if let wish @ Wish::Places { .. } = self.view.wish(self.size) {
-                self.known.take_all(somebody(&[], Ok(places(&wish, regions))), Instant::now());
+            if let query @ Query::Places { .. } = self.view.query(self.size) {
+                self.known.take_all(somebody(&[], Ok(places(&query, regions))), Instant::now());
             }
         }
     }
@@ -114,9 +114,9 @@ impl Looker {
 
 #[test]
 fn a_cluster_that_is_well_says_so_first() {
-    let looker = Looker::at(somebody(&[], Ok(overview(&[]))));
+    let viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
     assert_eq!(
-        looker.lines(),
+        viewer.lines(),
         [
             "braid top  [1 Health]  2 Regions    ? help, q quit",
             "All is well",
@@ -149,9 +149,9 @@ fn the_one_reason_and_the_cure_stand_on_top() {
     let down =
         "n3 (s3) has been silent for 75 s: start it again, or `braid admin store remove s3` if it is lost for good";
     let findings = [("error", down), ("warning", "n2\x1b[2J is much slower than the others")];
-    let looker = Looker::at(somebody(&findings, Ok(overview(&["repair: s3 may still come back"]))));
+    let viewer = Viewer::at(somebody(&findings, Ok(overview(&["repair: s3 may still come back"]))));
     assert_eq!(
-        looker.lines(),
+        viewer.lines(),
         [
             "braid top  [1 Health]  2 Regions    ? help, q quit",
             "Something is wrong",
@@ -183,10 +183,10 @@ fn the_one_reason_and_the_cure_stand_on_top() {
 
 #[test]
 fn where_everything_is_fits_a_small_terminal() {
-    let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
-    looker.press(&[Key::Letter('2')], 4);
+    let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
+    viewer.press(&[Key::Letter('2')], 4);
     assert_eq!(
-        looker.lines(),
+        viewer.lines(),
         [
             "braid top   1 Health  [2 Regions]   ? help, q quit",
             "Stores",
@@ -212,55 +212,55 @@ fn where_everything_is_fits_a_small_terminal() {
 
 #[test]
 fn a_wide_terminal_has_whole_lines() {
-    let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
-    looker.size = (200, 60);
-    looker.press(&[Key::Tab], 30);
-    let lines = looker.lines();
+    let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
+    viewer.size = (200, 60);
+    viewer.press(&[Key::Tab], 30);
+    let lines = viewer.lines();
     assert!(
         lines.iter().any(|line| line.ends_with("repair: s3 is down; step 1 of 1, add learner on s4")),
         "{lines:#?}"
     );
     assert!(lines.last().is_some_and(|line| line.starts_with("r30 ")), "{lines:#?}");
-    looker.press(&[Key::Down, Key::PageDown], 30);
-    assert_eq!(looker.lines(), lines, "there is nothing below");
+    viewer.press(&[Key::Down, Key::PageDown], 30);
+    assert_eq!(viewer.lines(), lines, "there is nothing below");
 }
 
 #[test]
 fn ten_thousand_regions_are_passed_a_screen_at_a_time() {
-    let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
-    looker.press(&[Key::Letter('2')], REGIONS);
-    let top = looker.lines();
-    looker.press(&[Key::PageDown; 120], REGIONS);
-    let Wish::Places { from, limit } = looker.view.wish(looker.size) else { panic!("the second screen is shown") };
+    let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
+    viewer.press(&[Key::Letter('2')], REGIONS);
+    let top = viewer.lines();
+    viewer.press(&[Key::PageDown; 120], REGIONS);
+    let Query::Places { from, limit } = viewer.view.query(viewer.size) else { panic!("the second screen is shown") };
     assert!(from > start(2_000) && limit == 120, "{from:?} {limit}");
-    let below = looker.lines();
+    let below = viewer.lines();
     assert!(below[1] == "Regions" && below[2].starts_with("REGION") && below[3].starts_with("r2"), "{below:#?}");
 
-    looker.press(&[Key::Down, Key::Up], REGIONS);
-    assert_eq!(looker.lines(), below);
-    looker.press(&[Key::PageUp; 130], REGIONS);
-    assert_eq!(looker.lines(), top);
+    viewer.press(&[Key::Down, Key::Up], REGIONS);
+    assert_eq!(viewer.lines(), below);
+    viewer.press(&[Key::PageUp; 130], REGIONS);
+    assert_eq!(viewer.lines(), top);
 
-    looker.press(&[Key::PageDown; 600], REGIONS);
-    let last = looker.lines();
+    viewer.press(&[Key::PageDown; 600], REGIONS);
+    let last = viewer.lines();
     assert!(last.last().is_some_and(|line| line.starts_with("r10000 ")), "{last:#?}");
-    looker.press(&[Key::Home], REGIONS);
-    assert_eq!(looker.lines(), top);
+    viewer.press(&[Key::Home], REGIONS);
+    assert_eq!(viewer.lines(), top);
 }
 
 #[test]
 fn paging_passes_no_region_without_showing_it() {
     // In the narrow terminal each region takes several lines.
     for size in [SIZE, (44, 24), (80, 8)] {
-        let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
-        looker.size = size;
-        looker.press(&[Key::Letter('2')], 60);
+        let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
+        viewer.size = size;
+        viewer.press(&[Key::Letter('2')], 60);
         for key in [Key::PageDown, Key::PageUp] {
             let mut missing: Vec<String> = (1..=60).map(|id| format!("r{id} ")).collect();
             for _ in 0..70 {
-                let picture = looker.view.picture(&looker.known, Instant::now(), size);
+                let picture = viewer.view.picture(&viewer.known, Instant::now(), size);
                 missing.retain(|id| !picture.iter().any(|line| line.text.starts_with(id)));
-                looker.press(&[key], 60);
+                viewer.press(&[key], 60);
             }
             assert!(missing.is_empty(), "{key:?} at {size:?} never shows {missing:?}");
         }
@@ -269,57 +269,57 @@ fn paging_passes_no_region_without_showing_it() {
 
 #[test]
 fn regions_that_merge_meanwhile_do_not_lose_the_place() {
-    let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
-    looker.press(&[Key::Letter('2')], REGIONS);
-    looker.press(&[Key::PageDown; 3], REGIONS);
+    let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
+    viewer.press(&[Key::Letter('2')], REGIONS);
+    viewer.press(&[Key::PageDown; 3], REGIONS);
     // First a single region is left, then none is known.
-    looker.press(&[Key::Down], 1);
-    assert_eq!(looker.lines().last().map(|line| &line[..3]), Some("r1 "), "{:#?}", looker.lines());
-    looker.press(&[Key::PageUp; 9], 1);
-    assert!(looker.text().contains("Stores\n"), "{}", looker.text());
+    viewer.press(&[Key::Down], 1);
+    assert_eq!(viewer.lines().last().map(|line| &line[..3]), Some("r1 "), "{:#?}", viewer.lines());
+    viewer.press(&[Key::PageUp; 9], 1);
+    assert!(viewer.text().contains("Stores\n"), "{}", viewer.text());
 }
 
 #[test]
 fn silence_is_told_with_its_reason_and_the_age_of_what_is_shown() {
-    let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
-    looker.known.take(Seen::Nobody("http://127.0.0.1:2379: Connection refused".to_owned()), Instant::now());
+    let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
+    viewer.known.take(QueryResult::Unanswered("http://127.0.0.1:2379: Connection refused".to_owned()), Instant::now());
     let later = Instant::now() + Duration::from_secs(35);
-    let text = |looker: &Looker| {
-        let lines = looker.view.picture(&looker.known, later, SIZE);
+    let text = |viewer: &Viewer| {
+        let lines = viewer.view.picture(&viewer.known, later, SIZE);
         lines.iter().skip(1).take(3).map(|line| line.text.clone()).collect::<Vec<_>>()
     };
     assert_eq!(
-        text(&looker),
+        text(&viewer),
         [
             "These figures are from 35 s ago: no endpoint answers",
             "No endpoint answers",
             "http://127.0.0.1:2379: Connection refused"
         ]
     );
-    looker.view.press(Key::Tab, &looker.known, SIZE);
-    assert_eq!(text(&looker), ["There are no figures yet: no endpoint answers"]);
+    viewer.view.press(Key::Tab, &viewer.known, SIZE);
+    assert_eq!(text(&viewer), ["There are no figures yet: no endpoint answers"]);
 }
 
 #[test]
 fn keys_end_it_or_help() {
-    let mut looker = Looker::at(somebody(&[], Ok(overview(&[]))));
-    let screen = looker.lines();
-    looker.press(&[Key::Letter('?')], 1);
-    assert!(looker.text().contains("q, Esc"), "{}", looker.text());
-    looker.press(&[Key::Escape], 1);
-    assert_eq!(looker.lines(), screen, "that leaves the help only");
+    let mut viewer = Viewer::at(somebody(&[], Ok(overview(&[]))));
+    let screen = viewer.lines();
+    viewer.press(&[Key::Letter('?')], 1);
+    assert!(viewer.text().contains("q, Esc"), "{}", viewer.text());
+    viewer.press(&[Key::Escape], 1);
+    assert_eq!(viewer.lines(), screen, "that leaves the help only");
     for key in [Key::Escape, Key::Letter('q'), Key::Interrupt] {
-        assert!(looker.view.press(key, &looker.known, SIZE), "{key:?}");
+        assert!(viewer.view.press(key, &viewer.known, SIZE), "{key:?}");
     }
 }
 
 #[test]
 fn one_picture_has_both_screens() {
-    let mut known = Known::default();
+    let mut known = LastState::default();
     let now = Instant::now();
     known.take_all(somebody(&[], Ok(overview(&[]))), now);
-    let wish = Wish::Places { from: Bytes::new(), limit: REGIONS_ONCE };
-    known.take_all(somebody(&[], Ok(places(&wish, REGIONS))), now);
+    let query = Query::Places { from: Bytes::new(), limit: REGIONS_ONCE };
+    known.take_all(somebody(&[], Ok(places(&query, REGIONS))), now);
     let text = both(&known, now, usize::MAX);
     let titles =
         ["All is well\n", "\nStores\n", "\nRegions\n", "\nr20 ", "`braid admin region list` shows all regions.\n"];

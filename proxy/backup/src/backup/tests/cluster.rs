@@ -49,7 +49,7 @@ pub type Keys = BTreeMap<Bytes, (Bytes, i64)>;
 /// One cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Cluster {
-    held: Arc<Mutex<Held>>,
+    held: Arc<Mutex<Contents>>,
     /// The newest revision.
     newest: watch::Sender<i64>,
     /// How often leases were requested.
@@ -57,7 +57,7 @@ pub struct Cluster {
 }
 
 #[derive(Default)]
-struct Held {
+struct Contents {
     id: u64,
     changes: Vec<Change>,
     compacted: i64,
@@ -74,13 +74,13 @@ struct Held {
 impl Cluster {
     /// A cluster without keys.
     pub fn new(id: u64) -> Self {
-        let held = Held { id, ..Held::default() };
+        let held = Contents { id, ..Contents::default() };
         Self { held: Arc::new(Mutex::new(held)), newest: watch::Sender::new(EMPTY), asked: Arc::default() }
     }
 
     /// From now on, a new, empty cluster answers at the same address.
     pub fn be_replaced_by(&self, id: u64) {
-        *self.held.lock() = Held { id, ..Held::default() };
+        *self.held.lock() = Contents { id, ..Contents::default() };
         self.newest.send_replace(EMPTY);
     }
 
@@ -173,7 +173,7 @@ impl Cluster {
 }
 
 /// All versions of the keys in `[start, end)` up to `revision`; an empty `end` means up to the last key.
-fn versions(held: &Held, revision: i64, start: &[u8], end: &[u8]) -> Vec<KeyVersion> {
+fn versions(held: &Contents, revision: i64, start: &[u8], end: &[u8]) -> Vec<KeyVersion> {
     let mut versions = Vec::<KeyVersion>::new();
     let mut last = BTreeMap::<&Bytes, usize>::new();
     let is_in = |key: &Bytes| &key[..] >= start && (end.is_empty() || &key[..] < end);
@@ -210,7 +210,7 @@ impl Archival for Cluster {
         request: Request<KeepHistoryRequest>,
     ) -> Result<Response<Self::KeepHistoryStream>, Status> {
         let newest = self.newest();
-        let Held { id: cluster_id, compacted, .. } = *self.held.lock();
+        let Contents { id: cluster_id, compacted, .. } = *self.held.lock();
         let revision = if request.get_ref().revision == 0 { newest } else { request.get_ref().revision };
         let cuts = vec![Bytes::from_static(CUT)];
         let answer = KeepHistoryResponse { cluster_id, revision, newest, compacted, cuts };
@@ -268,7 +268,7 @@ impl Cluster {
             return;
         };
         let (mut next, mut newest) = (create.start_revision, self.newest.subscribe());
-        let Held { id: cluster_id, compacted: compact_revision, restarts, .. } = *self.held.lock();
+        let Contents { id: cluster_id, compacted: compact_revision, restarts, .. } = *self.held.lock();
         let is_late = next < compact_revision;
         let answer = |revision| {
             let header = Some(ResponseHeader { revision, cluster_id, ..ResponseHeader::default() });

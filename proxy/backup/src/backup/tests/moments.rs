@@ -148,7 +148,7 @@ impl Trial {
             // Before that, it is still making its first backup.
             Some(self.model.last()).filter(|_| behind.revision() > 0)
         };
-        let killed = if self.dice.once_in(4) { self.up_to(life) } else { super::PATIENCE };
+        let killed = if self.dice.once_in(4) { self.up_to(life) } else { super::RUN_TIMEOUT };
         let following = timeout(killed, follow::run_on(&work, "backups", Duration::from_secs(1), &behind, &stop));
         match tokio::join!(following, stopping) {
             (Ok(followed), state) => followed.map(|()| state.filter(|state| behind.revision() >= state.revision)),
@@ -158,7 +158,7 @@ impl Trial {
 
     /// Runs `create` and `prune` a few times.
     async fn cron(&self, life: Duration) -> Result<()> {
-        let killed = || if self.dice.once_in(4) { self.up_to(Duration::from_secs(8)) } else { super::PATIENCE };
+        let killed = || if self.dice.once_in(4) { self.up_to(Duration::from_secs(8)) } else { super::RUN_TIMEOUT };
         for _ in 0..self.dice.below(3) {
             sleep(self.up_to(life / 2)).await;
             timeout(killed(), self.create(self.dice.once_in(4))).await.unwrap_or(Ok(()))?;

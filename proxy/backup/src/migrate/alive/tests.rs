@@ -77,7 +77,7 @@ async fn many_leases_may_take_long_but_an_expired_one_is_found() {
     let alive = Etcd { expired: 0 }.serve();
     let begun = tokio::time::Instant::now();
     assert_eq!(renew(&alive, &ids).await.expect("answers"), Some(Duration::from_secs(TTL as u64)));
-    assert!(begun.elapsed() > PATIENCE, "each renewal has its own time limit");
+    assert!(begun.elapsed() > RENEW_TIMEOUT, "each renewal has its own time limit");
     let expired = Etcd { expired: 42 }.serve();
     assert_eq!(renew(&expired, &ids).await.expect("answers"), None);
     assert_eq!(renew(&expired, &BTreeSet::new()).await.expect("nothing to do"), Some(Duration::MAX));

@@ -19,15 +19,15 @@ use crate::reach::local;
 
 /// An etcd that only takes puts of [`VOID`].
 #[derive(Clone)]
-struct Etcd(Arc<Mutex<Held>>);
+struct Etcd(Arc<Mutex<Contents>>);
 
-struct Held {
+struct Contents {
     newest: i64,
     /// The revisions of the key.
     voids: Vec<i64>,
 }
 
-impl Held {
+impl Contents {
     fn put_void(&mut self) {
         self.newest += 1;
         self.voids.push(self.newest);
@@ -78,7 +78,7 @@ impl Kv for Etcd {
 
 #[tokio::test]
 async fn revisions_are_used_up_exactly_and_a_foreign_write_is_noticed() {
-    let etcd = Etcd(Arc::new(Mutex::new(Held { newest: 10, voids: Vec::new() })));
+    let etcd = Etcd(Arc::new(Mutex::new(Contents { newest: 10, voids: Vec::new() })));
     let old = local::serve(Routes::new(KvServer::new(etcd.clone())));
     void(&old, 10, 1_000).await.expect("nobody else writes");
     assert_eq!(etcd.0.lock().newest, 1_000);
@@ -136,7 +136,7 @@ async fn keys_that_were_changed_twice_are_changed_again_as_etcd_accepts_it() {
     };
     let asked = async |changes: &[(&'static str, bool)]| {
         let changes: Vec<_> = changes.iter().copied().map(change).collect();
-        let ops = ops(&old, &changes, Twice::of(&changes)).await.expect("the old side is not asked");
+        let ops = ops(&old, &changes, RepeatedKeys::of(&changes)).await.expect("the old side is not asked");
         let success = ops.iter().map(|op| RequestOp { request: Some(op.clone()) }).collect();
         assert_eq!(check::txn(&TxnRequest { success, ..TxnRequest::default() }, OPS_MAX), Ok(()));
         shown(&ops)
@@ -149,7 +149,7 @@ async fn keys_that_were_changed_twice_are_changed_again_as_etcd_accepts_it() {
 
 #[tokio::test]
 async fn keys_that_were_changed_twice_are_not_changed_again_after_a_lost_response() {
-    let etcd = Etcd(Arc::new(Mutex::new(Held { newest: 10, voids: Vec::new() })));
+    let etcd = Etcd(Arc::new(Mutex::new(Contents { newest: 10, voids: Vec::new() })));
     let old = local::serve(Routes::new(KvServer::new(etcd.clone())));
     let change = |deleted| RestoredChange {
         kv: Some(KeyValue { key: "a".into(), version: 1, ..KeyValue::default() }),

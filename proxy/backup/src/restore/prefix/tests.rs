@@ -17,10 +17,10 @@ use crate::reach::local;
 
 /// A cluster with a single key.
 #[derive(Clone, Default)]
-struct Cluster(Arc<Mutex<Held>>);
+struct Cluster(Arc<Mutex<Contents>>);
 
 #[derive(Default)]
-struct Held {
+struct Contents {
     kv: Option<KeyValue>,
     /// The next answer is lost.
     forgets: bool,

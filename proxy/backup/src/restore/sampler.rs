@@ -15,29 +15,29 @@ const REGIONS_MAX: usize = 900;
 const KEYS_MAX: usize = 1 << 16;
 
 /// Samples keys at regular distances.
-pub struct Weighed {
+pub struct KeySampler {
     /// Bytes between two samples.
-    every: u64,
+    stride_bytes: u64,
     /// Bytes since the last sample.
-    since: u64,
+    unsampled_bytes: u64,
     keys: Vec<Bytes>,
 }
 
-impl Default for Weighed {
+impl Default for KeySampler {
     fn default() -> Self {
-        Self { every: 1 << 20, since: 0, keys: Vec::new() }
+        Self { stride_bytes: 1 << 20, unsampled_bytes: 0, keys: Vec::new() }
     }
 }
 
-impl Weighed {
+impl KeySampler {
     /// Adds a part.
     pub fn add(&mut self, part: &RestorePart) {
         for change in part.txns.iter().flat_map(|txn| &txn.changes) {
-            self.since += change.encoded_len() as u64 + CHANGE_BYTES;
-            if self.since < self.every {
+            self.unsampled_bytes += change.encoded_len() as u64 + CHANGE_BYTES;
+            if self.unsampled_bytes < self.stride_bytes {
                 continue;
             }
-            self.since = 0;
+            self.unsampled_bytes = 0;
             // A copy, because a slice would keep the whole part in memory.
             self.keys.extend(change.kv.as_ref().map(|kv| Bytes::copy_from_slice(&kv.key)));
             if self.keys.len() >= KEYS_MAX {
@@ -46,7 +46,7 @@ impl Weighed {
                     keep = !keep;
                     keep
                 });
-                self.every *= 2;
+                self.stride_bytes *= 2;
             }
         }
     }
@@ -54,21 +54,21 @@ impl Weighed {
     /// Completes the sample.
     pub fn finish(mut self) -> Sample {
         self.keys.sort_unstable();
-        Sample { apart: self.every, keys: self.keys }
+        Sample { stride_bytes: self.stride_bytes, keys: self.keys }
     }
 }
 
 /// Some keys of a backup, in order, and the number of bytes between two of them.
 #[derive(Debug)]
 pub struct Sample {
-    apart: u64,
+    stride_bytes: u64,
     keys: Vec<Bytes>,
 }
 
 impl Sample {
     /// Keys that divide the data into pieces of about the size of a region, in order.
     pub fn cuts(&self) -> Vec<Bytes> {
-        let in_region = (REGION_BYTES / self.apart).max(1) as usize;
+        let in_region = (REGION_BYTES / self.stride_bytes).max(1) as usize;
         let in_region = in_region.max(self.keys.len().div_ceil(REGIONS_MAX));
         let mut cuts: Vec<Bytes> = self.keys.iter().skip(in_region).step_by(in_region).cloned().collect();
         cuts.dedup();
@@ -80,7 +80,7 @@ impl Sample {
         let from = self.keys.partition_point(|key| &key[..] <= start);
         let to = if end.is_empty() { self.keys.len() } else { self.keys.partition_point(|key| &key[..] < end) };
         let inside = self.keys.get(from..to).unwrap_or_default();
-        let pieces = (inside.len() as u64 * self.apart).div_ceil(bytes).max(1) as usize;
+        let pieces = (inside.len() as u64 * self.stride_bytes).div_ceil(bytes).max(1) as usize;
         let mut cuts: Vec<Bytes> = (1..pieces).map(|at| inside[at * inside.len() / pieces].clone()).collect();
         cuts.dedup();
         cuts
@@ -94,21 +94,21 @@ mod tests {
 
     use super::*;
 
-    fn weigh(keys: impl Iterator<Item = u32>, bytes: usize) -> Vec<Bytes> {
-        let mut weighed = Weighed::default();
+    fn cuts_of(keys: impl Iterator<Item = u32>, bytes: usize) -> Vec<Bytes> {
+        let mut sampler = KeySampler::default();
         for key in keys {
             let kv = KeyValue { key: format!("{key:08}").into(), value: vec![0; bytes].into(), ..KeyValue::default() };
             let changes = vec![RestoredChange { kv: Some(kv), ..RestoredChange::default() }];
-            weighed.add(&RestorePart { txns: vec![RestoredTxn { revision: 1, changes }], ..RestorePart::default() });
+            sampler.add(&RestorePart { txns: vec![RestoredTxn { revision: 1, changes }], ..RestorePart::default() });
         }
-        weighed.finish().cuts()
+        sampler.finish().cuts()
     }
 
     #[test]
     fn regions_get_about_as_much_each_in_whatever_order_keys_come() {
-        assert!(weigh(0..100, 1 << 20).is_empty(), "it fits into one");
+        assert!(cuts_of(0..100, 1 << 20).is_empty(), "it fits into one");
         for step in [1, 7_919] {
-            let cuts = weigh((0..10_000).map(|key| key * step % 10_000), 1 << 17);
+            let cuts = cuts_of((0..10_000).map(|key| key * step % 10_000), 1 << 17);
             let cuts: Vec<u32> =
                 cuts.iter().map(|cut| std::str::from_utf8(cut).expect("a number").parse().expect("one")).collect();
             // 1,250 MB.
@@ -120,18 +120,18 @@ mod tests {
 
     #[test]
     fn what_is_remembered_does_not_grow_with_the_backup() {
-        let mut weighed = Weighed { every: 1, ..Weighed::default() };
+        let mut sampler = KeySampler { stride_bytes: 1, ..KeySampler::default() };
         let kv = Some(KeyValue { key: "k".into(), ..KeyValue::default() });
         let txn =
             RestoredTxn { revision: 1, changes: vec![RestoredChange { kv, ..RestoredChange::default() }; 1 << 18] };
-        weighed.add(&RestorePart { txns: vec![txn], ..RestorePart::default() });
-        assert!(weighed.keys.len() < KEYS_MAX && weighed.every > 1);
-        assert!(weighed.finish().cuts().len() <= 1, "no cut twice");
+        sampler.add(&RestorePart { txns: vec![txn], ..RestorePart::default() });
+        assert!(sampler.keys.len() < KEYS_MAX && sampler.stride_bytes > 1);
+        assert!(sampler.finish().cuts().len() <= 1, "no cut twice");
     }
 
     #[test]
     fn pieces_have_about_as_much_each_as_they_may() {
-        let sample = Sample { apart: 10, keys: (10..90).map(|key| Bytes::from(key.to_string())).collect() };
+        let sample = Sample { stride_bytes: 10, keys: (10..90).map(|key| Bytes::from(key.to_string())).collect() };
         let divided = |start: &str, end: &str, bytes| {
             let cuts = sample.divide((start.as_bytes(), end.as_bytes()), bytes);
             cuts.iter().map(|cut| String::from_utf8_lossy(cut).into_owned()).collect::<Vec<_>>()
