@@ -26,7 +26,7 @@ use super::history::History;
 use super::others::Stored;
 use super::pace::Pace;
 use super::place::{Files, Place};
-use super::planted::Bug;
+use super::planted::sabotage;
 use super::{report, say, size, whole};
 use crate::args::backup::ReachArgs;
 use crate::reach::Reach;
@@ -118,8 +118,10 @@ pub async fn make(work: &Arc<Work>, mut full: bool, with_hash: bool) -> Result<C
                 Err(found) => gap = Some(found),
             }
         }
+        let starts_anew = full;
+        sabotage!(FullContinues, let starts_anew = false);
         let unfinished = match unfinished(work, cluster, last).await? {
-            _ if full && !Bug::FullContinues.is_planted() => None,
+            _ if starts_anew => None,
             Some((name, files)) if is_written(&work.place, name, &files).await? => {
                 if told.insert(name) {
                     say(format_args!("another run is writing {}: waiting for it", work.place.shown(name)));

@@ -28,7 +28,7 @@ use super::create::{self, line};
 use super::full::Work;
 use super::history::OtherCluster;
 use super::others::Stored;
-use super::planted::Bug;
+use super::planted::sabotage;
 use super::whole::ManifestCache;
 use super::{report, say};
 use crate::Program;
@@ -234,7 +234,10 @@ async fn check(work: &Work, written: &mut BackupProgress) -> Result<bool> {
     let own = written.stored.newest;
     let choice = written.checked.chain(&work.place, own.cluster, Chain::to_newest).await?;
     let last = choice.chain.and_then(|mut chain| chain.links.pop()).filter(|(last, _)| last.revision >= own.revision);
-    let Some((last, manifest)) = last else { return Ok(Bug::BaseOverlooked.is_planted()) };
+    let Some((last, manifest)) = last else {
+        sabotage!(BaseOverlooked, return Ok(true));
+        return Ok(false);
+    };
     if last.revision == own.revision
         && let Some(stored) = Stored::of(&work.place, last, &manifest, choice.newest).await?
     {

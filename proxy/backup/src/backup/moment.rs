@@ -18,7 +18,7 @@ use braid_proto::pb::{RestorePart, RestoredLease, UsersAndSettings};
 
 use super::others;
 use super::place::Place;
-use super::planted::Bug;
+use super::planted::sabotage;
 use super::whole::{self, ManifestCache, Selection};
 
 /// TTL in seconds of a lease that was granted and ended between two readings. Its client may still exist and renew it.
@@ -54,9 +54,7 @@ pub async fn at(place: &Place, cluster: u64, time: i64) -> Result<Moment> {
     let Selection { mut whole, broken, .. } =
         ManifestCache::default().pick(place, cluster, |names| around_time(names, time)).await?;
     let next = whole.iter().map(|(name, _)| *name).find(|name| name.time > time);
-    if Bug::NextBackupOnly.is_planted() {
-        whole.retain(|(name, _)| name.time <= time || Some(*name) == next);
-    }
+    sabotage!(NextBackupOnly, whole.retain(|(name, _)| name.time <= time || Some(*name) == next));
     let known = whole.iter().filter_map(|(name, manifest)| match name.time <= time {
         true => Some(name.end()),
         false => manifest.at(time),
@@ -98,10 +96,10 @@ impl Others {
         // Within one second, `last` counts, because `create` compares the cluster with that.
         all.sort_by_key(|sample| (sample.moment.order(), sample.backup == last));
         let mut others = choose(&all, revision, time).context("the backup was deleted while it was being read")?;
-        if Bug::ShortLeases.is_planted() {
+        sabotage!(ShortLeases, {
             let left = all.last().map(Sample::leases).unwrap_or_default();
             others.ttls.iter_mut().filter(|(id, _)| !left.contains_key(*id)).for_each(|(_, ttl)| *ttl = ENDED_TTL);
-        }
+        });
         Ok(others)
     }
 
@@ -125,7 +123,8 @@ impl Others {
 
 impl Sample<'_> {
     fn users(&self) -> UsersAndSettings {
-        timeline::users_at(self.file, if Bug::LaterUsers.is_planted() { usize::MAX } else { self.position })
+        sabotage!(LaterUsers, return timeline::users_at(self.file, usize::MAX));
+        timeline::users_at(self.file, self.position)
     }
 
     fn has_authentication(&self) -> bool {

@@ -23,16 +23,30 @@ thread_local! {
     pub static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
-impl Bug {
-    /// Whether the test has switched it on.
-    #[cfg(test)]
-    pub fn is_planted(self) -> bool {
-        PLANTED.get() == Some(self)
-    }
-
-    /// Never, outside of tests.
-    #[cfg(not(test))]
-    pub fn is_planted(self) -> bool {
-        false
-    }
+/// Whether the test has switched the bug on.
+#[cfg(test)]
+pub fn is_planted(bug: Bug) -> bool {
+    PLANTED.get() == Some(bug)
 }
+
+/// Never, outside of tests.
+#[cfg(not(test))]
+pub fn is_planted(_: Bug) -> bool {
+    false
+}
+
+/// Like [`braid_world::sabotage`], for bugs that break no rule of the protocol. The code around it is right without this statement.
+macro_rules! sabotage {
+    (@is $bug:ident) => {
+        $crate::backup::planted::is_planted($crate::backup::planted::Bug::$bug)
+    };
+    ($bug:ident, let $name:ident = $wrong:expr) => {
+        let $name = if sabotage!(@is $bug) { $wrong } else { $name };
+    };
+    ($bug:ident, $wrong:expr) => {
+        if sabotage!(@is $bug) {
+            $wrong;
+        }
+    };
+}
+pub(super) use sabotage;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::moment::{self, Others};
 use super::place::{Listing, Object, Place};
-use super::planted::Bug;
+use super::planted::sabotage;
 use super::size;
 use super::whole::{self, Choice, CompleteChain};
 
@@ -70,7 +70,8 @@ impl Past {
         let end = choice.chain.as_ref().and_then(|chain| chain.links.last()).map(|(last, _)| last.end());
         let is_newer = |name: &Name| end.is_none_or(|end| name.end().order() > end.order());
         let broken = choice.broken.iter().find(|(name, _)| is_newer(name)).map(|(name, why)| (*name, why.as_str()));
-        let unlinked = choice.newest.filter(|name| is_newer(name) && !Bug::GapOverlooked.is_planted());
+        let unlinked = choice.newest.filter(is_newer);
+        sabotage!(GapOverlooked, let unlinked = None);
         if let Some((name, why)) = broken.or(unlinked.map(|name| (name, whole::UNLINKED))) {
             let instead = match end {
                 Some(end) => format!("use --revision {} to restore the state at {}", end.revision, shown(end.time)),
