@@ -44,18 +44,18 @@ impl ConnectionExecutor {
         let mut connection = pin!(connection);
         let mut works = FuturesUnordered::new();
         let wake_flags = Arc::new(WakeFlags::default());
-        let [works_bell, connection_bell] = [WORKS, CONNECTION]
+        let [works_waker, connection_waker] = [WORKS, CONNECTION]
             .map(|whose| Waker::from(Arc::new(FlagWaker { wake_flags: Arc::clone(&wake_flags), whose })));
         let turn = |outer: &mut Context<'_>| {
             wake_flags.begin(outer.waker());
             let mut fresh = false;
             for _ in 0..ROUNDS_MAX {
-                if wake_flags.was_rung(WORKS) || fresh {
-                    let context = &mut Context::from_waker(&works_bell);
+                if wake_flags.was_raised(WORKS) || fresh {
+                    let context = &mut Context::from_waker(&works_waker);
                     batch::run(|| while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {});
                 }
-                if wake_flags.was_rung(CONNECTION)
-                    && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_bell))
+                if wake_flags.was_raised(CONNECTION)
+                    && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_waker))
                 {
                     return Poll::Ready(ended);
                 }
@@ -68,7 +68,7 @@ impl ConnectionExecutor {
                 }
             }
             // Other tasks have waited long enough.
-            wake_flags.ring(WORKS);
+            wake_flags.raise(WORKS);
             wake_flags.give_way(outer.waker());
             Poll::Pending
         };
@@ -107,14 +107,14 @@ impl WakeFlags {
         self.state.fetch_or(RUNS, Ordering::SeqCst);
     }
 
-    fn ring(&self, whose: u8) {
+    fn raise(&self, whose: u8) {
         // An earlier wake-up has already woken the task.
         if self.state.fetch_or(whose, Ordering::SeqCst) == 0 {
             self.task.wake();
         }
     }
 
-    fn was_rung(&self, whose: u8) -> bool {
+    fn was_raised(&self, whose: u8) -> bool {
         self.state.fetch_and(!whose, Ordering::SeqCst) & whose != 0
     }
 
@@ -142,7 +142,7 @@ impl Wake for FlagWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.wake_flags.ring(self.whose);
+        self.wake_flags.raise(self.whose);
     }
 }
 
