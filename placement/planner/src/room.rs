@@ -2,7 +2,7 @@
 //!
 //! 1. A store is short when less than half of its reserve is available, or when it reports that it is full.
 //! 2. It gets a limit: the bytes of replicas with which the whole reserve would be free. The space of a replica comes back some time after
-//!    it has left, so the limit is kept for [`RECLAIM_MS`]. Otherwise the store would give away everything meanwhile.
+//!    it has left, so the limit is kept for `RECLAIM_MS`. Otherwise the store would give away everything meanwhile.
 //! 3. Replicas move to stores that keep their whole reserve. The gap between the two thresholds keeps them from coming back. To relieve a
 //!    store that is already full, half of the reserve may be used.
 //! 4. If a store has space, but not for any whole region, the smallest region is split. So is one that its leader has no room to send.
