@@ -170,6 +170,8 @@ struct Frame {
     page: Vec<u8>,
     header: Header,
     next: u16,
+    /// End of the previous row, or of the elements. Overlapping rows would make a small file yield gigabytes.
+    used: usize,
 }
 
 /// A row's key, value and flags, as positions in its page.
@@ -182,7 +184,7 @@ pub struct Rows<'d, S: ?Sized> {
     first: Option<Vec<u8>>,
     /// From the root to a leaf.
     stack: Vec<Frame>,
-    /// Number of pages read. If a page is referenced twice, this exceeds the number of pages.
+    /// Bytes of the pages read. They exceed the size of the file only if a page is referenced twice.
     read: u64,
     last: Vec<u8>,
 }
@@ -226,7 +228,7 @@ impl<'d, S: Source + ?Sized> Rows<'d, S> {
             let at = HEADER + usize::from(frame.next) * ELEMENT;
             frame.next += 1;
             if frame.header.flags & LEAF != 0 {
-                return frame.row(at).map(Some).ok_or_else(|| frame.damaged());
+                return frame.take_row(at).map(Some).ok_or_else(|| frame.damaged());
             }
             let child = u64_at(&frame.page, at + 8).ok_or_else(|| frame.damaged())?;
             let page = self.database.page(child)?;
@@ -236,8 +238,8 @@ impl<'d, S: Source + ?Sized> Rows<'d, S> {
     }
 
     fn enter(&mut self, page: Vec<u8>) -> Result<(), Unreadable> {
-        self.read += 1;
-        if self.read > self.database.pages {
+        self.read += page.len() as u64;
+        if self.read > self.database.pages * self.database.page_size {
             return Err(Unreadable::Damaged("a page is referenced twice".to_owned()));
         }
         let header = Header::decode(&page).ok_or_else(|| Unreadable::Damaged("a page has no header".to_owned()))?;
@@ -245,22 +247,24 @@ impl<'d, S: Source + ?Sized> Rows<'d, S> {
             let what = format!("page {} should have rows, but has the type {:#x}", header.page, header.flags);
             return Err(Unreadable::Damaged(what));
         }
-        self.stack.push(Frame { page, header, next: 0 });
+        self.stack.push(Frame { page, header, next: 0, used: HEADER + usize::from(header.count) * ELEMENT });
         Ok(())
     }
 }
 
 impl Frame {
-    /// The row whose element is at `at`; `None` if it is outside the page.
-    fn row(&self, at: usize) -> Option<Found> {
+    /// The row whose element is at `at`; `None` if it is outside the rest of the page.
+    fn take_row(&mut self, at: usize) -> Option<Found> {
         let number = |place: usize| Some(u32_at(&self.page, at + place)? as usize);
         let start = at.checked_add(number(4)?)?;
         let middle = start.checked_add(number(8)?)?;
         let end = middle.checked_add(number(12)?)?;
-        (end <= self.page.len()).then_some((start..middle, middle..end, number(0)? as u32))
+        let flags = number(0)? as u32;
+        let used = std::mem::replace(&mut self.used, end);
+        (used <= start && end <= self.page.len()).then_some((start..middle, middle..end, flags))
     }
 
     fn damaged(&self) -> Unreadable {
-        Unreadable::Damaged(format!("a row of page {} is outside the page", self.header.page))
+        Unreadable::Damaged(format!("a row of page {} is outside the page or overlaps another", self.header.page))
     }
 }

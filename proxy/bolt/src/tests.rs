@@ -1,9 +1,11 @@
 //! Everything that is written can be read, and reading invalid data only ever causes an error.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::{Database, KEY_BYTES_MAX, Layout, Unreadable, Writer};
+use crate::page::{BRANCH, ELEMENT, HEADER};
+use crate::{Database, KEY_BYTES_MAX, Layout, Source, Unreadable, Writer};
 
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
@@ -143,4 +145,40 @@ fn rows_that_bbolt_cannot_hold_are_refused_and_so_are_others_than_were_announced
     writer.put(&vec![0; KEY_BYTES_MAX], b"value").expect("it is not too long");
     let layout = writer.finish().expect("nowhere takes everything");
     assert!(write(&mut io::sink(), layout, &Buckets::new()).is_err());
+}
+
+/// Where the writer puts the first leaf.
+const FIRST_LEAF: usize = 3 * 4_096;
+
+/// A file whose bucket `key` has these values.
+fn file_with(values: &[&[u8]]) -> Vec<u8> {
+    let rows = (b'a'..).zip(values).map(|(key, value)| (vec![key], value.to_vec())).collect();
+    file(&Buckets::from([(b"key".to_vec(), rows)]))
+}
+
+#[test]
+fn a_long_page_that_refers_to_itself_is_not_read_again_and_again() {
+    struct Counting(Vec<u8>, Cell<usize>);
+    impl Source for Counting {
+        fn read_at(&self, buffer: &mut [u8], place: u64) -> io::Result<()> {
+            self.1.set(self.1.get() + buffer.len());
+            self.0[..].read_at(buffer, place)
+        }
+    }
+    let mut file = file_with(&[&vec![0; 200_000]]);
+    file[FIRST_LEAF + 8..][..2].copy_from_slice(&BRANCH.to_le_bytes());
+    file[FIRST_LEAF + HEADER + 8..][..8].copy_from_slice(&3_u64.to_le_bytes());
+    let source = Counting(file, Cell::new(0));
+    let database = Database::open(&source, source.0.len() as u64).expect("intact meta pages");
+    let mut rows = database.bucket(b"key").expect("an intact root").expect("the bucket");
+    assert!(matches!(rows.next(), Err(Unreadable::Damaged(_))));
+    assert!(source.1.get() < 3 * source.0.len(), "{} bytes were read", source.1.get());
+}
+
+#[test]
+fn overlapping_rows_are_refused() {
+    let mut file = file_with(&[b"one", b"two"]);
+    // The length of the first value.
+    file[FIRST_LEAF + HEADER + ELEMENT - 4] += 1;
+    assert!(matches!(read(&file, [b"key".to_vec()].into_iter()), Err(Unreadable::Damaged(_))));
 }
