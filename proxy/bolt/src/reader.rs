@@ -145,6 +145,10 @@ fn newest_meta<S: Source + ?Sized>(source: &S, bytes: u64) -> Result<Meta, Unrea
     let mut damage = None;
     let mut newest: Option<Meta> = None;
     for place in std::iter::once(0).chain(PAGE_SIZES.map(u64::from)) {
+        // Once the page size is known, the other places hold rows, and a value may look like a meta page.
+        if newest.is_some_and(|meta| u64::from(meta.page_size) != place) {
+            continue;
+        }
         match read(place)? {
             Ok(Some(meta)) if place == 0 || u64::from(meta.page_size) == place => {
                 if newest.is_none_or(|newest| newest.transaction < meta.transaction) {

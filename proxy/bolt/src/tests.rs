@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::page::{BRANCH, ELEMENT, HEADER};
+use crate::page::{BRANCH, ELEMENT, HEADER, META, Meta};
 use crate::{Database, KEY_BYTES_MAX, Layout, Source, Unreadable, Writer};
 
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
@@ -181,4 +181,15 @@ fn overlapping_rows_are_refused() {
     // The length of the first value.
     file[FIRST_LEAF + HEADER + ELEMENT - 4] += 1;
     assert!(matches!(read(&file, [b"key".to_vec()].into_iter()), Err(Unreadable::Damaged(_))));
+}
+
+#[test]
+fn a_value_that_looks_like_a_meta_page_is_only_a_value() {
+    let mut file = file_with(&[&[0; 9_000]]);
+    let meta = Meta { page_size: 16_384, root: 3, freelist: 2, pages: 4, transaction: 9 };
+    file[16_384 + HEADER..][..META].copy_from_slice(&meta.encode());
+    let buckets = |file: &[u8]| read(file, [b"key".to_vec()].into_iter()).expect("a whole file").len();
+    assert_eq!(buckets(&file), 1);
+    file[..4_096].fill(0);
+    assert_eq!(buckets(&file), 1, "with the second meta page alone");
 }
