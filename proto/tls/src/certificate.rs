@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use x509_cert::der::{Decode as _, Tag, Tagged as _};
+use x509_cert::der::asn1::AnyRef;
+use x509_cert::der::{Decode as _, Reader as _, SliceReader, Tag, Tagged as _};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::name::Name;
@@ -12,6 +13,10 @@ use x509_cert::time::Time;
 /// The object identifier of common names.
 const COMMON_NAME: x509_cert::der::asn1::ObjectIdentifier =
     x509_cert::der::asn1::ObjectIdentifier::new_unwrap("2.5.4.3");
+
+/// Maximum attributes in one part of a name; real certificates have a few. The library sorts them in quadratic time, before any signature
+/// is checked.
+const ATTRIBUTES_MAX: usize = 64;
 
 /// The contents of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +36,7 @@ pub struct Certificate {
 impl Certificate {
     /// Parses a certificate; `None`: it is not one.
     pub fn read(der: &[u8]) -> Option<Self> {
-        let contents = x509_cert::Certificate::from_der(der).ok()?.tbs_certificate;
+        let contents = parse(der)?.tbs_certificate;
         let hosts = contents.get::<SubjectAltName>().ok()?.map(|(_, names)| names.0.iter().filter_map(host).collect());
         Some(Self {
             common_name: common_name(&contents.subject),
@@ -53,6 +58,29 @@ impl Certificate {
         };
         self.hosts.iter().any(fits)
     }
+}
+
+/// Parses a certificate that anybody may have sent; `None`: it is not one, or exceeds [`ATTRIBUTES_MAX`].
+pub fn parse(der: &[u8]) -> Option<x509_cert::Certificate> {
+    // The parts of a name are sets within three sequences: the certificate, its signed part, and the name.
+    count_if_sets_are_small(der, 4)?;
+    x509_cert::Certificate::from_der(der).ok()
+}
+
+/// The number of values in `der`; `None` if they are malformed, or a set in the first `levels` is too large.
+fn count_if_sets_are_small(der: &[u8], levels: usize) -> Option<usize> {
+    let (mut values, mut count) = (SliceReader::new(der).ok()?, 0);
+    while !values.is_finished() {
+        let value = AnyRef::decode(&mut values).ok()?;
+        if levels > 0 && matches!(value.tag(), Tag::Sequence | Tag::Set) {
+            let inner = count_if_sets_are_small(value.value(), levels - 1)?;
+            if value.tag() == Tag::Set && inner > ATTRIBUTES_MAX {
+                return None;
+            }
+        }
+        count += 1;
+    }
+    Some(count)
 }
 
 /// The common name. If there are several, it is the last one, which is the most specific, and the one that etcd uses.

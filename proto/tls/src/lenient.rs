@@ -19,7 +19,7 @@ use x509_cert::der::{Decode as _, Encode as _, Reader as _, SliceReader};
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameConstraints, SubjectAltName};
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
-use crate::certificate::seconds;
+use crate::certificate::{parse, seconds};
 
 /// The purpose that a client's certificate must have, and a server's.
 pub const DIALS: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
@@ -40,14 +40,14 @@ pub struct Lenient {
 impl Lenient {
     /// Trusts those of `trusted` that are authorities.
     pub fn new(trusted: &[CertificateDer<'_>], algorithms: WebPkiSupportedAlgorithms) -> Self {
-        let read = trusted.iter().filter_map(|der| x509_cert::Certificate::from_der(der).ok());
+        let read = trusted.iter().filter_map(|der| parse(der));
         let authorities = read.map(|certificate| certificate.tbs_certificate).filter(may_sign).collect();
         Self { authorities, algorithms }
     }
 
     /// Verifies a certificate for `purpose`; `None`: it is of a kind that webpki verifies.
     pub fn judge(&self, der: &[u8], purpose: ObjectIdentifier, now: UnixTime) -> Option<Result<(), CertificateError>> {
-        let certificate = x509_cert::Certificate::from_der(der).ok()?;
+        let certificate = parse(der)?;
         let contents = &certificate.tbs_certificate;
         if contents.version != Version::V1 && !calls_itself_authority(contents) {
             return None;
@@ -104,7 +104,7 @@ impl Lenient {
 
 /// The key in a certificate of version 1, which webpki does not read.
 fn old_key(der: &[u8]) -> Option<SubjectPublicKeyInfoOwned> {
-    let contents = x509_cert::Certificate::from_der(der).ok()?.tbs_certificate;
+    let contents = parse(der)?.tbs_certificate;
     (contents.version == Version::V1).then_some(contents.subject_public_key_info)
 }
 

@@ -122,3 +122,15 @@ fn who_has_one_is_let_in_with_its_key_only() {
         assert!(matches!(stolen, Err(Error::InvalidCertificate(_))), "{version}: {stolen:?}");
     }
 }
+
+#[test]
+fn a_name_that_takes_long_to_sort_is_not_parsed() {
+    let with_attributes = |count: usize| {
+        let mut certificate = parse(&der(&read("old.pem"))).unwrap();
+        let attributes: Vec<_> = (0..count).map(|number| format!("O={number:03}")).collect();
+        certificate.tbs_certificate.subject = attributes.join("+").parse().unwrap();
+        certificate.to_der().unwrap()
+    };
+    assert!(is_old(&with_attributes(64)));
+    assert!(!is_old(&with_attributes(65)));
+}
