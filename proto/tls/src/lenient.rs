@@ -52,6 +52,9 @@ impl Lenient {
         if contents.version != Version::V1 && !calls_itself_authority(contents) {
             return None;
         }
+        if certificate.signature_algorithm != contents.signature {
+            return Some(Err(CertificateError::BadEncoding));
+        }
         let signed = signed_part(der)?;
         let (algorithm, signature) = (content(&certificate.signature_algorithm)?, certificate.signature.as_bytes()?);
         let by = |authority: &&TbsCertificate| {

@@ -134,3 +134,12 @@ fn a_name_that_takes_long_to_sort_is_not_parsed() {
     assert!(is_old(&with_attributes(64)));
     assert!(!is_old(&with_attributes(65)));
 }
+
+#[test]
+fn both_places_must_name_the_same_algorithm() {
+    let mut certificate = parse(&der(&read("old.pem"))).unwrap();
+    certificate.tbs_certificate.signature.oid = ObjectIdentifier::new_unwrap("1.2.840.10045.4.3.3");
+    let lenient = Lenient::new(&[der(&read("ca.pem"))], crate::provider().signature_verification_algorithms);
+    let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_900_000_000));
+    assert_eq!(lenient.judge(&certificate.to_der().unwrap(), DIALS, now), Some(Err(CertificateError::BadEncoding)));
+}
