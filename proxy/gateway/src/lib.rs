@@ -6,8 +6,8 @@
 //!                      text in pieces ◄─ Writer ◄─ protobuf ◄──────────────┘
 //! ```
 //!
-//! - The mapping follows the descriptors of the proto files ([`Schema`]), and converts directly between text and protobuf. A library of
-//!   dynamic messages would hold every response twice, and would accept and refuse other texts than Go's.
+//! - The mapping follows the descriptors of the proto files ([`Schema`]), and converts directly between text and protobuf.
+//!   `prost-reflect`'s own JSON differs from Go's (`docs/decisions/0030-libraries.md`).
 //! - Errors have the wording of Go's libraries, which clients know from etcd ([`Malformed`]).
 //! - Not included: connections, headers, streams (`braid_proxy`).
 

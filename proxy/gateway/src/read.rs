@@ -9,10 +9,11 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::alphabet::{Alphabet, STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use prost::encoding::encode_varint;
 
 use crate::error::{Malformed, quoted};
 use crate::schema::{Field, Kind, MessageId, Schema};
-use crate::wire::{put_bytes_field, put_number, put_number_field, put_wide_field};
+use crate::wire::{put_bytes_field, put_number_field, put_wide_field};
 
 /// Maximum nesting of messages, as in gRPC services.
 const DEPTH_MAX: usize = 100;
@@ -178,7 +179,7 @@ impl<'a> Reader<'a> {
                 }
                 _ => {
                     if let Some(number) = self.number(field, &token)? {
-                        put_number(number, &mut numbers);
+                        encode_varint(number, &mut numbers);
                     }
                 }
             }
@@ -234,8 +235,8 @@ impl<'a> Reader<'a> {
             (Kind::Bool, Is::True) => Some(1),
             (Kind::Bool, Is::False) => Some(0),
             (Kind::Bool, _) => None,
-            (Kind::Enum(id), Is::Text(name)) => match self.schema.enum_number(id, name) {
-                Some(number) => Some(i64::from(number) as u64),
+            (Kind::Enum(id), Is::Text(name)) => match self.schema.enumeration(id).get_value_by_name(name) {
+                Some(value) => Some(i64::from(value.number()) as u64),
                 None => return Ok(None),
             },
             // Negative numbers are encoded with 64 bits.

@@ -1,11 +1,13 @@
 //! The messages in the proto files: etcd's, and those of braid's admin API.
+//!
+//! Fields are copied from `prost-reflect`'s descriptors once, because each look at those changes a counter that all threads share.
 
 use std::sync::LazyLock;
 
 use braid_proto::{admin, etcd};
-use prost::Message as _;
-use prost_types::field_descriptor_proto::{Label, Type};
-use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
+use prost_reflect::{
+    self as reflect, Cardinality, DescriptorPool, EnumDescriptor, FieldDescriptor, MessageDescriptor, MethodDescriptor,
+};
 
 use crate::routes::Route;
 
@@ -17,7 +19,7 @@ pub struct MessageId(usize);
 #[derive(Debug)]
 pub struct Schema {
     messages: Vec<Message>,
-    enums: Vec<Enum>,
+    enums: Vec<EnumDescriptor>,
     methods: Vec<Method>,
 }
 
@@ -35,7 +37,7 @@ struct Method {
 /// A message type.
 #[derive(Debug)]
 pub struct Message {
-    /// The full name, with a leading dot.
+    /// The full name.
     name: String,
     /// In the order of the proto file, which is also the order in JSON.
     pub fields: Vec<Field>,
@@ -76,49 +78,32 @@ pub enum Kind {
     Message(MessageId),
 }
 
-/// An enum's values.
-#[derive(Debug)]
-pub struct Enum {
-    name: String,
-    values: Vec<(String, i32)>,
-}
-
 impl Schema {
     /// The schema of etcd's API.
     pub fn etcd() -> &'static Self {
-        static ETCD: LazyLock<Schema> = LazyLock::new(|| {
-            let set = FileDescriptorSet::decode(etcd::FILE_DESCRIPTOR_SET).expect("the build has written it");
-            Schema::new(set)
-        });
+        static ETCD: LazyLock<Schema> = LazyLock::new(|| Schema::new(etcd::FILE_DESCRIPTOR_SET));
         &ETCD
     }
 
     /// The schema of braid's admin API. Maps are lists of `key` and `value`, as in protobuf's encoding.
     pub fn admin() -> &'static Self {
-        static ADMIN: LazyLock<Schema> = LazyLock::new(|| {
-            let set = FileDescriptorSet::decode(admin::FILE_DESCRIPTOR_SET).expect("the build has written it");
-            Schema::new(set)
-        });
+        static ADMIN: LazyLock<Schema> = LazyLock::new(|| Schema::new(admin::FILE_DESCRIPTOR_SET));
         &ADMIN
     }
 
-    fn new(set: FileDescriptorSet) -> Self {
-        let mut described = Vec::new();
-        let mut enums = Vec::new();
-        for file in &set.file {
-            let package = format!(".{}", file.package());
-            enums.extend(file.enum_type.iter().map(|values| Enum::new(&package, values)));
-            file.message_type.iter().for_each(|message| collect(&package, message, &mut described, &mut enums));
+    fn new(descriptors: &[u8]) -> Self {
+        let pool = DescriptorPool::decode(descriptors).expect("the build has written them");
+        let mut methods = Vec::new();
+        for service in pool.services() {
+            methods.extend(service.methods().map(|method| Method::new(&method)));
         }
-        let names: Vec<&str> = described.iter().map(|(name, _)| name.as_str()).collect();
-        let messages = described.iter().map(|(name, message)| Message::new(name, message, &names, &enums)).collect();
-        let methods = set.file.iter().flat_map(|file| methods(file, &names)).collect();
-        Self { messages, enums, methods }
+        let messages = pool.all_messages().map(|message| Message::new(&message)).collect();
+        Self { messages, enums: pool.all_enums().collect(), methods }
     }
 
     /// The message with this full name, `package.Message`.
     pub fn message(&self, name: &str) -> Option<MessageId> {
-        let has_name = |message: &Message| message.name.strip_prefix('.') == Some(name);
+        let has_name = |message: &Message| message.name == name;
         self.messages.iter().position(has_name).map(MessageId)
     }
 
@@ -143,96 +128,73 @@ impl Schema {
         &self.messages[id.0]
     }
 
-    pub(crate) fn enum_name(&self, id: usize, number: i32) -> Option<&str> {
-        self.enums[id].values.iter().find(|(_, value)| *value == number).map(|(name, _)| name.as_str())
-    }
-
-    pub(crate) fn enum_number(&self, id: usize, name: &str) -> Option<i32> {
-        self.enums[id].values.iter().find(|(value, _)| value == name).map(|(_, number)| *number)
+    pub(crate) fn enumeration(&self, id: usize) -> &EnumDescriptor {
+        &self.enums[id]
     }
 
     #[cfg(test)]
     pub(crate) fn ids(&self) -> impl Iterator<Item = MessageId> + use<> {
         (0..self.messages.len()).map(MessageId)
     }
+}
 
-    #[cfg(test)]
-    pub(crate) fn enum_numbers(&self, id: usize) -> Vec<i32> {
-        self.enums[id].values.iter().map(|(_, number)| *number).collect()
+impl MessageId {
+    fn of(message: &MessageDescriptor) -> Self {
+        Self(index(message.parent_pool().all_messages(), message))
     }
 }
 
-/// Adds `message` and its nested types.
-fn collect<'a>(
-    parent: &str,
-    message: &'a DescriptorProto,
-    messages: &mut Vec<(String, &'a DescriptorProto)>,
-    enums: &mut Vec<Enum>,
-) {
-    let name = format!("{parent}.{}", message.name());
-    enums.extend(message.enum_type.iter().map(|values| Enum::new(&name, values)));
-    message.nested_type.iter().for_each(|nested| collect(&name, nested, messages, enums));
-    messages.push((name, message));
+fn index<T: PartialEq>(mut all: impl Iterator<Item = T>, wanted: &T) -> usize {
+    all.position(|known| known == *wanted).expect("a descriptor is in its parent")
 }
 
-/// The methods of a file's services. `messages` has the names of all message types.
-fn methods<'a>(file: &'a FileDescriptorProto, messages: &'a [&str]) -> impl Iterator<Item = Method> + 'a {
-    let id = |name: &str| {
-        let place = messages.iter().position(|known| *known == name);
-        MessageId(place.expect("a proto file names only what there is"))
-    };
-    file.service.iter().flat_map(move |service| {
-        service.method.iter().map(move |method| Method {
-            path: format!("/{}.{}/{}", file.package(), service.name(), method.name()),
-            request: id(method.input_type()),
-            answer: id(method.output_type()),
-            takes_stream: method.client_streaming(),
-            gives_stream: method.server_streaming(),
-        })
-    })
-}
-
-impl Enum {
-    fn new(parent: &str, values: &prost_types::EnumDescriptorProto) -> Self {
-        let name = format!("{parent}.{}", values.name());
-        Self { name, values: values.value.iter().map(|value| (value.name().to_owned(), value.number())).collect() }
+impl Method {
+    fn new(method: &MethodDescriptor) -> Self {
+        Self {
+            path: format!("/{}/{}", method.parent_service().full_name(), method.name()),
+            request: MessageId::of(&method.input()),
+            answer: MessageId::of(&method.output()),
+            takes_stream: method.is_client_streaming(),
+            gives_stream: method.is_server_streaming(),
+        }
     }
 }
 
 impl Message {
-    fn new(name: &str, described: &DescriptorProto, messages: &[&str], enums: &[Enum]) -> Self {
-        let fields = described.field.iter().map(|field| Field::new(field, messages, enums)).collect();
-        let oneofs = described.oneof_decl.iter().map(|oneof| format!("{}.{}", &name[1..], oneof.name())).collect();
-        Self { name: name.to_owned(), fields, oneofs }
+    fn new(message: &MessageDescriptor) -> Self {
+        let declared = message.descriptor_proto().field.iter();
+        let fields = declared.filter_map(|field| message.get_field_by_name(field.name()));
+        Self {
+            name: message.full_name().to_owned(),
+            fields: fields.map(|field| Field::new(&field)).collect(),
+            oneofs: message.oneofs().map(|oneof| oneof.full_name().to_owned()).collect(),
+        }
     }
 }
 
 impl Field {
-    fn new(described: &FieldDescriptorProto, messages: &[&str], enums: &[Enum]) -> Self {
-        let found = |place: Option<usize>| place.expect("a proto file names only what there is");
-        let kind = match described.r#type() {
-            Type::Bool => Kind::Bool,
-            Type::Int32 => Kind::Int32,
-            Type::Int64 => Kind::Int64,
-            Type::Uint32 => Kind::Uint32,
-            Type::Uint64 => Kind::Uint64,
-            Type::Fixed64 => Kind::Fixed64,
-            Type::Double => Kind::Double,
-            Type::String => Kind::String,
-            Type::Bytes => Kind::Bytes,
-            Type::Enum => Kind::Enum(found(enums.iter().position(|known| known.name == described.type_name()))),
-            Type::Message => {
-                Kind::Message(MessageId(found(messages.iter().position(|known| *known == described.type_name()))))
-            }
+    fn new(field: &FieldDescriptor) -> Self {
+        let kind = match field.kind() {
+            reflect::Kind::Bool => Kind::Bool,
+            reflect::Kind::Int32 => Kind::Int32,
+            reflect::Kind::Int64 => Kind::Int64,
+            reflect::Kind::Uint32 => Kind::Uint32,
+            reflect::Kind::Uint64 => Kind::Uint64,
+            reflect::Kind::Fixed64 => Kind::Fixed64,
+            reflect::Kind::Double => Kind::Double,
+            reflect::Kind::String => Kind::String,
+            reflect::Kind::Bytes => Kind::Bytes,
+            reflect::Kind::Enum(values) => Kind::Enum(index(field.parent_pool().all_enums(), &values)),
+            reflect::Kind::Message(message) => Kind::Message(MessageId::of(&message)),
             other => unreachable!("no message here has a field of type {other:?}"),
         };
         Self {
-            name: described.name().to_owned(),
-            json_name: described.json_name().to_owned(),
-            number: described.number().unsigned_abs(),
+            name: field.name().to_owned(),
+            json_name: field.json_name().to_owned(),
+            number: field.number(),
             kind,
-            repeated: described.label() == Label::Repeated,
-            oneof: described.oneof_index.and_then(|place| usize::try_from(place).ok()),
+            repeated: field.cardinality() == Cardinality::Repeated,
+            oneof: field.containing_oneof().map(|oneof| index(field.parent_message().oneofs(), &oneof)),
         }
     }
 }

@@ -3,12 +3,13 @@
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, WatchCreateRequest};
 use prost::Message as _;
+use prost::encoding::encode_varint;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng as _};
 
 use super::*;
 use crate::schema::{Field, Kind};
-use crate::wire::{put_bytes_field, put_number, put_number_field, put_wide_field};
+use crate::wire::{put_bytes_field, put_number_field, put_wide_field};
 
 fn id(name: &str) -> MessageId {
     Schema::etcd().message(&format!("etcdserverpb.{name}")).expect("a message of etcd's")
@@ -185,7 +186,7 @@ fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut StdRng) -> Ve
             }
             _ if field.repeated && count > 0 => {
                 let mut packed = Vec::new();
-                numbers.iter().for_each(|number| put_number(*number, &mut packed));
+                numbers.iter().for_each(|number| encode_varint(*number, &mut packed));
                 put_bytes_field(field.number, &packed, &mut message);
             }
             _ => numbers.iter().for_each(|number| put_number_field(field.number, *number, &mut message)),
@@ -201,8 +202,8 @@ fn number(schema: &Schema, field: &Field, dice: &mut StdRng) -> u64 {
         Kind::Uint32 => number & 0xffff_ffff,
         Kind::Int32 => i64::from(number as i32) as u64,
         Kind::Enum(id) => {
-            let known = schema.enum_numbers(id);
-            known.into_iter().filter(|number| *number != 0).max().map_or(1, |number| number as u64)
+            let known = schema.enumeration(id).values().map(|value| value.number());
+            known.filter(|number| *number != 0).max().map_or(1, |number| number as u64)
         }
         Kind::Double => (number as f64 / 1_024.0).to_bits(),
         _ => number,

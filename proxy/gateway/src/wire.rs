@@ -1,4 +1,6 @@
-//! Protobuf's encoding, as far as these messages need it.
+//! Single fields in protobuf's encoding.
+
+use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 
 /// The encoded value of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,61 +13,41 @@ pub enum Value<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Appends a number.
-pub fn put_number(mut number: u64, to: &mut Vec<u8>) {
-    while number >= 0x80 {
-        to.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    to.push(number as u8);
-}
-
 /// Appends a field with a number.
 pub fn put_number_field(field: u32, number: u64, to: &mut Vec<u8>) {
-    put_number(u64::from(field) << 3, to);
-    put_number(number, to);
+    encode_key(field, WireType::Varint, to);
+    encode_varint(number, to);
 }
 
 /// Appends a field with eight bytes.
 pub fn put_wide_field(field: u32, number: u64, to: &mut Vec<u8>) {
-    put_number(u64::from(field) << 3 | 1, to);
+    encode_key(field, WireType::SixtyFourBit, to);
     to.extend_from_slice(&number.to_le_bytes());
 }
 
 /// Appends a field with bytes.
 pub fn put_bytes_field(field: u32, bytes: &[u8], to: &mut Vec<u8>) {
-    put_number(u64::from(field) << 3 | 2, to);
-    put_number(bytes.len() as u64, to);
+    encode_key(field, WireType::LengthDelimited, to);
+    encode_varint(bytes.len() as u64, to);
     to.extend_from_slice(bytes);
-}
-
-/// Removes a number from the start.
-pub fn take_number(from: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..70).step_by(7) {
-        let (byte, rest) = from.split_first()?;
-        *from = rest;
-        number |= u64::from(byte & 0x7f) << shift;
-        if *byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
 }
 
 /// Removes a field from the start, and returns its number and value. `None` if there is none, or if its type is unknown.
 pub fn take_field<'a>(from: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
-    let tag = take_number(from)?;
-    let field = u32::try_from(tag >> 3).ok()?;
-    let value = match tag & 7 {
-        0 => Value::Number(take_number(from)?),
-        1 => {
+    // prost's errors allocate, and the end is reached once for each field.
+    if from.is_empty() {
+        return None;
+    }
+    let (field, wire_type) = decode_key(from).ok()?;
+    let value = match wire_type {
+        WireType::Varint => Value::Number(decode_varint(from).ok()?),
+        WireType::SixtyFourBit => {
             let (bytes, rest) = from.split_first_chunk()?;
             *from = rest;
             Value::Wide(u64::from_le_bytes(*bytes))
         }
-        2 => {
-            let length = usize::try_from(take_number(from)?).ok()?;
+        WireType::LengthDelimited => {
+            let length = usize::try_from(decode_varint(from).ok()?).ok()?;
             let (bytes, rest) = from.split_at_checked(length)?;
             *from = rest;
             Value::Bytes(bytes)

@@ -5,9 +5,10 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use prost::encoding::decode_varint;
 
 use crate::schema::{Field, Kind, Message, MessageId, Schema};
-use crate::wire::{Value, take_field, take_number};
+use crate::wire::{Value, take_field};
 
 /// Converts a message step by step, because a response may be large.
 pub struct Writer<'a, B = Bytes> {
@@ -108,7 +109,7 @@ fn put_values(schema: &Schema, field: &Field, value: Value<'_>, to: &mut Vec<u8>
         (_, Value::Number(number) | Value::Wide(number)) => put_number(schema, field.kind, number, to),
         (_, Value::Bytes(mut numbers)) => {
             let mut between = false;
-            while let Some(number) = take_number(&mut numbers) {
+            while let Ok(number) = decode_varint(&mut numbers) {
                 if std::mem::replace(&mut between, true) {
                     to.push(b',');
                 }
@@ -123,8 +124,8 @@ fn put_number(schema: &Schema, kind: Kind, number: u64, to: &mut Vec<u8>) {
         Kind::Bool => (number != 0).to_string(),
         Kind::Int32 => (number as i32).to_string(),
         Kind::Uint32 => (number as u32).to_string(),
-        Kind::Enum(id) => match schema.enum_name(id, number as i32) {
-            Some(name) => format!("\"{name}\""),
+        Kind::Enum(id) => match schema.enumeration(id).get_value(number as i32) {
+            Some(value) => format!("\"{}\"", value.name()),
             None => (number as i32).to_string(),
         },
         // Many parsers treat JSON numbers as doubles, with 53 bits of precision.
