@@ -1,5 +1,5 @@
 //! JSON Web Tokens, signed with keys that administrators provide: `--auth-token jwt,sign-method=...`. The claims are the same as etcd's:
-//! username, revision, exp.
+//! username, revision, exp. `docs/decisions/0030-libraries.md` says why no JWT crate is used.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,6 +7,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use braid_tls::pem::{self, PrivateKeyDer};
+use der::asn1::{AnyRef, BitStringRef};
+use der::{Decode as _, SliceReader, TagNumber, Tagged as _};
 use ring::rand::SystemRandom;
 use ring::signature::{self as sign, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair, UnparsedPublicKey};
 use ring::{hmac, signature};
@@ -200,39 +202,11 @@ fn read_private(method: Method, key: &[u8]) -> Result<Private, String> {
     .map_err(|error| wrong(&format_args!("it does not fit the sign-method, or is damaged ({error})")))
 }
 
-/// The first element of DER data: its tag, its content, and the rest.
-fn der(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&tag, rest) = bytes.split_first()?;
-    let (&first, rest) = rest.split_first()?;
-    let (length, rest) = match first {
-        0..=0x7f => (usize::from(first), rest),
-        0x81..=0x84 => {
-            let (length, rest) = rest.split_at_checked(usize::from(first & 0x7f))?;
-            (length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)), rest)
-        }
-        _ => return None,
-    };
-    let (content, rest) = rest.split_at_checked(length)?;
-    Some((tag, content, rest))
-}
-
-/// The content of a BIT STRING with whole bytes.
-fn bits(content: &[u8]) -> Option<&[u8]> {
-    content.strip_prefix(&[0])
-}
-
-/// The private and the public key in an ECPrivateKey.
+/// The private and the public key in an ECPrivateKey. The crate `sec1` would refuse a key that spells out its curve.
 fn ec_key(key: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (_, key, _) = der(key)?;
-    let (_, _, rest) = der(key)?;
-    let (_, private, mut rest) = der(rest)?;
-    while let Some((tag, content, more)) = der(rest) {
-        if tag == 0xa1 {
-            return Some((private, bits(der(content)?.1)?));
-        }
-        rest = more;
-    }
-    None
+    let fields = Vec::<AnyRef<'_>>::decode(&mut SliceReader::new(key).ok()?).ok()?;
+    let public = fields.iter().find(|field| field.tag() == TagNumber::N1.context_specific(true))?;
+    Some((fields.get(1)?.value(), BitStringRef::from_der(public.value()).ok()?.as_bytes()?))
 }
 
 #[cfg(test)]

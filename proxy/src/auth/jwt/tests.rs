@@ -53,10 +53,8 @@ fn every_method_signs_and_checks() {
 #[test]
 fn a_public_key_checks_and_does_not_sign() {
     let key = ec(&sign::ECDSA_P256_SHA256_FIXED_SIGNING);
-    let (_, info, _) = der(&key).expect("a sequence");
-    let (_, _, rest) = der(info).expect("a version");
-    let (_, algorithm, rest) = der(rest).expect("an algorithm");
-    let old = pem_of("EC PRIVATE KEY", der(rest).expect("the key").1);
+    let fields = Vec::<AnyRef<'_>>::from_der(&key).expect("a version, an algorithm and a key");
+    let (algorithm, old) = (fields[1].value(), pem_of("EC PRIVATE KEY", fields[2].value()));
     let signer = Jwt::new("ES256", None, Some(&old), MINUTE).expect("the older form");
     let element = |tag: u8, content: &[u8]| [&[tag, u8::try_from(content.len()).expect("short")], content].concat();
     let bits = element(3, &[&[0], &signer.public[..]].concat());
