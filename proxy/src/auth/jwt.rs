@@ -108,14 +108,14 @@ impl Jwt {
             return None;
         }
         let claims = part(claims)?;
-        let milliseconds = |value: &Value| value.as_f64().map(|seconds| (seconds * 1_000.0) as u64);
-        if milliseconds(&claims["nbf"]).is_some_and(|begin| begin > now_ms) {
+        let milliseconds = |name: &str, absent: u64| match &claims[name] {
+            Value::Null => Some(absent),
+            time => time.as_f64().map(|seconds| (seconds * 1_000.0) as u64),
+        };
+        if milliseconds("nbf", 0)? > now_ms {
             return None;
         }
-        let until_ms = match &claims["exp"] {
-            Value::Null => u64::MAX,
-            end => milliseconds(end)?,
-        };
+        let until_ms = milliseconds("exp", u64::MAX)?;
         let revision = claims["revision"].as_f64()? as u64;
         Some(Claims { name: claims["username"].as_str()?.into(), revision, until_ms })
     }

@@ -106,3 +106,18 @@ fn what_is_missing_is_named() {
     assert!(refused("RS256", Some(&locked)).contains("remove that: openssl pkey"));
     assert!(refused("ES256", Some(RSA)).starts_with("priv-key cannot be used"));
 }
+
+#[test]
+fn times_must_be_numbers() {
+    let jwt = Jwt::new("HS256", None, Some(b"a secret"), MINUTE).expect("a secret");
+    let read = |nbf: Value, exp: Value| {
+        let parts = [json!({ "alg": "HS256" }), json!({ "username": "ann", "revision": 7, "nbf": nbf, "exp": exp })];
+        let text = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b"a secret"), text.as_bytes());
+        jwt.read(&format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)), NOW)
+    };
+    assert_eq!(read(json!(1_000), json!(1_060)), claims("ann"));
+    assert_eq!(read(json!(1_001), json!(1_060)), None);
+    assert_eq!(read(json!("1001"), json!(1_060)), None);
+    assert_eq!(read(json!(1_000), json!("1060")), None);
+}
