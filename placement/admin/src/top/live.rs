@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::feed;
-use super::keys::Keys;
+use super::keys;
 use super::known::LastState;
 use super::terminal::Terminal;
 use super::view::View;
@@ -34,7 +34,7 @@ pub async fn run(connection: Connection, mut known: LastState) -> Result<ExitCod
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     let mut terminal = Terminal::take()?;
-    let mut keys = Keys::read().context("cannot read keys")?;
+    let mut keys = keys::read().context("cannot read keys")?;
     let mut view = View::default();
     let (queries, wished) = watch::channel(view.query(terminal.size()));
     let (tells, mut told) = mpsc::channel(1);
@@ -49,11 +49,9 @@ pub async fn run(connection: Connection, mut known: LastState) -> Result<ExitCod
         tokio::select! {
             never = &mut feed => match never {},
             Some(seen) = told.recv() => known.take(seen, Instant::now()),
-            pressed = keys.next() => {
-                for key in pressed.context("the terminal is gone")? {
-                    if view.press(key, &known, size) {
-                        return Ok(ExitCode::SUCCESS);
-                    }
+            key = keys.recv() => {
+                if view.press(key.context("the terminal is gone")?, &known, size) {
+                    return Ok(ExitCode::SUCCESS);
                 }
             }
             _ = hangup.recv() => return Ok(ExitCode::from(129)),
