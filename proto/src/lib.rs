@@ -25,6 +25,8 @@ pub mod relay;
 pub mod room;
 pub mod service;
 pub mod span;
+pub mod typed;
+pub mod url;
 
 #[allow(missing_docs, clippy::all, reason = "generated from proto/braid/*.proto, where the docs are")]
 mod generated {

@@ -1,6 +1,6 @@
 //! Flags for clients that speak HTTP without gRPC, with etcd's names and meanings.
 
-use braid_admin::args::typed::{bare, entry};
+use braid_proto::typed::{bare, entry};
 use braid_proxy::config::door::Door;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use braid_admin::args::duration::duration;
 pub use braid_admin::args::size::size;
-use braid_admin::args::typed::bare;
 pub use braid_admin::args::types::{Key, Target, Url, host};
+use braid_proto::typed::bare;
 use braid_proxy::config::WATCH_PROGRESS_INTERVAL;
 use clap::ValueEnum;
 

@@ -15,9 +15,7 @@ pub mod scheduler;
 pub mod size;
 pub mod store;
 pub mod top;
-pub mod typed;
 pub mod types;
-mod url;
 
 use member::MemberCommand;
 use recent::RecentCommand;

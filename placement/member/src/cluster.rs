@@ -7,11 +7,11 @@
 
 use std::fmt;
 
-use braid_admin::args::typed::without_gaps;
-use braid_admin::args::types::Url;
 use braid_placement::MEMBERS_MAX;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Roll, RollMember};
+use braid_proto::typed::without_gaps;
+use braid_proto::url::Url;
 use thiserror::Error;
 
 use crate::Settings;

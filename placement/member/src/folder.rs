@@ -14,8 +14,8 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use braid_admin::args::typed::oddity;
 use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::typed::oddity;
 use braid_world::durable;
 use thiserror::Error;
 use tracing::info;

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use axum::http::{Response, Uri};
-use braid_admin::args::types::Url;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{ClusterMember, MeetRequest, MeetResponse};
+use braid_proto::url::Url;
 use braid_world::world;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -1,6 +1,6 @@
 //! What a member is told about itself and the others.
 
-use braid_admin::args::types::Url;
+use braid_proto::url::Url;
 
 /// The settings of a member. Errors name the flags that they come from.
 #[derive(Clone, Debug, Default)]

@@ -4,10 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use braid_proto::id::StoreId;
+use braid_proto::typed::bare;
 use clap::Subcommand;
 
 use super::{Wait, Yes};
-use crate::args::typed::bare;
 
 /// `braid admin store`.
 #[derive(Subcommand, Clone, Debug)]

@@ -2,11 +2,11 @@
 
 use std::str::FromStr;
 
+use braid_proto::typed::bare;
+pub use braid_proto::url::{Target, Url, host};
 use bytes::Bytes;
 use clap::ValueEnum;
 
-use super::typed::bare;
-pub use super::url::{Target, Url, host};
 use crate::key_text::{self, KeyTextError};
 
 /// An etcd key as text, `\xNN` for bytes that cannot be typed.

@@ -21,9 +21,9 @@
 //! A member whose flags name nobody else has nobody to ask. It may have been the first of a cluster that has grown since; then
 //! the others look for it, and it belongs to them ([`called`]). So it does if all that its flags name have been replaced.
 
-use braid_admin::args::types::Url;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::MeetResponse;
+use braid_proto::url::Url;
 use thiserror::Error;
 
 use super::roster::Roster;

@@ -1,8 +1,8 @@
 //! Members that are known by their addresses alone, as DNS has them, say their names when they are met. A member that has a
 //! cluster already knows everybody's.
 
-use braid_admin::args::types::Url;
 use braid_proto::pb::MeetResponse;
+use braid_proto::url::Url;
 
 use super::Listed;
 use super::meeting::Met;

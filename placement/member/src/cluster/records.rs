@@ -4,8 +4,8 @@
 
 use std::net::SocketAddr;
 
-use braid_admin::args::types::Url;
 use braid_placement::MEMBERS_MAX;
+use braid_proto::url::Url;
 use thiserror::Error;
 
 use super::Names;

@@ -10,8 +10,8 @@
 //!
 //! Pure; `roles::member::registry` reads and writes.
 
-use braid_admin::args::types::Url;
 use braid_placement::MEMBERS_MAX;
+use braid_proto::url::Url;
 use thiserror::Error;
 
 use super::Names;

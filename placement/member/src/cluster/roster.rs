@@ -1,8 +1,8 @@
 //! Who the members of a cluster are: what folders remember, and what members tell those whose folder is new.
 
-use braid_admin::args::types::Url;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{ClusterMember, MeetResponse};
+use braid_proto::url::Url;
 
 use super::Names;
 

@@ -6,8 +6,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use braid_admin::args::typed::oddity;
 use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::typed::oddity;
 use braid_world::durable;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

@@ -9,10 +9,10 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use braid_admin::args::types::Url;
 use braid_host::transport::AddressBook;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
+use braid_proto::url::Url;
 use braid_world::durable;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

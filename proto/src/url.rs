@@ -6,9 +6,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::str::FromStr;
 
-use braid_proto::address::{AddressError, Scheme, host_port, host_port_or_file};
-
-use super::typed::bare;
+use crate::address::{AddressError, Scheme, host_port, host_port_or_file};
+use crate::typed::bare;
 
 /// `http://host:port` or `https://host:port`; for clients also `unix://path` or `unixs://path`. Two are equal if they have the same
 /// address, with or without TLS.
