@@ -31,8 +31,8 @@ use braid_world::{sabotage, world};
 use tokio::time::Instant;
 
 use crate::check_schedule::CheckSchedule;
+use crate::membership::roll;
 use crate::presence::Presence;
-use crate::roll;
 use crate::state::{self, State};
 
 mod carry;

@@ -23,13 +23,13 @@ use crate::heat::Heat;
 use crate::last_hour::LastHour;
 use crate::local_sequencer::LocalSequencer;
 use crate::machine::{ProposeError, REGION, Replica, Role};
-use crate::member_folder::OwnFolder;
+use crate::membership::others::{Others, Says};
+use crate::membership::own_folder::OwnFolder;
+use crate::membership::roll::{self, MemberConfig};
 use crate::orders::StoreOrders;
-use crate::other_members::{Others, Says};
 use crate::overview::{Addresses, Overview};
 use crate::presence::Presence;
 use crate::recovery::census::CensusTaker;
-use crate::roll::{self, MemberConfig};
 use crate::state::{Applied, State, StoreRecord};
 use crate::user_followers::{Followers, News};
 

@@ -17,7 +17,7 @@
 //!                                                  planning    the thread that uses the leader's memory
 //!                                                  last_hour   what proxies and stores report about calls, load and vitals
 //!                                                  proxies     the member list that clients see
-//!  roll         the list of members           ◄──  membership  who takes part, as which peer; adding and removing members; alarms
+//!                                                  membership  who takes part, as which peer; adding and removing members; alarms
 //!  recovery     from which replicas to continue after a quorum is lost for good
 //!                                                  users       changes of users and roles, and which proxies have them
 //!                                                  placement   one member: open, follow changes of its raft role, stop
@@ -43,10 +43,8 @@ mod last_hour;
 mod leader;
 mod local_sequencer;
 mod machine;
-mod member_folder;
 mod membership;
 pub mod orders;
-mod other_members;
 mod overview;
 mod placement;
 mod planning;
@@ -55,7 +53,6 @@ mod proxies;
 mod readiness;
 mod recovery;
 mod replica_check;
-mod roll;
 pub mod sequencer;
 mod service;
 pub mod state;
@@ -67,6 +64,6 @@ pub use check_schedule::CheckSchedule;
 pub use compaction::AutoCompaction;
 pub use error::PlacementError;
 pub use membership::alone;
+pub use membership::roll::{MEMBERS_MAX, MemberConfig};
 pub use placement::{Placement, PlacementConfig};
-pub use roll::{MEMBERS_MAX, MemberConfig};
 pub use service::{AdminService, MembersService, PlacementService, SequencerService, UsersService};

@@ -40,17 +40,20 @@ use tokio::time::Instant;
 
 use crate::leader::Shared;
 use crate::machine::drawn_life;
-use crate::other_members::Says;
-use crate::roll::MemberConfig;
 
 pub mod alone;
 pub mod change;
 mod gate;
 pub mod join;
 pub mod leave;
+pub mod others;
+pub mod own_folder;
+pub mod roll;
 mod trust;
 
 pub use gate::Gate;
+use others::Says;
+use roll::MemberConfig;
 
 /// Pause between two rounds of questions to the other members.
 const PAUSE: Duration = Duration::from_millis(50);

@@ -9,8 +9,8 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::StoreTimes;
 use tokio::time::Instant;
 
+use crate::membership::roll::address;
 use crate::presence::Presence;
-use crate::roll::address;
 use crate::state::{State, StoreRecord};
 
 mod addresses;

@@ -36,14 +36,14 @@ use crate::founding;
 use crate::leader::Shared;
 use crate::local_sequencer::LocalSequencer;
 use crate::machine::{MEMTABLE_BYTES, Machine, REGION, Replica, Role, drawn_life};
-use crate::member_folder::OwnFolder;
 use crate::membership::alone;
+use crate::membership::others::{GrpcOthers, Others};
+use crate::membership::own_folder::OwnFolder;
+use crate::membership::roll::{MEMBERS_MAX, MemberConfig};
 use crate::membership::{self, Gate};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
-use crate::other_members::{GrpcOthers, Others};
 use crate::planning::Planning;
 use crate::replica_check;
-use crate::roll::{MEMBERS_MAX, MemberConfig};
 use crate::service::{
     AdminService, InsightService, MembersService, PlacementService, RelayService, SequencerService, UsersService,
 };

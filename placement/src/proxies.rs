@@ -7,7 +7,7 @@
 //!    later leader starts with that record.
 //! 2. It leaves the list when it is removed, or after [`FORGOTTEN`] of silence. Proxies of servers never leave it by themselves, because
 //!    placement's group depends on these servers.
-//! 3. Members that have been added but not started are in the list as well. They come from the roll (`crate::roll`).
+//! 3. Members that have been added but not started are in the list as well. They come from the roll (`crate::membership::roll`).
 //!
 //! If the group does not commit a change in time, the response also contains what this leader has in memory.
 

@@ -23,9 +23,9 @@ use braid_proto::pb::readiness::Known;
 use tokio::time::Instant;
 
 use crate::leader::Memory;
+use crate::membership::roll::address;
 use crate::overview::Overview;
 use crate::presence::Presence;
-use crate::roll::address;
 use crate::state::{State, StoreRecord};
 
 /// How long after a process has started the leaders of its regions know whether it lacks some of their logs.

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::leader::Shared;
-use crate::roll::MemberConfig;
+use crate::membership::roll::MemberConfig;
 
 /// The shortest pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(100);

@@ -9,8 +9,8 @@ use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;
 
 use super::{Dispatch, drain};
+use crate::membership::roll;
 use crate::presence::Presence;
-use crate::roll;
 use crate::state::{State, StoreRecord};
 
 impl Dispatch {

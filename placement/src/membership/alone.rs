@@ -30,7 +30,7 @@ use super::change;
 use crate::error::PlacementError;
 use crate::leader::Shared;
 use crate::machine::REGION;
-use crate::roll::MemberConfig;
+use crate::membership::roll::MemberConfig;
 use crate::state::{IDS_MAX, State};
 
 /// Contains [`WANTED`] or [`DONE`].

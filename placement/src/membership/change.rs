@@ -21,9 +21,9 @@ use super::leave;
 use crate::leader::{CommitError, Shared};
 use crate::machine::ProposeError;
 use crate::membership::join;
+use crate::membership::roll::{self, MEMBERS_MAX, MemberConfig};
 use crate::proxies;
 use crate::readiness::{self, Process};
-use crate::roll::{self, MEMBERS_MAX, MemberConfig};
 
 /// How long a change waits for placement's group.
 const PATIENCE: Duration = Duration::from_secs(5);

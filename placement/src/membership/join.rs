@@ -14,10 +14,10 @@ use tokio::time::Instant;
 
 use crate::leader::Shared;
 use crate::machine::propose_change;
+use crate::membership::others::Says;
+use crate::membership::roll::{self, MemberConfig};
 use crate::membership::{change, trust};
-use crate::other_members::Says;
 use crate::recovery;
-use crate::roll::{self, MemberConfig};
 use crate::state::State;
 
 /// How long the leader works on one request. The member repeats it.

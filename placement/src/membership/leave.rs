@@ -20,8 +20,8 @@ use super::change::{self, Failed};
 use crate::dispatch::Needed;
 use crate::leader::{CommitError, Shared};
 use crate::machine::propose_change;
+use crate::membership::roll;
 use crate::proxies;
-use crate::roll;
 use crate::state::State;
 
 /// How often it is checked whether a member can leave.

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::roll::{MemberConfig, quorum};
+use crate::membership::roll::{MemberConfig, quorum};
 
 /// When a member has been running for this long, its old store, which was in the old folder, certainly counts as silent.
 const OLD_STORE_SILENT: Duration = Duration::from_secs(10);

@@ -1,6 +1,6 @@
 //! The roll: the list of members of placement's group, once it has been changed, and the alarms raised by administrators.
 //!
-//! The leader replaces it as a whole. It is the only one to change it, one change at a time (`crate::roll`).
+//! The leader replaces it as a whole. It is the only one to change it, one change at a time (`crate::membership::roll`).
 
 use braid_proto::pb::{Roll, RollMember};
 

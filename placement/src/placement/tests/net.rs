@@ -16,9 +16,9 @@ use tonic::{Request, Response};
 
 use super::CLUSTER;
 use crate::leader::Shared;
-use crate::other_members::{Others, Says};
+use crate::membership::others::{Others, Says};
+use crate::membership::roll::MemberConfig;
 use crate::placement::Placement;
-use crate::roll::MemberConfig;
 use crate::service::MembersService;
 
 #[derive(Default)]

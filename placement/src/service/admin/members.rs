@@ -10,8 +10,8 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::leader::Shared;
-use crate::other_members::Says;
-use crate::roll::{MemberConfig, quorum};
+use crate::membership::others::Says;
+use crate::membership::roll::{MemberConfig, quorum};
 
 /// How long a member that knows no leader waits for one. An election takes less, unless there is no majority.
 const ELECTION: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use braid_proto::id::{RegionId, StoreId};
 
 use super::regions::{looked_at, without_quorum};
 use super::{Findings, Scene};
-use crate::roll;
+use crate::membership::roll;
 use crate::service::admin::texts::listed;
 
 /// Whether a finding applies to a region.

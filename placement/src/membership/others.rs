@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::roll::MemberConfig;
+use crate::membership::roll::MemberConfig;
 
 /// How long a member may take to answer a question about itself.
 const ANSWER: Duration = Duration::from_secs(1);
