@@ -11,9 +11,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 use braid_tls::{Authority, Certificate, Pair, pem};
 use braid_world::durable;
+use braid_world::world;
 
 use crate::args::roles::CertificatesArgs;
-use crate::roles::waiting::drawn_id;
 
 /// Common name and file name of the authority.
 const AUTHORITY: &str = "ca";
@@ -61,7 +61,7 @@ fn authority(dir: &Path) -> Result<Authority> {
             .with_context(|| format!("{} does not contain an authority made by braid", dir.display())),
         (None, None) => {
             // Revocation lists are found by the name of their authority, so a new authority needs a new name.
-            let authority = Authority::new(&format!("braid test authority {:016x}", drawn_id()))?;
+            let authority = Authority::new(&format!("braid test authority {:016x}", world::draw()))?;
             write(dir, AUTHORITY, authority.pair())?;
             Ok(authority)
         }

@@ -11,6 +11,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
+use braid_world::world;
 use resolv_conf::Config;
 use simple_dns::rdata::RData;
 use simple_dns::{
@@ -19,8 +20,6 @@ use simple_dns::{
 use thiserror::Error;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
-
-use crate::roles::waiting::drawn_id;
 
 /// How the machine resolves names.
 const CONFIG: &str = "/etc/resolv.conf";
@@ -163,7 +162,7 @@ fn address(text: &str) -> Option<SocketAddr> {
 }
 
 async fn ask(server: SocketAddr, name: &str) -> Result<Vec<Service>, Fault> {
-    let id = drawn_id() as u16;
+    let id = world::draw() as u16;
     let question = question(id, name)?;
     let any: SocketAddr =
         if server.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };

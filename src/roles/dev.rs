@@ -13,6 +13,7 @@ use braid_member::folder::{Folder, STORE};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_store::Registered;
+use braid_world::world;
 
 use super::fabric::{DeferredStore, Fabric, PeerPort};
 use super::links::Links;
@@ -20,7 +21,7 @@ use super::member::{Begin, Member};
 use super::process::Process;
 use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart, registration};
-use super::waiting::{drawn_id, registered};
+use super::waiting::registered;
 use crate::args::roles::DevArgs;
 use crate::args::types::{ClusterState, Url};
 use crate::bootstrap;
@@ -61,7 +62,8 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let mut folder = Folder::open(&args.data_dir, crate::logging::writes_to)?;
     let known = folder.identity().is_some();
     let stores = args.stores.or(folder.identity().and_then(|identity| identity.stores())).unwrap_or(1);
-    let cluster_id = folder.identity().and_then(|identity| identity.cluster_id()).unwrap_or(ClusterId(drawn_id()));
+    let cluster_id =
+        folder.identity().and_then(|identity| identity.cluster_id()).unwrap_or(ClusterId(world::draw().max(1)));
     folder.claim(claim(Role::Dev, NAME, cluster_id, Some(stores)))?;
     if known && (args.regions.is_some() || !args.split_keys.is_empty()) {
         tracing::warn!("the folder already has regions: --regions and --split-keys have no effect");

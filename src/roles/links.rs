@@ -6,8 +6,8 @@ use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::id::ClusterId;
 use braid_proto::service::NumberService;
 use braid_store_client::RegionClient;
+use braid_world::world;
 
-use super::waiting::drawn_id;
 use crate::args::groups::ProcessArgs;
 use crate::threads;
 
@@ -30,7 +30,8 @@ impl Links {
         args: &ProcessArgs,
     ) -> Self {
         placement.belong_to(cluster_id);
-        let numbers = Numbers::start(NumbersConfig::new(drawn_id(), cluster_id.0), Arc::clone(&placement), member);
+        let numbers =
+            Numbers::start(NumbersConfig::new(world::draw().max(1), cluster_id.0), Arc::clone(&placement), member);
         let streams = threads::store_streams(args, threads::cores());
         let regions = RegionClient::with_streams(cluster_id, Arc::clone(&placement), streams);
         Self { placement, numbers, regions }

@@ -30,8 +30,6 @@ use tonic::codegen::Service as _;
 use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status, Streaming};
 
-use super::waiting::drawn_id;
-
 /// Time limit for the leading member's response.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The page for a store's health on its own port.
@@ -90,7 +88,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
 /// Asks the sequencer for the newest revision, which it may only return while a majority of the placement group supports it. The request is
 /// always the same, so the sequencer has to remember only one for each process.
 fn question(cluster_id: u64) -> impl Stream<Item = NumberRequest> + Send + 'static {
-    static CLIENT: LazyLock<u64> = LazyLock::new(drawn_id);
+    static CLIENT: LazyLock<u64> = LazyLock::new(|| world::draw().max(1));
     let question = NumberRequest { client_id: *CLIENT, incarnation: 1, seq: 1, cluster_id, ..Default::default() };
     tokio_stream::once(question)
 }

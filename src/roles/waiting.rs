@@ -1,7 +1,6 @@
 //! Waits for placement, as long as it takes, because the processes of a cluster start in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
@@ -26,11 +25,6 @@ pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
         bail!("--placement-endpoints is missing; give the --listen-peer-urls of the placement members");
     }
     Ok(PlacementClient::new(endpoints.iter().map(|url| url.addr.clone()).collect()))
-}
-
-/// A random id, unique among all processes and starts: 64 bits of the system's randomness, never 0.
-pub fn drawn_id() -> u64 {
-    RandomState::new().build_hasher().finish().max(1)
 }
 
 /// Registers a store with placement.
