@@ -13,7 +13,6 @@ mod bootstrap;
 mod cache_sizes;
 mod certificates;
 mod deferred_service;
-mod dns;
 mod listen;
 mod logging;
 mod manual;

@@ -25,9 +25,8 @@ use crate::args::groups::{BootstrapArgs, MemberArgs};
 use crate::args::types::ClusterState;
 use crate::bootstrap::{self, BootstrapError};
 
-pub mod discovery;
 pub mod meeting;
-mod registry;
+mod registry_client;
 
 /// The initial configuration of an empty cluster.
 pub struct Begin {

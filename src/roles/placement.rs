@@ -11,7 +11,7 @@ use braid_member::folder::identity::Role;
 
 use super::fabric::Fabric;
 use super::member::meeting::{self, Settled};
-use super::member::{self, Begin, Member, discovery};
+use super::member::{self, Begin, Member};
 use super::process::Process;
 use crate::args::roles::PlacementArgs;
 use crate::listen::Ports;
@@ -34,7 +34,7 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = Folder::open(&path, crate::logging::writes_to)?;
     braid_member::force::heed(&settings, &folder)?;
-    let found = discovery::complete(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
+    let found = meeting::discover(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let settled = meeting::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
     let Some(Settled { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };

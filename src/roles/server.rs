@@ -17,7 +17,7 @@ use tracing::info;
 use super::fabric::{DeferredStore, Fabric, PeerPort};
 use super::links::Links;
 use super::member::meeting::{self, Settled};
-use super::member::{self, Begin, Member, discovery};
+use super::member::{self, Begin, Member};
 use super::process::Process;
 use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart, registration};
@@ -70,7 +70,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = Folder::open(&path, crate::logging::writes_to)?;
     braid_member::force::heed(&settings, &folder)?;
-    let found = discovery::complete(listed, &args.member, Role::Server, &folder, &process.stop).await?;
+    let found = meeting::discover(listed, &args.member, Role::Server, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let begin = Begin::of(&args.member.bootstrap, listed.first_members())?;
     let settled = meeting::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;

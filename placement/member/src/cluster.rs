@@ -19,8 +19,6 @@ use crate::hash::stable;
 
 pub mod meeting;
 pub mod names;
-pub mod records;
-pub mod registry;
 pub mod roster;
 pub mod way;
 

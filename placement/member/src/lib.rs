@@ -8,6 +8,7 @@
 //! It reads no flags and opens no ports: the program does both.
 
 pub mod cluster;
+pub mod discovery;
 pub mod folder;
 pub mod force;
 pub mod hash;

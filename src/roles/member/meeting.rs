@@ -4,12 +4,15 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use braid_member::Settings;
 use braid_member::cluster::{Listed, Membership};
 use braid_member::folder::Folder;
 use braid_member::folder::identity::Role;
+use braid_member::{Settings, discovery};
+use braid_proto::url::Url;
 use tonic::service::Routes;
 
+use super::registry_client;
+use crate::args::groups::MemberArgs;
 use crate::listen::Ports;
 use crate::roles::description::OwnDescription;
 use crate::roles::process::Process;
@@ -24,6 +27,23 @@ pub struct Settled {
     pub membership: Membership,
     /// Its cluster ports, which are not being served yet.
     pub ports: Ports,
+}
+
+/// Adds the members that the flags do not list. `None` if the process should stop.
+pub async fn discover(
+    listed: Listed,
+    args: &MemberArgs,
+    role: Role,
+    folder: &Folder,
+    stop: &Stop,
+) -> Result<Option<Listed>> {
+    let settings = args.settings();
+    let register = async |token: &str, me: &(String, Url)| registry_client::meet(&args.discovery, token, me).await;
+    tokio::select! {
+        biased;
+        found = discovery::complete(listed, &settings, role, folder, register) => found.map(Some),
+        () = stop.wanted() => Ok(None),
+    }
 }
 
 /// Determines which member of which cluster the process is, however long that takes. `None` if the process should stop.

@@ -8,13 +8,13 @@
 //! The members that were there first are the cluster. The id is made of the URL: a member that begins once more, even
 //! under another name, takes the place that it had.
 //!
-//! Pure; `roles::member::registry` reads and writes.
+//! Pure; the program reads and writes.
 
 use braid_placement::MEMBERS_MAX;
 use braid_proto::url::Url;
 use thiserror::Error;
 
-use super::Names;
+use crate::cluster::Names;
 use crate::hash::stable;
 
 /// Where etcd's members look.

@@ -8,7 +8,7 @@ use braid_placement::MEMBERS_MAX;
 use braid_proto::url::Url;
 use thiserror::Error;
 
-use super::Names;
+use crate::cluster::Names;
 
 /// A host that a record names.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,51 +6,53 @@
 use std::net::SocketAddr;
 
 use anyhow::Result;
-use braid_member::cluster::records::{self, Host, RecordsError};
-use braid_member::cluster::way::Way;
-use braid_member::cluster::{Listed, Names};
-use braid_member::folder::Folder;
-use braid_member::folder::identity::Role;
-use braid_member::meeting;
+use braid_proto::url::Url;
 use futures::future::join_all;
 use tracing::{info, warn};
 
-use super::registry;
-use crate::args::groups::MemberArgs;
-use crate::args::types::Url;
-use crate::dns::{Resolver, Service};
-use crate::stop::Stop;
+use crate::cluster::way::Way;
+use crate::cluster::{Listed, Names};
+use crate::folder::Folder;
+use crate::folder::identity::Role;
+use crate::{Settings, meeting};
 
-/// Adds the members that the flags do not list. `None`: the process shall stop.
+mod dns;
+mod records;
+pub mod registry;
+
+use dns::{Resolver, Service};
+use records::{Host, RecordsError};
+
+/// Adds the members that the flags do not list. `register` enters this member under a token, and returns all that are there.
 pub async fn complete(
     listed: Listed,
-    args: &MemberArgs,
+    settings: &Settings,
     role: Role,
     folder: &Folder,
-    stop: &Stop,
-) -> Result<Option<Listed>> {
-    let settings = args.settings();
-    let way = Way::of(&settings)?;
-    if way == Way::Listed {
-        return Ok(Some(listed));
-    }
+    register: impl AsyncFnOnce(&str, &(String, Url)) -> Result<Vec<(String, Url)>>,
+) -> Result<Listed> {
+    let way = Way::of(settings)?;
     // Before others hear of a name: it is for ever.
-    folder.admit(meeting::claim(role, &settings, None))?;
-    let complete = async {
-        if folder.identity().is_none() {
-            return find(&listed, args, way).await;
+    folder.admit(meeting::claim(role, settings, None))?;
+    let found = match way {
+        Way::Listed => return Ok(listed),
+        _ if folder.identity().is_some() => return recall(listed, way, folder).await,
+        Way::Registry { token } => {
+            let members = register(token, listed.me()).await?;
+            listed.with_others(members.into_iter().filter(|member| member != listed.me()).collect())
         }
-        info!("the data folder says who the members of the cluster are; flags for discovery are passed over");
-        recall(listed.clone(), way, folder).await
+        Way::Records { domain, service } => look_up(&listed, &Resolver::of_machine()?, domain, service).await?,
     };
-    tokio::select! {
-        complete = complete => complete.map(Some),
-        () = stop.wanted() => Ok(None),
-    }
+    let known = |(name, url): &(String, Url)| if name.is_empty() { url.to_string() } else { format!("{name}={url}") };
+    let members: Vec<String> = found.members.iter().map(known).collect();
+    let members = Names::of(members.iter().map(String::as_str));
+    info!(%members, "the members of the cluster have been found, and count as if --initial-cluster listed them");
+    Ok(found)
 }
 
 /// The members by the folder.
 async fn recall(listed: Listed, way: Way<'_>, folder: &Folder) -> Result<Listed> {
+    info!("the data folder says who the members of the cluster are; flags for discovery are passed over");
     let Some(roster) = folder.roster()? else { return Ok(listed) };
     let (name, own) = listed.me();
     let known = roster.members.iter().find(|known| known.name == *name).map(|known| known.url.clone());
@@ -63,22 +65,6 @@ async fn recall(listed: Listed, way: Way<'_>, folder: &Folder) -> Result<Listed>
         }
     }
     Ok(recalled)
-}
-
-async fn find(listed: &Listed, args: &MemberArgs, way: Way<'_>) -> Result<Listed> {
-    let found = match way {
-        Way::Listed => listed.clone(),
-        Way::Registry { token } => {
-            let members = registry::meet(&args.discovery, token, listed.me()).await?;
-            listed.with_others(members.into_iter().filter(|member| member != listed.me()).collect())
-        }
-        Way::Records { domain, service } => look_up(listed, &Resolver::of_machine()?, domain, service).await?,
-    };
-    let known = |(name, url): &(String, Url)| if name.is_empty() { url.to_string() } else { format!("{name}={url}") };
-    let members: Vec<String> = found.members.iter().map(known).collect();
-    let members = Names::of(members.iter().map(String::as_str));
-    info!(%members, "the members of the cluster have been found, and count as if --initial-cluster listed them");
-    Ok(found)
 }
 
 /// The members whose hosts the records of `domain` name.
@@ -119,7 +105,7 @@ async fn addresses(url: &Url) -> Vec<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dns::tests::serving;
+    use crate::discovery::dns::tests::serving;
 
     fn service(host: &str, port: u16) -> Service {
         Service { host: host.to_owned(), port }

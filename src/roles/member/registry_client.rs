@@ -1,4 +1,4 @@
-//! Members of a new cluster meet in a running etcd or braid, by the rules of `cluster::registry`:
+//! Members of a new cluster meet in a running etcd or braid, by the rules of `discovery::registry`:
 //!
 //! 1. Everything below the cluster's key is read, at one revision.
 //! 2. The member does what follows: it registers, or waits until something has changed since. Then it reads again.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use braid_admin::login::{self, Token};
 use braid_backup::{reason, ways};
-use braid_member::cluster::registry::{Entry, Next, Registry};
+use braid_member::discovery::registry::{Entry, Next, Registry};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
