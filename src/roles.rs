@@ -6,17 +6,17 @@
 //! 2. Logging, metrics and signal handling start ([`process`]).
 //! 3. Ports are bound.
 //! 4. The data folder is locked, and its identity is compared with the process (`braid_member::folder`). A member with a new folder asks the
-//!    others which cluster it belongs to ([`member::meeting`]).
+//!    others which cluster it belongs to ([`member::settle`]).
 //! 5. The parts open: placement ([`member`]), then the store ([`store_part`]), then the proxy ([`proxy_part`]). Each needs the ones before
-//!    it. The cluster port ([`fabric`]) is served from the first part on.
+//!    it. The cluster port ([`peer_port`]) is served from the first part on.
 //!
 //! They stop in reverse order, the cluster port last, so that every part can answer until it has stopped.
 
 mod description;
 pub mod dev;
-mod fabric;
 mod links;
 mod member;
+mod peer_port;
 pub mod placement;
 mod process;
 mod process_health;

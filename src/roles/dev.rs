@@ -8,22 +8,23 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use braid_member::cluster::Membership;
+use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::{Folder, STORE};
+use braid_member::{Layout, Member};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_store::Registered;
 use braid_world::world;
 
-use super::fabric::{DeferredStore, Fabric, PeerPort};
 use super::links::Links;
-use super::member::{Begin, Member};
+use super::peer_port::{DeferredStore, PeerPort};
 use super::process::Process;
 use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart, registration};
 use super::waiting::registered;
 use crate::args::roles::DevArgs;
-use crate::args::types::{ClusterState, Url};
+use crate::args::types::Url;
 use crate::bootstrap;
 use crate::listen::{Ports, Waiting};
 use crate::security::Security;
@@ -70,13 +71,13 @@ pub async fn run(args: DevArgs) -> Result<()> {
     }
 
     let replicas = bootstrap::replicas(None, Some(stores as usize))?;
-    let begin = Begin { replicas, replicas_max: replicas, cuts };
+    let layout = Layout { replicas, replicas_max: replicas, cuts };
     let fabric = Arc::new(Fabric::within_process(cluster_id, args.storage.transport()));
     let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
     let membership = Membership::alone(cluster_id, NAME, ports.urls().remove(0));
-    let member = Member::open(&membership, ClusterState::New, begin, auto_compaction, checks, &folder, &fabric).await?;
+    let member = Member::open(&membership, true, layout, auto_compaction, checks, &folder, &fabric).await?;
     let dev = Dev { args, process, folder, fabric, membership, stores };
-    let mut peers = dev.fabric.serve(ports, member.add_to(dev.fabric.routes()), &dev.process);
+    let mut peers = PeerPort::serve(&dev.fabric, ports, member.add_to(dev.fabric.routes()), &dev.process);
     let result = dev.serve(&member, client_urls, client_ports, &mut peers).await;
     member.shutdown().await;
     peers.stop().await;
@@ -132,7 +133,7 @@ impl Dev {
             folder.claim(claim(registered))?;
             let deferred = DeferredStore::default();
             let routes = deferred.add_to(self.fabric.routes());
-            let port = self.fabric.serve(ports, routes, &self.process);
+            let port = PeerPort::serve(&self.fabric, ports, routes, &self.process);
             let (storage, fabric) = (&self.args.storage, &self.fabric);
             let dir = folder.part(STORE)?;
             let store = StorePart::open(dir, registered, storage, self.stores, links, fabric, &deferred).await?;

@@ -1,53 +1,48 @@
-//! The placement member of a process: opens, serves, stops. [`meeting`] has determined before which member of which cluster it is.
+//! Gives [`braid_member`] what it needs of the process: its flags, and the cluster port while the member waits for others.
 
-use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
-use braid_member::cluster::roster::Roster;
+use anyhow::{Result, anyhow, bail};
 use braid_member::cluster::way::Way;
 use braid_member::cluster::{Listed, Membership};
-use braid_member::folder::identity::Identity;
-use braid_member::folder::{Folder, PLACEMENT, founded};
-use braid_member::member_addresses::{self, MemberAddresses};
-use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, Placement, PlacementConfig};
-use braid_proto::pb::{Domain, ProxyMember};
-use braid_proto::service::NumberService;
-use bytes::Bytes;
-use tokio::task::JoinHandle;
+use braid_member::folder::Folder;
+use braid_member::folder::identity::{Identity, Role};
+use braid_member::{Layout, Settings, discovery};
+use braid_proto::url::Url;
 use tonic::service::Routes;
-use tracing::{info, warn};
+use tracing::warn;
 
-use super::fabric::Fabric;
 use crate::args::groups::{BootstrapArgs, MemberArgs};
 use crate::args::types::ClusterState;
 use crate::bootstrap::{self, BootstrapError};
+use crate::listen::Ports;
+use crate::roles::description::OwnDescription;
+use crate::roles::process::Process;
+use crate::stop::Stop;
 
-pub mod meeting;
 mod registry_client;
 
-/// The initial configuration of an empty cluster.
-pub struct Begin {
-    /// Replicas of each region at the start.
-    pub replicas: usize,
-    /// Replicas of each region once the cluster has grown, unless it started with more.
-    pub replicas_max: usize,
-    /// Internal keys at which the data is split.
-    pub cuts: Vec<Bytes>,
+/// Time for running requests to finish when the cluster port changes over.
+const GRACE: Duration = Duration::from_millis(50);
+
+/// A member that has determined its cluster. Its folder has been updated.
+pub struct Settled {
+    /// Its cluster.
+    pub membership: Membership,
+    /// Its cluster ports, which are not being served yet.
+    pub ports: Ports,
 }
 
-impl Begin {
-    /// Reads the flags. `stores` is the number of stores that the cluster starts with, if the flags determine it.
-    pub fn of(args: &BootstrapArgs, stores: Option<usize>) -> Result<Self, BootstrapError> {
-        let replicas = bootstrap::first_replicas(args.replicas, stores)?;
-        let (count, named) = (args.initial_regions, &args.initial_split_keys);
-        let mut cuts = bootstrap::lease_cuts(args.initial_lease_regions);
-        cuts.extend(bootstrap::split_keys(count, named, "initial-regions", "initial-split-keys")?);
-        let replicas_max = bootstrap::replicas(args.replicas, None)?;
-        Ok(Self { replicas, replicas_max, cuts })
-    }
+/// Reads the flags of a new cluster. `stores` is the number of stores that the cluster starts with, if the flags determine it.
+pub fn layout(args: &BootstrapArgs, stores: Option<usize>) -> Result<Layout, BootstrapError> {
+    let replicas = bootstrap::first_replicas(args.replicas, stores)?;
+    let (count, named) = (args.initial_regions, &args.initial_split_keys);
+    let mut cuts = bootstrap::lease_cuts(args.initial_lease_regions);
+    cuts.extend(bootstrap::split_keys(count, named, "initial-regions", "initial-split-keys")?);
+    let replicas_max = bootstrap::replicas(args.replicas, None)?;
+    Ok(Layout { replicas, replicas_max, cuts })
 }
 
 /// The data folder of a member. A member that joins an existing cluster must have its folder, or know other members.
@@ -72,26 +67,58 @@ pub fn data_dir(args: &MemberArgs, listed: &Listed) -> Result<PathBuf> {
     }
 }
 
-/// Fails if the only member of a cluster that has existed has nothing left of placement's data. It would create a second cluster under the
-/// same id, in which the keys of the first one are missing.
-fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()> {
-    let dir = folder.path().join(PLACEMENT);
-    if folder.knows_cluster() && !braid_host::is_used(&dir) && membership.others().next().is_none() {
-        // Says so if only the file with its owner is missing.
-        braid_host::owner(&dir)?;
-        bail!(
-            "{} is missing or empty, and without it the cluster in the data folder cannot be used: put it back, for \
-             example by mounting its disk; if it is lost, restore a backup into an empty data folder",
-            dir.display()
-        );
+/// Adds the members that the flags do not list. `None` if the process should stop.
+pub async fn discover(
+    listed: Listed,
+    args: &MemberArgs,
+    role: Role,
+    folder: &Folder,
+    stop: &Stop,
+) -> Result<Option<Listed>> {
+    let settings = args.settings();
+    let register = async |token: &str, me: &(String, Url)| registry_client::meet(&args.discovery, token, me).await;
+    tokio::select! {
+        biased;
+        found = discovery::complete(listed, &settings, role, folder, register) => found.map(Some),
+        () = stop.wanted() => Ok(None),
     }
-    Ok(())
 }
 
-/// Whether this start may create placement's group if no member has it. Not if the cluster has existed: then its members have lost
-/// their data, or their disks are not mounted. A second group would have the same ids as the first one.
-fn may_begin(state: ClusterState, folder: &Folder, membership: &Membership) -> bool {
-    state == ClusterState::New && !membership.has_changed && !folder.knows_cluster()
+/// Determines which member of which cluster the process is, however long that takes. `None` if the process should stop.
+pub async fn settle(
+    settings: &Settings,
+    role: Role,
+    listed: &Listed,
+    folder: &mut Folder,
+    ports: Ports,
+    process: &Process,
+) -> Result<Option<Settled>> {
+    let tls = ports.tls();
+    let (stop, wish) = Stop::by_hand();
+    let (mut unused, mut serving) = (Some(ports), None);
+    let serve = async |routes: Routes| -> Result<()> {
+        let routes = routes.add_service(OwnDescription::server(&process.describe, Default::default()));
+        let ports = unused.take().expect("this is called once");
+        let task = serving.insert(tokio::spawn(ports.serve(process.with_pages(routes), wish, GRACE)));
+        tokio::select! {
+            () = process.stop.wanted() => Ok(()),
+            ended = task => {
+                ended??;
+                Err(anyhow!("the cluster port is no longer served"))
+            }
+        }
+    };
+    let settled = braid_member::meeting::settle(settings, role, listed, folder, serve).await?;
+    let Some(membership) = settled else { return Ok(None) };
+    stop.send_replace(true);
+    if let Some(task) = serving {
+        task.await??;
+    }
+    let ports = match unused {
+        Some(ports) => ports,
+        None => Ports::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?,
+    };
+    Ok(Some(Settled { membership, ports }))
 }
 
 /// Exit code after the member was removed. A supervisor can stop restarting the process then.
@@ -104,129 +131,4 @@ pub fn say_removed() -> ExitCode {
          needed"
     );
     ExitCode::from(REMOVED)
-}
-
-/// An open placement member.
-pub struct Member {
-    placement: Placement,
-    id: u64,
-    fabric: Arc<Fabric>,
-    member_addresses: MemberAddresses,
-    /// Marks the data folder once the member takes part in the group.
-    marking: JoinHandle<()>,
-}
-
-impl Member {
-    /// Opens this process's member of `membership` in the process's data folder.
-    pub async fn open(
-        membership: &Membership,
-        state: ClusterState,
-        begin: Begin,
-        auto_compaction: AutoCompaction,
-        replica_check: CheckSchedule,
-        folder: &Folder,
-        fabric: &Arc<Fabric>,
-    ) -> Result<Self> {
-        refuse_second_cluster(folder, membership)?;
-        let id = membership.me().id;
-        member_addresses::begin_with(membership, &fabric.addresses);
-        let members = membership.members.iter().map(|member| MemberConfig {
-            id: member.id,
-            name: member.name.clone(),
-            peer_addr: member.url.addr.clone(),
-        });
-        let config = PlacementConfig {
-            dir: folder.part(PLACEMENT)?,
-            cluster_id: membership.cluster_id,
-            member_id: id,
-            members: members.collect(),
-            new: may_begin(state, folder, membership),
-            added: membership.is_first,
-            replicas: begin.replicas,
-            replicas_max: begin.replicas_max,
-            split_keys: begin.cuts,
-            auto_compaction,
-            replica_check,
-        };
-        let placement = Placement::open(config, fabric.transport(), fabric.addresses.clone()).await?;
-        if folder.knows_cluster() {
-            placement.has_existed();
-        }
-        fabric.registry.register(Domain::Placement, id, placement.inbound());
-        let member_addresses =
-            MemberAddresses::follow(membership, state == ClusterState::New, &fabric.addresses, placement.roll());
-        info!(
-            cluster = format!("{:016x}", membership.cluster_id.0),
-            member = format!("{id:016x}"),
-            "the placement member is open"
-        );
-        let marking = tokio::spawn(founded::mark_after(placement.takes_part(), Arc::from(folder.path())));
-        Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses, marking })
-    }
-
-    /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile. Breaks if `stop` has come in
-    /// time to cancel it.
-    pub async fn continue_alone_if_wanted(&self, stop: impl Future<Output = ()>) -> Result<ControlFlow<()>> {
-        Ok(self.placement.continue_alone_if_wanted(stop).await?)
-    }
-
-    /// Saves the members and their addresses in the process's data folder. `known` is what the folder has now.
-    pub fn remember_in(&mut self, folder: &Path, known: Roster) {
-        self.member_addresses.remember_in(folder, known);
-    }
-
-    /// Resolves when the member has been removed from the cluster.
-    pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.placement.removed()
-    }
-
-    /// Adds its services to a cluster port.
-    pub fn add_to(&self, routes: Routes) -> Routes {
-        self.placement.add_to(routes).add_service(self.member_addresses.service())
-    }
-
-    /// The proxies in the clients' member list, as far as this member knows.
-    pub fn proxies(&self) -> Vec<ProxyMember> {
-        self.placement.proxies()
-    }
-
-    /// The sequencer, for parts of the same process.
-    pub fn number_service(&self) -> Arc<dyn NumberService> {
-        self.placement.number_service()
-    }
-
-    /// Stops it.
-    pub async fn shutdown(self) {
-        self.placement.shutdown().await;
-        self.marking.abort();
-        self.fabric.registry.unregister(Domain::Placement, self.id);
-        info!("the placement member has stopped");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use braid_proto::id::{ClusterId, StoreId};
-
-    use super::*;
-    use braid_member::folder::identity::{Claim, Role};
-
-    #[test]
-    fn a_server_does_not_create_its_cluster_twice() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let mut folder = Folder::open(dir.path(), crate::logging::writes_to).expect("it is free");
-        let url = "http://127.0.0.1:1".parse().expect("a URL");
-        let membership = Membership::alone(ClusterId(5), "n1", url);
-        refuse_second_cluster(&folder, &membership).expect("there was none");
-        assert!(may_begin(ClusterState::New, &folder, &membership));
-        let (name, cluster_id, store_id) = ("n1".to_owned(), Some(ClusterId(5)), Some(StoreId(1)));
-        folder
-            .claim(Claim { role: Role::Server, name, cluster_id, member_id: Some(7), store_id, stores: None })
-            .expect("it is new");
-        let error = refuse_second_cluster(&folder, &membership).expect_err("its data is gone").to_string();
-        assert!(error.contains("placement is missing or empty"), "{error}");
-        assert!(!may_begin(ClusterState::New, &folder, &membership), "nor together with others");
-        braid_host::begin_use(&folder.part(PLACEMENT).expect("created")).expect("written");
-        refuse_second_cluster(&folder, &membership).expect("it is there");
-    }
 }

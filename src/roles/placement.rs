@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use braid_host::transport::TransportConfig;
+use braid_member::Member;
 use braid_member::cluster::Listed;
+use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::Role;
 
-use super::fabric::Fabric;
-use super::member::meeting::{self, Settled};
-use super::member::{self, Begin, Member};
+use super::member::{self, Settled};
+use super::peer_port::PeerPort;
 use super::process::Process;
 use crate::args::roles::PlacementArgs;
 use crate::listen::Ports;
@@ -21,7 +22,7 @@ use crate::security::Security;
 pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     let settings = args.member.settings();
     let listed = Listed::of(&settings)?;
-    let begin = Begin::of(&args.member.bootstrap, None)?;
+    let layout = member::layout(&args.member.bootstrap, None)?;
     let auto_compaction = args.compaction.mode()?;
     let checks = args.replica_check.schedule();
     let path = member::data_dir(&args.member, &listed)?;
@@ -34,16 +35,16 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = Folder::open(&path, crate::logging::writes_to)?;
     braid_member::force::heed(&settings, &folder)?;
-    let found = meeting::discover(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
+    let found = member::discover(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
-    let settled = meeting::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
+    let settled = member::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
     let Some(Settled { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default()));
-    let state = args.member.initial_cluster_state;
-    let mut member = Member::open(&membership, state, begin, auto_compaction, checks, &folder, &fabric).await?;
+    let mut member =
+        Member::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
     member.remember_in(folder.path(), membership.roster());
-    let mut peers = fabric.serve(ports, member.add_to(fabric.routes()), &process);
+    let mut peers = PeerPort::serve(&fabric, ports, member.add_to(fabric.routes()), &process);
     let serving = async {
         if member.continue_alone_if_wanted(process.stop.wanted()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use braid_member::Member;
 use braid_member::cluster::{Listed, Membership};
+use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::neighbours;
 use braid_member::folder::{Folder, STORE};
@@ -14,10 +16,9 @@ use braid_placement_client::PlacementClient;
 use braid_store::Registered;
 use tracing::info;
 
-use super::fabric::{DeferredStore, Fabric, PeerPort};
 use super::links::Links;
-use super::member::meeting::{self, Settled};
-use super::member::{self, Begin, Member};
+use super::member::{self, Settled};
+use super::peer_port::{DeferredStore, PeerPort};
 use super::process::Process;
 use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
 use super::store_part::{self, StorePart, registration};
@@ -46,7 +47,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let settings = args.member.settings();
     let listed = Listed::of(&settings)?;
     // It is read again once all members are known: until then wrong flags change nothing.
-    Begin::of(&args.member.bootstrap, listed.first_members())?;
+    member::layout(&args.member.bootstrap, listed.first_members())?;
     let auto_compaction = args.compaction.mode()?;
     let checks = args.replica_check.schedule();
     let client_urls = proxy_part::advertised(&args.client)?;
@@ -70,20 +71,27 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = Folder::open(&path, crate::logging::writes_to)?;
     braid_member::force::heed(&settings, &folder)?;
-    let found = meeting::discover(listed, &args.member, Role::Server, &folder, &process.stop).await?;
+    let found = member::discover(listed, &args.member, Role::Server, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
-    let begin = Begin::of(&args.member.bootstrap, listed.first_members())?;
-    let settled = meeting::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
+    let layout = member::layout(&args.member.bootstrap, listed.first_members())?;
+    let settled = member::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
     let Some(Settled { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let fabric = Arc::new(Fabric::new(membership.cluster_id, args.storage.transport()));
-    let state = args.member.initial_cluster_state;
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
-    let mut member =
-        Member::open(&server.membership, state, begin, auto_compaction, checks, &server.folder, &server.fabric).await?;
+    let mut member = Member::open(
+        &server.membership,
+        settings.is_new,
+        layout,
+        auto_compaction,
+        checks,
+        &server.folder,
+        &server.fabric,
+    )
+    .await?;
     member.remember_in(server.folder.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
-    let mut peers = server.fabric.serve(peer_ports, routes, &server.process);
+    let mut peers = PeerPort::serve(&server.fabric, peer_ports, routes, &server.process);
     let result = server.serve(&member, client_ports, &mut peers).await;
     member.shutdown().await;
     peers.stop().await;
@@ -96,7 +104,7 @@ impl Server {
         if member.continue_alone_if_wanted(self.process.stop.wanted()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
-        let placement = Arc::new(PlacementClient::new(self.endpoints()));
+        let placement = Arc::new(PlacementClient::new(self.membership.endpoints()));
         placement.belong_to(self.membership.cluster_id);
         let me = &self.membership.me().url;
         let (known, cluster) = (store_part::known(&self.folder), self.membership.cluster_id);
@@ -170,19 +178,6 @@ impl Server {
         proxy.stop().await;
         store.shutdown().await;
         result
-    }
-
-    /// Addresses of placement members. The one in this process comes first, because it always knows the leader's current address. For the
-    /// others, these are the addresses in the flags and the last known ones.
-    fn endpoints(&self) -> Vec<String> {
-        let others = self.membership.others().flat_map(|member| [&member.url, &member.last]);
-        let mut endpoints = vec![self.membership.me().url.addr.clone()];
-        for url in others {
-            if !endpoints.contains(&url.addr) {
-                endpoints.push(url.addr.clone());
-            }
-        }
-        endpoints
     }
 }
 

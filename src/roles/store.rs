@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
+use braid_member::fabric::Fabric;
 use braid_member::folder::contacts::{self, Contacts};
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::neighbours;
 use braid_member::folder::{Folder, STORE};
 use braid_store::Registered;
 
-use super::fabric::{DeferredStore, Fabric};
 use super::links::Links;
+use super::peer_port::{DeferredStore, PeerPort};
 use super::process::Process;
 use super::store_part::{self, StorePart, registration};
 use super::waiting::{cluster_of, placement_client, refused};
@@ -80,7 +81,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let saving = tokio::spawn(contacts::remember(Arc::from(folder.path()), chosen_port, Arc::clone(&placement)));
     let links = Links::new(registered.cluster_id, Arc::clone(&placement), None, &args.process);
     let deferred = DeferredStore::default();
-    let mut peers = fabric.serve(ports, deferred.add_to(fabric.routes()), &process);
+    let mut peers = PeerPort::serve(&fabric, ports, deferred.add_to(fabric.routes()), &process);
     let dir = folder.part(STORE)?;
     let store = StorePart::open(dir, registered, &args.storage, 1, &links, &fabric, &deferred).await?;
     process.set_ready();

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, IDENTITY_FILE};
 use braid_member::folder::{Folder, STORE};
 use braid_placement_client::PlacementClient;
@@ -12,8 +13,8 @@ use braid_proto::pb::{Domain, RegisterStoreRequest};
 use braid_store::{Condition, Registered, SpaceLimits, Store, StoreConfig};
 use tracing::info;
 
-use super::fabric::{DeferredStore, Fabric};
 use super::links::Links;
+use super::peer_port::DeferredStore;
 use super::waiting::registered;
 use crate::VERSION;
 use crate::args::groups::StorageArgs;

@@ -298,6 +298,19 @@ impl Membership {
         Self { cluster_id, token: String::new(), members: vec![member], has_changed: false, is_first: false, me: 0 }
     }
 
+    /// Addresses of placement members. The one in this process comes first, because it always knows the leader's current address. For the
+    /// others, these are the addresses in the flags and the last known ones.
+    pub fn endpoints(&self) -> Vec<String> {
+        let others = self.others().flat_map(|member| [&member.url, &member.last]);
+        let mut endpoints = vec![self.me().url.addr.clone()];
+        for url in others {
+            if !endpoints.contains(&url.addr) {
+                endpoints.push(url.addr.clone());
+            }
+        }
+        endpoints
+    }
+
     /// What a folder remembers of it.
     pub fn roster(&self) -> Roster {
         let known =

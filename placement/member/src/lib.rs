@@ -3,18 +3,21 @@
 //! 1. [`cluster`] reads the members from [`Settings`], and has the pure rules for what others say about them.
 //! 2. [`folder`] locks the data folder, and compares its identity with the process.
 //! 3. [`meeting`] asks the other members, and saves the result in the folder.
-//! 4. [`member_addresses`] then follows the others when they move.
+//! 4. [`Member`] opens placement, and follows the others when they move.
 //!
 //! It reads no flags and opens no ports: the program does both.
 
 pub mod cluster;
 pub mod discovery;
+pub mod fabric;
 pub mod folder;
 pub mod force;
 pub mod hash;
 pub mod identify;
 pub mod meeting;
-pub mod member_addresses;
+mod member;
+mod member_addresses;
 mod settings;
 
+pub use member::{Layout, Member};
 pub use settings::Settings;

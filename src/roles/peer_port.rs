@@ -1,23 +1,15 @@
-//! The transport that connects the hosts of this process with each other and with other processes, and the cluster port.
+//! The cluster port of a process.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use axum::extract::Request;
-use axum::middleware::{self, Next};
-use axum::response::Response;
-use braid_host::Transport;
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
-use braid_placement_client::CLUSTER_KEY;
-use braid_proto::id::ClusterId;
+use braid_host::transport::RaftService;
+use braid_member::fabric::Fabric;
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
 use braid_store::{RegionStoreService, RegionWatchService, Store};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tonic::Status;
 use tonic::service::Routes;
 
 use super::description::OwnDescription;
@@ -61,73 +53,6 @@ const _: () = assert!(REQUEST_BYTES_MAX as usize + (4 << 20) <= REQUESTS_BYTES_M
 /// being sent.
 const GRACE: Duration = Duration::from_millis(200);
 
-/// The raft transport of a process.
-pub struct Fabric {
-    /// Hosts of this process.
-    pub registry: LocalRegistry,
-    /// Where its parts save the addresses of hosts in other processes.
-    pub addresses: AddressBook,
-    cluster_id: ClusterId,
-    raft: RaftService,
-    transport: Arc<GrpcTransport>,
-}
-
-impl Fabric {
-    /// A transport for hosts of cluster `cluster_id`, in this process and others.
-    pub fn new(cluster_id: ClusterId, config: TransportConfig) -> Self {
-        let addresses = AddressBook::default();
-        Self::with(cluster_id, config, addresses.clone(), addresses)
-    }
-
-    /// A transport for a cluster whose hosts are all in this process. Addresses are ignored, so a host that is not open yet is not looked
-    /// for elsewhere.
-    pub fn within_process(cluster_id: ClusterId, config: TransportConfig) -> Self {
-        Self::with(cluster_id, config, AddressBook::default(), AddressBook::default())
-    }
-
-    fn with(cluster_id: ClusterId, config: TransportConfig, addresses: AddressBook, reached: AddressBook) -> Self {
-        let registry = LocalRegistry::default();
-        let runtime = Handle::current();
-        let transport = Arc::new(GrpcTransport::new(runtime, cluster_id, reached, registry.clone(), config));
-        let raft = RaftService::new(cluster_id, registry.clone());
-        Self { registry, addresses, cluster_id, raft, transport }
-    }
-
-    /// For a host to send with.
-    pub fn transport(&self) -> Arc<dyn Transport> {
-        Arc::clone(&self.transport) as Arc<dyn Transport>
-    }
-
-    /// The services of a cluster port: raft first. Callers add those of the process's parts.
-    pub fn routes(&self) -> Routes {
-        Routes::new(self.raft.clone().into_server())
-    }
-
-    /// Serves `routes` and the process's pages on `ports`.
-    pub fn serve(&self, ports: Ports, routes: Routes, process: &Process) -> PeerPort {
-        let (stop, wish) = Stop::by_hand();
-        let ours = self.cluster_id;
-        let turn_away = middleware::from_fn(move |request, next| turn_strangers_away(ours, request, next));
-        let routes = routes.add_service(OwnDescription::server(&process.describe, self.addresses.clone()));
-        let routes = Routes::from(routes.into_axum_router().layer(turn_away));
-        let serving = ports.serve(process.with_pages(routes), wish, GRACE);
-        PeerPort { stop, raft: self.raft.clone(), serving: tokio::spawn(serving) }
-    }
-}
-
-/// Refuses requests of processes from another cluster. One of that cluster's members once had this address. The caller then tries the next
-/// address.
-async fn turn_strangers_away(ours: ClusterId, request: Request, next: Next) -> Response {
-    let named = request.headers().get(CLUSTER_KEY).and_then(|name| name.to_str().ok());
-    match named.filter(|named| *named != ours.to_string()) {
-        None => next.run(request).await,
-        Some(theirs) => {
-            tracing::warn!(theirs, %ours, "refused a process that expects a member of another cluster here");
-            Status::unavailable(format!("this process belongs to cluster {ours}, the caller to {theirs}")).into_http()
-        }
-    }
-}
-
 /// The service for a store's regions, with its message limits. Rejecting a message would break the connection for all others. Responses
 /// have no limit, because clients that do not accept pieces need them whole.
 fn region_store(service: RegionStoreService) -> RegionStoreServer<RegionStoreService> {
@@ -148,6 +73,14 @@ pub struct PeerPort {
 }
 
 impl PeerPort {
+    /// Serves `routes` and the process's pages on `ports`.
+    pub fn serve(fabric: &Fabric, ports: Ports, routes: Routes, process: &Process) -> Self {
+        let (stop, wish) = Stop::by_hand();
+        let routes = routes.add_service(OwnDescription::server(&process.describe, fabric.addresses.clone()));
+        let serving = ports.serve(process.with_pages(fabric.guard(routes)), wish, GRACE);
+        Self { stop, raft: fabric.raft.clone(), serving: tokio::spawn(serving) }
+    }
+
     /// Resolves with the reason if the port stops being served without having been told to.
     pub async fn failed(&mut self) -> anyhow::Error {
         match (&mut self.serving).await {
@@ -170,6 +103,9 @@ impl PeerPort {
 
 #[cfg(test)]
 mod tests {
+    use braid_host::transport::LocalRegistry;
+    use braid_proto::id::ClusterId;
+
     use super::*;
 
     /// Otherwise the process would end with a panic instead of the reason.

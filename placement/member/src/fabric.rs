@@ -1,0 +1,78 @@
+//! The transport that connects the hosts of this process with each other, and with other processes of the same cluster.
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use braid_host::Transport;
+use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
+use braid_placement_client::CLUSTER_KEY;
+use braid_proto::id::ClusterId;
+use tokio::runtime::Handle;
+use tonic::Status;
+use tonic::service::Routes;
+
+/// The raft transport of a process.
+pub struct Fabric {
+    /// Hosts of this process.
+    pub registry: LocalRegistry,
+    /// Where its parts save the addresses of hosts in other processes.
+    pub addresses: AddressBook,
+    cluster_id: ClusterId,
+    /// Receives from other processes.
+    pub raft: RaftService,
+    transport: Arc<GrpcTransport>,
+}
+
+impl Fabric {
+    /// A transport for hosts of cluster `cluster_id`, in this process and others.
+    pub fn new(cluster_id: ClusterId, config: TransportConfig) -> Self {
+        let addresses = AddressBook::default();
+        Self::with(cluster_id, config, addresses.clone(), addresses)
+    }
+
+    /// A transport for a cluster whose hosts are all in this process. Addresses are ignored, so a host that is not open yet is not looked
+    /// for elsewhere.
+    pub fn within_process(cluster_id: ClusterId, config: TransportConfig) -> Self {
+        Self::with(cluster_id, config, AddressBook::default(), AddressBook::default())
+    }
+
+    fn with(cluster_id: ClusterId, config: TransportConfig, addresses: AddressBook, reached: AddressBook) -> Self {
+        let registry = LocalRegistry::default();
+        let runtime = Handle::current();
+        let transport = Arc::new(GrpcTransport::new(runtime, cluster_id, reached, registry.clone(), config));
+        let raft = RaftService::new(cluster_id, registry.clone());
+        Self { registry, addresses, cluster_id, raft, transport }
+    }
+
+    /// For a host to send with.
+    pub fn transport(&self) -> Arc<dyn Transport> {
+        Arc::clone(&self.transport) as Arc<dyn Transport>
+    }
+
+    /// The services of a cluster port: raft first. Callers add those of the process's parts.
+    pub fn routes(&self) -> Routes {
+        Routes::new(self.raft.clone().into_server())
+    }
+
+    /// Makes `routes` refuse the processes of other clusters.
+    pub fn guard(&self, routes: Routes) -> Routes {
+        let ours = self.cluster_id;
+        let refuse = middleware::from_fn(move |request, next| refuse_other_clusters(ours, request, next));
+        Routes::from(routes.into_axum_router().layer(refuse))
+    }
+}
+
+/// Refuses requests of processes from another cluster. One of that cluster's members once had this address. The caller then tries the next
+/// address.
+async fn refuse_other_clusters(ours: ClusterId, request: Request, next: Next) -> Response {
+    let named = request.headers().get(CLUSTER_KEY).and_then(|name| name.to_str().ok());
+    match named.filter(|named| *named != ours.to_string()) {
+        None => next.run(request).await,
+        Some(theirs) => {
+            tracing::warn!(theirs, %ours, "refused a process that expects a member of another cluster here");
+            Status::unavailable(format!("this process belongs to cluster {ours}, the caller to {theirs}")).into_http()
+        }
+    }
+}

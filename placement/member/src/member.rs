@@ -1,0 +1,176 @@
+//! The placement member of a process: opens, serves, stops. `meeting` has determined before which member of which cluster it is.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, Placement, PlacementConfig};
+use braid_proto::pb::{Domain, ProxyMember};
+use braid_proto::service::NumberService;
+use bytes::Bytes;
+use tokio::task::JoinHandle;
+use tonic::service::Routes;
+use tracing::info;
+
+use crate::cluster::Membership;
+use crate::cluster::roster::Roster;
+use crate::fabric::Fabric;
+use crate::folder::{Folder, PLACEMENT, founded};
+use crate::member_addresses::{self, MemberAddresses};
+
+/// The initial configuration of an empty cluster.
+pub struct Layout {
+    /// Replicas of each region at the start.
+    pub replicas: usize,
+    /// Replicas of each region once the cluster has grown, unless it started with more.
+    pub replicas_max: usize,
+    /// Internal keys at which the data is split.
+    pub cuts: Vec<Bytes>,
+}
+
+/// Fails if the only member of a cluster that has existed has nothing left of placement's data. It would create a second cluster under the
+/// same id, in which the keys of the first one are missing.
+fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()> {
+    let dir = folder.path().join(PLACEMENT);
+    if folder.knows_cluster() && !braid_host::is_used(&dir) && membership.others().next().is_none() {
+        // Says so if only the file with its owner is missing.
+        braid_host::owner(&dir)?;
+        bail!(
+            "{} is missing or empty, and without it the cluster in the data folder cannot be used: put it back, for \
+             example by mounting its disk; if it is lost, restore a backup into an empty data folder",
+            dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Whether this start may create placement's group if no member has it. Not if the cluster has existed: then its members have lost
+/// their data, or their disks are not mounted. A second group would have the same ids as the first one.
+fn may_begin(is_new: bool, folder: &Folder, membership: &Membership) -> bool {
+    is_new && !membership.has_changed && !folder.knows_cluster()
+}
+
+/// An open placement member.
+pub struct Member {
+    placement: Placement,
+    id: u64,
+    fabric: Arc<Fabric>,
+    member_addresses: MemberAddresses,
+    /// Marks the data folder once the member takes part in the group.
+    marking: JoinHandle<()>,
+}
+
+impl Member {
+    /// Opens this process's member of `membership` in the process's data folder.
+    pub async fn open(
+        membership: &Membership,
+        is_new: bool,
+        layout: Layout,
+        auto_compaction: AutoCompaction,
+        replica_check: CheckSchedule,
+        folder: &Folder,
+        fabric: &Arc<Fabric>,
+    ) -> Result<Self> {
+        refuse_second_cluster(folder, membership)?;
+        let id = membership.me().id;
+        member_addresses::begin_with(membership, &fabric.addresses);
+        let members = membership.members.iter().map(|member| MemberConfig {
+            id: member.id,
+            name: member.name.clone(),
+            peer_addr: member.url.addr.clone(),
+        });
+        let config = PlacementConfig {
+            dir: folder.part(PLACEMENT)?,
+            cluster_id: membership.cluster_id,
+            member_id: id,
+            members: members.collect(),
+            new: may_begin(is_new, folder, membership),
+            added: membership.is_first,
+            replicas: layout.replicas,
+            replicas_max: layout.replicas_max,
+            split_keys: layout.cuts,
+            auto_compaction,
+            replica_check,
+        };
+        let placement = Placement::open(config, fabric.transport(), fabric.addresses.clone()).await?;
+        if folder.knows_cluster() {
+            placement.has_existed();
+        }
+        fabric.registry.register(Domain::Placement, id, placement.inbound());
+        let member_addresses = MemberAddresses::follow(membership, is_new, &fabric.addresses, placement.roll());
+        info!(
+            cluster = format!("{:016x}", membership.cluster_id.0),
+            member = format!("{id:016x}"),
+            "the placement member is open"
+        );
+        let marking = tokio::spawn(founded::mark_after(placement.takes_part(), Arc::from(folder.path())));
+        Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses, marking })
+    }
+
+    /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile. Breaks if `stop` has come in
+    /// time to cancel it.
+    pub async fn continue_alone_if_wanted(&self, stop: impl Future<Output = ()>) -> Result<ControlFlow<()>> {
+        Ok(self.placement.continue_alone_if_wanted(stop).await?)
+    }
+
+    /// Saves the members and their addresses in the process's data folder. `known` is what the folder has now.
+    pub fn remember_in(&mut self, folder: &Path, known: Roster) {
+        self.member_addresses.remember_in(folder, known);
+    }
+
+    /// Resolves when the member has been removed from the cluster.
+    pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.placement.removed()
+    }
+
+    /// Adds its services to a cluster port.
+    pub fn add_to(&self, routes: Routes) -> Routes {
+        self.placement.add_to(routes).add_service(self.member_addresses.service())
+    }
+
+    /// The proxies in the clients' member list, as far as this member knows.
+    pub fn proxies(&self) -> Vec<ProxyMember> {
+        self.placement.proxies()
+    }
+
+    /// The sequencer, for parts of the same process.
+    pub fn number_service(&self) -> Arc<dyn NumberService> {
+        self.placement.number_service()
+    }
+
+    /// Stops it.
+    pub async fn shutdown(self) {
+        self.placement.shutdown().await;
+        self.marking.abort();
+        self.fabric.registry.unregister(Domain::Placement, self.id);
+        info!("the placement member has stopped");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::id::{ClusterId, StoreId};
+
+    use super::*;
+    use crate::folder::identity::{Claim, Role};
+
+    #[test]
+    fn a_server_does_not_create_its_cluster_twice() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut folder = Folder::open(dir.path(), |_| false).expect("it is free");
+        let url = "http://127.0.0.1:1".parse().expect("a URL");
+        let membership = Membership::alone(ClusterId(5), "n1", url);
+        refuse_second_cluster(&folder, &membership).expect("there was none");
+        assert!(may_begin(true, &folder, &membership));
+        let (name, cluster_id, store_id) = ("n1".to_owned(), Some(ClusterId(5)), Some(StoreId(1)));
+        folder
+            .claim(Claim { role: Role::Server, name, cluster_id, member_id: Some(7), store_id, stores: None })
+            .expect("it is new");
+        let error = refuse_second_cluster(&folder, &membership).expect_err("its data is gone").to_string();
+        assert!(error.contains("placement is missing or empty"), "{error}");
+        assert!(!may_begin(true, &folder, &membership), "nor together with others");
+        braid_host::begin_use(&folder.part(PLACEMENT).expect("created")).expect("written");
+        refuse_second_cluster(&folder, &membership).expect("it is there");
+    }
+}
