@@ -25,4 +25,3 @@ mod proxy_part;
 pub mod server;
 pub mod store;
 mod store_part;
-pub mod waiting;

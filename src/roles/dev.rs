@@ -11,18 +11,17 @@ use braid_member::cluster::Membership;
 use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::{Folder, STORE};
+use braid_member::registration::{self, Registered, registered};
 use braid_member::{Layout, Member};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
-use braid_store::Registered;
 use braid_world::world;
 
 use super::links::Links;
 use super::peer_port::{DeferredStore, PeerPort};
 use super::process::Process;
 use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
-use super::store_part::{self, StorePart, registration};
-use super::waiting::registered;
+use super::store_part::{self, StorePart};
 use crate::args::roles::DevArgs;
 use crate::args::types::Url;
 use crate::bootstrap;
@@ -114,8 +113,8 @@ impl Dev {
             let mut folder = Folder::open_nested(&self.folder.part(&name)?, crate::logging::writes_to)?;
             folder.claim(claim(Role::Store, &name, self.membership.cluster_id, None))?;
             let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
-            let (cluster, known) = (self.membership.cluster_id, store_part::known(&folder));
-            let request = registration(&name, &ports.urls()[0], &[], Some(cluster), known);
+            let (cluster, known) = (self.membership.cluster_id, registration::known(&folder));
+            let request = store_part::request(&name, &ports.urls()[0], &[], Some(cluster), known);
             let claim = |registered: Registered| Claim {
                 store_id: Some(registered.store_id),
                 ..claim(Role::Store, &name, registered.cluster_id, None)
@@ -123,7 +122,7 @@ impl Dev {
             let admitted = async {
                 match known {
                     Some(_) => registered(&links.placement, request).await,
-                    None => store_part::join(&links.placement, request, &mut folder, claim).await,
+                    None => registration::join(&links.placement, request, &mut folder, claim).await,
                 }
             };
             let registered = tokio::select! {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use braid_member::hash::stable;
+use braid_member::registration::{cluster_of, placement_client};
 
 use super::links::Links;
 use super::process::Process;
 use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
-use super::waiting::{cluster_of, placement_client};
 use crate::args::roles::ProxyArgs;
 use crate::args::types::Url;
 use crate::listen::Ports;

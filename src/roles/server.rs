@@ -12,8 +12,8 @@ use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::neighbours;
 use braid_member::folder::{Folder, STORE};
+use braid_member::registration::{self, Registered, copied, refused};
 use braid_placement_client::PlacementClient;
-use braid_store::Registered;
 use tracing::info;
 
 use super::links::Links;
@@ -21,8 +21,7 @@ use super::member::{self, Settled};
 use super::peer_port::{DeferredStore, PeerPort};
 use super::process::Process;
 use super::proxy_part::{self, Beside, ProxyIdentity, ProxyPart};
-use super::store_part::{self, StorePart, registration};
-use super::waiting::{copied, refused};
+use super::store_part::{self, StorePart};
 use crate::args::roles::ServerArgs;
 use crate::args::types::Url;
 use crate::listen::{Ports, Waiting};
@@ -107,14 +106,14 @@ impl Server {
         let placement = Arc::new(PlacementClient::new(self.membership.endpoints()));
         placement.belong_to(self.membership.cluster_id);
         let me = &self.membership.me().url;
-        let (known, cluster) = (store_part::known(&self.folder), self.membership.cluster_id);
-        let request = registration(&self.args.member.name, me, &self.args.labels.labels, Some(cluster), known);
+        let (known, cluster) = (registration::known(&self.folder), self.membership.cluster_id);
+        let request = store_part::request(&self.args.member.name, me, &self.args.labels.labels, Some(cluster), known);
         let claim = |registered| claim(&self.args, &self.membership, registered);
         let admitted = match known {
             // Its regions need not wait for placement's leader.
             Some(known) => known,
             None => tokio::select! {
-                registered = store_part::join(&placement, request.clone(), &mut self.folder, claim) => registered?,
+                registered = registration::join(&placement, request.clone(), &mut self.folder, claim) => registered?,
                 () = self.process.stop.wanted() => return Ok(ExitCode::SUCCESS),
                 error = peers.failed() => return Err(error),
             },

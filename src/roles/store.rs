@@ -11,13 +11,12 @@ use braid_member::folder::contacts::{self, Contacts};
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::neighbours;
 use braid_member::folder::{Folder, STORE};
-use braid_store::Registered;
+use braid_member::registration::{self, Registered, cluster_of, placement_client, refused};
 
 use super::links::Links;
 use super::peer_port::{DeferredStore, PeerPort};
 use super::process::Process;
-use super::store_part::{self, StorePart, registration};
-use super::waiting::{cluster_of, placement_client, refused};
+use super::store_part::{self, StorePart};
 use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
 use crate::listen::Ports;
@@ -60,11 +59,11 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     }
 
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
-    let known = store_part::known(&folder);
-    let request = |cluster| registration(&args.name, &peer, &args.labels.labels, cluster, known);
+    let known = registration::known(&folder);
+    let request = |cluster| store_part::request(&args.name, &peer, &args.labels.labels, cluster, known);
     let join = async |folder: &mut Folder| {
         let request = request(Some(cluster_of(&placement).await?));
-        store_part::join(&placement, request, folder, |registered| claim(&args, Some(registered))).await
+        registration::join(&placement, request, folder, |registered| claim(&args, Some(registered))).await
     };
     let registered = match known {
         // Its regions need not wait for placement's leader.

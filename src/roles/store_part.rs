@@ -1,21 +1,18 @@
-//! The store of a process: registers, opens, serves, stops.
+//! The store of a process: opens, serves, stops.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use braid_member::fabric::Fabric;
-use braid_member::folder::identity::{Claim, IDENTITY_FILE};
-use braid_member::folder::{Folder, STORE};
-use braid_placement_client::PlacementClient;
-use braid_proto::id::{ClusterId, StoreId};
+use braid_member::registration::Registered;
+use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RegisterStoreRequest};
-use braid_store::{Condition, Registered, SpaceLimits, Store, StoreConfig};
+use braid_store::{Condition, SpaceLimits, Store, StoreConfig};
 use tracing::info;
 
 use super::links::Links;
 use super::peer_port::DeferredStore;
-use super::waiting::registered;
 use crate::VERSION;
 use crate::args::groups::StorageArgs;
 use crate::args::types::{Label, Url};
@@ -25,50 +22,9 @@ use crate::{open_files, threads};
 /// Bytes of raft log, over all regions of a store, after which old files are purged.
 const LOG_PURGE_BYTES: u64 = 64 << 20;
 
-/// The identity with which the store in `folder` continues; `None` at its first start, and if nothing is left of it. In the second case
-/// placement offers a new id if the store may have had replicas, and the folder refuses it. So a store that has forgotten its votes does
-/// not start.
-pub fn known(folder: &Folder) -> Option<Registered> {
-    let (cluster_id, store_id) = folder.registered()?;
-    braid_host::is_used(&folder.path().join(STORE)).then_some(Registered { cluster_id, store_id })
-}
-
-/// Gets an id for the store in `folder`, which has none that is [`known`], and saves it. Placement binds the id before it is
-/// saved, so no later empty folder gets it. After a crash in between, the next start gets another one.
-pub async fn join(
-    placement: &PlacementClient,
-    request: RegisterStoreRequest,
-    folder: &mut Folder,
-    claim: impl Fn(Registered) -> Claim,
-) -> Result<Registered> {
-    refuse_second_id(folder)?;
-    let offered = registered(placement, request.clone()).await?;
-    // A folder that refuses the id, or cannot be written to, must not use up one with every start.
-    folder.admit(claim(offered))?;
-    folder.claim(Claim { store_id: None, ..claim(offered) })?;
-    let dir = folder.part(STORE)?;
-    // Without this, a crash just after the id is saved would look like a store of which nothing is left.
-    braid_host::begin_use(&dir).with_context(|| format!("cannot write to {}", dir.display()))?;
-    let kept = registered(placement, offered.keeping(request)).await?;
-    folder.claim(claim(kept))?;
-    Ok(kept)
-}
-
-/// Fails if the folder has a store whose id was deleted from its identity. That store could not be opened under a new one.
-fn refuse_second_id(folder: &Folder) -> Result<()> {
-    let dir = folder.path().join(STORE);
-    let Some(owner) = braid_host::owner(&dir)? else { return Ok(()) };
-    bail!(
-        "{} has the data of store {}, but {IDENTITY_FILE} beside it names no store: add the line `store-id = {owner}` there; \
-         or move that subfolder away, and the store joins as a new one",
-        dir.display(),
-        StoreId(owner)
-    )
-}
-
 /// The registration of a store with placement. `known` is the identity in its folder; `None` at the first start. `cluster` is the cluster
 /// of the process, if known from elsewhere; placement refuses stores of another cluster.
-pub fn registration(
+pub fn request(
     name: &str,
     peer: &Url,
     labels: &[Label],
@@ -173,25 +129,4 @@ fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, stores: u
         snapshot_bytes_per_second: storage.snapshot_bytes_per_second,
         space: SpaceLimits { quota_bytes: storage.quota().unwrap_or(0), ..SpaceLimits::default() },
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use braid_member::folder::identity::Role;
-
-    #[test]
-    fn a_store_of_which_nothing_is_left_does_not_continue_under_its_id() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let mut folder = Folder::open(dir.path(), crate::logging::writes_to).expect("it is free");
-        let (name, cluster_id, store_id) = ("n1".to_owned(), Some(ClusterId(5)), Some(StoreId(3)));
-        folder
-            .claim(Claim { role: Role::Store, name, cluster_id, member_id: None, store_id, stores: None })
-            .expect("it is new");
-        assert_eq!(known(&folder), None);
-        let part = folder.part(STORE).expect("created");
-        assert_eq!(known(&folder), None, "like a disk that is not mounted");
-        braid_host::begin_use(&part).expect("written");
-        assert_eq!(known(&folder).map(|known| known.store_id), store_id);
-    }
 }

@@ -72,5 +72,5 @@ mod watch;
 pub use aside::export;
 pub use service::RegionStoreService;
 pub use space::SpaceLimits;
-pub use store::{Condition, OpenError, Registered, Store, StoreConfig, register};
+pub use store::{Condition, OpenError, Store, StoreConfig};
 pub use watch::{BadOrder, Following, RegionWatchService};

@@ -8,10 +8,10 @@ use braid_host::config::HostConfig;
 use braid_host::fitness::Part;
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, PeerHandle, Transport};
-use braid_placement_client::{ClientError, Numbers, PlacementClient, report_steps};
+use braid_placement_client::{Numbers, PlacementClient, report_steps};
 use braid_proto::elections;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::{Domain, InsightStep, Region, RegisterStoreRequest, Reporter, StoreVitals};
+use braid_proto::pb::{Domain, InsightStep, Region, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
 use braid_world::clocks::Now;
@@ -82,23 +82,6 @@ pub struct StoreConfig {
     pub space: SpaceLimits,
 }
 
-/// Placement's answer to a store that registers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Registered {
-    /// The cluster that the store now belongs to.
-    pub cluster_id: ClusterId,
-    /// Its id.
-    pub store_id: StoreId,
-}
-
-impl Registered {
-    /// The second registration of a new store, by which it keeps the id that `first` has got it. Until placement has answered this one, it
-    /// gives the same id to the next empty folder with that name and address. So a store must not save the id before.
-    pub fn keeping(self, first: RegisterStoreRequest) -> RegisterStoreRequest {
-        RegisterStoreRequest { store_id: self.store_id.0, cluster_id: self.cluster_id.0, ..first }
-    }
-}
-
 /// The condition of a store, as clients see it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
@@ -117,12 +100,6 @@ pub struct Condition {
 /// Why a store does not start.
 #[derive(Debug, Error)]
 pub enum OpenError {
-    /// Placement could not be reached.
-    #[error("placement does not answer: {0}")]
-    Placement(#[from] ClientError),
-    /// Placement has refused.
-    #[error("placement refuses this store: {0}")]
-    Refused(String),
     /// The folder cannot be used.
     #[error(transparent)]
     Host(#[from] braid_host::OpenError),
@@ -134,23 +111,6 @@ pub enum OpenError {
         "the store cannot start another thread; raise the limit for this process (ulimit -u, or pids of its container): {0}"
     )]
     Thread(std::io::Error),
-}
-
-/// Registers the store with placement and gets its id. Waits for a placement leader until `deadline`.
-///
-/// # Errors
-/// Placement cannot be reached, or refuses: the folder is from another cluster, or the store was removed.
-pub async fn register(
-    placement: &PlacementClient,
-    request: RegisterStoreRequest,
-    deadline: Instant,
-) -> Result<Registered, OpenError> {
-    let answer = placement.register_store(request, deadline).await?;
-    if !answer.failed.is_empty() {
-        return Err(OpenError::Refused(answer.failed));
-    }
-    let cluster_id = ClusterId(answer.header.unwrap_or_default().cluster_id);
-    Ok(Registered { cluster_id, store_id: StoreId(answer.store_id) })
 }
 
 /// A running store.

@@ -4,6 +4,7 @@
 //! 2. [`folder`] locks the data folder, and compares its identity with the process.
 //! 3. [`meeting`] asks the other members, and saves the result in the folder.
 //! 4. [`Member`] opens placement, and follows the others when they move.
+//! 5. [`registration`] gets the id of a store.
 //!
 //! It reads no flags and opens no ports: the program does both.
 
@@ -17,6 +18,7 @@ pub mod identify;
 pub mod meeting;
 mod member;
 mod member_addresses;
+pub mod registration;
 mod settings;
 
 pub use member::{Layout, Member};

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use braid_host::memory::MemoryDisk;
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
+use braid_member::registration::{Registered, registered};
 use braid_placement::{AutoCompaction, MemberConfig, Placement, PlacementConfig};
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::id::{ClusterId, StoreId};
@@ -19,7 +20,7 @@ use braid_proto::service::NumberService;
 use braid_proxy::auth::config::AuthConfig;
 use braid_proxy::port::serve::{CANCELLED_MAX, STRAY_FRAMES_MAX};
 use braid_proxy::{Proxy, ProxyConfig};
-use braid_store::{Registered, SpaceLimits, Store, StoreConfig, register};
+use braid_store::{SpaceLimits, Store, StoreConfig};
 use braid_store_client::RegionClient;
 use braid_world::world;
 use bytes::Bytes;
@@ -27,7 +28,6 @@ use futures::TryStreamExt;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic::transport::Server as GrpcServer;
 
@@ -292,7 +292,7 @@ impl Machine {
             ..RegisterStoreRequest::default()
         };
         loop {
-            match register(placement, request.clone(), Instant::now() + Duration::from_secs(10)).await {
+            match registered(placement, request.clone()).await {
                 Ok(offered) if request.store_id == 0 => request = offered.keeping(request),
                 Ok(registered) => {
                     self.folder.lock().registered = Some(registered);

@@ -1,23 +1,82 @@
-//! Waits for placement, as long as it takes, because the processes of a cluster start in any order.
+//! Gets the cluster and the id of a store from placement. Waits as long as that takes, because processes start in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use braid_placement_client::{ClientError, PlacementClient};
-use braid_proto::id::ClusterId;
+use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{RegisterStoreRequest, StatusRequest};
-use braid_store::{OpenError, Registered, register};
+use braid_proto::url::Url;
 use tokio::time::Instant;
 use tonic::Code;
 use tracing::{info, warn};
 
-use crate::args::types::Url;
+use crate::folder::identity::{Claim, IDENTITY_FILE};
+use crate::folder::{Folder, STORE};
 
 /// Duration of one attempt. After each one, the log says why the process is still waiting.
 const TRY: Duration = Duration::from_secs(5);
 /// Minimum time between two attempts, in case something other than placement answers there immediately every time.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// Placement's answer to a store that registers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Registered {
+    /// The cluster that the store now belongs to.
+    pub cluster_id: ClusterId,
+    /// Its id.
+    pub store_id: StoreId,
+}
+
+impl Registered {
+    /// The second registration of a new store, by which it keeps the id that `first` has got it. Until placement has answered this one, it
+    /// gives the same id to the next empty folder with that name and address. So a store must not save the id before.
+    pub fn keeping(self, first: RegisterStoreRequest) -> RegisterStoreRequest {
+        RegisterStoreRequest { store_id: self.store_id.0, cluster_id: self.cluster_id.0, ..first }
+    }
+}
+
+/// The identity with which the store in `folder` continues; `None` at its first start, and if nothing is left of it. In the second case
+/// placement offers a new id if the store may have had replicas, and the folder refuses it. So a store that has forgotten its votes does
+/// not start.
+pub fn known(folder: &Folder) -> Option<Registered> {
+    let (cluster_id, store_id) = folder.registered()?;
+    braid_host::is_used(&folder.path().join(STORE)).then_some(Registered { cluster_id, store_id })
+}
+
+/// Gets an id for the store in `folder`, which has none that is [`known`], and saves it. Placement binds the id before it is
+/// saved, so no later empty folder gets it. After a crash in between, the next start gets another one.
+pub async fn join(
+    placement: &PlacementClient,
+    request: RegisterStoreRequest,
+    folder: &mut Folder,
+    claim: impl Fn(Registered) -> Claim,
+) -> Result<Registered> {
+    refuse_second_id(folder)?;
+    let offered = registered(placement, request.clone()).await?;
+    // A folder that refuses the id, or cannot be written to, must not use up one with every start.
+    folder.admit(claim(offered))?;
+    folder.claim(Claim { store_id: None, ..claim(offered) })?;
+    let dir = folder.part(STORE)?;
+    // Without this, a crash just after the id is saved would look like a store of which nothing is left.
+    braid_host::begin_use(&dir).with_context(|| format!("cannot write to {}", dir.display()))?;
+    let kept = registered(placement, offered.keeping(request)).await?;
+    folder.claim(claim(kept))?;
+    Ok(kept)
+}
+
+/// Fails if the folder has a store whose id was deleted from its identity. That store could not be opened under a new one.
+fn refuse_second_id(folder: &Folder) -> Result<()> {
+    let dir = folder.path().join(STORE);
+    let Some(owner) = braid_host::owner(&dir)? else { return Ok(()) };
+    bail!(
+        "{} has the data of store {}, but {IDENTITY_FILE} beside it names no store: add the line `store-id = {owner}` there; \
+         or move that subfolder away, and the store joins as a new one",
+        dir.display(),
+        StoreId(owner)
+    )
+}
 
 /// A client of the placement members at `endpoints`.
 pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
@@ -31,10 +90,13 @@ pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
 pub async fn registered(placement: &PlacementClient, request: RegisterStoreRequest) -> Result<Registered> {
     loop {
         let begun = Instant::now();
-        match register(placement, request.clone(), begun + TRY).await {
-            Ok(registered) => return Ok(registered),
-            Err(OpenError::Placement(error)) => again(&error, begun).await,
-            Err(error) => return Err(error.into()),
+        match placement.register_store(request.clone(), begun + TRY).await {
+            Ok(answer) if answer.failed.is_empty() => {
+                let cluster_id = ClusterId(answer.header.unwrap_or_default().cluster_id);
+                return Ok(Registered { cluster_id, store_id: StoreId(answer.store_id) });
+            }
+            Ok(answer) => bail!("placement refuses this store: {}", answer.failed),
+            Err(error) => again(&error, begun).await,
         }
     }
 }
@@ -121,6 +183,7 @@ fn most_named(said: &[ClusterId], all: usize, may_answer: bool) -> Option<Cluste
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::folder::identity::Role;
 
     #[test]
     fn most_members_say_which_cluster_it_is() {
@@ -131,5 +194,20 @@ mod tests {
         assert_eq!(most_named(&[a, b], 3, false), None, "one of them is a stranger");
         assert_eq!((most_named(&[b], 3, true), most_named(&[b], 3, false)), (None, Some(b)));
         assert_eq!(most_named(&[], 3, false), None);
+    }
+
+    #[test]
+    fn a_store_of_which_nothing_is_left_does_not_continue_under_its_id() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut folder = Folder::open(dir.path(), |_| false).expect("it is free");
+        let (name, cluster_id, store_id) = ("n1".to_owned(), Some(ClusterId(5)), Some(StoreId(3)));
+        folder
+            .claim(Claim { role: Role::Store, name, cluster_id, member_id: None, store_id, stores: None })
+            .expect("it is new");
+        assert_eq!(known(&folder), None);
+        let part = folder.part(STORE).expect("created");
+        assert_eq!(known(&folder), None, "like a disk that is not mounted");
+        braid_host::begin_use(&part).expect("written");
+        assert_eq!(known(&folder).map(|known| known.store_id), store_id);
     }
 }
