@@ -110,7 +110,7 @@ impl Dev {
     async fn open_stores(&self, links: &Links, stores: &mut Vec<OpenStore>) -> Result<()> {
         for number in 1..=self.stores {
             let name = format!("store-{number}");
-            let mut folder = Folder::open_nested(&self.folder.part(&name)?, crate::logging::writes_to)?;
+            let mut folder = Folder::open_without_reserve(&self.folder.part(&name)?, crate::logging::writes_to)?;
             folder.claim(claim(Role::Store, &name, self.membership.cluster_id, None))?;
             let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
             let (cluster, known) = (self.membership.cluster_id, registration::known(&folder));

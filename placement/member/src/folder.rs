@@ -107,13 +107,13 @@ pub struct Folder {
 impl Folder {
     /// Opens `path` for this process only, and keeps a reserve of disk space in it. A new folder may contain the files that `is_log` accepts.
     pub fn open(path: &Path, is_log: fn(&Path) -> bool) -> Result<Self, FolderError> {
-        let folder = Self::open_nested(path, is_log)?;
+        let folder = Self::open_without_reserve(path, is_log)?;
         let keeper = reserve::Keeper::start(path).map_err(|source| folder.unwritable(source))?;
         Ok(Self { _reserve: Some(keeper), ..folder })
     }
 
-    /// Opens a folder inside of another one, whose reserve it shares.
-    pub fn open_nested(path: &Path, is_log: fn(&Path) -> bool) -> Result<Self, FolderError> {
+    /// Opens a folder inside of another one, or on a simulated disk.
+    pub fn open_without_reserve(path: &Path, is_log: fn(&Path) -> bool) -> Result<Self, FolderError> {
         let failed = |what| move |source| FolderError::Io { what, path: path.to_owned(), source };
         refuse_mistyped(path)?;
         make(path)?;

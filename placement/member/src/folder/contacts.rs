@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_placement_client::PlacementClient;
-use braid_world::durable;
+use braid_world::{durable, world};
 
 use super::write_retry::WriteRetry;
 
@@ -61,7 +61,7 @@ pub async fn remember(folder: Arc<Path>, port: Option<u16>, placement: Arc<Place
             continue;
         }
         let (to, contacts) = (Arc::clone(&folder), now.clone());
-        if retry.is_written(FILE, tokio::task::spawn_blocking(move || contacts.write(&to)).await) {
+        if retry.is_written(FILE, world::off_thread(move || contacts.write(&to)).await) {
             saved = now;
         } else {
             retry.due().await;

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use braid_world::durable;
+use braid_world::{durable, world};
 
 use super::write_retry::WriteRetry;
 
@@ -28,7 +28,7 @@ pub async fn mark_after(takes_part: impl Future<Output = ()>, folder: Arc<Path>)
     loop {
         let folder = Arc::clone(&folder);
         let write = move || durable::replace(&folder, FILE, TEMPORARY_FILE, TEXT.as_bytes());
-        if retry.is_written(FILE, tokio::task::spawn_blocking(write).await) {
+        if retry.is_written(FILE, world::off_thread(write).await) {
             return;
         }
         retry.due().await;

@@ -13,7 +13,7 @@ use braid_host::transport::AddressBook;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::Domain;
 use braid_proto::url::Url;
-use braid_world::durable;
+use braid_world::{durable, world};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -99,7 +99,7 @@ pub async fn remember(folder: Arc<Path>, mut roster: Roster, mut rosters: watch:
         }
         if now != roster {
             let (to, what) = (Arc::clone(&folder), now.clone());
-            let ended = tokio::task::spawn_blocking(move || write(&to, &what)).await;
+            let ended = world::off_thread(move || write(&to, &what)).await;
             if retry.is_written(MEMBERS_FILE, ended) {
                 roster = now;
             }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use braid_host::transport::AddressBook;
 use braid_proto::pb::Domain;
+use braid_world::world;
 use tracing::warn;
 
 use super::write_retry::WriteRetry;
@@ -39,7 +40,7 @@ pub async fn remember(folder: Arc<Path>, book: AddressBook) {
         let lines: String =
             book.all(Domain::Store).into_iter().map(|(id, address)| format!("{id} {address}\n")).collect();
         let to = Arc::clone(&folder);
-        retry.is_written(FILE, tokio::task::spawn_blocking(move || write(&to, &lines)).await);
+        retry.is_written(FILE, world::off_thread(move || write(&to, &lines)).await);
         let changed = tokio::select! {
             changed = changes.changed() => changed,
             () = retry.due() => Ok(()),

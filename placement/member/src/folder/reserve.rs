@@ -41,6 +41,7 @@ pub struct Keeper {
 
 impl Keeper {
     /// Keeps the reserve in the data folder `dir`.
+    #[allow(clippy::disallowed_methods, reason = "a simulation opens its folders without a reserve")]
     pub fn start(dir: &Path) -> io::Result<Self> {
         let (dir, (stop, stopped)) = (dir.to_owned(), mpsc::channel());
         thread::Builder::new().name("reserve".to_owned()).spawn(move || {
