@@ -11,7 +11,7 @@ use braid_member::cluster::Membership;
 use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::{Folder, STORE};
-use braid_member::registration::{self, Registered, registered};
+use braid_member::registration::{self, registered};
 use braid_member::{Layout, Member};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
@@ -111,25 +111,22 @@ impl Dev {
         for number in 1..=self.stores {
             let name = format!("store-{number}");
             let mut folder = Folder::open_without_reserve(&self.folder.part(&name)?, crate::logging::writes_to)?;
-            folder.claim(claim(Role::Store, &name, self.membership.cluster_id, None))?;
+            let claim = claim(Role::Store, &name, self.membership.cluster_id, None);
+            folder.claim(claim.clone())?;
             let ports = Ports::bind_any().await.context("cannot listen on the loopback address")?;
-            let (cluster, known) = (self.membership.cluster_id, registration::known(&folder));
-            let request = store_part::request(&name, &ports.urls()[0], &[], Some(cluster), known);
-            let claim = |registered: Registered| Claim {
-                store_id: Some(registered.store_id),
-                ..claim(Role::Store, &name, registered.cluster_id, None)
-            };
+            let request = store_part::request(&name, &ports.urls()[0], &[], claim.cluster_id);
             let admitted = async {
-                match known {
-                    Some(_) => registered(&links.placement, request).await,
-                    None => registration::join(&links.placement, request, &mut folder, claim).await,
+                match registration::known(&folder) {
+                    // It has another port at each start.
+                    Some(known) => registered(&links.placement, known.keeping(request)).await,
+                    None => registration::admit(&links.placement, request, &mut folder, claim.clone()).await,
                 }
             };
             let registered = tokio::select! {
                 registered = admitted => registered?,
                 () = self.process.stop.wanted() => return Ok(()),
             };
-            folder.claim(claim(registered))?;
+            folder.claim(Claim { store_id: Some(registered.store_id), ..claim })?;
             let deferred = DeferredStore::default();
             let routes = deferred.add_to(self.fabric.routes());
             let port = PeerPort::serve(&self.fabric, ports, routes, &self.process);
@@ -187,5 +184,5 @@ impl Dev {
 }
 
 fn claim(role: Role, name: &str, cluster_id: ClusterId, stores: Option<u32>) -> Claim {
-    Claim { role, name: name.to_owned(), cluster_id: Some(cluster_id), member_id: None, store_id: None, stores }
+    Claim { cluster_id: Some(cluster_id), stores, ..Claim::new(role, name) }
 }

@@ -9,9 +9,10 @@ use anyhow::Result;
 use braid_member::Member;
 use braid_member::cluster::{Listed, Membership};
 use braid_member::fabric::Fabric;
-use braid_member::folder::identity::{Claim, Role};
+use braid_member::folder::identity::Role;
 use braid_member::folder::neighbours;
 use braid_member::folder::{Folder, STORE};
+use braid_member::meeting::claim;
 use braid_member::registration::{self, Registered, copied, refused};
 use braid_placement_client::PlacementClient;
 use tracing::info;
@@ -106,19 +107,15 @@ impl Server {
         let placement = Arc::new(PlacementClient::new(self.membership.endpoints()));
         placement.belong_to(self.membership.cluster_id);
         let me = &self.membership.me().url;
-        let (known, cluster) = (registration::known(&self.folder), self.membership.cluster_id);
-        let request = store_part::request(&self.args.member.name, me, &self.args.labels.labels, Some(cluster), known);
-        let claim = |registered| claim(&self.args, &self.membership, registered);
-        let admitted = match known {
-            // Its regions need not wait for placement's leader.
-            Some(known) => known,
-            None => tokio::select! {
-                registered = registration::join(&placement, request.clone(), &mut self.folder, claim) => registered?,
-                () = self.process.stop.wanted() => return Ok(ExitCode::SUCCESS),
-                error = peers.failed() => return Err(error),
-            },
+        let request =
+            store_part::request(&self.args.member.name, me, &self.args.labels.labels, Some(self.membership.cluster_id));
+        let claim = claim(Role::Server, &self.args.member.settings(), Some(&self.membership));
+        let admitted = tokio::select! {
+            biased;
+            admitted = registration::admit(&placement, request.clone(), &mut self.folder, claim) => admitted?,
+            () = self.process.stop.wanted() => return Ok(ExitCode::SUCCESS),
+            error = peers.failed() => return Err(error),
         };
-        self.folder.claim(claim(admitted))?;
         neighbours::recall(self.folder.path(), &self.fabric.addresses);
         let remember = neighbours::remember(Arc::from(self.folder.path()), self.fabric.addresses.clone());
         let remembering = tokio::spawn(remember);
@@ -177,16 +174,5 @@ impl Server {
         proxy.stop().await;
         store.shutdown().await;
         result
-    }
-}
-
-fn claim(args: &ServerArgs, membership: &Membership, registered: Registered) -> Claim {
-    Claim {
-        role: Role::Server,
-        name: args.member.name.clone(),
-        cluster_id: Some(membership.cluster_id),
-        member_id: Some(membership.me().id),
-        store_id: Some(registered.store_id),
-        stores: None,
     }
 }

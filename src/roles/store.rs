@@ -11,7 +11,7 @@ use braid_member::folder::contacts::{self, Contacts};
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::neighbours;
 use braid_member::folder::{Folder, STORE};
-use braid_member::registration::{self, Registered, cluster_of, placement_client, refused};
+use braid_member::registration::{self, placement_client, refused};
 
 use super::links::Links;
 use super::peer_port::{DeferredStore, PeerPort};
@@ -53,27 +53,19 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = Folder::open(&path, crate::logging::writes_to)?;
     // A new folder is only written to after placement has admitted the store.
-    folder.admit(claim(&args, None))?;
+    let claim = Claim::new(Role::Store, &args.name);
+    folder.admit(claim.clone())?;
     if let Err(error) = recalled {
         tracing::warn!(%error, "cannot read the file `contacts`; only the flags say where placement is");
     }
 
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
-    let known = registration::known(&folder);
-    let request = |cluster| store_part::request(&args.name, &peer, &args.labels.labels, cluster, known);
-    let join = async |folder: &mut Folder| {
-        let request = request(Some(cluster_of(&placement).await?));
-        registration::join(&placement, request, folder, |registered| claim(&args, Some(registered))).await
+    let request = store_part::request(&args.name, &peer, &args.labels.labels, None);
+    let registered = tokio::select! {
+        biased;
+        registered = registration::admit(&placement, request.clone(), &mut folder, claim) => registered?,
+        () = process.stop.wanted() => return Ok(()),
     };
-    let registered = match known {
-        // Its regions need not wait for placement's leader.
-        Some(known) => known,
-        None => tokio::select! {
-            registered = join(&mut folder) => registered?,
-            () = process.stop.wanted() => return Ok(()),
-        },
-    };
-    folder.claim(claim(&args, Some(registered)))?;
     let fabric = Arc::new(Fabric::new(registered.cluster_id, args.storage.transport()));
     neighbours::recall(folder.path(), &fabric.addresses);
     let remembering = tokio::spawn(neighbours::remember(Arc::from(folder.path()), fabric.addresses.clone()));
@@ -87,7 +79,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let result = tokio::select! {
         () = process.stop.wanted() => Ok(()),
         error = peers.failed() => Err(error),
-        error = refused(&placement, request(None), registered) => Err(error),
+        error = refused(&placement, request, registered) => Err(error),
         why = store.refused() => Err(anyhow!("placement refuses this store: {why}")),
     };
     store.shutdown().await;
@@ -96,17 +88,6 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     saving.abort();
     peers.stop().await;
     result
-}
-
-fn claim(args: &StoreArgs, registered: Option<Registered>) -> Claim {
-    Claim {
-        role: Role::Store,
-        name: args.name.clone(),
-        cluster_id: registered.map(|registered| registered.cluster_id),
-        member_id: None,
-        store_id: registered.map(|registered| registered.store_id),
-        stores: None,
-    }
 }
 
 /// The URL at which other processes reach this one.

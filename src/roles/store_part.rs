@@ -22,19 +22,10 @@ use crate::{open_files, threads};
 /// Bytes of raft log, over all regions of a store, after which old files are purged.
 const LOG_PURGE_BYTES: u64 = 64 << 20;
 
-/// The registration of a store with placement. `known` is the identity in its folder; `None` at the first start. `cluster` is the cluster
-/// of the process, if known from elsewhere; placement refuses stores of another cluster.
-pub fn request(
-    name: &str,
-    peer: &Url,
-    labels: &[Label],
-    cluster: Option<ClusterId>,
-    known: Option<Registered>,
-) -> RegisterStoreRequest {
-    let cluster = cluster.or(known.map(|known| known.cluster_id));
+/// The first registration of a store with placement. `cluster` is that of the process, if it is known.
+pub fn request(name: &str, peer: &Url, labels: &[Label], cluster: Option<ClusterId>) -> RegisterStoreRequest {
     let labels = labels.iter().filter(|label| !label.value.is_empty());
     RegisterStoreRequest {
-        store_id: known.map_or(0, |known| known.store_id.0),
         cluster_id: cluster.map_or(0, |cluster| cluster.0),
         peer_addr: peer.addr.clone(),
         labels: labels.map(|label| (label.name.clone(), label.value.clone())).collect(),

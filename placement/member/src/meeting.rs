@@ -134,12 +134,9 @@ enum Found {
 /// What the process says it is.
 pub fn claim(role: Role, settings: &Settings, membership: Option<&Membership>) -> Claim {
     Claim {
-        role,
-        name: settings.name.clone(),
         cluster_id: membership.map(|membership| membership.cluster_id),
         member_id: membership.map(|membership| membership.me().id),
-        store_id: None,
-        stores: None,
+        ..Claim::new(role, &settings.name)
     }
 }
 

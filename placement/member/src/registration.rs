@@ -45,14 +45,27 @@ pub fn known(folder: &Folder) -> Option<Registered> {
     braid_host::is_used(&folder.path().join(STORE)).then_some(Registered { cluster_id, store_id })
 }
 
-/// Gets an id for the store in `folder`, which has none that is [`known`], and saves it. Placement binds the id before it is
-/// saved, so no later empty folder gets it. After a crash in between, the next start gets another one.
-pub async fn join(
+/// The id of the store in `folder`. If it has none that is [`known`], gets one and saves it. Placement binds the id before it is saved, so
+/// no later empty folder gets it. After a crash in between, the next start gets another one.
+pub async fn admit(
     placement: &PlacementClient,
-    request: RegisterStoreRequest,
+    mut request: RegisterStoreRequest,
     folder: &mut Folder,
-    claim: impl Fn(Registered) -> Claim,
+    process: Claim,
 ) -> Result<Registered> {
+    let claim = |Registered { cluster_id, store_id }| Claim {
+        cluster_id: Some(cluster_id),
+        store_id: Some(store_id),
+        ..process.clone()
+    };
+    if let Some(known) = known(folder) {
+        // Its regions need not wait for placement's leader.
+        folder.claim(claim(known))?;
+        return Ok(known);
+    }
+    if request.cluster_id == 0 {
+        request.cluster_id = cluster_of(placement).await?.0;
+    }
     refuse_second_id(folder)?;
     let offered = registered(placement, request.clone()).await?;
     // A folder that refuses the id, or cannot be written to, must not use up one with every start.

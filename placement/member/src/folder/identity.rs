@@ -63,6 +63,13 @@ pub struct Claim {
     pub stores: Option<u32>,
 }
 
+impl Claim {
+    /// A process that knows none of its ids yet.
+    pub fn new(role: Role, name: &str) -> Self {
+        Self { role, name: name.to_owned(), cluster_id: None, member_id: None, store_id: None, stores: None }
+    }
+}
+
 /// The identity stored in a folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
