@@ -249,6 +249,12 @@ impl Placement {
         self.shared.folder.hears_of_group();
     }
 
+    /// Tells whether the member knows that the group has been created.
+    pub fn is_founded(&self) -> impl Fn() -> bool + Send + Sync + use<> {
+        let shared = Arc::downgrade(&self.shared);
+        move || shared.upgrade().is_some_and(|shared| shared.folder.says().knows_group)
+    }
+
     /// Resolves when the member takes part in the group, or has done so since it was opened.
     pub fn takes_part(&self) -> impl Future<Output = ()> + Send + use<> {
         is_set(self.shared.has_taken_part.subscribe())

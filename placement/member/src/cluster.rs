@@ -63,6 +63,8 @@ pub struct Membership {
     pub has_changed: bool,
     /// See [`Roster::is_first`].
     pub is_first: bool,
+    /// See [`Roster::is_founded`].
+    pub is_founded: bool,
     me: usize,
 }
 
@@ -239,7 +241,8 @@ impl Listed {
         let member =
             |(name, url): &(String, Url)| KnownMember { id: id(name, url), name: name.clone(), url: url.clone() };
         let members = self.members.iter().map(member).collect();
-        Roster { cluster_id, token: self.token.clone(), members, has_changed: false, is_first: false }
+        let token = self.token.clone();
+        Roster { cluster_id, token, members, has_changed: false, is_first: false, is_founded: false }
     }
 
     /// The same for a cluster that has begun with the flags as they are when ids of clusters were hashes of them.
@@ -271,8 +274,8 @@ impl Membership {
             return Err(MembershipError::Names { cluster, known: roster.names(), given: listed.names() });
         };
         refuse_exchanged(&members)?;
-        let (cluster_id, token) = (roster.cluster_id, listed.token.clone());
-        Ok(Self { cluster_id, token, members, has_changed: false, is_first: false, me: listed.me })
+        let (cluster_id, is_founded, token) = (roster.cluster_id, roster.is_founded, listed.token.clone());
+        Ok(Self { cluster_id, token, members, has_changed: false, is_first: false, is_founded, me: listed.me })
     }
 
     /// The same where members have come or gone: as in etcd, the flags are those of the day when this member came. What they
@@ -288,14 +291,15 @@ impl Membership {
             let (known, given) = (roster.names(), listed.names());
             return Err(MembershipError::Names { cluster: roster.cluster_id.0, known, given });
         };
-        let (cluster_id, token) = (roster.cluster_id, roster.token.clone());
-        Ok(Self { cluster_id, token, members, has_changed: true, is_first: roster.is_first, me })
+        let (cluster_id, is_founded, token) = (roster.cluster_id, roster.is_founded, roster.token.clone());
+        Ok(Self { cluster_id, token, members, has_changed: true, is_first: roster.is_first, is_founded, me })
     }
 
     /// A group of one, whose URL may be another one at each start.
     pub fn alone(cluster_id: ClusterId, name: &str, url: Url) -> Self {
         let member = Member { id: stable(["alone", name]), name: name.to_owned(), last: url.clone(), url };
-        Self { cluster_id, token: String::new(), members: vec![member], has_changed: false, is_first: false, me: 0 }
+        let (token, members) = (String::new(), vec![member]);
+        Self { cluster_id, token, members, has_changed: false, is_first: false, is_founded: false, me: 0 }
     }
 
     /// Addresses of placement members. The one in this process comes first, because it always knows the leader's current address. For the
@@ -316,8 +320,8 @@ impl Membership {
         let known =
             |member: &Member| KnownMember { id: member.id, name: member.name.clone(), url: member.last.clone() };
         let members = self.members.iter().map(known).collect();
-        let (token, has_changed) = (self.token.clone(), self.has_changed);
-        Roster { cluster_id: self.cluster_id, token, members, has_changed, is_first: false }
+        let (token, has_changed, is_founded) = (self.token.clone(), self.has_changed, self.is_founded);
+        Roster { cluster_id: self.cluster_id, token, members, has_changed, is_first: false, is_founded }
     }
 
     /// The members as placement's group has them now. This process stays as it is, even if it was removed: it knows best where it is.

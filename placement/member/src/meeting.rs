@@ -83,7 +83,7 @@ pub async fn settle(
     let found = match known {
         Some(roster) => match hall.may_go_on(&roster, GLANCE).await {
             true => Found::Roster(roster),
-            false => Found::Waits(Some(roster)),
+            false => Found::Waits(Some(Roster { is_founded: roster.is_founded || folder.knows_cluster(), ..roster })),
         },
         None if listed.members.len() == 1 => Found::Waits(None),
         None => match hall.next().await? {
@@ -392,6 +392,7 @@ fn introduction(listed: &Listed, roster: Option<&Roster>, begins: bool) -> MeetR
         members: listed.members.iter().map(member).collect(),
         begins,
         has_changed: roster.is_some_and(|roster| roster.has_changed),
+        is_founded: roster.is_some_and(|roster| roster.is_founded),
     }
 }
 

@@ -48,7 +48,7 @@ fn refuse_second_cluster(folder: &Folder, membership: &Membership) -> Result<()>
 /// Whether this start may create placement's group if no member has it. Not if the cluster has existed: then its members have lost
 /// their data, or their disks are not mounted. A second group would have the same ids as the first one.
 fn may_begin(is_new: bool, folder: &Folder, membership: &Membership) -> bool {
-    is_new && !membership.has_changed && !folder.knows_cluster()
+    is_new && !membership.has_changed && !membership.is_founded && !folder.knows_cluster()
 }
 
 /// An open placement member.
@@ -94,11 +94,12 @@ impl Member {
             replica_check,
         };
         let placement = Placement::open(config, fabric.transport(), fabric.addresses.clone()).await?;
-        if folder.knows_cluster() {
+        if membership.is_founded || folder.knows_cluster() {
             placement.has_existed();
         }
         fabric.registry.register(Domain::Placement, id, placement.inbound());
-        let member_addresses = MemberAddresses::follow(membership, is_new, &fabric.addresses, placement.roll());
+        let member_addresses =
+            MemberAddresses::follow(membership, is_new, placement.is_founded(), &fabric.addresses, placement.roll());
         info!(
             cluster = format!("{:016x}", membership.cluster_id.0),
             member = format!("{id:016x}"),

@@ -42,6 +42,7 @@ struct Directory {
     /// The current members.
     membership: watch::Sender<Membership>,
     begins: bool,
+    is_founded: Box<dyn Fn() -> bool + Send + Sync>,
     /// The members according to placement, including those that have not started yet.
     roll: watch::Receiver<Roll>,
     book: AddressBook,
@@ -57,10 +58,17 @@ pub struct MemberAddresses {
 
 impl MemberAddresses {
     /// Starts with the last known addresses, and keeps `book` up to date. `roll` has the members that are added and removed.
-    pub fn follow(membership: &Membership, is_new: bool, book: &AddressBook, roll: watch::Receiver<Roll>) -> Self {
+    pub fn follow(
+        membership: &Membership,
+        is_new: bool,
+        is_founded: impl Fn() -> bool + Send + Sync + 'static,
+        book: &AddressBook,
+        roll: watch::Receiver<Roll>,
+    ) -> Self {
         let directory = Arc::new(Directory {
             membership: watch::Sender::new(membership.clone()),
             begins: is_new,
+            is_founded: Box::new(is_founded),
             roll: roll.clone(),
             book: book.clone(),
             told: watch::Sender::default(),
@@ -155,6 +163,7 @@ impl Directory {
             members,
             begins: self.begins,
             has_changed: membership.has_changed,
+            is_founded: (self.is_founded)(),
         }
     }
 
@@ -301,9 +310,9 @@ mod tests {
         let book = AddressBook::default();
         let unchanged = watch::Sender::default();
         begin_with(&old, &book);
-        let stays = MemberAddresses::follow(&old, true, &book, unchanged.subscribe());
+        let stays = MemberAddresses::follow(&old, true, || false, &book, unchanged.subscribe());
         assert_eq!(book.get(Domain::Placement, id).as_deref(), Some(address(&n2).as_str()));
-        let moved = MemberAddresses::follow(&new, true, &AddressBook::default(), unchanged.subscribe());
+        let moved = MemberAddresses::follow(&new, true, || false, &AddressBook::default(), unchanged.subscribe());
         drop(n2);
         for (port, member_addresses) in [(n1, &stays), (elsewhere, &moved)] {
             tokio::spawn(

@@ -108,7 +108,7 @@ pub fn judge(listed: &Listed, begins: bool, met: &[Met]) -> Result<Next, Strange
         }
     }
     // Where members come and go, one may have heard of it later than another.
-    clusters.sort_by_key(|(_, roster)| !roster.has_changed);
+    clusters.sort_by_key(|(_, roster)| (!roster.has_changed, !roster.is_founded));
     let is_expected = clusters.first().is_some_and(|(_, roster)| roster.has_changed);
     if let Some(why) = refusal.filter(|_| !is_expected) {
         return Err(why);
@@ -284,7 +284,7 @@ mod tests {
         };
         let members = three().members.into_iter().enumerate().map(member).collect();
         let (name, token) = (name.to_owned(), "t".to_owned());
-        MeetResponse { name, token, cluster_id, members, begins: true, has_changed: false }
+        MeetResponse { name, token, cluster_id, members, begins: true, ..MeetResponse::default() }
     }
 
     fn met(name: &str, cluster_id: u64) -> Met {

@@ -19,6 +19,9 @@ pub struct Roster {
     pub has_changed: bool,
     /// This member has just been added, so that its folder is its first one. Not kept.
     pub is_first: bool,
+    /// Placement's group existed when this folder learned the cluster's id. Saved with the id, or new folders could pass that on to each
+    /// other and create a second group under it.
+    pub is_founded: bool,
 }
 
 /// A member as others know it.
@@ -43,8 +46,8 @@ impl Roster {
         let mut members: Vec<KnownMember> = answer.members.iter().map(known).collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
         let cluster_id = ClusterId(answer.cluster_id);
-        let (token, has_changed) = (answer.token.clone(), answer.has_changed);
-        cluster_id.is_valid().then_some(Self { cluster_id, token, members, has_changed, is_first: false })
+        let (token, has_changed, is_founded) = (answer.token.clone(), answer.has_changed, answer.is_founded);
+        cluster_id.is_valid().then_some(Self { cluster_id, token, members, has_changed, is_first: false, is_founded })
     }
 
     /// The same with one member elsewhere.

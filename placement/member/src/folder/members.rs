@@ -35,6 +35,8 @@ struct Stored {
     token: String,
     #[serde(default)]
     has_changed: bool,
+    #[serde(default)]
+    is_founded: bool,
     members: Vec<StoredMember>,
 }
 
@@ -67,7 +69,7 @@ fn parse(text: &str) -> Result<Roster, String> {
     };
     let members = stored.members.into_iter().map(known).collect::<Result<_, _>>()?;
     let (cluster_id, has_changed) = (ClusterId(stored.cluster_id.0), stored.has_changed);
-    Ok(Roster { cluster_id, token: stored.token, members, has_changed, is_first: false })
+    Ok(Roster { cluster_id, token: stored.token, members, has_changed, is_first: false, is_founded: stored.is_founded })
 }
 
 /// Writes it into `folder`, so that after a crash the folder has the old file or the new one.
@@ -79,7 +81,7 @@ pub fn write(folder: &Path, roster: &Roster) -> io::Result<()> {
     };
     let members = roster.members.iter().map(stored).collect();
     let (cluster_id, token) = (Hex(roster.cluster_id.0), roster.token.clone());
-    let stored = Stored { cluster_id, token, has_changed: roster.has_changed, members };
+    let stored = Stored { cluster_id, token, has_changed: roster.has_changed, is_founded: roster.is_founded, members };
     let text = toml::to_string(&stored).map_err(io::Error::other)?;
     durable::replace(folder, MEMBERS_FILE, TEMPORARY_FILE, format!("{HEADER}{text}").as_bytes())
 }
@@ -132,6 +134,7 @@ mod tests {
             members,
             has_changed: true,
             is_first: false,
+            is_founded: true,
         }
     }
 
