@@ -5,8 +5,8 @@
 //! else. Members that were found by DNS, whose names are not known yet, exchange them first (`cluster::names`).
 //!
 //! Two cases need other processes to contact this one, or the other way round. If a member has a new folder, and its flags name no other
-//! member, it waits a moment for a cluster that expects it, before it starts a new one. And if the folder has another address for the
-//! member than the flags, the process asks at that address. If the same member answers there, the folder is a copy.
+//! member, it waits a moment for a cluster that expects it, before it starts a new one. And if the folder or the others have another address
+//! for the member than the flags, the process asks there. If the same member answers, the folder is a copy.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,7 +31,7 @@ use crate::Settings;
 use crate::cluster::meeting::{Met, Next, Stranger, called, is_alone, is_double, judge};
 use crate::cluster::names::{Named, names};
 use crate::cluster::roster::Roster;
-use crate::cluster::{Listed, Membership};
+use crate::cluster::{Listed, Member, Membership};
 use crate::folder::Folder;
 use crate::folder::identity::{Claim, Role};
 
@@ -72,19 +72,22 @@ pub async fn settle(
         Some(_) => Some(folder.roster()?.unwrap_or_else(|| listed.derived())),
         None => None,
     };
-    if let Some(roster) = &known {
-        // First of all: if the flags contradict the folder, there is no point in waiting for others.
-        folder.admit(claim(role, settings, Some(&Membership::new(listed, roster)?)))?;
-    }
-    if let Some(roster) = &known {
-        refuse_copy(listed, roster, folder.path()).await?;
-    }
     let mut hall = Hall::new(listed, settings.is_new);
     let found = match known {
-        Some(roster) => match hall.may_go_on(&roster, GLANCE).await {
-            true => Found::Roster(roster),
-            false => Found::Waits(Some(Roster { is_founded: roster.is_founded || folder.knows_cluster(), ..roster })),
-        },
+        Some(roster) => {
+            // First of all: if the flags contradict the folder, there is no point in waiting for others.
+            let membership = Membership::new(listed, &roster)?;
+            folder.admit(claim(role, settings, Some(&membership)))?;
+            let current = listed.with_changes(&roster);
+            let met = hall.round(&current, GLANCE).await;
+            refuse_copy(listed, &membership, &met, folder.path()).await?;
+            match is_alone(&current, roster.cluster_id, &met) {
+                None => Found::Roster(roster),
+                Some(_) => {
+                    Found::Waits(Some(Roster { is_founded: roster.is_founded || folder.knows_cluster(), ..roster }))
+                }
+            }
+        }
         None if listed.members.len() == 1 => Found::Waits(None),
         None => match hall.next().await? {
             Next::Join(roster) => Found::Roster(roster),
@@ -105,22 +108,26 @@ pub async fn settle(
     write(settings, role, &hall.listed(), folder, &roster).map(Some)
 }
 
-/// Refuses a folder if its member answers at the address in the folder, because that is another process. Two processes with the same id
-/// could break each other's promises.
-async fn refuse_copy(listed: &Listed, roster: &Roster, folder: &Path) -> Result<()> {
-    let (name, url) = listed.me();
-    let was = roster.members.iter().find(|known| known.name == *name).map(|known| &known.url);
-    let Some(was) = was.filter(|was| was.addr != url.addr) else { return Ok(()) };
-    let request = MeetRequest { name: name.clone(), ..MeetRequest::default() };
-    let met = identify::ask(&was.addr, request, roster.cluster_id, ANSWER).await;
-    if is_double(listed, roster.cluster_id, &met) {
-        bail!(
-            "{name} of cluster {} is running at {was}, so the data folder {} is a copy of its folder; only one \
-             process may use a folder or a copy of it. To experiment, start a cluster with empty folders and restore \
-             a backup",
-            roster.cluster_id,
-            folder.display()
-        );
+/// Refuses a folder if its member answers at another address: the one in the folder, or one that the others have. Two processes with the
+/// same id could break each other's promises.
+async fn refuse_copy(listed: &Listed, membership: &Membership, met: &[Met], folder: &Path) -> Result<()> {
+    let (Member { id, name, url, last }, cluster) = (membership.me(), membership.cluster_id);
+    let known = met.iter().filter_map(|met| match met {
+        Met::Member(answer) => answer.members.iter().find(|member| member.id == *id),
+        _ => None,
+    });
+    let places: BTreeSet<&String> = known.map(|member| &member.last_addr).chain([&last.addr]).collect();
+    for addr in places.into_iter().filter(|addr| **addr != url.addr) {
+        let request = MeetRequest { name: name.clone(), ..MeetRequest::default() };
+        if is_double(listed, cluster, &identify::ask(addr, request, cluster, ANSWER).await) {
+            bail!(
+                "{name} of cluster {cluster} is running at {}, so the data folder {} is a copy of its folder; only one \
+                 process may use a folder or a copy of it. To experiment, start a cluster with empty folders and restore \
+                 a backup",
+                Url::of_address(addr.clone()),
+                folder.display()
+            );
+        }
     }
     Ok(())
 }
@@ -224,16 +231,6 @@ impl Hall {
         met.into_iter().map(|(_, met)| met).collect()
     }
 
-    /// Whether a majority of the cluster that this member's folder belongs to may be available.
-    async fn may_go_on(&mut self, roster: &Roster, patience: Duration) -> bool {
-        let now = self.listed().with_changes(roster);
-        let why = is_alone(&now, roster.cluster_id, &self.round(&now, patience).await);
-        if let Some(why) = &why {
-            self.say(why);
-        }
-        why.is_none()
-    }
-
     /// Waits for this member's cluster. `write` saves a new cluster in the folder before any other member learns of it.
     async fn wait(
         &mut self,
@@ -242,7 +239,9 @@ impl Hall {
     ) -> Result<Roster> {
         if let Some(roster) = known {
             self.board().roster = Some(roster.clone());
-            while !self.may_go_on(&roster, ANSWER).await {
+            let current = self.listed().with_changes(&roster);
+            while let Some(why) = is_alone(&current, roster.cluster_id, &self.round(&current, ANSWER).await) {
+                self.say(&why);
                 tokio::time::sleep(PAUSE).await;
             }
             return Ok(roster);
