@@ -60,9 +60,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Pause between two requests to rejoin.
 const JOIN_PAUSE: Duration = Duration::from_millis(200);
 /// How often a member checks that it still has its vote.
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Waits shorter than this are not logged.
-const MOMENT: Duration = Duration::from_secs(1);
+const LOG_AFTER: Duration = Duration::from_secs(1);
 /// How often the log repeats what a member is waiting for.
 const REPEAT: Duration = Duration::from_secs(10);
 
@@ -105,7 +105,7 @@ pub async fn keep(shared: Arc<Shared>, host: Arc<Host>, gate: Arc<Gate>, group: 
     loop {
         while shared.taking_part(&host).is_some() {
             shared.has_taken_part.send_replace(true);
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         join_anew(&shared, &host, &gate, id, &mut log).await;
     }
@@ -287,7 +287,7 @@ impl WaitLog {
         if self.what != what {
             *self = Self { what, ..Self::default() };
         }
-        let (from, patience) = self.logged_at.map_or((self.since, MOMENT), |at| (at, REPEAT));
+        let (from, patience) = self.logged_at.map_or((self.since, LOG_AFTER), |at| (at, REPEAT));
         if from.elapsed() >= patience {
             tracing::info!("{}", self.what);
             self.logged_at = Some(Instant::now());

@@ -11,7 +11,7 @@ use braid_member::cluster::Membership;
 use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, Role};
 use braid_member::folder::{Folder, STORE};
-use braid_member::registration::{self, registered};
+use braid_member::registration::{self, register};
 use braid_member::{Layout, Member};
 use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
@@ -118,7 +118,7 @@ impl Dev {
             let admitted = async {
                 match registration::known(&folder) {
                     // It has another port at each start.
-                    Some(known) => registered(&links.placement, known.keeping(request)).await,
+                    Some(known) => register(&links.placement, known.keeping(request)).await,
                     None => registration::admit(&links.placement, request, &mut folder, claim.clone()).await,
                 }
             };

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
-use braid_member::cluster::way::Way;
-use braid_member::cluster::{Listed, Membership};
+use braid_member::cluster::source::Source;
+use braid_member::cluster::{MemberList, Membership};
 use braid_member::folder::Folder;
 use braid_member::folder::identity::{Identity, Role};
 use braid_member::{Layout, Settings, discovery};
@@ -46,35 +46,35 @@ pub fn layout(args: &BootstrapArgs, stores: Option<usize>) -> Result<Layout, Boo
 }
 
 /// The data folder of a member. A member that joins an existing cluster must have its folder, or know other members.
-pub fn data_dir(args: &MemberArgs, listed: &Listed) -> Result<PathBuf> {
+pub fn data_dir(args: &MemberArgs, listed: &MemberList) -> Result<PathBuf> {
     let path = args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.braid", args.name)));
     if args.initial_cluster_state == ClusterState::New || Identity::read(&path)?.is_some() {
         return Ok(path);
     }
-    match Way::of(&args.settings())? {
-        Way::Listed if listed.members.len() == 1 => bail!(
+    match Source::of(&args.settings())? {
+        Source::Flags if listed.members.len() == 1 => bail!(
             "--initial-cluster-state existing: {} has never been part of a cluster, and --initial-cluster names no \
              other member to join; correct --data-dir or --initial-cluster, or start a cluster with \
              --initial-cluster-state new",
             path.display()
         ),
-        Way::Registry { .. } => bail!(
+        Source::Registry { .. } => bail!(
             "--initial-cluster-state existing: {} has never been part of a cluster, and --discovery-token is for new ones; \
              correct --data-dir, or start the member with the --initial-cluster that etcdctl member add prints",
             path.display()
         ),
-        Way::Listed | Way::Records { .. } => Ok(path),
+        Source::Flags | Source::Records { .. } => Ok(path),
     }
 }
 
 /// Adds the members that the flags do not list. `None` if the process should stop.
 pub async fn discover(
-    listed: Listed,
+    listed: MemberList,
     args: &MemberArgs,
     role: Role,
     folder: &Folder,
     stop: &Stop,
-) -> Result<Option<Listed>> {
+) -> Result<Option<MemberList>> {
     let settings = args.settings();
     let register = async |token: &str, me: &(String, Url)| registry_client::meet(&args.discovery, token, me).await;
     tokio::select! {
@@ -88,7 +88,7 @@ pub async fn discover(
 pub async fn settle(
     settings: &Settings,
     role: Role,
-    listed: &Listed,
+    listed: &MemberList,
     folder: &mut Folder,
     ports: Ports,
     process: &Process,

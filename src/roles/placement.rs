@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use braid_host::transport::TransportConfig;
 use braid_member::Member;
-use braid_member::cluster::Listed;
+use braid_member::cluster::MemberList;
 use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::Role;
@@ -21,7 +21,7 @@ use crate::security::Security;
 /// Runs until a signal or a failure.
 pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     let settings = args.member.settings();
-    let listed = Listed::of(&settings)?;
+    let listed = MemberList::of(&settings)?;
     let layout = member::layout(&args.member.bootstrap, None)?;
     let auto_compaction = args.compaction.mode()?;
     let checks = args.replica_check.schedule();
@@ -34,7 +34,7 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     let ports = Ports::bind("--listen-peer-urls", &args.member.listen_peer_urls, security.peer_port()).await?;
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = Folder::open(&path, crate::logging::writes_to)?;
-    braid_member::force::heed(&settings, &folder)?;
+    braid_member::force::record_flag(&settings, &folder)?;
     let found = member::discover(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let settled = member::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;

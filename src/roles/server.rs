@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use braid_member::Member;
-use braid_member::cluster::{Listed, Membership};
+use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
 use braid_member::folder::identity::Role;
 use braid_member::folder::neighbours;
@@ -45,7 +45,7 @@ struct Server {
 /// Runs until a signal or a failure.
 pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let settings = args.member.settings();
-    let listed = Listed::of(&settings)?;
+    let listed = MemberList::of(&settings)?;
     // It is read again once all members are known: until then wrong flags change nothing.
     member::layout(&args.member.bootstrap, listed.first_members())?;
     let auto_compaction = args.compaction.mode()?;
@@ -70,7 +70,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let client_ports = process.wait_at(client_ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
     let mut folder = Folder::open(&path, crate::logging::writes_to)?;
-    braid_member::force::heed(&settings, &folder)?;
+    braid_member::force::record_flag(&settings, &folder)?;
     let found = member::discover(listed, &args.member, Role::Server, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let layout = member::layout(&args.member.bootstrap, listed.first_members())?;

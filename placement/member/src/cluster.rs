@@ -1,4 +1,4 @@
-//! Who belongs to the cluster: the members that `--initial-cluster` names, or that have found each other ([`way`]), and
+//! Who belongs to the cluster: the members that `--initial-cluster` names, or that have found each other ([`source`]), and
 //! their ids.
 //!
 //! Names tell members apart, for ever; addresses may change. A cluster gets its id when it begins, and every member one
@@ -17,17 +17,17 @@ use thiserror::Error;
 use crate::Settings;
 use crate::hash::stable;
 
-pub mod meeting;
+pub mod admission;
 pub mod names;
 pub mod roster;
-pub mod way;
+pub mod source;
 
 use roster::{KnownMember, Roster};
-use way::{Way, WayError};
+use source::{Source, SourceError};
 
 /// The members as the flags list them, or as they have found each other: they have names and URLs, and no ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct MemberList {
     /// `--initial-cluster-token`.
     pub token: String,
     /// Name and URL, sorted by name.
@@ -77,7 +77,7 @@ pub enum MembershipError {
     #[error("--initial-cluster: {0}")]
     Address(#[from] braid_proto::address::AddressError),
     #[error(transparent)]
-    Way(#[from] WayError),
+    Source(#[from] SourceError),
     #[error("--initial-cluster names {0:?} twice; braid takes one URL for each member")]
     TwoUrls(String),
     #[error("--initial-cluster gives {0} to two members")]
@@ -129,10 +129,10 @@ impl fmt::Display for Names {
     }
 }
 
-impl Listed {
+impl MemberList {
     /// Reads the flags of a placement member. Where they do not list the others, it is alone until those are found.
     pub fn of(settings: &Settings) -> Result<Self, MembershipError> {
-        let are_first = Way::of(settings)? == Way::Listed;
+        let are_first = Source::of(settings)? == Source::Flags;
         let advertised = advertised(settings, are_first)?;
         let mut members = match &settings.initial_cluster {
             Some(text) => entries(text)?,
@@ -256,7 +256,7 @@ impl Listed {
 
 impl Membership {
     /// The members with their ids by `roster` and their URLs by the flags.
-    pub fn new(listed: &Listed, roster: &Roster) -> Result<Self, MembershipError> {
+    pub fn new(listed: &MemberList, roster: &Roster) -> Result<Self, MembershipError> {
         let ClusterId(cluster) = roster.cluster_id;
         if roster.has_changed {
             return Self::changed(listed, roster);
@@ -280,7 +280,7 @@ impl Membership {
 
     /// The same where members have come or gone: as in etcd, the flags are those of the day when this member came. What they
     /// say of others is a hint where these are.
-    fn changed(listed: &Listed, roster: &Roster) -> Result<Self, MembershipError> {
+    fn changed(listed: &MemberList, roster: &Roster) -> Result<Self, MembershipError> {
         let member = |known: &KnownMember| {
             let flag = listed.members.iter().find(|(name, _)| *name == known.name).map(|(_, url)| url.clone());
             let (last, url) = (known.url.clone(), flag.unwrap_or_else(|| known.url.clone()));
@@ -432,8 +432,8 @@ mod tests {
 
     const THREE: &str = "n1=http://127.0.0.1:1,n2=http://127.0.0.1:2,n3=http://127.0.0.1:3";
 
-    fn listed(flags: &str) -> Result<Listed, MembershipError> {
-        Listed::of(&Settings::of_flags(flags))
+    fn listed(flags: &str) -> Result<MemberList, MembershipError> {
+        MemberList::of(&Settings::of_flags(flags))
     }
 
     /// The members as a folder that braid made before there were rosters has them.

@@ -10,8 +10,8 @@ use braid_proto::url::Url;
 use futures::future::join_all;
 use tracing::{info, warn};
 
-use crate::cluster::way::Way;
-use crate::cluster::{Listed, Names};
+use crate::cluster::source::Source;
+use crate::cluster::{MemberList, Names};
 use crate::folder::Folder;
 use crate::folder::identity::Role;
 use crate::{Settings, meeting};
@@ -25,23 +25,23 @@ use records::{Host, RecordsError};
 
 /// Adds the members that the flags do not list. `register` enters this member under a token, and returns all that are there.
 pub async fn complete(
-    listed: Listed,
+    listed: MemberList,
     settings: &Settings,
     role: Role,
     folder: &Folder,
     register: impl AsyncFnOnce(&str, &(String, Url)) -> Result<Vec<(String, Url)>>,
-) -> Result<Listed> {
-    let way = Way::of(settings)?;
+) -> Result<MemberList> {
+    let source = Source::of(settings)?;
     // Before others hear of a name: it is for ever.
     folder.admit(meeting::claim(role, settings, None))?;
-    let found = match way {
-        Way::Listed => return Ok(listed),
-        _ if folder.identity().is_some() => return recall(listed, way, folder).await,
-        Way::Registry { token } => {
+    let found = match source {
+        Source::Flags => return Ok(listed),
+        _ if folder.identity().is_some() => return recall(listed, source, folder).await,
+        Source::Registry { token } => {
             let members = register(token, listed.me()).await?;
             listed.with_others(members.into_iter().filter(|member| member != listed.me()).collect())
         }
-        Way::Records { domain, service } => look_up(&listed, &Resolver::of_machine()?, domain, service).await?,
+        Source::Records { domain, service } => look_up(&listed, &Resolver::of_machine()?, domain, service).await?,
     };
     let known = |(name, url): &(String, Url)| if name.is_empty() { url.to_string() } else { format!("{name}={url}") };
     let members: Vec<String> = found.members.iter().map(known).collect();
@@ -51,14 +51,14 @@ pub async fn complete(
 }
 
 /// The members by the folder.
-async fn recall(listed: Listed, way: Way<'_>, folder: &Folder) -> Result<Listed> {
+async fn recall(listed: MemberList, source: Source<'_>, folder: &Folder) -> Result<MemberList> {
     info!("the data folder says who the members of the cluster are; flags for discovery are passed over");
     let Some(roster) = folder.roster()? else { return Ok(listed) };
     let (name, own) = listed.me();
     let known = roster.members.iter().find(|known| known.name == *name).map(|known| known.url.clone());
     let recalled = listed.recalled(&roster);
     // DNS may call it otherwise than its flags do, and the others know it by that.
-    if let (Way::Records { .. }, Some(known)) = (way, known.filter(|known| known != own)) {
+    if let (Source::Records { .. }, Some(known)) = (source, known.filter(|known| known != own)) {
         let (there, here) = (addresses(&known).await, addresses(own).await);
         if there.is_empty() || there.iter().any(|address| here.contains(address)) {
             return Ok(recalled.at(&known));
@@ -68,7 +68,7 @@ async fn recall(listed: Listed, way: Way<'_>, folder: &Folder) -> Result<Listed>
 }
 
 /// The members whose hosts the records of `domain` name.
-async fn look_up(listed: &Listed, resolver: &Resolver, domain: &str, service: Option<&str>) -> Result<Listed> {
+async fn look_up(listed: &MemberList, resolver: &Resolver, domain: &str, service: Option<&str>) -> Result<MemberList> {
     let own = &listed.me().1;
     let [name, other] = [own.has_tls(), !own.has_tls()].map(|has_tls| records::name(domain, service, has_tls));
     let mut services = resolver.services(&name).await?;
@@ -118,7 +118,7 @@ mod tests {
         let zone = [("_etcd-server._tcp.one.test".to_owned(), hosts)];
         let resolver = serving(zone.into(), "").await;
         let look_up = async |own: &str, domain: &str| {
-            let alone = Listed::alone("n2", own.parse().expect("a URL"));
+            let alone = MemberList::alone("n2", own.parse().expect("a URL"));
             look_up(&alone, &resolver, domain, None).await.map_err(|error| error.to_string())
         };
         let listed = look_up("http://127.0.0.1:2", "one.test").await.expect("it is there");

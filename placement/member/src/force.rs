@@ -11,7 +11,7 @@ use crate::Settings;
 use crate::folder::{Folder, PLACEMENT};
 
 /// Checks for the flag, before anything in the folder is opened.
-pub fn heed(settings: &Settings, folder: &Folder) -> Result<()> {
+pub fn record_flag(settings: &Settings, folder: &Folder) -> Result<()> {
     let dir = folder.path().join(PLACEMENT);
     if !settings.force_new_cluster {
         return alone::forget(&dir).with_context(|| format!("--force-new-cluster: {}", dir.display()));

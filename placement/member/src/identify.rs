@@ -14,7 +14,7 @@ use braid_world::world;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
-use crate::cluster::meeting::Met;
+use crate::cluster::admission::Reply;
 
 /// Computes a process's response.
 type Answer = Arc<dyn Fn(&MeetRequest) -> MeetResponse + Send + Sync>;
@@ -40,35 +40,39 @@ impl Meeting for IdentityService {
 ///
 /// # Errors
 /// `addr` is not an address.
-pub fn way_to(addr: &str) -> Result<Channel, String> {
+pub fn connect(addr: &str) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|error| error.to_string())?;
     Ok(world::connect_lazily(endpoint.tcp_nodelay(true)))
 }
 
-/// Asks which member runs at `addr`, for at most `patience`, or longer if a longer heartbeat interval says that servers are far apart. A
+/// Asks which member runs at `addr`, for at most `timeout`, or longer if a longer heartbeat interval says that servers are far apart. A
 /// process of an older version can only confirm that it belongs to `cluster`.
-pub async fn ask(addr: &str, request: MeetRequest, cluster: ClusterId, patience: Duration) -> Met {
-    match way_to(addr) {
-        Ok(way) => ask_there(way, request, cluster, patience).await,
-        Err(error) => Met::Nobody(error),
+pub async fn ask(addr: &str, request: MeetRequest, cluster: ClusterId, timeout: Duration) -> Reply {
+    match connect(addr) {
+        Ok(channel) => ask_on(channel, request, cluster, timeout).await,
+        Err(error) => Reply::Unreachable(error),
     }
 }
 
 /// Like [`ask`], on an existing connection.
-pub async fn ask_there(way: Channel, request: MeetRequest, cluster: ClusterId, patience: Duration) -> Met {
-    let asked = tokio::time::timeout(reach(patience), ask_for_good(way, request, cluster));
-    asked.await.unwrap_or_else(|_| Met::Nobody("no answer".to_owned()))
+pub async fn ask_on(channel: Channel, request: MeetRequest, cluster: ClusterId, timeout: Duration) -> Reply {
+    let asked = tokio::time::timeout(reach(timeout), ask_without_timeout(channel, request, cluster));
+    asked.await.unwrap_or_else(|_| Reply::Unreachable("no answer".to_owned()))
 }
 
-async fn ask_for_good(channel: Channel, request: MeetRequest, cluster: ClusterId) -> Met {
+async fn ask_without_timeout(channel: Channel, request: MeetRequest, cluster: ClusterId) -> Reply {
     match MeetingClient::new(channel.clone()).meet(request).await {
-        Ok(answer) => return Met::Member(answer.into_inner()),
+        Ok(answer) => return Reply::Member(answer.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => {}
-        Err(status) => return Met::Nobody(error_text::of_call(&status).unwrap_or_else(|| "no answer".to_owned())),
+        Err(status) => {
+            return Reply::Unreachable(error_text::of_call(&status).unwrap_or_else(|| "no answer".to_owned()));
+        }
     }
     match MembersClient::new(channel).get_member(MemberRequest { cluster_id: cluster.0 }).await {
-        Ok(_) => Met::Older,
-        Err(status) if status.code() == Code::FailedPrecondition => Met::OlderStranger(status.message().to_owned()),
-        Err(_) => Met::Nobody("the response is not from a cluster member".to_owned()),
+        Ok(_) => Reply::OldVersion,
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            Reply::OldVersionMismatch(status.message().to_owned())
+        }
+        Err(_) => Reply::Unreachable("the response is not from a cluster member".to_owned()),
     }
 }

@@ -1,5 +1,5 @@
 //! Determines which cluster a member's process belongs to, and under which ids, before the process opens anything. The answer is in its
-//! folder, or comes from the members at the addresses in `--initial-cluster` (`cluster::meeting`). Until it is known, nothing is written.
+//! folder, or comes from the members at the addresses in `--initial-cluster` (`cluster::admission`). Until it is known, nothing is written.
 //!
 //! While the process waits for others, it answers their requests on the cluster port. After that, the port is served again with everything
 //! else. Members that were found by DNS, whose names are not known yet, exchange them first (`cluster::names`).
@@ -28,30 +28,30 @@ use tracing::info;
 
 use super::identify::{self, IdentityService};
 use crate::Settings;
-use crate::cluster::meeting::{Met, Next, Stranger, called, is_alone, is_double, judge};
-use crate::cluster::names::{Named, names};
+use crate::cluster::admission::{JoinError, Next, Reply, cluster_of_caller, is_duplicate, judge, majority_is_foreign};
+use crate::cluster::names::{NameLookup, names};
 use crate::cluster::roster::Roster;
-use crate::cluster::{Listed, Member, Membership};
+use crate::cluster::{Member, MemberList, Membership};
 use crate::folder::Folder;
 use crate::folder::identity::{Claim, Role};
 
 /// Time limit for a member's response.
-const ANSWER: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same if the response is not essential: members that are gone must not delay a start.
-const GLANCE: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(50);
 /// After creating a new cluster, how long to wait until the others have asked for its id. If they do not, they learn it later.
 const LINGER: Duration = Duration::from_secs(2);
 /// Shorter waits are not logged.
-const MOMENT: Duration = Duration::from_secs(1);
+const LOG_AFTER: Duration = Duration::from_secs(1);
 /// Pause between two log lines about the same wait.
-const REPEAT: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a member that knows no others waits for a cluster that expects it. Hosts that share a region with it try to connect twice a
 /// second.
-const LISTEN: Duration = Duration::from_millis(1_500);
+const CALLER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The same after a host has connected, until a member says which member it expects. Members check every five seconds.
-const LISTEN_ON: Duration = Duration::from_secs(8);
+const EXPECTED_TIMEOUT: Duration = Duration::from_secs(8);
 /// Of the processes that expect a member here, at most this many are asked which one.
 const CALLERS_MAX: usize = 16;
 /// The path at which raft hosts connect.
@@ -63,7 +63,7 @@ const RAFT: &str = "/braid.Raft/";
 pub async fn settle(
     settings: &Settings,
     role: Role,
-    listed: &Listed,
+    listed: &MemberList,
     folder: &mut Folder,
     serve: impl AsyncFnOnce(Routes) -> Result<()>,
 ) -> Result<Option<Membership>> {
@@ -72,16 +72,16 @@ pub async fn settle(
         Some(_) => Some(folder.roster()?.unwrap_or_else(|| listed.derived())),
         None => None,
     };
-    let mut hall = Hall::new(listed, settings.is_new);
+    let mut meeting = Meeting::new(listed, settings.is_new);
     let found = match known {
         Some(roster) => {
             // First of all: if the flags contradict the folder, there is no point in waiting for others.
             let membership = Membership::new(listed, &roster)?;
             folder.admit(claim(role, settings, Some(&membership)))?;
             let current = listed.with_changes(&roster);
-            let met = hall.round(&current, GLANCE).await;
+            let met = meeting.ask_all(&current, SHORT_TIMEOUT).await;
             refuse_copy(listed, &membership, &met, folder.path()).await?;
-            match is_alone(&current, roster.cluster_id, &met) {
+            match majority_is_foreign(&current, roster.cluster_id, &met) {
                 None => Found::Roster(roster),
                 Some(_) => {
                     Found::Waits(Some(Roster { is_founded: roster.is_founded || folder.knows_cluster(), ..roster }))
@@ -89,7 +89,7 @@ pub async fn settle(
             }
         }
         None if listed.members.len() == 1 => Found::Waits(None),
-        None => match hall.next().await? {
+        None => match meeting.next().await? {
             Next::Join(roster) => Found::Roster(roster),
             Next::Begin | Next::Wait(_) => Found::Waits(None),
         },
@@ -97,29 +97,29 @@ pub async fn settle(
     let roster = match found {
         Found::Roster(roster) => roster,
         Found::Waits(known) => {
-            let serving = serve(hall.routes());
+            let serving = serve(meeting.routes());
             tokio::select! {
                 biased;
                 ended = serving => return ended.map(|()| None),
-                roster = hall.wait(known, |listed, roster| write(settings, role, listed, folder, roster)) => roster?,
+                roster = meeting.wait(known, |listed, roster| write(settings, role, listed, folder, roster)) => roster?,
             }
         }
     };
-    write(settings, role, &hall.listed(), folder, &roster).map(Some)
+    write(settings, role, &meeting.listed(), folder, &roster).map(Some)
 }
 
 /// Refuses a folder if its member answers at another address: the one in the folder, or one that the others have. Two processes with the
 /// same id could break each other's promises.
-async fn refuse_copy(listed: &Listed, membership: &Membership, met: &[Met], folder: &Path) -> Result<()> {
+async fn refuse_copy(listed: &MemberList, membership: &Membership, met: &[Reply], folder: &Path) -> Result<()> {
     let (Member { id, name, url, last }, cluster) = (membership.me(), membership.cluster_id);
     let known = met.iter().filter_map(|met| match met {
-        Met::Member(answer) => answer.members.iter().find(|member| member.id == *id),
+        Reply::Member(answer) => answer.members.iter().find(|member| member.id == *id),
         _ => None,
     });
     let places: BTreeSet<&String> = known.map(|member| &member.last_addr).chain([&last.addr]).collect();
     for addr in places.into_iter().filter(|addr| **addr != url.addr) {
         let request = MeetRequest { name: name.clone(), ..MeetRequest::default() };
-        if is_double(listed, cluster, &identify::ask(addr, request, cluster, ANSWER).await) {
+        if is_duplicate(listed, cluster, &identify::ask(addr, request, cluster, REPLY_TIMEOUT).await) {
             bail!(
                 "{name} of cluster {cluster} is running at {}, so the data folder {} is a copy of its folder; only one \
                  process may use a folder or a copy of it. To experiment, start a cluster with empty folders and restore \
@@ -148,7 +148,13 @@ pub fn claim(role: Role, settings: &Settings, membership: Option<&Membership>) -
 }
 
 /// Saves in the folder which cluster it belongs to, and the member's current address.
-fn write(settings: &Settings, role: Role, listed: &Listed, folder: &mut Folder, roster: &Roster) -> Result<Membership> {
+fn write(
+    settings: &Settings,
+    role: Role,
+    listed: &MemberList,
+    folder: &mut Folder,
+    roster: &Roster,
+) -> Result<Membership> {
     Membership::new(listed, roster)?;
     let roster = roster.with(listed.me());
     if folder.roster()?.as_ref() != Some(&roster) {
@@ -161,70 +167,70 @@ fn write(settings: &Settings, role: Role, listed: &Listed, folder: &mut Folder, 
 }
 
 /// What other members learn from this one while it waits.
-struct Board {
+struct SharedState {
     /// The members, as far as their names are known.
-    listed: Listed,
+    listed: MemberList,
     roster: Option<Roster>,
     /// The members that have received the roster.
-    told: BTreeSet<String>,
+    informed: BTreeSet<String>,
     /// Addresses of members of a cluster that expect one of theirs here.
     callers: BTreeSet<String>,
     /// Whether one of them has asked, or a raft host has connected to reach another one.
-    is_sought: bool,
+    is_expected: bool,
 }
 
 /// The state of a member that is waiting for others.
-struct Hall {
+struct Meeting {
     /// The members as they were found. Names that others tell are asked for again each time, because they may be corrected.
-    found: Listed,
+    found: MemberList,
     begins: bool,
-    shared_board: Arc<Mutex<Board>>,
+    shared: Arc<Mutex<SharedState>>,
     /// The reason for waiting and since when, and when it was last logged.
     waits: (String, Instant),
-    said: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
-impl Hall {
-    fn new(listed: &Listed, begins: bool) -> Self {
-        let (told, callers) = (BTreeSet::new(), BTreeSet::new());
-        let board = Board { listed: listed.clone(), roster: None, told, callers, is_sought: false };
+impl Meeting {
+    fn new(listed: &MemberList, begins: bool) -> Self {
+        let (informed, callers) = (BTreeSet::new(), BTreeSet::new());
+        let state = SharedState { listed: listed.clone(), roster: None, informed, callers, is_expected: false };
         Self {
             found: listed.clone(),
             begins,
-            shared_board: Arc::new(Mutex::new(board)),
+            shared: Arc::new(Mutex::new(state)),
             waits: (String::new(), Instant::now()),
-            said: None,
+            logged_at: None,
         }
     }
 
-    fn listed(&self) -> Listed {
-        self.board().listed.clone()
+    fn listed(&self) -> MemberList {
+        self.state().listed.clone()
     }
 
     /// What follows from who is at the addresses of all others now.
-    async fn next(&self) -> Result<Next, Stranger> {
+    async fn next(&self) -> Result<Next, JoinError> {
         let mut listed = self.found.clone();
         loop {
-            let met = self.round(&listed, ANSWER).await;
+            let met = self.ask_all(&listed, REPLY_TIMEOUT).await;
             match names(&listed, &met) {
-                Named::All => {
-                    self.board().listed = listed.clone();
+                NameLookup::All => {
+                    self.state().listed = listed.clone();
                     return judge(&listed, self.begins, &met);
                 }
-                Named::More(more) => listed = more,
-                Named::Waits(why) => return Ok(Next::Wait(why)),
+                NameLookup::More(more) => listed = more,
+                NameLookup::Waits(why) => return Ok(Next::Wait(why)),
             }
         }
     }
 
     /// Who is at the addresses of all others now, in their order.
-    async fn round(&self, listed: &Listed, patience: Duration) -> Vec<Met> {
+    async fn ask_all(&self, listed: &MemberList, timeout: Duration) -> Vec<Reply> {
         let cluster = self.listed().derived().cluster_id;
         let mut asked = JoinSet::new();
         for (at, (_, url)) in listed.others().enumerate() {
             let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
             let addr = url.addr.clone();
-            asked.spawn(async move { (at, identify::ask(&addr, request, cluster, patience).await) });
+            asked.spawn(async move { (at, identify::ask(&addr, request, cluster, timeout).await) });
         }
         let mut met = asked.join_all().await;
         met.sort_by_key(|(at, _)| *at);
@@ -235,19 +241,24 @@ impl Hall {
     async fn wait(
         &mut self,
         known: Option<Roster>,
-        mut write: impl FnMut(&Listed, &Roster) -> Result<Membership>,
+        mut write: impl FnMut(&MemberList, &Roster) -> Result<Membership>,
     ) -> Result<Roster> {
         if let Some(roster) = known {
-            self.board().roster = Some(roster.clone());
+            self.state().roster = Some(roster.clone());
             let current = self.listed().with_changes(&roster);
-            while let Some(why) = is_alone(&current, roster.cluster_id, &self.round(&current, ANSWER).await) {
-                self.say(&why);
+            while let Some(why) =
+                majority_is_foreign(&current, roster.cluster_id, &self.ask_all(&current, REPLY_TIMEOUT).await)
+            {
+                self.log_wait(&why);
                 tokio::time::sleep(PAUSE).await;
             }
             return Ok(roster);
         }
         if self.listed().members.len() == 1 {
-            return Ok(self.listen().await.unwrap_or_else(|| self.listed().begun(ClusterId(world::draw().max(1)))));
+            return Ok(self
+                .await_callers()
+                .await
+                .unwrap_or_else(|| self.listed().begun(ClusterId(world::draw().max(1)))));
         }
         loop {
             match self.next().await? {
@@ -257,13 +268,13 @@ impl Hall {
                     let roster = listed.begun(ClusterId(world::draw().max(1)));
                     write(&listed, &roster)?;
                     info!(cluster = format!("{:016x}", roster.cluster_id.0), "created a new cluster");
-                    self.board().roster = Some(roster.clone());
+                    self.state().roster = Some(roster.clone());
                     self.linger().await;
                     return Ok(roster);
                 }
                 Next::Wait(why) => match self.successors().await {
                     Some(roster) => return Ok(roster),
-                    None => self.say(&why),
+                    None => self.log_wait(&why),
                 },
             }
             tokio::time::sleep(PAUSE).await;
@@ -274,14 +285,15 @@ impl Hall {
     async fn successors(&self) -> Option<Roster> {
         let listed = self.listed();
         // They call again every few seconds.
-        let callers = std::mem::take(&mut self.board().callers);
+        let callers = std::mem::take(&mut self.state().callers);
         for caller in callers {
             let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
             if listed.others().all(|(_, url)| url.addr != caller)
-                && let Met::Member(said) = identify::ask(&caller, request, ClusterId::INVALID, ANSWER).await
-                && let Some(roster) = called(&listed, &said).filter(|_| said.has_changed)
+                && let Reply::Member(response) =
+                    identify::ask(&caller, request, ClusterId::INVALID, REPLY_TIMEOUT).await
+                && let Some(roster) = cluster_of_caller(&listed, &response).filter(|_| response.has_changed)
             {
-                info!(cluster = %roster.cluster_id, by = said.name, "a cluster expects this member: rejoining it");
+                info!(cluster = %roster.cluster_id, by = response.name, "a cluster expects this member: rejoining it");
                 return Some(roster);
             }
         }
@@ -289,33 +301,34 @@ impl Hall {
     }
 
     /// Waits for a cluster that expects this member. `None` if there is none.
-    async fn listen(&mut self) -> Option<Roster> {
+    async fn await_callers(&mut self) -> Option<Roster> {
         let (listed, begun) = (self.listed(), Instant::now());
         let mut known = BTreeSet::new();
         loop {
-            let (callers, is_sought) = {
-                let board = self.board();
-                (board.callers.difference(&known).cloned().collect::<Vec<_>>(), board.is_sought)
+            let (callers, is_expected) = {
+                let state = self.state();
+                (state.callers.difference(&known).cloned().collect::<Vec<_>>(), state.is_expected)
             };
             for caller in callers {
                 let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
-                let Met::Member(said) = identify::ask(&caller, request, ClusterId::INVALID, ANSWER).await else {
+                let Reply::Member(response) = identify::ask(&caller, request, ClusterId::INVALID, REPLY_TIMEOUT).await
+                else {
                     continue;
                 };
-                let (cluster, found) = (ClusterId(said.cluster_id), called(&listed, &said));
+                let (cluster, found) = (ClusterId(response.cluster_id), cluster_of_caller(&listed, &response));
                 if found.is_some() {
-                    info!(%cluster, by = said.name, "a cluster expects this member: rejoining it");
+                    info!(%cluster, by = response.name, "a cluster expects this member: rejoining it");
                     return found;
                 }
-                info!(%cluster, by = said.name, "a cluster expects another member at this address");
+                info!(%cluster, by = response.name, "a cluster expects another member at this address");
                 known.insert(caller);
             }
-            let is_open = is_sought && known.is_empty();
-            if begun.elapsed() >= if is_open { LISTEN_ON } else { LISTEN } {
+            let is_open = is_expected && known.is_empty();
+            if begun.elapsed() >= if is_open { EXPECTED_TIMEOUT } else { CALLER_TIMEOUT } {
                 return None;
             }
             if is_open {
-                self.say("a cluster expects a member at this address: waiting for it to say which one");
+                self.log_wait("a cluster expects a member at this address: waiting for it to say which one");
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -325,56 +338,56 @@ impl Hall {
     async fn linger(&self) {
         let deadline = Instant::now() + LINGER;
         let others = self.listed().others().count();
-        while self.board().told.len() < others && Instant::now() < deadline {
+        while self.state().informed.len() < others && Instant::now() < deadline {
             tokio::time::sleep(PAUSE / 5).await;
         }
         // The last response is still being sent.
         tokio::time::sleep(PAUSE / 5).await;
     }
 
-    fn board(&self) -> MutexGuard<'_, Board> {
-        self.shared_board.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, SharedState> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Tells callers which member this is. All other requests are answered with "starting".
     fn routes(&self) -> Routes {
-        let (begins, shared_board) = (self.begins, Arc::clone(&self.shared_board));
+        let (begins, shared) = (self.begins, Arc::clone(&self.shared));
         let answer = move |request: &MeetRequest| {
-            let mut board = shared_board.lock().unwrap_or_else(PoisonError::into_inner);
-            if board.roster.is_some() {
-                board.told.insert(request.name.clone());
+            let mut state = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            if state.roster.is_some() {
+                state.informed.insert(request.name.clone());
             }
-            if request.cluster_id != 0 && !request.peer_addr.is_empty() && board.callers.len() < CALLERS_MAX {
-                board.callers.insert(request.peer_addr.clone());
-                board.is_sought = true;
+            if request.cluster_id != 0 && !request.peer_addr.is_empty() && state.callers.len() < CALLERS_MAX {
+                state.callers.insert(request.peer_addr.clone());
+                state.is_expected = true;
             }
-            introduction(&board.listed, board.roster.as_ref(), begins)
+            introduction(&state.listed, state.roster.as_ref(), begins)
         };
-        let (router, shared_board) =
-            (Routes::new(IdentityService::serving(answer)).into_axum_router(), Arc::clone(&self.shared_board));
+        let (router, shared) =
+            (Routes::new(IdentityService::serving(answer)).into_axum_router(), Arc::clone(&self.shared));
         Routes::from(router.fallback(move |uri: Uri| {
             if uri.path().starts_with(RAFT) {
-                shared_board.lock().unwrap_or_else(PoisonError::into_inner).is_sought = true;
+                shared.lock().unwrap_or_else(PoisonError::into_inner).is_expected = true;
             }
             starting()
         }))
     }
 
     /// Logs what this member is waiting for, if it takes longer than a moment, and repeats that from time to time.
-    fn say(&mut self, what: &str) {
+    fn log_wait(&mut self, what: &str) {
         if self.waits.0 != what {
-            (self.waits, self.said) = ((what.to_owned(), Instant::now()), None);
+            (self.waits, self.logged_at) = ((what.to_owned(), Instant::now()), None);
         }
-        let (from, patience) = self.said.map_or((self.waits.1, MOMENT), |said| (said, REPEAT));
-        if !what.is_empty() && from.elapsed() >= patience {
+        let (from, timeout) = self.logged_at.map_or((self.waits.1, LOG_AFTER), |at| (at, LOG_INTERVAL));
+        if !what.is_empty() && from.elapsed() >= timeout {
             info!("{what}");
-            self.said = Some(Instant::now());
+            self.logged_at = Some(Instant::now());
         }
     }
 }
 
 /// How a member introduces itself, whether it knows a cluster or not.
-fn introduction(listed: &Listed, roster: Option<&Roster>, begins: bool) -> MeetResponse {
+fn introduction(listed: &MemberList, roster: Option<&Roster>, begins: bool) -> MeetResponse {
     let member = |(name, url): &(String, Url)| {
         let known = roster.and_then(|roster| roster.members.iter().find(|known| known.name == *name));
         ClusterMember {

@@ -74,7 +74,7 @@ impl Member {
     ) -> Result<Self> {
         refuse_second_cluster(folder, membership)?;
         let id = membership.me().id;
-        member_addresses::begin_with(membership, &fabric.addresses);
+        member_addresses::add_known(membership, &fabric.addresses);
         let members = membership.members.iter().map(|member| MemberConfig {
             id: member.id,
             name: member.name.clone(),

@@ -22,20 +22,20 @@ use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use super::identify::{self, IdentityService};
-use crate::cluster::meeting::Met;
+use crate::cluster::admission::Reply;
 use crate::cluster::roster::Roster;
 use crate::cluster::{Member, Membership};
 use crate::folder::members;
 
 /// Time limit for a member's response.
-const ANSWER: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two checks of a member that is at its known address.
-const ROUND: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause between two attempts to find a missing member.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An address and a connection to it.
-type Way = (String, Channel);
+type Connection = (String, Channel);
 
 /// What is known about the members' addresses.
 struct Directory {
@@ -47,7 +47,7 @@ struct Directory {
     roll: watch::Receiver<Roll>,
     book: AddressBook,
     /// The addresses that members have announced, by id.
-    told: watch::Sender<BTreeMap<u64, String>>,
+    announced: watch::Sender<BTreeMap<u64, String>>,
 }
 
 /// Tracks the addresses of the other members until it is dropped.
@@ -71,10 +71,10 @@ impl MemberAddresses {
             is_founded: Box::new(is_founded),
             roll: roll.clone(),
             book: book.clone(),
-            told: watch::Sender::default(),
+            announced: watch::Sender::default(),
         });
         let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(&directory).look_after_all(roll));
+        tasks.spawn(Arc::clone(&directory).track_all(roll));
         Self { directory, tasks }
     }
 
@@ -102,7 +102,7 @@ impl MemberAddresses {
 }
 
 /// Adds the last known addresses of the members to `book`.
-pub fn begin_with(membership: &Membership, book: &AddressBook) {
+pub fn add_known(membership: &Membership, book: &AddressBook) {
     for member in membership.others() {
         book.set(Domain::Placement, member.id, &member.last.addr);
     }
@@ -110,15 +110,15 @@ pub fn begin_with(membership: &Membership, book: &AddressBook) {
 
 impl Directory {
     /// Tracks each member for as long as it is one.
-    async fn look_after_all(self: Arc<Self>, mut roll: watch::Receiver<Roll>) {
-        let mut looks = JoinSet::new();
+    async fn track_all(self: Arc<Self>, mut roll: watch::Receiver<Roll>) {
+        let mut trackers = JoinSet::new();
         let mut known: BTreeMap<u64, (Member, AbortHandle)> = BTreeMap::new();
         loop {
             let now = self.membership.borrow().after(&roll.borrow_and_update());
-            known.retain(|id, (member, look)| {
+            known.retain(|id, (member, tracker)| {
                 let stays = now.others().any(|other| other.id == *id && other.url == member.url);
                 if !stays {
-                    look.abort();
+                    tracker.abort();
                 }
                 stays
             });
@@ -128,12 +128,12 @@ impl Directory {
                 }
                 known
                     .entry(member.id)
-                    .or_insert_with(|| (member.clone(), looks.spawn(Arc::clone(&self).look_after(member.clone()))));
+                    .or_insert_with(|| (member.clone(), trackers.spawn(Arc::clone(&self).track(member.clone()))));
             }
             self.membership.send_replace(now);
             if roll.changed().await.is_err() {
                 // Placement has stopped, so no members will be added or removed.
-                looks.join_all().await;
+                trackers.join_all().await;
                 return;
             }
         }
@@ -143,8 +143,9 @@ impl Directory {
         let membership = self.membership.borrow().clone();
         let is_other = membership.others().any(|member| member.id == request.member_id);
         if request.cluster_id == membership.cluster_id.0 && is_other && !request.peer_addr.is_empty() {
-            self.told.send_if_modified(|told| {
-                told.insert(request.member_id, request.peer_addr.clone())
+            self.announced.send_if_modified(|announced| {
+                announced
+                    .insert(request.member_id, request.peer_addr.clone())
                     .is_none_or(|before| before != request.peer_addr)
             });
         }
@@ -184,45 +185,50 @@ impl Directory {
         known.map_or_else(|| member.url.addr.clone(), |addr| addr.to_string())
     }
 
-    async fn look_after(self: Arc<Self>, member: Member) {
-        let mut told = self.told.subscribe();
-        let mut complained = None;
+    async fn track(self: Arc<Self>, member: Member) {
+        let mut announced = self.announced.subscribe();
+        let mut logged = None;
         // Checks are frequent, and each new connection may cost a handshake.
-        let mut way = None;
+        let mut connection = None;
         loop {
-            let told_now = told.borrow_and_update().get(&member.id).cloned();
-            let pause = match self.find(&member, told_now, &mut way).await {
-                Ok(()) => ROUND,
+            let announced_addr = announced.borrow_and_update().get(&member.id).cloned();
+            let pause = match self.find(&member, announced_addr, &mut connection).await {
+                Ok(()) => CHECK_INTERVAL,
                 Err(wrong) => {
-                    if wrong.is_some() && wrong != complained {
+                    if wrong.is_some() && wrong != logged {
                         warn!("{}", wrong.as_deref().unwrap_or_default());
-                        complained = wrong;
+                        logged = wrong;
                     }
-                    RETRY
+                    RETRY_INTERVAL
                 }
             };
             tokio::select! {
                 // The sender lives as long as this task.
-                _ = told.changed() => {}
+                _ = announced.changed() => {}
                 () = tokio::time::sleep(pause) => {}
             }
         }
     }
 
-    /// Looks for a member. `way` is the connection where it was last found. If the member is not found, and another process is at its
+    /// Looks for a member. `connection` is the connection where it was last found. If the member is not found, and another process is at its
     /// address, returns a description of that.
-    async fn find(&self, member: &Member, told: Option<String>, way: &mut Option<Way>) -> Result<(), Option<String>> {
+    async fn find(
+        &self,
+        member: &Member,
+        announced: Option<String>,
+        connection: &mut Option<Connection>,
+    ) -> Result<(), Option<String>> {
         let (last, cluster) = (self.addr_of(member), self.membership.borrow().cluster_id.0);
         let mut tried: Vec<String> = Vec::new();
         let mut wrong = None;
         let places =
-            std::iter::once(last.clone()).chain(told).chain([member.url.addr.clone(), member.last.addr.clone()]);
+            std::iter::once(last.clone()).chain(announced).chain([member.url.addr.clone(), member.last.addr.clone()]);
         for addr in places {
             if tried.contains(&addr) {
                 continue;
             }
-            match self.ask(&addr, way).await {
-                Met::Member(said) if said.cluster_id == cluster && said.name == member.name => {
+            match self.ask(&addr, connection).await {
+                Reply::Member(response) if response.cluster_id == cluster && response.name == member.name => {
                     if addr != last {
                         info!(
                             member = member.name,
@@ -235,14 +241,14 @@ impl Directory {
                     return Ok(());
                 }
                 // An older version cannot identify itself, nor can it change its address.
-                Met::Older if addr == last => return Ok(()),
+                Reply::OldVersion if addr == last => return Ok(()),
                 // A process without a cluster is still finding out which one it belongs to.
-                Met::Member(said) if addr == member.url.addr && said.cluster_id != 0 => {
-                    let of = match said.cluster_id == cluster {
+                Reply::Member(response) if addr == member.url.addr && response.cluster_id != 0 => {
+                    let of = match response.cluster_id == cluster {
                         true => "",
                         false => " of another cluster",
                     };
-                    let (name, found, url) = (&member.name, &said.name, &member.url);
+                    let (name, found, url) = (&member.name, &response.name, &member.url);
                     wrong = Some(format!(
                         "--initial-cluster has {name} at {url}, where {found}{of} answers; {name} was not found \
                          anywhere else"
@@ -255,22 +261,22 @@ impl Directory {
         Err(wrong)
     }
 
-    async fn ask(&self, addr: &str, way: &mut Option<Way>) -> Met {
+    async fn ask(&self, addr: &str, connection: &mut Option<Connection>) -> Reply {
         let (me, cluster) = {
             let membership = self.membership.borrow();
             (membership.me().clone(), membership.cluster_id)
         };
         let request = MeetRequest { name: me.name, cluster_id: cluster.0, member_id: me.id, peer_addr: me.url.addr };
-        let channel = match way.take().filter(|(leads_to, _)| leads_to == addr) {
+        let channel = match connection.take().filter(|(leads_to, _)| leads_to == addr) {
             Some((_, channel)) => channel,
-            None => match identify::way_to(addr) {
+            None => match identify::connect(addr) {
                 Ok(channel) => channel,
-                Err(error) => return Met::Nobody(error),
+                Err(error) => return Reply::Unreachable(error),
             },
         };
-        let met = identify::ask_there(channel.clone(), request, cluster, ANSWER).await;
-        if !matches!(met, Met::Nobody(_)) {
-            *way = Some((addr.to_owned(), channel));
+        let met = identify::ask_on(channel.clone(), request, cluster, REPLY_TIMEOUT).await;
+        if !matches!(met, Reply::Unreachable(_)) {
+            *connection = Some((addr.to_owned(), channel));
         }
         met
     }
@@ -285,16 +291,16 @@ mod tests {
 
     use super::*;
     use crate::Settings;
-    use crate::cluster::Listed;
+    use crate::cluster::MemberList;
 
     fn address(port: &TcpListener) -> String {
         port.local_addr().expect("it listens").to_string()
     }
 
     /// The flags of `name` if n1 and n2 use these ports.
-    fn listed(name: &str, n1: &TcpListener, n2: &TcpListener) -> Listed {
+    fn listed(name: &str, n1: &TcpListener, n2: &TcpListener) -> MemberList {
         let flags = format!("--name {name} --initial-cluster n1=http://{},n2=http://{}", address(n1), address(n2));
-        Listed::of(&Settings::of_flags(&flags)).expect("correct flags")
+        MemberList::of(&Settings::of_flags(&flags)).expect("correct flags")
     }
 
     #[tokio::test]
@@ -309,7 +315,7 @@ mod tests {
 
         let book = AddressBook::default();
         let unchanged = watch::Sender::default();
-        begin_with(&old, &book);
+        add_known(&old, &book);
         let stays = MemberAddresses::follow(&old, true, || false, &book, unchanged.subscribe());
         assert_eq!(book.get(Domain::Placement, id).as_deref(), Some(address(&n2).as_str()));
         let moved = MemberAddresses::follow(&new, true, || false, &AddressBook::default(), unchanged.subscribe());

@@ -16,7 +16,7 @@ use crate::folder::identity::{Claim, IDENTITY_FILE};
 use crate::folder::{Folder, STORE};
 
 /// Duration of one attempt. After each one, the log says why the process is still waiting.
-const TRY: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum time between two attempts, in case something other than placement answers there immediately every time.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -67,14 +67,14 @@ pub async fn admit(
         request.cluster_id = cluster_of(placement).await?.0;
     }
     refuse_second_id(folder)?;
-    let offered = registered(placement, request.clone()).await?;
+    let offered = register(placement, request.clone()).await?;
     // A folder that refuses the id, or cannot be written to, must not use up one with every start.
     folder.admit(claim(offered))?;
     folder.claim(Claim { store_id: None, ..claim(offered) })?;
     let dir = folder.part(STORE)?;
     // Without this, a crash just after the id is saved would look like a store of which nothing is left.
     braid_host::begin_use(&dir).with_context(|| format!("cannot write to {}", dir.display()))?;
-    let kept = registered(placement, offered.keeping(request)).await?;
+    let kept = register(placement, offered.keeping(request)).await?;
     folder.claim(claim(kept))?;
     Ok(kept)
 }
@@ -100,16 +100,16 @@ pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
 }
 
 /// Registers a store with placement.
-pub async fn registered(placement: &PlacementClient, request: RegisterStoreRequest) -> Result<Registered> {
+pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest) -> Result<Registered> {
     loop {
         let begun = Instant::now();
-        match placement.register_store(request.clone(), begun + TRY).await {
+        match placement.register_store(request.clone(), begun + ATTEMPT_TIMEOUT).await {
             Ok(answer) if answer.failed.is_empty() => {
                 let cluster_id = ClusterId(answer.header.unwrap_or_default().cluster_id);
                 return Ok(Registered { cluster_id, store_id: StoreId(answer.store_id) });
             }
             Ok(answer) => bail!("placement refuses this store: {}", answer.failed),
-            Err(error) => again(&error, begun).await,
+            Err(error) => pause_after(&error, begun).await,
         }
     }
 }
@@ -119,7 +119,7 @@ pub async fn registered(placement: &PlacementClient, request: RegisterStoreReque
 pub async fn refused(placement: &PlacementClient, request: RegisterStoreRequest, known: Registered) -> anyhow::Error {
     let request = known.keeping(request);
     loop {
-        match registered(placement, request.clone()).await {
+        match register(placement, request.clone()).await {
             Ok(now) if now == known => placement.has_forgotten(&request.peer_addr).await,
             Ok(now) => {
                 let (now, known) = (now.store_id, known.store_id);
@@ -141,7 +141,7 @@ pub async fn copied(placement: &PlacementClient) -> anyhow::Error {
 }
 
 /// Logs why an attempt that started at `begun` has failed, and returns when it is time for the next one.
-async fn again(error: &ClientError, begun: Instant) {
+async fn pause_after(error: &ClientError, begun: Instant) {
     let hint = matches!(error, ClientError::Refused(status) if status.code() == Code::Unimplemented)
         .then_some("no placement member answers there: correct --placement-endpoints");
     warn!(%error, hint, "waiting for placement");
@@ -151,21 +151,21 @@ async fn again(error: &ClientError, begun: Instant) {
 /// Determines the cluster of the placement members. From then on, `placement` ignores members of other clusters: if another cluster now
 /// uses one of the addresses, the majority decides.
 pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
-    let patience = Instant::now() + TRY;
+    let deadline = Instant::now() + ATTEMPT_TIMEOUT;
     loop {
         let begun = Instant::now();
-        let leads = match placement.get_status(StatusRequest {}, begun + TRY).await {
+        let leads = match placement.get_status(StatusRequest {}, begun + ATTEMPT_TIMEOUT).await {
             Ok(status) => ClusterId(status.header.map_or(0, |header| header.cluster_id)),
             Err(error) => {
-                again(&error, begun).await;
+                pause_after(&error, begun).await;
                 continue;
             }
         };
         if !leads.is_valid() {
             bail!("placement does not report its cluster");
         }
-        let said = placement.clusters().await;
-        match most_named(&said, placement.endpoints().len(), Instant::now() < patience) {
+        let reported = placement.clusters().await;
+        match most_named(&reported, placement.endpoints().len(), Instant::now() < deadline) {
             Some(cluster) => {
                 placement.belong_to(cluster);
                 if cluster == leads {
@@ -173,7 +173,7 @@ pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
                 }
             }
             None => {
-                let named: BTreeSet<String> = said.iter().map(ClusterId::to_string).collect();
+                let named: BTreeSet<String> = reported.iter().map(ClusterId::to_string).collect();
                 let named = Vec::from_iter(named).join(", ");
                 info!(clusters = named, "waiting for more members at --placement-endpoints to report their cluster");
                 tokio::time::sleep_until(begun + PAUSE).await;
@@ -184,9 +184,9 @@ pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
 
 /// The cluster reported by most of those who have answered, out of `all` that were asked. `None` if there is a tie, or if fewer than half
 /// of all reported it and others may still answer.
-fn most_named(said: &[ClusterId], all: usize, may_answer: bool) -> Option<ClusterId> {
+fn most_named(reported: &[ClusterId], all: usize, may_answer: bool) -> Option<ClusterId> {
     let mut counts: BTreeMap<ClusterId, usize> = BTreeMap::new();
-    said.iter().for_each(|cluster| *counts.entry(*cluster).or_default() += 1);
+    reported.iter().for_each(|cluster| *counts.entry(*cluster).or_default() += 1);
     let most = *counts.values().max()?;
     let mut named = counts.into_iter().filter(|(_, count)| *count == most).map(|(cluster, _)| cluster);
     let is_few = may_answer && 2 * most < all;

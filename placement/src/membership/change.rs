@@ -26,13 +26,13 @@ use crate::proxies;
 use crate::readiness::{self, Process};
 
 /// How long a change waits for placement's group.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time that a client waits for a member to leave.
 const LEAVES: Duration = Duration::from_secs(600);
 /// How long a new leader waits for reports on all regions, before it refuses requests that depend on them.
 const KNOWS: Duration = Duration::from_secs(10);
 /// How often it is checked whether a learner has its data.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How many alarms are stored: enough for several for each member.
 const ALARMS_MAX: usize = 100;
 
@@ -129,7 +129,7 @@ pub async fn edit<T>(
     if before == Roll::default() {
         members_know(shared).await?;
     }
-    match timeout(PATIENCE, shared.commit_in_turn(turn, term, Op::SetRoll(roll))).await {
+    match timeout(TIMEOUT, shared.commit_in_turn(turn, term, Op::SetRoll(roll))).await {
         Ok(Ok(_)) => {
             shared.resync(term);
             Ok(changed)
@@ -342,7 +342,7 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, patience: D
             tracing::info!(name = member.name, why, "a learner cannot be promoted yet");
             return Err(error::LEARNER_NOT_READY.into());
         }
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
     };
     edit(shared, term, |roll| {
         let member = roll::find(roll, id)?;
@@ -357,8 +357,8 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, patience: D
         return Err(Failed::Unknown(format!("it does not have its vote yet: {}", answer.waits)));
     }
     // Its replicas get their votes now. That copies nothing, and continues if the client cannot wait for it.
-    while readiness_of(shared, term, member).known() != Known::Ready && Instant::now() + LOOK < answer_by {
-        sleep(LOOK).await;
+    while readiness_of(shared, term, member).known() != Known::Ready && Instant::now() + CHECK_INTERVAL < answer_by {
+        sleep(CHECK_INTERVAL).await;
     }
     Ok(())
 }

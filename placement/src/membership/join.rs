@@ -21,7 +21,7 @@ use crate::recovery;
 use crate::state::State;
 
 /// How long the leader works on one request. The member repeats it.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two attempts at a change that is not possible yet.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Ids of peers that are added later start here. The ids of the group's first peers are lower.
@@ -77,7 +77,7 @@ pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResp
     if let Some(why) = objection(&request, &shared.ask(member.0).await) {
         return waits(why);
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut added = 0;
     loop {
         let group = handle.region();

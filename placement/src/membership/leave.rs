@@ -25,7 +25,7 @@ use crate::proxies;
 use crate::state::State;
 
 /// How often it is checked whether a member can leave.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the log repeats what members that are leaving wait for.
 const REPEAT: Duration = Duration::from_secs(10);
 
@@ -49,7 +49,7 @@ pub async fn run(shared: &Shared, term: Term) {
             logged_at = Instant::now();
         }
         match leaving.is_empty() {
-            false => _ = timeout(LOOK, rolls.changed()).await,
+            false => _ = timeout(CHECK_INTERVAL, rolls.changed()).await,
             true => _ = rolls.changed().await,
         }
     }
@@ -128,7 +128,7 @@ pub async fn refuse_loss(shared: &Shared, term: Term, member: &RollMember, deadl
             Err(Needed::Unknown(why)) if Instant::now() >= deadline => return Err(why),
             Err(Needed::Unknown(_)) => {}
         }
-        _ = timeout(LOOK, news).await;
+        _ = timeout(CHECK_INTERVAL, news).await;
     }
 }
 

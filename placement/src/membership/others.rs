@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use crate::membership::roll::MemberConfig;
 
 /// How long a member may take to answer a question about itself.
-const ANSWER: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an exchange of chronicles may take. They have a few megabytes at most.
 const SHARE: Duration = Duration::from_secs(3);
 /// How long a leader may take for the next step of a member that rejoins.
@@ -64,7 +64,7 @@ impl GrpcOthers {
             return Ok(MembersClient::new(channel.clone()));
         }
         let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|error| error.to_string())?;
-        let channel = world::connect_lazily(endpoint.connect_timeout(reach(ANSWER)).tcp_nodelay(true));
+        let channel = world::connect_lazily(endpoint.connect_timeout(reach(REPLY_TIMEOUT)).tcp_nodelay(true));
         channels.insert(member.id, (addr, channel.clone()));
         Ok(MembersClient::new(channel))
     }
@@ -76,7 +76,7 @@ impl Others for GrpcOthers {
         let request = MemberRequest { cluster_id: self.cluster_id.0 };
         Box::pin(async move {
             let mut client = client?;
-            let answer = tokio::time::timeout(reach(ANSWER), client.get_member(request)).await;
+            let answer = tokio::time::timeout(reach(REPLY_TIMEOUT), client.get_member(request)).await;
             let answer = answer.map_err(|_| "no answer".to_owned())?.map_err(message)?.into_inner();
             match answer.member_id == id {
                 true => Ok(answer),

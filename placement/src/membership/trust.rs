@@ -19,7 +19,7 @@ use crate::membership::roll::{MemberConfig, quorum};
 const OLD_STORE_SILENT: Duration = Duration::from_secs(10);
 
 /// Whether the group may depend on a member's folder.
-struct Standing<'a> {
+struct FolderTrust<'a> {
     name: &'a str,
     proven: bool,
 }
@@ -48,16 +48,16 @@ pub async fn objection(
     // One setting applies to all folders: how long it takes to notice that a disk is not mounted.
     let proven_ms = shared.memory(term).dispatch.settings().config.store_proven_ms_min;
     let lasting = Duration::from_millis(proven_ms);
-    let mut standings = Vec::new();
+    let mut folders = Vec::new();
     for (member, says) in answers.chain(itself) {
         let age = Duration::from_secs(says.young_seconds.into());
         let has_lasted = age.is_zero() || age >= lasting;
         let proven = has_lasted || (age >= OLD_STORE_SILENT && is_given_up(shared, term, &member.name));
-        standings.push(Standing { name: &member.name, proven });
+        folders.push(FolderTrust { name: &member.name, proven });
     }
     // No majority depends on learners.
     let voters = members.iter().filter(|member| !shared.only_learns(member.id)).count();
-    weigh(voters, &standings, lasting)
+    weigh(voters, &folders, lasting)
 }
 
 /// Whether the old folder of a member is known to be lost, because the store in it was removed. A store that may still be needed is removed
@@ -82,15 +82,14 @@ fn all_are_known(stores: impl Iterator<Item = (bool, bool)>) -> bool {
 }
 
 /// Why too few of these folders are permanent, for a group of `members`. `lasting`: how long a new folder must have been in use.
-fn weigh(members: usize, standings: &[Standing], lasting: Duration) -> Option<String> {
+fn weigh(members: usize, folders: &[FolderTrust], lasting: Duration) -> Option<String> {
     let needed = quorum(members);
-    let mut young: Vec<&str> =
-        standings.iter().filter(|standing| !standing.proven).map(|standing| standing.name).collect();
-    if standings.len() - young.len() >= needed {
+    let mut young: Vec<&str> = folders.iter().filter(|folder| !folder.proven).map(|folder| folder.name).collect();
+    if folders.len() - young.len() >= needed {
         return None;
     }
-    if standings.len() < needed {
-        return Some(format!("{} of {members} members answer, {needed} are needed", standings.len()));
+    if folders.len() < needed {
+        return Some(format!("{} of {members} members answer, {needed} are needed", folders.len()));
     }
     young.sort_unstable();
     // The wording must not depend on anything that changes: a new text is logged at once.
@@ -108,9 +107,9 @@ mod tests {
     use super::*;
 
     fn weighed(members: usize, folders: &[(&'static str, bool)]) -> Option<String> {
-        let standings: Vec<Standing> =
-            folders.iter().map(|(name, proven)| Standing { name, proven: *proven }).collect();
-        weigh(members, &standings, Duration::from_secs(600))
+        let folders: Vec<FolderTrust> =
+            folders.iter().map(|(name, proven)| FolderTrust { name, proven: *proven }).collect();
+        weigh(members, &folders, Duration::from_secs(600))
     }
 
     #[test]

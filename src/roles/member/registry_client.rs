@@ -41,17 +41,17 @@ pub async fn meet(args: &DiscoveryArgs, token: &str, me: &(String, Url)) -> Resu
     let limit = args.discovery_request_timeout.unless_zero();
     let mut has_registered = false;
     loop {
-        let (entries, revision) = client.ask(limit, async |way| way.read(&folder).await).await?;
+        let (entries, revision) = client.ask(limit, async |session| session.read(&folder).await).await?;
         match registry.judge(me, has_registered, &entries)? {
             Next::Begin(members) => return Ok(members),
             Next::Register { key, value } => {
-                client.ask(limit, async |way| way.put(&key, &value).await).await?;
+                client.ask(limit, async |session| session.put(&key, &value).await).await?;
                 info!(key, value, "registered as a member of a new cluster");
                 has_registered = true;
             }
             Next::Wait(why) => {
                 info!("{why}");
-                client.ask(None, async |way| way.changed(&folder, revision).await).await?;
+                client.ask(None, async |session| session.changed(&folder, revision).await).await?;
             }
         }
     }
@@ -67,7 +67,7 @@ struct Client<'a> {
 }
 
 /// One endpoint, for one call.
-struct Way {
+struct Session {
     channel: Channel,
     token: Option<Token>,
 }
@@ -93,12 +93,12 @@ impl<'a> Client<'a> {
     async fn ask<T>(
         &mut self,
         limit: Option<Duration>,
-        mut call: impl AsyncFnMut(Way) -> Result<T, Status>,
+        mut call: impl AsyncFnMut(Session) -> Result<T, Status>,
     ) -> Result<T> {
         let mut pause = PAUSE;
         loop {
             let (url, channel) = &self.ways[self.at % self.ways.len()];
-            let asked = async { call(Way::of(channel, self.args.login()).await?).await };
+            let asked = async { call(Session::of(channel, self.args.login()).await?).await };
             let answer = match limit {
                 Some(limit) => tokio::time::timeout(limit, asked)
                     .await
@@ -141,7 +141,7 @@ impl<'a> Client<'a> {
     }
 }
 
-impl Way {
+impl Session {
     async fn of(channel: &Channel, login: Option<(&str, &str)>) -> Result<Self, Status> {
         let token = match login {
             Some((name, password)) => login::token(channel, name, password).await?,

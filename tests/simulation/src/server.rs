@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use braid_host::memory::MemoryDisk;
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
-use braid_member::registration::{Registered, registered};
+use braid_member::registration::{Registered, register};
 use braid_placement::{AutoCompaction, MemberConfig, Placement, PlacementConfig};
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::id::{ClusterId, StoreId};
@@ -292,7 +292,7 @@ impl Machine {
             ..RegisterStoreRequest::default()
         };
         loop {
-            match registered(placement, request.clone()).await {
+            match register(placement, request.clone()).await {
                 Ok(offered) if request.store_id == 0 => request = offered.keeping(request),
                 Ok(registered) => {
                     self.folder.lock().registered = Some(registered);

@@ -4,43 +4,43 @@
 use braid_proto::pb::MeetResponse;
 use braid_proto::url::Url;
 
-use super::Listed;
-use super::meeting::Met;
+use super::MemberList;
+use super::admission::Reply;
 
 /// What a member knows of the others' names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Named {
+pub enum NameLookup {
     /// All.
     All,
     /// More than before: it asks again, with this list.
-    More(Listed),
+    More(MemberList),
     /// It waits; the text says for whom.
     Waits(String),
 }
 
 /// What follows from who was `met` at the addresses of all others, in their order.
-pub fn names(listed: &Listed, met: &[Met]) -> Named {
+pub fn names(listed: &MemberList, met: &[Reply]) -> NameLookup {
     if listed.others().all(|(name, _)| !name.is_empty()) {
-        return Named::All;
+        return NameLookup::All;
     }
     let answers = met.iter().filter_map(|met| match met {
-        Met::Member(answer) => Some(answer),
+        Reply::Member(answer) => Some(answer),
         _ => None,
     });
     if let Some(answer) = answers.clone().find(|answer| answer.cluster_id != 0) {
         let more = of_cluster(listed, answer);
         return match more.members.len() {
-            ..=1 => Named::Waits(format!(
+            ..=1 => NameLookup::Waits(format!(
                 "a cluster at these hosts has a member called {}: start this one with another --name",
                 answer.name
             )),
-            _ => Named::More(more),
+            _ => NameLookup::More(more),
         };
     }
     let mut others: Vec<(String, Url)> = listed.others().cloned().collect();
     let mut has_more = false;
     for ((name, _), met) in others.iter_mut().zip(met) {
-        if let Met::Member(answer) = met
+        if let Reply::Member(answer) = met
             && name.is_empty()
         {
             name.clone_from(&answer.name);
@@ -50,18 +50,18 @@ pub fn names(listed: &Listed, met: &[Met]) -> Named {
     let more = listed.with_others(others);
     let twins = more.members.windows(2).find(|pair| !pair[0].0.is_empty() && pair[0].0 == pair[1].0);
     if let Some([(name, one), (_, other)]) = twins {
-        return Named::Waits(format!(
+        return NameLookup::Waits(format!(
             "two members are called {name}, at {one} and {other}: start one of them again with another --name"
         ));
     }
     if has_more {
-        return Named::More(more);
+        return NameLookup::More(more);
     }
     let silent = listed.others().zip(met).filter_map(|((name, url), met)| match met {
-        Met::Nobody(why) if name.is_empty() => Some(format!("{url}: {why}")),
+        Reply::Unreachable(why) if name.is_empty() => Some(format!("{url}: {why}")),
         _ => None,
     });
-    Named::Waits(format!(
+    NameLookup::Waits(format!(
         "the cluster begins when all hosts of its SRV records are up; a member with an empty folder waits for all of them, or \
          for one that has begun it; {}",
         silent.collect::<Vec<_>>().join("; ")
@@ -69,7 +69,7 @@ pub fn names(listed: &Listed, met: &[Met]) -> Named {
 }
 
 /// The same member among those of a cluster that one of them has told of.
-fn of_cluster(listed: &Listed, answer: &MeetResponse) -> Listed {
+fn of_cluster(listed: &MemberList, answer: &MeetResponse) -> MemberList {
     let (own_name, own) = listed.me();
     let others = answer.members.iter().filter(|member| !member.name.is_empty() && member.name != *own_name);
     let url = |addr: &String| Url { addr: addr.clone(), ..own.clone() };
@@ -87,12 +87,12 @@ mod tests {
     }
 
     /// n1 at a:1, whom DNS has told of b:1 and c:1.
-    fn found() -> Listed {
-        let alone = Listed::alone("n1", url("a:1"));
+    fn found() -> MemberList {
+        let alone = MemberList::alone("n1", url("a:1"));
         alone.at_hosts(&url("a:1"), &[url("c:1"), url("a:1"), url("b:1")])
     }
 
-    fn says(name: &str, cluster_id: u64) -> Met {
+    fn says(name: &str, cluster_id: u64) -> Reply {
         let member = |(name, addr): (&str, &str)| ClusterMember {
             name: name.to_owned(),
             peer_addr: addr.to_owned(),
@@ -100,21 +100,21 @@ mod tests {
         };
         // The last one has been added and never been started.
         let members = [("n1", "a:1"), ("n2", "b:1"), ("n3", "c:1"), ("", "d:1")].map(member).to_vec();
-        Met::Member(MeetResponse { name: name.to_owned(), cluster_id, members, ..MeetResponse::default() })
+        Reply::Member(MeetResponse { name: name.to_owned(), cluster_id, members, ..MeetResponse::default() })
     }
 
-    fn nobody() -> Met {
-        Met::Nobody("no answer".to_owned())
+    fn nobody() -> Reply {
+        Reply::Unreachable("no answer".to_owned())
     }
 
-    fn more(listed: &Listed, met: &[Met]) -> Listed {
+    fn more(listed: &MemberList, met: &[Reply]) -> MemberList {
         match names(listed, met) {
-            Named::More(listed) => listed,
+            NameLookup::More(listed) => listed,
             other => panic!("nothing new: {other:?}"),
         }
     }
 
-    fn list(listed: &Listed) -> Vec<(&str, &str)> {
+    fn list(listed: &MemberList) -> Vec<(&str, &str)> {
         listed.members.iter().map(|(name, url)| (name.as_str(), url.addr.as_str())).collect()
     }
 
@@ -124,11 +124,11 @@ mod tests {
         assert_eq!(list(&listed), [("", "b:1"), ("", "c:1"), ("n1", "a:1")]);
         let listed = more(&listed, &[nobody(), says("n0", 0)]);
         assert_eq!(list(&listed), [("", "b:1"), ("n0", "c:1"), ("n1", "a:1")]);
-        let Named::Waits(why) = names(&listed, &[nobody(), says("n0", 0)]) else { panic!("b is silent") };
+        let NameLookup::Waits(why) = names(&listed, &[nobody(), says("n0", 0)]) else { panic!("b is silent") };
         assert!(why.ends_with("; http://b:1: no answer"), "{why}");
         let listed = more(&listed, &[says("n2", 0), says("n0", 0)]);
         assert_eq!(list(&listed), [("n0", "c:1"), ("n1", "a:1"), ("n2", "b:1")]);
-        assert_eq!((listed.me().0.as_str(), names(&listed, &[nobody(), nobody()])), ("n1", Named::All));
+        assert_eq!((listed.me().0.as_str(), names(&listed, &[nobody(), nobody()])), ("n1", NameLookup::All));
     }
 
     #[test]
@@ -136,7 +136,7 @@ mod tests {
         let listed = more(&found(), &[nobody(), says("n3", 7)]);
         assert_eq!(list(&listed), [("n1", "a:1"), ("n2", "b:1"), ("n3", "c:1")]);
         // One that has just been added is not among them by its name.
-        let new = Listed::alone("n4", url("d:1")).at_hosts(&url("d:1"), &[url("c:1"), url("d:1")]);
+        let new = MemberList::alone("n4", url("d:1")).at_hosts(&url("d:1"), &[url("c:1"), url("d:1")]);
         assert_eq!(list(&more(&new, &[says("n3", 7)])), [("n1", "a:1"), ("n2", "b:1"), ("n3", "c:1"), ("n4", "d:1")]);
     }
 
@@ -145,13 +145,15 @@ mod tests {
         let only = ClusterMember { name: "n1".to_owned(), peer_addr: "b:1".to_owned(), ..ClusterMember::default() };
         let answer =
             MeetResponse { name: "n1".to_owned(), cluster_id: 7, members: vec![only], ..MeetResponse::default() };
-        let Named::Waits(why) = names(&found(), &[Met::Member(answer), nobody()]) else { panic!("it is alone") };
+        let NameLookup::Waits(why) = names(&found(), &[Reply::Member(answer), nobody()]) else { panic!("it is alone") };
         assert!(why.contains("another --name"), "{why}");
     }
 
     #[test]
     fn two_members_with_one_name_are_told() {
-        let Named::Waits(why) = names(&found(), &[says("n2", 0), says("n1", 0)]) else { panic!("n1 is there twice") };
+        let NameLookup::Waits(why) = names(&found(), &[says("n2", 0), says("n1", 0)]) else {
+            panic!("n1 is there twice")
+        };
         assert!(why.starts_with("two members are called n1"), "{why}");
     }
 }

@@ -137,7 +137,7 @@ impl Registry {
         let own_key = self.key_of(&me.1);
         let own = members.iter().find(|member| member.entry.key == own_key);
 
-        refuse_namesake(me, own, &members)?;
+        refuse_duplicate_name(me, own, &members)?;
         if is_full && own.is_none() {
             let members = Names::of(members.iter().map(|member| member.name));
             return Err(RegistryError::Full { token: self.token.clone(), members });
@@ -203,7 +203,7 @@ impl Registry {
 }
 
 /// Refuses a name that another member has had before. That one goes on.
-fn refuse_namesake(
+fn refuse_duplicate_name(
     (name, _): &(String, Url),
     own: Option<&Registered>,
     members: &[Registered],

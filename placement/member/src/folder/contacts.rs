@@ -16,7 +16,7 @@ use super::write_retry::WriteRetry;
 const FILE: &str = "contacts";
 const TEMPORARY_FILE: &str = "contacts.new";
 /// Interval for checking whether the members have changed.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The contents of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub async fn remember(folder: Arc<Path>, port: Option<u16>, placement: Arc<Place
     loop {
         let now = Contacts { port, members: placement.endpoints() };
         if now == saved {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
         let (to, contacts) = (Arc::clone(&folder), now.clone());

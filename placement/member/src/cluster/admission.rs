@@ -1,5 +1,4 @@
-//! What follows from who is met at the addresses of `--initial-cluster`. Pure; `roles::member::meeting` does the
-//! asking.
+//! What follows from who is met at the addresses of `--initial-cluster`. Pure; `meeting` does the asking.
 //!
 //! A member with a new folder has no id yet, and cannot tell whether it is the first one of a new cluster, or has lost
 //! its folder and belongs to one that others know:
@@ -19,7 +18,7 @@
 //! with.
 //!
 //! A member whose flags name nobody else has nobody to ask. It may have been the first of a cluster that has grown since; then
-//! the others look for it, and it belongs to them ([`called`]). So it does if all that its flags name have been replaced.
+//! the others look for it, and it belongs to them ([`cluster_of_caller`]). So it does if all that its flags name have been replaced.
 
 use braid_proto::id::ClusterId;
 use braid_proto::pb::MeetResponse;
@@ -27,19 +26,19 @@ use braid_proto::url::Url;
 use thiserror::Error;
 
 use super::roster::Roster;
-use super::{Listed, Names};
+use super::{MemberList, Names};
 
 /// Who was met at the address of a member.
 #[derive(Clone, Debug)]
-pub enum Met {
+pub enum Reply {
     /// A member's process.
     Member(MeetResponse),
     /// One of an older version, whose cluster has the id that was made of these flags.
-    Older,
+    OldVersion,
     /// One of an older version, whose cluster has another id, by its word.
-    OlderStranger(String),
+    OldVersionMismatch(String),
     /// Nobody, and why.
-    Nobody(String),
+    Unreachable(String),
 }
 
 /// What a member with a new folder does next.
@@ -56,7 +55,7 @@ pub enum Next {
 /// Why a member with a new folder does not belong to those that it was told to belong to.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each message explains its variant")]
-pub enum Stranger {
+pub enum JoinError {
     #[error("{name} at {url} is of a cluster with another --initial-cluster-token; correct it, or --initial-cluster")]
     Token { name: String, url: Url },
     #[error(
@@ -78,21 +77,21 @@ pub enum Stranger {
     )]
     NotAdded { name: String, url: Url, me: String, given: Box<Url> },
     #[error("{name} at {url} says: {why}")]
-    Older { name: String, url: Url, why: String },
+    OldVersion { name: String, url: Url, why: String },
 }
 
 /// What follows for a member with a new folder from whom it has `met` at the addresses of all others, in their order.
 /// `begins`: it may begin a cluster.
-pub fn judge(listed: &Listed, begins: bool, met: &[Met]) -> Result<Next, Stranger> {
-    let met: Vec<(&(String, Url), &Met)> = listed.others().zip(met).collect();
+pub fn judge(listed: &MemberList, begins: bool, met: &[Reply]) -> Result<Next, JoinError> {
+    let met: Vec<(&(String, Url), &Reply)> = listed.others().zip(met).collect();
     let (mut clusters, mut refusal): (Vec<(&str, Roster)>, _) = (Vec::new(), None);
     for ((name, url), met) in &met {
         match met {
-            Met::Member(answer) => {
+            Reply::Member(answer) => {
                 if let Some(roster) = Roster::of_answer(answer) {
                     let known = match roster.has_changed {
                         true => admitted(listed, (name, url), answer, &roster),
-                        false => refuse_strangers(listed, (name, url), answer, &roster).map(|()| roster),
+                        false => refuse_mismatch(listed, (name, url), answer, &roster).map(|()| roster),
                     };
                     match known {
                         Ok(roster) => clusters.push((name, roster)),
@@ -100,11 +99,11 @@ pub fn judge(listed: &Listed, begins: bool, met: &[Met]) -> Result<Next, Strange
                     }
                 }
             }
-            Met::Older => clusters.push((name, listed.derived())),
-            Met::OlderStranger(why) => {
-                return Err(Stranger::Older { name: name.clone(), url: url.clone(), why: why.clone() });
+            Reply::OldVersion => clusters.push((name, listed.derived())),
+            Reply::OldVersionMismatch(why) => {
+                return Err(JoinError::OldVersion { name: name.clone(), url: url.clone(), why: why.clone() });
             }
-            Met::Nobody(_) => {}
+            Reply::Unreachable(_) => {}
         }
     }
     // Where members come and go, one may have heard of it later than another.
@@ -128,7 +127,7 @@ pub fn judge(listed: &Listed, begins: bool, met: &[Met]) -> Result<Next, Strange
 
 /// The cluster of somebody who looks for a member where this one is, if it is this one: by its name, or because somebody is
 /// expected at its address. `None`: another one had the address before.
-pub fn called(listed: &Listed, answer: &MeetResponse) -> Option<Roster> {
+pub fn cluster_of_caller(listed: &MemberList, answer: &MeetResponse) -> Option<Roster> {
     let roster = Roster::of_answer(answer).filter(|roster| roster.token == listed.token)?;
     let url = roster.members.iter().find(|known| known.name == answer.name).map(|known| known.url.clone())?;
     let known = admitted(listed, (&answer.name, &url), answer, &roster).ok()?;
@@ -137,14 +136,14 @@ pub fn called(listed: &Listed, answer: &MeetResponse) -> Option<Roster> {
 }
 
 /// Whether somebody else says to be this member, whose folder is of cluster `cluster`: then the folder is a copy.
-pub fn is_double(listed: &Listed, cluster: ClusterId, met: &Met) -> bool {
-    matches!(met, Met::Member(answer) if answer.cluster_id == cluster.0 && answer.name == listed.me().0)
+pub fn is_duplicate(listed: &MemberList, cluster: ClusterId, met: &Reply) -> bool {
+    matches!(met, Reply::Member(answer) if answer.cluster_id == cluster.0 && answer.name == listed.me().0)
 }
 
 /// What follows where nobody who answers has a cluster.
-fn among_new(listed: &Listed, begins: bool, met: &[(&(String, Url), &Met)]) -> Next {
+fn among_new(listed: &MemberList, begins: bool, met: &[(&(String, Url), &Reply)]) -> Next {
     let silent = met.iter().filter_map(|((name, url), met)| match met {
-        Met::Nobody(why) => Some(format!("{name} ({url}): {why}")),
+        Reply::Unreachable(why) => Some(format!("{name} ({url}): {why}")),
         _ => None,
     });
     let silent: Vec<String> = silent.collect();
@@ -157,11 +156,11 @@ fn among_new(listed: &Listed, begins: bool, met: &[(&(String, Url), &Met)]) -> N
     }
     let answers = || {
         met.iter().filter_map(|((name, _), met)| match met {
-            Met::Member(answer) => Some((name.as_str(), answer)),
+            Reply::Member(answer) => Some((name.as_str(), answer)),
             _ => None,
         })
     };
-    if let Some((name, _)) = answers().find(|(name, answer)| !is_alike(listed, name, answer)) {
+    if let Some((name, _)) = answers().find(|(name, answer)| !has_same_flags(listed, name, answer)) {
         return Next::Wait(format!(
             "{name} was started with another --initial-cluster or token; make them equal everywhere"
         ));
@@ -181,18 +180,18 @@ fn among_new(listed: &Listed, begins: bool, met: &[(&(String, Url), &Met)]) -> N
 /// The roster of a cluster whose members come and go, if this one is among them. As in etcd, it is known by its URL as long as
 /// it has not been started once, and by its name afterwards.
 fn admitted(
-    listed: &Listed,
+    listed: &MemberList,
     (name, url): (&str, &Url),
     answer: &MeetResponse,
     roster: &Roster,
-) -> Result<Roster, Stranger> {
+) -> Result<Roster, JoinError> {
     let me = listed.me();
     if roster.members.iter().any(|known| known.name == me.0) {
         refuse_elsewhere(listed, (name.to_owned(), url.clone()), answer)?;
         let members = roster.members.iter().filter(|known| !known.name.is_empty()).cloned().collect();
         return Ok(Roster { members, ..roster.clone() });
     }
-    roster.naming(me).ok_or_else(|| Stranger::NotAdded {
+    roster.naming(me).ok_or_else(|| JoinError::NotAdded {
         name: name.to_owned(),
         url: url.clone(),
         me: me.0.clone(),
@@ -200,50 +199,50 @@ fn admitted(
     })
 }
 
-fn refuse_strangers(
-    listed: &Listed,
+fn refuse_mismatch(
+    listed: &MemberList,
     (name, url): (&str, &Url),
     answer: &MeetResponse,
     roster: &Roster,
-) -> Result<(), Stranger> {
+) -> Result<(), JoinError> {
     let (name, url) = (name.to_owned(), url.clone());
     if answer.token != listed.token {
-        return Err(Stranger::Token { name, url });
+        return Err(JoinError::Token { name, url });
     }
     if roster.names() != listed.names() {
-        return Err(Stranger::Names { name, url, known: roster.names(), given: listed.names() });
+        return Err(JoinError::Names { name, url, known: roster.names(), given: listed.names() });
     }
     if answer.name != name {
-        return Err(Stranger::Name { name, url, found: answer.name.clone() });
+        return Err(JoinError::Name { name, url, found: answer.name.clone() });
     }
     refuse_elsewhere(listed, (name, url), answer)
 }
 
 /// Refuses a new folder at another address than the others know this member at.
-fn refuse_elsewhere(listed: &Listed, (name, url): (String, Url), answer: &MeetResponse) -> Result<(), Stranger> {
+fn refuse_elsewhere(listed: &MemberList, (name, url): (String, Url), answer: &MeetResponse) -> Result<(), JoinError> {
     let (me, given) = listed.me();
     let known = answer.members.iter().find(|member| member.name == *me);
     match known.filter(|known| known.peer_addr != given.addr && known.last_addr != given.addr) {
         Some(known) => {
             let known = Url { addr: known.last_addr.clone(), ..given.clone() }.to_string();
             let given = Box::new(given.clone());
-            Err(Stranger::Elsewhere { name, url, me: me.clone(), known, given })
+            Err(JoinError::Elsewhere { name, url, me: me.clone(), known, given })
         }
         None => Ok(()),
     }
 }
 
 /// Whether a member with a new folder was started with the same flags.
-fn is_alike(listed: &Listed, name: &str, answer: &MeetResponse) -> bool {
+fn has_same_flags(listed: &MemberList, name: &str, answer: &MeetResponse) -> bool {
     let members = answer.members.iter().map(|member| (member.name.as_str(), member.peer_addr.as_str()));
     let same = members.eq(listed.members.iter().map(|(name, url)| (name.as_str(), url.addr.as_str())));
     same && answer.token == listed.token && answer.name == name
 }
 
 /// Why a member whose folder is of `cluster` cannot go on: so many others are of another one that no majority is left.
-pub fn is_alone(listed: &Listed, cluster: ClusterId, met: &[Met]) -> Option<String> {
+pub fn majority_is_foreign(listed: &MemberList, cluster: ClusterId, met: &[Reply]) -> Option<String> {
     let is_other =
-        |met: &Met| matches!(met, Met::Member(answer) if answer.cluster_id != 0 && answer.cluster_id != cluster.0);
+        |met: &Reply| matches!(met, Reply::Member(answer) if answer.cluster_id != 0 && answer.cluster_id != cluster.0);
     let others = listed.others().zip(met).filter(|(_, met)| is_other(met));
     let others: Vec<&str> = others.map(|((name, _), _)| name.as_str()).collect();
     (others.len() > (listed.members.len() - 1) / 2).then(|| {
@@ -263,13 +262,13 @@ mod tests {
     use super::*;
     use crate::cluster::roster::KnownMember;
 
-    fn listed(me: usize, members: &[(&str, &str)]) -> Listed {
+    fn listed(me: usize, members: &[(&str, &str)]) -> MemberList {
         let member = |(name, addr): &(&str, &str)| ((*name).to_owned(), Url::of_address((*addr).to_owned()));
-        Listed { token: "t".to_owned(), members: members.iter().map(member).collect(), are_first: true, me }
+        MemberList { token: "t".to_owned(), members: members.iter().map(member).collect(), are_first: true, me }
     }
 
     /// n1, n2 and n3, seen by the first of them.
-    fn three() -> Listed {
+    fn three() -> MemberList {
         listed(0, &[("n1", "a:1"), ("n2", "b:1"), ("n3", "c:1")])
     }
 
@@ -287,16 +286,16 @@ mod tests {
         MeetResponse { name, token, cluster_id, members, begins: true, ..MeetResponse::default() }
     }
 
-    fn met(name: &str, cluster_id: u64) -> Met {
-        Met::Member(says(name, cluster_id))
+    fn met(name: &str, cluster_id: u64) -> Reply {
+        Reply::Member(says(name, cluster_id))
     }
 
-    fn nobody() -> Met {
-        Met::Nobody("no answer".to_owned())
+    fn nobody() -> Reply {
+        Reply::Unreachable("no answer".to_owned())
     }
 
     /// For whom the first one waits.
-    fn waits(met: &[Met]) -> String {
+    fn waits(met: &[Reply]) -> String {
         match judge(&three(), true, met) {
             Ok(Next::Wait(why)) => why,
             other => panic!("it does not wait: {other:?}"),
@@ -308,13 +307,13 @@ mod tests {
         let new = [met("n2", 0), met("n3", 0)];
         assert_eq!(judge(&three(), true, &new), Ok(Next::Begin));
         assert!(waits(&[met("n2", 0), nobody()]).contains("n3 (http://c:1): no answer"));
-        let second = Listed { me: 1, ..three() };
+        let second = MemberList { me: 1, ..three() };
         assert_eq!(judge(&second, true, &[met("n1", 0), met("n3", 0)]), Ok(Next::Wait(String::new())));
         // The first one is told that the cluster exists; it is left to the next one.
-        let waiting = Met::Member(MeetResponse { begins: false, ..says("n1", 0) });
+        let waiting = Reply::Member(MeetResponse { begins: false, ..says("n1", 0) });
         assert_eq!(judge(&second, true, &[waiting, met("n3", 0)]), Ok(Next::Begin));
         assert_eq!(judge(&three(), false, &new), Ok(Next::Wait(String::new())));
-        let other = Met::Member(MeetResponse { token: "u".to_owned(), ..says("n3", 0) });
+        let other = Reply::Member(MeetResponse { token: "u".to_owned(), ..says("n3", 0) });
         assert!(waits(&[met("n2", 0), other]).starts_with("n3 was started with another --initial-cluster"));
     }
 
@@ -323,22 +322,23 @@ mod tests {
         let Ok(Next::Join(roster)) = judge(&three(), true, &[nobody(), met("n3", 7)]) else { panic!("it is let in") };
         let ids: Vec<u64> = roster.members.iter().map(|member| member.id).collect();
         assert_eq!((roster.cluster_id, ids), (ClusterId(7), vec![10, 11, 12]));
-        assert_eq!(judge(&three(), true, &[Met::Older, nobody()]), Ok(Next::Join(three().derived())));
+        assert_eq!(judge(&three(), true, &[Reply::OldVersion, nobody()]), Ok(Next::Join(three().derived())));
         assert!(waits(&[met("n2", 8), met("n3", 7)]).starts_with("n2 and n3 are of two clusters"));
     }
 
     #[test]
     fn who_does_not_belong_to_a_cluster_is_told_why() {
         let met = [met("n2", 7), nobody()];
-        let refused = |listed: &Listed| judge(listed, true, &met).expect_err("it does not belong there").to_string();
-        let other_token = Listed { token: "u".to_owned(), ..three() };
+        let refused =
+            |listed: &MemberList| judge(listed, true, &met).expect_err("it does not belong there").to_string();
+        let other_token = MemberList { token: "u".to_owned(), ..three() };
         assert!(refused(&other_token).contains("another --initial-cluster-token"));
         let stranger = listed(2, &[("n2", "b:1"), ("n3", "c:1"), ("n4", "d:1")]);
         assert!(refused(&stranger).contains("cluster of n1, n2, n3, and --initial-cluster has n2, n3, n4"));
         let elsewhere = listed(0, &[("n1", "x:1"), ("n2", "b:1"), ("n3", "c:1")]);
         assert!(refused(&elsewhere).contains("knows n1 at http://a:1, and --initial-cluster has it at http://x:1"));
         let exchanged = listed(0, &[("n1", "a:1"), ("n2", "c:1"), ("n3", "b:1")]);
-        let met = [Met::Member(says("n3", 7)), nobody()];
+        let met = [Reply::Member(says("n3", 7)), nobody()];
         let refused = judge(&exchanged, true, &met).expect_err("the names are exchanged").to_string();
         assert!(refused.contains("has n2 at http://c:1, and n3 answers there"), "{refused}");
     }
@@ -358,9 +358,9 @@ mod tests {
             last_addr: "e:1".into(),
             ..Default::default()
         });
-        let met = [Met::Member(answer), nobody()];
+        let met = [Reply::Member(answer), nobody()];
         // Neither the token nor the rest of the list matters, as in etcd.
-        let new = Listed { token: "u".to_owned(), ..listed(2, &[("n1", "a:1"), ("n2", "b:1"), ("n4", "d:1")]) };
+        let new = MemberList { token: "u".to_owned(), ..listed(2, &[("n1", "a:1"), ("n2", "b:1"), ("n4", "d:1")]) };
         let Ok(Next::Join(roster)) = judge(&new, false, &met[..]) else { panic!("it is let in") };
         let known: Vec<(&str, u64)> = roster.members.iter().map(|known| (known.name.as_str(), known.id)).collect();
         assert_eq!(known, [("n1", 10), ("n2", 11), ("n3", 12), ("n4", 20)]);
@@ -375,18 +375,21 @@ mod tests {
     #[test]
     fn a_member_alone_belongs_to_those_who_look_for_it() {
         let alone = |name: &str, addr: &str| listed(0, &[(name, addr)]);
-        let Some(roster) = called(&alone("n1", "a:1"), &says("n2", 7)) else { panic!("it is n1") };
+        let Some(roster) = cluster_of_caller(&alone("n1", "a:1"), &says("n2", 7)) else { panic!("it is n1") };
         let ids: Vec<u64> = roster.members.iter().map(|member| member.id).collect();
         assert_eq!((roster.cluster_id, ids, roster.has_changed), (ClusterId(7), vec![10, 11, 12], true));
-        assert_eq!(called(&alone("billing", "a:1"), &says("n2", 7)), None, "n1 had the address before");
-        assert_eq!(called(&alone("n1", "x:1"), &says("n2", 7)), None, "n1 is elsewhere");
-        assert_eq!(called(&Listed { token: "u".to_owned(), ..alone("n1", "a:1") }, &says("n2", 7)), None);
-        assert_eq!(called(&alone("n1", "a:1"), &says("n2", 0)), None, "it has no cluster itself");
+        assert_eq!(cluster_of_caller(&alone("billing", "a:1"), &says("n2", 7)), None, "n1 had the address before");
+        assert_eq!(cluster_of_caller(&alone("n1", "x:1"), &says("n2", 7)), None, "n1 is elsewhere");
+        assert_eq!(
+            cluster_of_caller(&MemberList { token: "u".to_owned(), ..alone("n1", "a:1") }, &says("n2", 7)),
+            None
+        );
+        assert_eq!(cluster_of_caller(&alone("n1", "a:1"), &says("n2", 0)), None, "it has no cluster itself");
     }
 
     #[test]
     fn a_folder_waits_while_a_majority_runs_another_cluster() {
-        let alone = |met: &[Met]| is_alone(&three(), ClusterId(7), met);
+        let alone = |met: &[Reply]| majority_is_foreign(&three(), ClusterId(7), met);
         assert!(
             alone(&[met("n2", 8), met("n3", 8)]).is_some_and(|why| why.starts_with("n2 and n3 run another cluster"))
         );
@@ -406,8 +409,8 @@ mod tests {
             ["n3"],
             "nobody asks where n2 was"
         );
-        assert_eq!(is_alone(&left, ClusterId(7), &[met("n3", 7)]), None);
-        assert!(is_alone(&left, ClusterId(7), &[met("n3", 8)]).is_some());
+        assert_eq!(majority_is_foreign(&left, ClusterId(7), &[met("n3", 7)]), None);
+        assert!(majority_is_foreign(&left, ClusterId(7), &[met("n3", 8)]).is_some());
         assert_eq!(three().with_changes(&begun).others().count(), 2);
     }
 }

@@ -6,9 +6,9 @@ use crate::Settings;
 
 /// See the module's page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way<'a> {
+pub enum Source<'a> {
     /// `--initial-cluster` lists them, or there are none.
-    Listed,
+    Flags,
     /// They register in a running etcd or braid.
     Registry {
         /// The name of the new cluster there.
@@ -26,7 +26,7 @@ pub enum Way<'a> {
 /// Flags that do not go together.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each message explains its variant")]
-pub enum WayError {
+pub enum SourceError {
     #[error("{0} and {1} both say who the members are; give one of them")]
     Both(&'static str, &'static str),
     #[error("{given} says nothing without {missing}; give both, or neither")]
@@ -39,10 +39,10 @@ const TOKEN: &str = "--discovery-token";
 const RECORDS: &str = "--discovery-srv";
 const SERVICE: &str = "--discovery-srv-name";
 
-impl<'a> Way<'a> {
+impl<'a> Source<'a> {
     /// Reads the flags of a placement member.
-    pub fn of(settings: &'a Settings) -> Result<Self, WayError> {
-        let half = |given, missing| Err(WayError::Half { given, missing });
+    pub fn of(settings: &'a Settings) -> Result<Self, SourceError> {
+        let half = |given, missing| Err(SourceError::Half { given, missing });
         let registry = match (&settings.discovery_token, settings.has_discovery_endpoints) {
             (Some(token), true) => Some(Self::Registry { token }),
             (Some(_), false) => return half(TOKEN, ENDPOINTS),
@@ -56,10 +56,10 @@ impl<'a> Way<'a> {
             (None, None) => None,
         };
         match (settings.initial_cluster.is_some(), registry, records) {
-            (true, Some(_), _) => Err(WayError::Both(LISTED, ENDPOINTS)),
-            (true, _, Some(_)) => Err(WayError::Both(LISTED, RECORDS)),
-            (_, Some(_), Some(_)) => Err(WayError::Both(ENDPOINTS, RECORDS)),
-            (_, registry, records) => Ok(registry.or(records).unwrap_or(Self::Listed)),
+            (true, Some(_), _) => Err(SourceError::Both(LISTED, ENDPOINTS)),
+            (true, _, Some(_)) => Err(SourceError::Both(LISTED, RECORDS)),
+            (_, Some(_), Some(_)) => Err(SourceError::Both(ENDPOINTS, RECORDS)),
+            (_, registry, records) => Ok(registry.or(records).unwrap_or(Self::Flags)),
         }
     }
 }
