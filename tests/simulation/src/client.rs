@@ -30,6 +30,7 @@ mod auditor;
 mod bulk;
 mod channel;
 mod compactor;
+mod copier;
 mod filler;
 mod lease_holder;
 mod lister;

@@ -39,9 +39,10 @@ pub struct Last {
 }
 
 impl Last {
-    /// Draws a moment at which small files are synced. A first start has some twenty of these, and a raft snapshot ten.
+    /// Draws a moment at which small files are synced. A first start has some fifty of these, and a raft snapshot ten.
     pub fn of_files(random: &mut Random) -> Self {
-        let (writes, kept) = (1 + random.below(24), [0, 500, 1_000][random.below(3) as usize]);
+        let most = [12, 56][random.below(2) as usize];
+        let (writes, kept) = (1 + random.below(most), [0, 500, 1_000][random.below(3) as usize]);
         Self { disk: FILES, after: None, writes, synced: false, kept }
     }
 }

@@ -132,7 +132,7 @@ pub struct Outage {
 pub struct Away {
     /// Its number.
     pub server: Address,
-    /// When it begins, counted from the cluster's first response.
+    /// When it begins, counted from the cluster's first response, or as soon after that as another member knows the cluster.
     pub from: Duration,
     /// When it ends.
     pub to: Duration,
@@ -149,6 +149,7 @@ pub struct Faults {
     planned: Vec<Away>,
     /// Planned restarts: when, and which server.
     restarts: Vec<(Duration, Address)>,
+    restarts_move: bool,
     /// The time from which faults are possible.
     began: Option<Duration>,
     troubles: Vec<(Duration, Trouble)>,
@@ -198,6 +199,7 @@ impl Faults {
             ambush: setup.ambush.map(Ambush::new),
             planned: setup.away.clone(),
             restarts: setup.restarts.clone(),
+            restarts_move: setup.restarts_move,
             began: None,
             troubles: Vec::new(),
             kinds,
@@ -260,15 +262,17 @@ impl Faults {
         if over {
             return;
         }
-        let (due, later) = std::mem::take(&mut self.planned).into_iter().partition(|away| began + away.from <= now);
-        self.planned = later;
-        for Away { server, to, .. } in due {
+        while let Some(due) =
+            self.planned.iter().position(|away| began + away.from <= now && on.may_lose_folder(away.server))
+        {
+            let Away { server, to, .. } = self.planned.remove(due);
             on.kill(server, None);
             let trouble = on.lose_folder(server, self.dealt);
             self.add(began + to, trouble);
         }
         for (_, server) in self.restarts.extract_if(.., |(at, _)| began + *at <= now) {
             on.kill(server, None);
+            on.machines[server as usize - 1].has_moved.store(self.restarts_move, Ordering::Relaxed);
             on.start(server);
         }
         if let Some(outage) = self.outage.take_if(|outage| began + outage.from <= now) {
@@ -360,7 +364,8 @@ impl Faults {
             _ => {
                 let mut kept = |writes| random.below(writes as u64 + 1) as usize;
                 on.kill(server, (kind == Kind::Power).then_some(&mut kept));
-                Some(if kind == Kind::Folder { on.lose_folder(server, self.dealt) } else { Trouble::Down(server) })
+                let is_lost = kind == Kind::Folder && on.may_lose_folder(server);
+                Some(if is_lost { on.lose_folder(server, self.dealt) } else { Trouble::Down(server) })
             }
         }
     }
@@ -514,6 +519,12 @@ impl Struck<'_, '_> {
         self.bury(server);
     }
 
+    /// Whether another member knows the cluster. If all have empty folders at once, they rightly begin a new one.
+    fn may_lose_folder(&self, server: Address) -> bool {
+        let mut others = self.machines.iter().filter(|machine| machine.has_member() && machine.number != server);
+        others.any(|machine| machine.folder.lock().cluster.is_some())
+    }
+
     /// Starts a server that is down with an empty folder, whose name ends in `number`.
     fn lose_folder(&mut self, server: Address, number: u32) -> Trouble {
         crash::changes_folder(server);
@@ -535,9 +546,7 @@ impl Struck<'_, '_> {
             self.book.check_refusal(registered.store_id);
             self.kill(machine.number, None);
             crash::changes_folder(machine.number);
-            let mut folder = machine.folder.lock();
-            folder.lose_store(registered.store_id);
-            drop(folder);
+            machine.folder.lock().lose_store();
             self.start(machine.number);
         }
     }

@@ -70,6 +70,14 @@ pub fn start(dir: &Path) {
     .expect(READABLE);
 }
 
+/// Replaces `to` by a copy of the folder `from`.
+pub fn duplicate(from: &Path, to: &Path) {
+    if to.exists() {
+        fs::remove_dir_all(to).expect(READABLE);
+    }
+    Inode::at(from).and_then(|inode| inode.copy(&mut None)?.write(to)).expect(READABLE);
+}
+
 /// A path that leads to an open file, even if it has no name any more.
 fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()

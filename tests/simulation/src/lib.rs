@@ -26,6 +26,7 @@ mod destructions;
 pub mod faults;
 mod files;
 mod holes;
+mod identities;
 mod leases;
 pub mod machine;
 mod memory;

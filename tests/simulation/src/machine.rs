@@ -75,9 +75,12 @@ pub fn has_clock(computer: Address, rate: u64) {
     RATES.with_borrow_mut(|rates| _ = rates.insert(computer, rate));
 }
 
-/// From now on, this computer has room for `bytes`, which the rows on `disk` use up.
-pub fn set_disk(computer: Address, bytes: u64, disk: MemoryDisk) {
-    SMALL_DISKS.with_borrow_mut(|disks| _ = disks.insert(computer, (bytes, disk)));
+/// From now on, this computer has room for so many bytes, which the rows on this disk use up. `None`: it never fills up.
+pub fn set_disk(computer: Address, small: Option<(u64, MemoryDisk)>) {
+    SMALL_DISKS.with_borrow_mut(|disks| match small {
+        Some(small) => disks.insert(computer, small),
+        None => disks.remove(&computer),
+    });
 }
 
 /// Makes the disk of this computer stop taking rows, or take them again.

@@ -343,6 +343,11 @@ pub fn start(computer: Address) {
     NET.with_borrow_mut(|net| _ = net.silent.remove(&computer));
 }
 
+/// A port takes no new connections.
+pub fn close(computer: Address, port: u16) {
+    drop(NET.with_borrow_mut(|net| net.listeners.remove(&(computer, port))));
+}
+
 /// A computer is gone: all its connections end, in the order in which they began.
 pub fn kill(computer: Address) {
     let (listeners, ends) = NET.with_borrow_mut(|net| {

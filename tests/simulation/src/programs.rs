@@ -5,7 +5,6 @@ use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use std::{fmt, panic, thread};
@@ -142,17 +141,9 @@ pub(crate) fn server(number: u64, cuts: &[&[u8]], dir: &Path) -> Arc<Machine> {
     Arc::new(Machine {
         number,
         servers: SERVERS,
-        is_bare: false,
         cuts: cuts.iter().map(|key| user_key(key)).collect(),
         folder: Mutex::new(Folder::new(dir.join(name(number)))),
-        clock: None,
-        slow_disk: None,
-        disk_bytes: None,
-        bug: None,
-        is_refused: AtomicBool::default(),
-        stop: Mutex::default(),
-        has_stopped: AtomicBool::default(),
-        leases: Mutex::default(),
+        ..Machine::default()
     })
 }
 

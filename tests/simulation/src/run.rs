@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use std::{fmt, panic, thread};
@@ -24,6 +24,7 @@ use crate::computers::{Computers, Outcome};
 use crate::counters::Counters;
 use crate::destructions::Destructions;
 use crate::faults::{Faults, Handicap, Struck};
+use crate::identities::Identities;
 use crate::leases::Leases;
 use crate::scene::Scene;
 use crate::server::{Folder, Machine, name};
@@ -136,9 +137,11 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let troubles = TROUBLES
         + setup.outage.map_or(Duration::ZERO, |outage| outage.length)
         + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH);
+    let mut identities = Identities::default();
     let look = |computers: &Computers<'_>| {
         leases.look(computers, &machines);
         destructions.look(&book.scene);
+        identities.check(computers.elapsed(), &machines);
     };
     let patience = patience(&setup, &book);
     let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), patience, look);
@@ -155,6 +158,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     violations.extend(kept.into_iter().map(|text| Violation { property: "memory", text }));
     violations.extend(work::found().into_iter().map(|text| Violation { property: "held up", text }));
     violations.extend(leases.found().map(|text| Violation { property: "two leases", text }));
+    violations.extend(identities.violations());
     let forgotten = crash::forgotten().into_iter();
     violations.extend(forgotten.map(|text| Violation { property: "forgotten boundary", text }));
     violations.extend(destroyed.into_iter().map(|text| Violation { property: "destroyed replica", text }));
@@ -194,10 +198,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             slow_disk: setup.slow_disks.iter().find(|(slow, _)| *slow == number).map(|(_, write)| *write),
             disk_bytes: setup.disks.get(number as usize - 1).copied(),
             bug: setup.bug,
-            is_refused: AtomicBool::default(),
-            stop: Mutex::default(),
-            has_stopped: AtomicBool::default(),
-            leases: Mutex::default(),
+            ..Machine::default()
         })
     };
     let machines: Vec<Arc<Machine>> = (1..=setup.processes()).map(server).collect();
@@ -273,6 +274,9 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     }
     if setup.bulk {
         clients.push(Box::pin(book.clone().delete_in_bulk(seed)));
+    }
+    if setup.copies {
+        clients.push(Box::pin(book.clone().start_copies(seed)));
     }
     if setup.races {
         clients.push(Box::pin(book.clone().race(seed)));

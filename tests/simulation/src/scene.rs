@@ -59,6 +59,11 @@ impl Scene {
         self.machines.replace(machines);
     }
 
+    /// One of the servers.
+    pub fn machine(&self, server: Address) -> Arc<Machine> {
+        Arc::clone(&self.machines.borrow()[server as usize - 1])
+    }
+
     /// Notes that a server is unavailable from now on.
     pub fn leaves(&self, server: Address, now: Duration) {
         self.gone.borrow_mut().entry(server).or_insert(now);

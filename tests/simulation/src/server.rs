@@ -1,38 +1,45 @@
-//! One server of a simulated cluster: the parts that `braid server` puts together, on simulated ports and disks.
+//! One server of a simulated cluster: the parts that `braid server` puts together, on simulated ports and disks. Its cluster and its ids
+//! come from `braid_member`, as there.
 
 use std::error::Error;
+use std::fs;
 use std::future::pending;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use braid_host::memory::MemoryDisk;
-use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
-use braid_member::registration::{Registered, register};
-use braid_placement::{AutoCompaction, MemberConfig, Placement, PlacementConfig};
+use braid_host::transport::TransportConfig;
+use braid_member::cluster::{MemberList, Membership};
+use braid_member::fabric::Fabric;
+use braid_member::folder::identity::{Claim, IDENTITY_FILE, Role, TEMPORARY_FILE};
+use braid_member::folder::{Folder as DataFolder, PLACEMENT, STORE, neighbours};
+use braid_member::registration::{self, Registered};
+use braid_member::{Layout, Member, Settings, force, meeting};
+use braid_placement::{AutoCompaction, CheckSchedule};
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
 use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
 use braid_proto::service::NumberService;
+use braid_proto::url::Url;
 use braid_proxy::auth::config::AuthConfig;
 use braid_proxy::port::serve::{CANCELLED_MAX, STRAY_FRAMES_MAX};
 use braid_proxy::{Proxy, ProxyConfig};
 use braid_store::{SpaceLimits, Store, StoreConfig};
 use braid_store_client::RegionClient;
-use braid_world::world;
+use braid_world::{durable, world};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tonic::service::Routes;
 use tonic::transport::Server as GrpcServer;
 
 use crate::computers::Outcome;
-use crate::net::{Address, Incoming};
+use crate::net::{self, Address, Incoming};
 use crate::planted::{self, Bug};
 use crate::{files, machine, slow_disk, work};
 
@@ -40,15 +47,17 @@ use crate::{files, machine, slow_disk, work};
 pub const PLACEMENT_PORT: u16 = 2380;
 /// Where stores listen.
 pub const STORE_PORT: u16 = 2381;
+/// Where a member listens after it has moved.
+const MOVED_PORT: u16 = 2382;
 /// Where clients are served.
 pub const CLIENT_PORT: u16 = 2379;
 /// A store refuses puts if its disk has fewer free bytes.
 pub const FREE_BYTES_MIN: u64 = 512 << 10;
 /// The lowest cost that bcrypt allows.
 const BCRYPT_COST: u32 = 4;
-const CLUSTER: ClusterId = ClusterId(0xb4a1d);
 
 /// What outlives the processes of one server.
+#[derive(Default)]
 pub struct Machine {
     /// Its number, from 1 on.
     pub number: u64,
@@ -68,6 +77,10 @@ pub struct Machine {
     pub disk_bytes: Option<u64>,
     /// Its planted bug.
     pub bug: Option<Bug>,
+    /// Its flags give its member another address than at first.
+    pub has_moved: AtomicBool,
+    /// The member of its last process was opened.
+    pub is_member_open: AtomicBool,
     /// Its store was removed, and must stop.
     pub is_refused: AtomicBool,
     /// Asks its process to stop.
@@ -82,7 +95,7 @@ pub struct Machine {
 type ListLeases = Box<dyn Fn() -> Vec<Arc<Region>> + Send + Sync>;
 
 /// A server's folder.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Folder {
     /// Small files.
     pub dir: PathBuf,
@@ -90,20 +103,29 @@ pub struct Folder {
     pub disks: [MemoryDisk; 2],
     /// Its store's registration with placement.
     pub registered: Option<Registered>,
-    /// The name of its store's part of the folder.
-    store: String,
+    /// The cluster that a process has run in with this folder.
+    pub cluster: Option<ClusterId>,
+    /// The id of its member; 0: it has none yet.
+    pub member_id: u64,
+    /// How many stores it has had before the current one.
+    pub stores_lost: u32,
 }
 
 impl Folder {
     /// An empty one.
     pub fn new(dir: PathBuf) -> Self {
-        Self { dir, disks: [MemoryDisk::default(), MemoryDisk::default()], registered: None, store: "store".to_owned() }
+        Self { dir, ..Self::default() }
     }
 
-    /// Replaces the store `before` with an empty one that placement does not know.
-    pub fn lose_store(&mut self, before: StoreId) {
+    /// Deletes the store and its id, as the manual says. The process must have ended.
+    pub fn lose_store(&mut self) {
         (self.disks[1], self.registered) = (MemoryDisk::default(), None);
-        self.store = format!("store-after-{before}");
+        self.stores_lost += 1;
+        files::start(&self.dir);
+        fs::remove_dir_all(self.dir.join(STORE)).expect("it had a store");
+        let identity = fs::read_to_string(self.dir.join(IDENTITY_FILE)).expect("it has an identity");
+        let kept: String = identity.split_inclusive('\n').filter(|line| !line.starts_with("store-id")).collect();
+        durable::replace(&self.dir, IDENTITY_FILE, TEMPORARY_FILE, kept.as_bytes()).expect("it can be written");
     }
 }
 
@@ -117,8 +139,12 @@ pub fn number(name: &str) -> Option<Address> {
     name.strip_prefix('n')?.parse().ok()
 }
 
-fn member_address(number: Address) -> String {
-    format!("{}:{PLACEMENT_PORT}", name(number))
+fn member_port(has_moved: bool) -> u16 {
+    if has_moved { MOVED_PORT } else { PLACEMENT_PORT }
+}
+
+fn member_url(number: Address, has_moved: bool) -> Url {
+    Url::of_address(format!("{}:{}", name(number), member_port(has_moved)))
 }
 
 impl Machine {
@@ -134,54 +160,38 @@ impl Machine {
         if let Some(rate) = self.clock {
             machine::has_clock(self.number, rate);
         }
-        let own = self.number;
-        let (registry, book) = (LocalRegistry::default(), AddressBook::default());
-        for number in 1..=self.servers {
-            book.set(Domain::Placement, number, &member_address(number));
+        self.is_member_open.store(false, Ordering::Relaxed);
+        let mut folder = self.open_folder()?;
+        let Links { cluster, id, member, client, fabric } = self.join_cluster(&mut folder).await?;
+        let drawn = NumbersConfig::new(world::draw().max(1), cluster.0);
+        let request = self.registration(cluster);
+        let mut registered = None;
+        if self.has_store() {
+            let claim = Claim::new(self.role(), &request.name);
+            registered = Some(registration::admit(&client, request.clone(), &mut folder, claim).await?);
+            self.folder.lock().registered = registered;
         }
-        let unlimited = TransportConfig { snapshot_bytes_per_second: 0 };
-        let transport = GrpcTransport::new(Handle::current(), CLUSTER, book.clone(), registry.clone(), unlimited);
-        let transport = Arc::new(transport);
-        let raft = RaftService::new(CLUSTER, registry.clone());
-
-        let folder = self.folder.lock().clone();
-        if let Some(bytes) = self.disk_bytes {
-            machine::set_disk(own, bytes, folder.disks[1].clone());
-        }
-        files::start(&folder.dir);
-        let dirs = ["placement", &folder.store].map(|part| folder.dir.join(part));
-        folder.disks.iter().zip(&dirs).for_each(|(disk, dir)| disk.mount(dir));
-        let mut placement = None;
-        if self.has_member() {
-            let opened = Placement::open(self.member_config(dirs[0].clone()), transport.clone(), book.clone()).await?;
-            registry.register(Domain::Placement, own, opened.inbound());
-            serve(Incoming::at(own, PLACEMENT_PORT), opened.add_to(Routes::new(raft.clone().into_server())));
-            placement = Some(opened);
-        }
-
-        let others = (1..=self.servers).filter(|number| *number != own);
-        let endpoints = self.has_member().then_some(own).into_iter().chain(others).map(member_address).collect();
-        let client = Arc::new(PlacementClient::new(endpoints));
-        let registered = if self.has_store() { Some(self.register(&client).await?) } else { None };
-        let drawn = NumbersConfig::new(world::draw().max(1), CLUSTER.0);
-        let sequencer = placement.as_ref().map(|placement| self.sequencer(placement.number_service()));
+        let sequencer = member.as_ref().map(|member| self.sequencer(member.number_service()));
         let numbers = Numbers::start(drawn, Arc::clone(&client), sequencer);
-        let regions = RegionClient::connect(CLUSTER, Arc::clone(&client));
+        let regions = RegionClient::connect(cluster, Arc::clone(&client));
         let mut store = None;
         if let Some(registered) = registered {
-            let config = store_config(dirs[1].clone(), registered);
+            let (config, book) = (store_config(folder.part(STORE)?, registered), fabric.addresses.clone());
+            neighbours::recall(folder.path(), &book);
+            tokio::spawn(neighbours::remember(Arc::from(folder.path()), book.clone()));
             let (client, numbers, regions) = (Arc::clone(&client), Arc::clone(&numbers), Arc::clone(&regions));
-            store = Some(Store::open(config, client, numbers, regions, transport, book).await?);
+            store = Some(Store::open(config, client, numbers, regions, fabric.transport(), book).await?);
         }
-        let _leaves = store.as_ref().map(|store| self.serve_store(store, &regions, &registry, raft));
+        let _leaves = store.as_ref().map(|store| self.serve_store(store, &regions, &fabric));
 
         // With `beside_from: 1`, a few clients take the paths that otherwise need many.
         let auth = AuthConfig { bcrypt_cost: BCRYPT_COST, ..AuthConfig::default() };
-        let config = ProxyConfig { beside_from: 1, watch_shards: 2, auth, ..ProxyConfig::new(CLUSTER, own, name(own)) };
-        let proxy = self.has_proxy().then(|| Proxy::start(config, client, Arc::clone(&numbers), regions));
+        let config =
+            ProxyConfig { beside_from: 1, watch_shards: 2, auth, ..ProxyConfig::new(cluster, id, name(self.number)) };
+        let proxy = self.has_proxy().then(|| Proxy::start(config, Arc::clone(&client), Arc::clone(&numbers), regions));
         let serving = async {
             let Some(proxy) = &proxy else { return pending().await };
-            let mut clients = Incoming::at(own, CLIENT_PORT);
+            let mut clients = Incoming::at(self.number, CLIENT_PORT);
             while let Some(connection) = clients.try_next().await? {
                 tokio::spawn(proxy.converse(connection));
             }
@@ -191,7 +201,8 @@ impl Machine {
             biased;
             served = serving => served?,
             () = stop.notified() => {}
-            () = self.note_refusal(store.as_ref()) => {}
+            error = registration::copied(&client) => return Err(error.into()),
+            () = self.note_refusal(store.as_ref().zip(registered), &client, request) => {}
         }
         if let Some(proxy) = &proxy {
             proxy.stop();
@@ -200,8 +211,8 @@ impl Machine {
             store.shutdown().await;
         }
         numbers.stop();
-        if let Some(placement) = placement {
-            placement.shutdown().await;
+        if let Some(member) = member {
+            member.shutdown().await;
         }
         self.has_stopped.store(true, Ordering::Relaxed);
         Ok(())
@@ -220,31 +231,93 @@ impl Machine {
         !self.is_bare && self.number != self.servers + 1
     }
 
-    fn member_config(&self, dir: PathBuf) -> PlacementConfig {
-        let member = |id| MemberConfig { id, name: name(id), peer_addr: member_address(id) };
-        PlacementConfig {
-            dir,
-            cluster_id: CLUSTER,
-            member_id: self.number,
-            members: (1..=self.servers).map(member).collect(),
-            added: false,
-            replicas_max: 3,
-            new: true,
-            replicas: self.servers.min(3) as usize,
-            split_keys: self.cuts.clone(),
-            auto_compaction: AutoCompaction::Off,
-            replica_check: Default::default(),
+    fn role(&self) -> Role {
+        match (self.has_member(), self.has_store()) {
+            (true, true) => Role::Server,
+            (true, false) => Role::Placement,
+            (false, _) => Role::Store,
         }
     }
 
-    /// Makes `store` reachable from this process and from others.
-    fn serve_store(
+    fn open_folder(&self) -> anyhow::Result<DataFolder> {
+        let Folder { dir, disks, .. } = self.folder.lock().clone();
+        files::start(&dir);
+        disks.iter().zip([PLACEMENT, STORE]).for_each(|(disk, part)| disk.mount(&dir.join(part)));
+        // A small disk here has less room than a real process needs to start.
+        machine::set_disk(self.number, None);
+        let folder = DataFolder::open_without_reserve(&dir, |_| false)?;
+        machine::set_disk(self.number, self.disk_bytes.map(|bytes| (bytes, disks[1].clone())));
+        Ok(folder)
+    }
+
+    /// Finds the cluster of the process, and opens its member if it has one.
+    async fn join_cluster(&self, folder: &mut DataFolder) -> anyhow::Result<Links> {
+        let links = |cluster, id, client: PlacementClient| {
+            self.folder.lock().cluster = Some(cluster);
+            client.belong_to(cluster);
+            let fabric = Arc::new(Fabric::new(cluster, TransportConfig { snapshot_bytes_per_second: 0 }));
+            Links { cluster, id, member: None, client: Arc::new(client), fabric }
+        };
+        if !self.has_member() {
+            let endpoints: Vec<Url> = (1..=self.servers).map(|number| member_url(number, false)).collect();
+            let client = registration::placement_client(&endpoints)?;
+            let cluster = match registration::known(folder) {
+                Some(known) => known.cluster_id,
+                None => registration::cluster_of(&client).await?,
+            };
+            return Ok(links(cluster, self.number, client));
+        }
+        let has_moved = self.has_moved.load(Ordering::Relaxed);
+        let port = member_port(has_moved);
+        let lend_port = async |routes| {
+            let (_serving, ended) = oneshot::channel::<()>();
+            serve(Incoming::at(self.number, port), routes, async { _ = ended.await });
+            pending().await
+        };
+        let membership = self.settle(folder, has_moved, lend_port).await?;
+        net::close(self.number, port);
+        self.folder.lock().member_id = membership.me().id;
+        let links = links(membership.cluster_id, membership.me().id, PlacementClient::new(membership.endpoints()));
+        let layout = Layout { replicas: self.servers.min(3) as usize, replicas_max: 3, cuts: self.cuts.clone() };
+        let (checks, fabric) = (CheckSchedule::default(), &links.fabric);
+        let mut member = Member::open(&membership, true, layout, AutoCompaction::Off, checks, folder, fabric).await?;
+        member.remember_in(folder.path(), membership.roster());
+        serve(Incoming::at(self.number, port), fabric.guard(member.add_to(fabric.routes())), pending());
+        self.is_member_open.store(true, Ordering::Relaxed);
+        Ok(Links { member: Some(member), ..links })
+    }
+
+    /// Starts a second process of this server in `dir`, at the address that the first one does not have. It ends once it has its ids.
+    ///
+    /// # Errors
+    /// It is refused.
+    pub async fn start_copy(&self, dir: &Path) -> anyhow::Result<Membership> {
+        let mut folder = DataFolder::open_without_reserve(dir, |_| false)?;
+        self.settle(&mut folder, !self.has_moved.load(Ordering::Relaxed), async |_| pending().await).await
+    }
+
+    /// Its flags say that the cluster is new, and where the others were at first. `serve` must not return.
+    async fn settle(
         &self,
-        store: &Store,
-        regions: &Arc<RegionClient>,
-        registry: &LocalRegistry,
-        raft: RaftService,
-    ) -> Leaves {
+        folder: &mut DataFolder,
+        has_moved: bool,
+        serve: impl AsyncFnOnce(Routes) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Membership> {
+        let entry = |number| format!("{}={}", name(number), member_url(number, has_moved && number == self.number));
+        let settings = Settings {
+            name: name(self.number),
+            listen_peer_urls: vec![member_url(self.number, has_moved)],
+            initial_cluster: Some((1..=self.servers).map(entry).collect::<Vec<_>>().join(",")),
+            is_new: true,
+            ..Settings::default()
+        };
+        force::record_flag(&settings, folder)?;
+        let settled = meeting::settle(&settings, self.role(), &MemberList::of(&settings)?, folder, serve).await?;
+        Ok(settled.expect("the port is served for as long as it takes"))
+    }
+
+    /// Makes `store` reachable from this process and from others.
+    fn serve_store(&self, store: &Store, regions: &Arc<RegionClient>, fabric: &Fabric) -> Leaves {
         *self.leases.lock() = Some(Box::new(store.leases()));
         let mut local = store.local();
         if let Some(bug) = self.bug {
@@ -255,18 +328,28 @@ impl Machine {
             Some(write) => slow_disk::before(store.inbound(), write),
             None => store.inbound(),
         };
-        registry.register(Domain::Store, store.store_id().0, inbound);
-        let routes = Routes::new(raft.into_server())
+        fabric.registry.register(Domain::Store, store.store_id().0, inbound);
+        let routes = fabric
+            .routes()
             .add_service(RegionStoreServer::new(store.service()))
             .add_service(RegionWatchServer::new(store.watch_service()));
-        serve(Incoming::at(self.number, STORE_PORT), routes);
+        serve(Incoming::at(self.number, STORE_PORT), fabric.guard(routes), pending());
         Leaves(Arc::clone(regions), store.store_id())
     }
 
     /// Sets [`Self::is_refused`] when placement refuses `store`. Never returns: the faults replace such a process.
-    async fn note_refusal(&self, store: Option<&Store>) {
-        if let Some(store) = store {
-            let why = store.refused().await;
+    async fn note_refusal(
+        &self,
+        store: Option<(&Store, Registered)>,
+        client: &PlacementClient,
+        request: RegisterStoreRequest,
+    ) {
+        if let Some((store, registered)) = store {
+            let why = tokio::select! {
+                biased;
+                why = store.refused() => why,
+                error = registration::refused(client, request, registered) => error.to_string(),
+            };
             tracing::warn!(why, "the store of this server is refused");
             self.is_refused.store(true, Ordering::Relaxed);
         }
@@ -280,28 +363,25 @@ impl Machine {
         }
     }
 
-    async fn register(&self, placement: &PlacementClient) -> Result<Registered, Box<dyn Error>> {
-        if let Some(known) = self.folder.lock().registered {
-            return Ok(known);
-        }
-        let mut request = RegisterStoreRequest {
-            cluster_id: CLUSTER.0,
+    fn registration(&self, cluster: ClusterId) -> RegisterStoreRequest {
+        RegisterStoreRequest {
+            cluster_id: cluster.0,
             peer_addr: format!("{}:{STORE_PORT}", name(self.number)),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             name: name(self.number),
             ..RegisterStoreRequest::default()
-        };
-        loop {
-            match register(placement, request.clone()).await {
-                Ok(offered) if request.store_id == 0 => request = offered.keeping(request),
-                Ok(registered) => {
-                    self.folder.lock().registered = Some(registered);
-                    return Ok(registered);
-                }
-                Err(error) => tracing::debug!(%error, "not registered yet"),
-            }
         }
     }
+}
+
+/// What a process has once it knows its cluster.
+struct Links {
+    cluster: ClusterId,
+    /// Its id in the clients' member list.
+    id: u64,
+    member: Option<Member>,
+    client: Arc<PlacementClient>,
+    fabric: Arc<Fabric>,
 }
 
 /// Removes a store from its process's region client when dropped. A killed process frees all its memory, but here the two would keep each
@@ -334,12 +414,12 @@ fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
 }
 
 /// Serves `routes` with the limits of `braid server`: a server that was frozen finds many requests that were cancelled meanwhile.
-fn serve(incoming: Incoming, routes: Routes) {
+fn serve(incoming: Incoming, routes: Routes, until: impl Future<Output = ()> + Send + 'static) {
     let serving = GrpcServer::builder()
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_MAX))
         .http2_max_local_error_reset_streams(Some(STRAY_FRAMES_MAX))
         .add_routes(routes)
-        .serve_with_incoming(incoming);
+        .serve_with_incoming_shutdown(incoming, until);
     tokio::spawn(async move {
         if let Err(error) = serving.await {
             tracing::error!(%error, "a port is served no more");

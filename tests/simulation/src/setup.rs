@@ -56,6 +56,10 @@ pub struct Setup {
     pub away: Vec<Away>,
     /// Planned restarts: when, and which server.
     pub restarts: Vec<(Duration, Address)>,
+    /// Whether a planned restart gives the member another address.
+    pub restarts_move: bool,
+    /// Whether copies of a server's folder are started beside it.
+    pub copies: bool,
     /// Whether servers sometimes freeze.
     pub freezes: bool,
     /// Whether processes sometimes crash between two writes.
@@ -146,6 +150,8 @@ impl Setup {
             lost_folders: random.below(3) == 0,
             away: Vec::new(),
             restarts: Vec::new(),
+            restarts_move: false,
+            copies: seed.is_multiple_of(3),
             freezes: random.below(2) == 0,
             crashes: random.below(2) == 0,
             outage: None,

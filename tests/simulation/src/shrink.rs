@@ -38,6 +38,7 @@ fn smaller(setup: &Setup) -> Vec<Setup> {
         with(&|setup| setup.interrupts = false),
         with(&|setup| setup.file_crashes = false),
         with(&|setup| setup.lost_folders = false),
+        with(&|setup| setup.copies = false),
         with(&|setup| setup.drift = false),
         with(&|setup| setup.watchers = 0),
         with(&|setup| setup.cuts.clear()),

@@ -244,6 +244,24 @@ fn unhurried(setup: Setup) -> Setup {
     Setup { servers: 4, rest: Duration::from_millis(700), minute: SHORT_MINUTE, ..quiet }
 }
 
+/// A server moves to another address, and copies of its folder are started before and after that.
+pub fn moved_server(setup: Setup) -> Setup {
+    let server = 1 + setup.seed % 3;
+    let moved = Setup { restarts: vec![(Duration::from_secs(1), server)], restarts_move: true, ..unhurried(setup) };
+    Setup { servers: 3, favourite: Some(server), copies: true, orders: None, requests: 25, ..moved }
+}
+
+/// All folders are away. The last one goes as soon as an empty one has learned the cluster's id, and nothing else.
+pub fn no_folders(setup: Setup) -> Setup {
+    let away = (1..=3).map(|server| Away { server, from: Duration::from_millis(300), to: Duration::from_secs(4) });
+    Setup { servers: 3, away: away.collect(), orders: None, requests: 15, ..unhurried(setup) }
+}
+
+/// Servers crash while they write their first files.
+pub fn crashed_founders(setup: Setup) -> Setup {
+    Setup { file_crashes: true, orders: None, requests: 1, ..unhurried(setup) }
+}
+
 /// One of four servers is down for so long that its store is removed.
 fn lost_server(setup: Setup) -> Setup {
     let outage = Some(Outage { left: 3, from: Duration::from_secs(1), length: Duration::from_secs(30) });

@@ -6,7 +6,9 @@ use braid_judges::seeds;
 use braid_simulation::faults::{Away, Handicap};
 use braid_simulation::planted::{Bug, found};
 use braid_simulation::seen::Seen;
-use braid_simulation::situations::{handicapped, long_outage, long_work, restarts, small_disks};
+use braid_simulation::situations::{
+    crashed_founders, handicapped, long_outage, long_work, moved_server, no_folders, restarts, small_disks,
+};
 use braid_simulation::{Setup, apart, run};
 
 /// Seeds within which a planted bug is found. Most take one or two.
@@ -38,6 +40,36 @@ fn three_folders_that_are_lost_one_after_the_other_begin_no_second_group() {
         let report = run(Setup { restarts, ..without_folders(seed, &away) });
         assert!(report.is_well(), "{report}");
     });
+}
+
+#[test]
+fn empty_folders_that_know_only_the_id_of_their_cluster_begin_no_second_group() {
+    apart::each(&[1, 2], |seed| {
+        let report = run(no_folders(Setup::of(seed)));
+        assert!(report.faults == 3 && report.is_well(), "{report}");
+    });
+}
+
+#[test]
+fn copies_of_a_folder_are_refused_before_and_after_its_server_has_moved() {
+    apart::each(&[1, 2], |seed| {
+        let seen = Seen::listen();
+        let report = run(moved_server(Setup::of(seed)));
+        assert!(report.is_well(), "{report}");
+        assert!(seen.has("a copy of a folder is refused"));
+        assert!(seen.has("the folder that a moved server has left behind is refused"));
+    });
+}
+
+#[test]
+fn servers_that_crash_during_their_first_start_begin_one_cluster() {
+    let seeds: Vec<u64> = (1..=seeds::count(4, 30)).collect();
+    let crashes = apart::results(&seeds, |seed| {
+        let report = run(crashed_founders(Setup::of(*seed)));
+        assert!(report.is_well(), "{report}");
+        report.faults.to_string()
+    });
+    assert!(crashes.iter().any(|count| count != "0"));
 }
 
 #[test]
