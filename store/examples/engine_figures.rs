@@ -10,11 +10,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, Region, RegionEpoch, TxnEffect};
 use braid_rows::{DB, Options, WriteBatch};
+use braid_scripts::dice::Dice;
 use braid_store::engine::{Boundary, Effort, EngineOptions, RegionData, column_families};
 use braid_store_core::eval::{Context, Request, evaluate};
 use braid_store_core::overlay::Overlay;
@@ -34,7 +34,7 @@ struct Bench {
     revision: i64,
     /// By key: the revision and version of its record.
     live: Vec<(i64, i64)>,
-    random: Random,
+    random: Dice,
 }
 
 fn name(n: u64) -> String {
@@ -189,8 +189,7 @@ fn main() {
     let folder = arguments.next().map_or_else(|| temporary.path().to_owned(), PathBuf::from);
     let db = open(&folder);
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::default());
-    let mut bench =
-        Bench { data, keys, revision: 1, live: vec![(0, 0); keys as usize], random: Random::new(0x5eed, 0) };
+    let mut bench = Bench { data, keys, revision: 1, live: vec![(0, 0); keys as usize], random: Dice::new(0x5eed) };
     println!("{keys} keys, {}", if cfg!(debug_assertions) { "not optimised" } else { "optimised" });
     bench.load();
     let begin = Instant::now();

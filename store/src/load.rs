@@ -155,6 +155,7 @@ fn key_of_op(op: &braid_proto::etcd::etcdserverpb::RequestOp) -> Option<&Bytes> 
 mod tests {
     use braid_proto::etcd::etcdserverpb::PutRequest;
     use braid_proto::pb::{FrontierRequest, KeepLeaseRequest};
+    use braid_scripts::dice::Dice;
 
     use super::*;
 
@@ -194,11 +195,8 @@ mod tests {
     fn a_busy_region_samples_a_part_and_finds_its_middle() {
         let load = Load::default();
         load.lead(true, 0);
-        let mut random = 1_u64;
-        let mut touch = |now| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            load.request(&put((random >> 33) % 1_000), || now)
-        };
+        let mut dice = Dice::new(1);
+        let mut touch = |now| load.request(&put(dice.below(1_000)), || now);
         for second in 0..30_u64 {
             (0..5_000).for_each(|_| assert!(touch(second * 1_000)));
             load.fold((second + 1) * 1_000);

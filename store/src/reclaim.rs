@@ -138,10 +138,10 @@ fn write_down(db: &DB) -> Result<(), braid_rows::Error> {
 
 #[cfg(test)]
 mod tests {
-    use braid_judges::Random;
     use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
     use braid_proto::pb::store_stats::Full;
     use braid_proto::pb::{region_request, region_response};
+    use braid_scripts::dice::Dice;
 
     use super::*;
     use crate::engine::{Boundary, EngineOptions, Memtables, column_families};
@@ -152,7 +152,7 @@ mod tests {
 
     /// Bytes that cannot be compressed.
     fn noise(bytes: usize) -> Vec<u8> {
-        Random::new(1, 0).bytes(bytes)
+        Dice::new(1).bytes(bytes)
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::path::Path;
 use braid_loadtest::process::{Process, Spec};
 use braid_proto::error::NO_SPACE;
 use braid_proto::etcd::etcdserverpb::PutRequest;
+use braid_scripts::dice::Dice;
 use tokio::runtime::Runtime;
 
 use crate::delays::slow_library;
@@ -168,15 +169,10 @@ fn rules_say_when_the_quota_is_used_up() {
     let mut recording = Recording::new(std::slice::from_ref(&url));
     let runtime = Runtime::new().expect("threads");
     let client = runtime.block_on(async { Client::at(&url) });
-    let mut state = 1_u64;
-    // No compressor makes it much smaller.
-    let mut noise = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (state >> 56) as u8
-    };
+    let mut dice = Dice::new(1);
     // With one key, a rewrite could drop overwritten values and get below the quota again.
     for key in 0_u32.. {
-        let value = std::iter::repeat_with(&mut noise).take(500_000).collect::<Vec<u8>>().into();
+        let value = dice.bytes(500_000).into();
         let put = PutRequest { key: key.to_string().into(), value, ..PutRequest::default() };
         match runtime.block_on(client.kv.clone().put(put)) {
             Ok(_) => {}

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use braid_loadtest::disk::{Disk, Medium};
 use braid_loadtest::process::Process;
+use braid_scripts::dice::Dice;
 
 use crate::etcdctl::Etcdctl;
 use crate::harness::{free_url, must_run, spec, texts, turn, wait_for};
@@ -22,8 +23,7 @@ fn with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &Etcdc
     let args = texts(&["dev", "--listen-client-urls", &url, "--data-dir", &data.display().to_string()]);
     let mut server = Process::start(spec(dir.path(), "dev", args)).expect("the program starts");
     let etcdctl = Etcdctl::at(&url);
-    let noise = std::iter::successors(Some(1_u64), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005)));
-    let value: Vec<u8> = noise.map(|state| (state >> 56) as u8).take(1 << 20).collect();
+    let value = Dice::new(1).bytes(1 << 20);
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         (0..keys).for_each(|key| succeed(&mut server, &etcdctl, &["put", &format!("k/{key:03}")], &value));
         test(&disk, &data, &mut server, &etcdctl);

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use braid_loadtest::process::{Process, Spec};
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{FollowedRequest, FollowingBackup};
+use braid_scripts::dice::Dice;
 use etcd_client::{Client, Txn, TxnOp};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -272,12 +273,7 @@ async fn backups_get_into_a_bucket_with_faults_and_leave_nothing_unseen() {
 
 /// Text without a pattern, always the same of one seed.
 fn noise(seed: u64, length: usize) -> String {
-    let mut state = seed + 1;
-    let mut letter = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        char::from(b'0' + (state >> 58) as u8)
-    };
-    (0..length).map(|_| letter()).collect()
+    Dice::new(seed).text(length)
 }
 
 /// What the leader was taking when its store died has no known end, and is sent once more.

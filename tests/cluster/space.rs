@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use braid_loadtest::process::{Process, Spec};
+use braid_scripts::dice::Dice;
 
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, free_url, http_get, must_run, spec, stop, texts, turn, wait_for};
@@ -19,12 +20,7 @@ const LASTS: Duration = Duration::from_secs(10);
 
 /// Text that no compressor makes much smaller.
 fn noise() -> String {
-    let mut state = 1_u64;
-    let letter = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        char::from(b'0' + (state >> 58) as u8)
-    };
-    std::iter::repeat_with(letter).take(VALUE).collect()
+    Dice::new(1).text(VALUE)
 }
 
 #[test]

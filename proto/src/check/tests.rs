@@ -1,3 +1,5 @@
+use braid_scripts::dice::Dice;
+
 use super::*;
 use crate::error::{
     DUPLICATE_KEY, EMPTY_KEY, INVALID_SORT_OPTION, KEY_NOT_FOUND, LEASE_PROVIDED, TOO_MANY_OPS, VALUE_PROVIDED,
@@ -181,16 +183,12 @@ fn a_delete_without_an_end_collides_with_nothing_as_in_etcd() {
 #[test]
 fn merged_ranges_hold_exactly_what_was_inserted() {
     const KEYS: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
-    let mut state = 0x2545_f491_4f6c_dd1d_u64;
-    let mut below = |bound: usize| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) as usize % bound
-    };
+    let mut dice = Dice::new(1);
     for _ in 0..2_000 {
         let mut ranges = Ranges::default();
         let mut held = [false; KEYS.len()];
-        for _ in 0..below(6) {
-            let (from, to) = (below(KEYS.len()), below(KEYS.len() + 1));
+        for _ in 0..dice.roll(6) {
+            let (from, to) = (dice.roll(KEYS.len()), dice.roll(KEYS.len() + 1));
             let end = KEYS.get(to).copied().unwrap_or("j");
             ranges.insert(KEYS[from].as_bytes(), end.as_bytes());
             (from..to.max(from)).for_each(|index| held[index] = true);

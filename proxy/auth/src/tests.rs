@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_judges::Random;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::authpb::{Permission, UserAddOptions, permission::Type};
 use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::TokenKey;
 use braid_proto::pb::user_change::Change;
+use braid_scripts::dice::Dice;
 use bytes::Bytes;
 
 use super::*;
@@ -17,7 +17,7 @@ use super::*;
 const NAMES: [&str; 5] = ["", "root", "ann", "bob", "cid"];
 const KEYS: [&str; 6] = ["", "\0", "a", "b", "b\0", "d"];
 
-fn some_change(random: &mut Random) -> Change {
+fn some_change(random: &mut Dice) -> Change {
     let (name, role) = (random.choose(&NAMES).to_owned(), random.choose(&NAMES).to_owned());
     let (key, range_end) = (random.choose(&KEYS).into(), random.choose(&KEYS).into());
     let perm_type = [Type::Read, Type::Write, Type::Readwrite][random.below(3) as usize].into();
@@ -178,7 +178,7 @@ fn agree(book: &Book, model: &Model) {
 #[test]
 fn random_changes_come_to_what_a_simple_model_says() {
     for seed in 0..60 {
-        let (mut random, mut book, mut model) = (Random::new(seed, 0), Book::default(), Model::default());
+        let (mut random, mut book, mut model) = (Dice::new(seed), Book::default(), Model::default());
         let mut follower = Book::default();
         for step in 0..120 {
             let change = some_change(&mut random);

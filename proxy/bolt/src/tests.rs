@@ -5,50 +5,36 @@ use std::collections::BTreeMap;
 use std::io;
 
 use crate::page::{BRANCH, ELEMENT, HEADER, META, Meta};
+use braid_scripts::dice::Dice;
+
 use crate::{Database, KEY_BYTES_MAX, Layout, Source, Unreadable, Writer};
 
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// splitmix64.
-struct Random(u64);
+/// Usually small, sometimes several pages long.
+fn some_value(random: &mut Dice) -> Vec<u8> {
+    let bytes = match random.below(40) {
+        0 => 20_000,
+        1..4 => 5_000,
+        4..10 => 1,
+        _ => 200,
+    };
+    let (bytes, first) = (random.below(bytes), random.below(256));
+    (first..first + bytes).map(|byte| byte as u8).collect()
+}
 
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % end
-    }
-
-    fn bytes(&mut self, count: u64) -> Vec<u8> {
-        (0..count).map(|_| self.below(256) as u8).collect()
-    }
-
-    /// Usually small, sometimes several pages long.
-    fn value(&mut self) -> Vec<u8> {
-        let bytes = match self.below(40) {
-            0 => 20_000,
-            1..4 => 5_000,
-            4..10 => 1,
-            _ => 200,
+fn some_buckets(random: &mut Dice) -> Buckets {
+    let mut buckets = Buckets::new();
+    for name in 0..random.below(6) {
+        let rows = [0, 1, 3, 200, 3_000][random.below(5) as usize];
+        let keys = 1 + random.below(60);
+        let row = |random: &mut Dice| {
+            let bytes = 1 + random.below(keys);
+            (random.bytes(bytes as usize), some_value(random))
         };
-        let (bytes, first) = (self.below(bytes), self.below(256));
-        (first..first + bytes).map(|byte| byte as u8).collect()
+        buckets.insert(format!("bucket {name}").into(), (0..rows).map(|_| row(random)).collect());
     }
-
-    fn buckets(&mut self) -> Buckets {
-        let mut buckets = Buckets::new();
-        for name in 0..self.below(6) {
-            let rows = [0, 1, 3, 200, 3_000][self.below(5) as usize];
-            let keys = 1 + self.below(60);
-            let row = |random: &mut Self| {
-                let bytes = 1 + random.below(keys);
-                (random.bytes(bytes), random.value())
-            };
-            buckets.insert(format!("bucket {name}").into(), (0..rows).map(|_| row(self)).collect());
-        }
-        buckets
-    }
+    buckets
 }
 
 fn write(out: &mut dyn io::Write, layout: Layout, buckets: &Buckets) -> io::Result<Layout> {
@@ -86,7 +72,7 @@ fn read(file: &[u8], names: impl Iterator<Item = Vec<u8>>) -> Result<Buckets, Un
 #[test]
 fn what_is_written_is_read_back() {
     for seed in 0..30 {
-        let buckets = Random(seed).buckets();
+        let buckets = some_buckets(&mut Dice::new(seed));
         let found = read(&file(&buckets), buckets.keys().cloned().chain([b"absent".to_vec()]));
         assert!(found.expect("a whole file") == buckets, "seed {seed}");
     }
@@ -105,8 +91,8 @@ fn little_room_is_left_empty_whatever_the_size_of_rows() {
 
 #[test]
 fn a_damaged_file_ends_with_an_error_or_other_rows_and_never_worse() {
-    let mut random = Random(7);
-    let rows = (0..2_000_u32).map(|n| (n.to_be_bytes().to_vec(), random.bytes(u64::from(n % 90)))).collect();
+    let mut random = Dice::new(7);
+    let rows = (0..2_000_u32).map(|n| (n.to_be_bytes().to_vec(), random.bytes(n as usize % 90))).collect();
     let buckets = Buckets::from([(b"key".to_vec(), rows)]);
     let whole = file(&buckets);
     let mut refused = 0;

@@ -2,10 +2,9 @@
 
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, WatchCreateRequest};
+use braid_scripts::dice::Dice;
 use prost::Message as _;
 use prost::encoding::encode_varint;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng as _};
 
 use super::*;
 use crate::schema::{Field, Kind};
@@ -152,7 +151,7 @@ fn errors_look_as_in_etcd() {
 }
 
 /// A random message as services encode it: without default values, and with fields in the order of the JSON output.
-fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut StdRng) -> Vec<u8> {
+fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut Dice) -> Vec<u8> {
     let mut message = Vec::new();
     let mut oneofs = 0_u64;
     for field in &schema.of(id).fields {
@@ -160,12 +159,12 @@ fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut StdRng) -> Ve
             if oneofs & 1 << oneof != 0 {
                 continue;
             }
-            oneofs |= u64::from(dice.random_bool(0.5)) << oneof;
+            oneofs |= u64::from(dice.one_in(2)) << oneof;
             if oneofs & 1 << oneof == 0 {
                 continue;
             }
         }
-        let count = if field.repeated { dice.random_range(0..4) } else { usize::from(dice.random_bool(0.7)) };
+        let count = if field.repeated { dice.roll(4) } else { usize::from(dice.roll(10) < 7) };
         let numbers: Vec<u64> = (0..count).map(|_| number(schema, field, dice)).collect();
         match field.kind {
             Kind::Message(_) if depth == 0 => {}
@@ -174,10 +173,10 @@ fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut StdRng) -> Ve
                     .for_each(|_| put_bytes_field(field.number, &random(schema, id, depth - 1, dice), &mut message));
             }
             Kind::Bytes | Kind::String => (0..count).for_each(|_| {
-                let length = dice.random_range(1..9);
+                let length = 1 + dice.roll(8);
                 let bytes: Vec<u8> = match field.kind {
-                    Kind::Bytes => (0..length).map(|_| dice.random()).collect(),
-                    _ => (0..length).map(|_| dice.random::<char>()).collect::<String>().into_bytes(),
+                    Kind::Bytes => dice.bytes(length),
+                    _ => (0..length).map(|_| character(dice)).collect::<String>().into_bytes(),
                 };
                 put_bytes_field(field.number, &bytes, &mut message);
             }),
@@ -195,8 +194,13 @@ fn random(schema: &Schema, id: MessageId, depth: usize, dice: &mut StdRng) -> Ve
     message
 }
 
-fn number(schema: &Schema, field: &Field, dice: &mut StdRng) -> u64 {
-    let number = dice.random::<u64>() >> dice.random_range(0..64) | 1;
+/// Often one that JSON escapes.
+fn character(dice: &mut Dice) -> char {
+    char::from_u32((dice.below(0x11_0000) >> dice.roll(16)) as u32).unwrap_or('"')
+}
+
+fn number(schema: &Schema, field: &Field, dice: &mut Dice) -> u64 {
+    let number = dice.draw() >> dice.roll(64) | 1;
     match field.kind {
         Kind::Bool => 1,
         Kind::Uint32 => number & 0xffff_ffff,
@@ -212,7 +216,7 @@ fn number(schema: &Schema, field: &Field, dice: &mut StdRng) -> u64 {
 
 #[test]
 fn random_messages_come_back_as_they_were() {
-    let mut dice = StdRng::seed_from_u64(7);
+    let mut dice = Dice::new(7);
     for schema in [Schema::etcd(), Schema::admin()] {
         for round in 0..200 {
             schema.ids().for_each(|id| comes_back(schema, id, round, &mut dice));
@@ -220,7 +224,7 @@ fn random_messages_come_back_as_they_were() {
     }
 }
 
-fn comes_back(schema: &'static Schema, id: MessageId, round: usize, dice: &mut StdRng) {
+fn comes_back(schema: &'static Schema, id: MessageId, round: usize, dice: &mut Dice) {
     let message = random(schema, id, 3, dice);
     let text = written(schema, id, &message);
     let value = Scan::default().next(text.as_bytes(), true).expect("JSON").expect("a value");

@@ -431,8 +431,8 @@ fn reopen(
 mod tests {
     use std::time::{Duration, Instant};
 
-    use braid_judges::Random;
     use braid_rows::ColumnFamilyDescriptor;
+    use braid_scripts::dice::Dice;
 
     use super::*;
     use crate::pace::Pace;
@@ -446,7 +446,7 @@ mod tests {
         let db = DB::open_cf_descriptors(&options, dir.path().join("db"), families).expect("a database");
         let family = db.cf_handle("default").expect("always there");
         // Incompressible bytes.
-        let mut random = Random::new(1, 0);
+        let mut random = Dice::new(1);
         for key in 0..4_096_u32 {
             db.put_cf(family, key.to_be_bytes(), random.bytes(1_024)).expect("written");
         }

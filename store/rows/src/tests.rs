@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use braid_scripts::dice::Dice;
 use tempfile::TempDir;
 
 use super::files::{can_link, ingest};
@@ -9,19 +10,8 @@ use super::*;
 
 mod buffer;
 
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % end
-    }
-
-    fn key(&mut self) -> Vec<u8> {
-        vec![b'a' + self.below(3) as u8; 1 + self.below(4) as usize]
-    }
+fn short_key(random: &mut Dice) -> Vec<u8> {
+    vec![b'a' + random.below(3) as u8; 1 + random.roll(4)]
 }
 
 fn on_disk(dir: &TempDir) -> DB {
@@ -56,12 +46,12 @@ fn walk(db: &DB, family: &str, bounds: &(Vec<u8>, Vec<u8>), from: &[u8]) -> Vec<
 fn memory_says_what_rocksdb_says() {
     let dir = tempfile::tempdir().unwrap();
     let databases = [on_disk(&dir), DB::open_memory(&memory::Disk::default(), "memory")];
-    let mut random = Random(11);
+    let mut random = Dice(11);
     for round in 0..400_u32 {
         let family = if random.below(2) == 0 { "one" } else { "two" };
-        let (key, other, what) = (random.key(), random.key(), random.below(8));
-        let bounds = (random.key(), random.key());
-        let from = random.key();
+        let (key, other, what) = (short_key(&mut random), short_key(&mut random), random.below(8));
+        let bounds = (short_key(&mut random), short_key(&mut random));
+        let from = short_key(&mut random);
         let found = databases.each_ref().map(|db| {
             let handle = db.cf_handle(family).unwrap();
             let before = db.snapshot();

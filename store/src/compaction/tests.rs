@@ -2,10 +2,10 @@
 
 use std::sync::mpsc;
 
-use braid_judges::Random;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{self, Region, RegionEpoch, TxnEffect};
 use braid_rows::{IteratorMode, Options, WriteBatch};
+use braid_scripts::dice::Dice;
 use tempfile::TempDir;
 
 use super::*;
@@ -73,7 +73,7 @@ impl Scene {
         boundary.open(&db).expect("readable");
         let region = Region { id: 7, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), ..Default::default() };
         let data = RegionData::open(Arc::clone(&db), &region, Arc::clone(&boundary));
-        let mut random = Random::new(1, 0);
+        let mut random = Dice::new(1);
         for revision in 2..=newest {
             let value = random.bytes(bytes);
             let change = pb::Change {
@@ -139,7 +139,7 @@ fn a_pass_is_made_by_itself_once_it_frees_enough() {
 fn what_is_deleted_is_free_once_that_revision_is_compacted() {
     let (keys, bytes) = (300, 128 << 10);
     let scene = Scene::new(1, 0);
-    let value = Random::new(1, 0).bytes(bytes);
+    let value = Dice::new(1).bytes(bytes);
     let key = |revision: i64| user_key(format!("k{revision}").as_bytes());
     let apply = |revision, changes| {
         let txn = TxnEffect { revision, changes, ..Default::default() };

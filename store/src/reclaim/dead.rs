@@ -147,11 +147,11 @@ fn gaps(held: &[DataRange], family: &str) -> Vec<Range<Vec<u8>>> {
 
 #[cfg(test)]
 mod tests {
-    use braid_judges::Random;
     use braid_proto::id::RegionId;
     use braid_proto::key::user_key;
     use braid_proto::pb::{Change, TxnEffect};
     use braid_rows::WriteBatch;
+    use braid_scripts::dice::Dice;
 
     use super::*;
     use crate::test_store::TestStore;
@@ -181,7 +181,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_space_of_a_replica_that_has_left_comes_back() {
         let store = TestStore::open(0);
-        let (db, value) = (store.host.db(), Random::new(1, 0).bytes(1 << 20));
+        let (db, value) = (store.host.db(), Dice::new(1).bytes(1 << 20));
         let latest = db.cf_handle(LATEST).unwrap();
         (0..4).for_each(|key| db.put_cf(latest, [b'a', key], &value).unwrap());
         assert_eq!(swept(&store), 4, "rows that are not deleted stay, as those of an arriving replica must");
@@ -201,7 +201,7 @@ mod tests {
             store.regions.get(RegionId(1)).unwrap().data().apply(&txns, &[], &[], WriteBatch::new()).unwrap();
             write_down(&store.host.db()).unwrap();
         };
-        let value = Random::new(1, 0).bytes(1 << 20).into();
+        let value = Dice::new(1).bytes(1 << 20).into();
         apply(2, 4, Change { value, create_revision: 2, version: 1, ..Change::default() });
         apply(3, 3, Change { supersedes: 2, delete: true, ..Change::default() });
         assert!(swept(&store) >= 4);

@@ -41,7 +41,7 @@ mod moments;
 mod steps;
 
 use cluster::{Cluster, Keys};
-use dice::Dice;
+use dice::SharedDice;
 use steps::Steps;
 
 /// Simulated time limit for everything, including waits for runs that have died.
@@ -58,7 +58,7 @@ const KEYS: u64 = 6;
 /// Clock and random numbers of one seed.
 struct Machine {
     begun: Instant,
-    dice: Dice,
+    dice: SharedDice,
 }
 
 impl Simulated for Machine {
@@ -104,7 +104,7 @@ impl World {
         Self { cluster, store, promises: RefCell::default(), prunes: Cell::default() }
     }
 
-    fn place(&self, dice: &Dice) -> Place {
+    fn place(&self, dice: &SharedDice) -> Place {
         Place::within(Arc::new(Steps::new(&self.store, dice.fork())))
     }
 
@@ -114,13 +114,13 @@ impl World {
     }
 
     /// Changes keys for ever, and compacts often, rarely or never.
-    async fn live(&self, dice: Dice) {
+    async fn live(&self, dice: SharedDice) {
         let compacts = [12, 60, u64::MAX][dice.below(3) as usize];
         loop {
             let key = format!("k{}", dice.below(KEYS));
-            let value = (!dice.once_in(4)).then(|| dice.draw().to_string().into());
+            let value = (!dice.one_in(4)).then(|| dice.draw().to_string().into());
             self.cluster.change(key, value);
-            if dice.once_in(compacts) {
+            if dice.one_in(compacts) {
                 self.cluster.compact();
             }
             sleep(Duration::from_millis(dice.below(PAUSE_MS_MAX))).await;
@@ -128,11 +128,11 @@ impl World {
     }
 
     /// Runs some commands in sequence.
-    async fn administrate(&self, dice: Dice) -> Result<()> {
+    async fn administrate(&self, dice: SharedDice) -> Result<()> {
         for _ in 0..1 + dice.below(3) {
             sleep(Duration::from_millis(dice.below(LIFE_MS_MAX / 10))).await;
             let life = Duration::from_millis(dice.below(LIFE_MS_MAX));
-            let is_killed = dice.once_in(4);
+            let is_killed = dice.one_in(4);
             let command = self.command(&dice, life);
             if is_killed {
                 _ = timeout(life, command).await;
@@ -148,10 +148,10 @@ impl World {
         Ok(())
     }
 
-    async fn command(&self, dice: &Dice, life: Duration) -> Result<()> {
+    async fn command(&self, dice: &SharedDice, life: Duration) -> Result<()> {
         let place = self.place(dice);
         match dice.below(8) {
-            0..3 => self.create(place, dice.once_in(4)).await.context("create"),
+            0..3 => self.create(place, dice.one_in(4)).await.context("create"),
             3 | 4 => self.follow(place, life).await.context("follow"),
             5 => {
                 let mut pruning = Pruning::begin(&self.prunes);
@@ -206,7 +206,7 @@ impl World {
     }
 
     /// Restores exactly the moments of backups that `braid backup list` shows as complete: all, or `count` of them.
-    async fn restore_listed(&self, dice: &Dice, count: usize) -> Result<()> {
+    async fn restore_listed(&self, dice: &SharedDice, count: usize) -> Result<()> {
         let place = self.place(dice);
         let found = place.find().await?;
         let states = whole::states(&place, &found, found.names()).await?;
@@ -228,7 +228,7 @@ impl World {
     }
 
     /// Restores every promised moment, except those older than what prunes have left.
-    async fn restore_promises(&self, dice: &Dice) -> Result<()> {
+    async fn restore_promises(&self, dice: &SharedDice) -> Result<()> {
         let left = self.place(dice).find().await?.finished();
         let oldest = left.iter().filter(|name| name.is_full()).map(|name| name.revision).min();
         let promises = self.promises.borrow().clone();
@@ -284,7 +284,7 @@ fn read(past: &Past) -> Result<Keys> {
     Ok(keys)
 }
 
-async fn run(dice: Dice) -> Result<()> {
+async fn run(dice: SharedDice) -> Result<()> {
     let world = World::new();
     let all = try_join_all((0..2 + dice.below(3)).map(|_| world.administrate(dice.fork())));
     tokio::select! {
@@ -313,10 +313,10 @@ async fn run(dice: Dice) -> Result<()> {
 }
 
 /// Runs `test` with the clock and random numbers of a seed.
-fn simulated<F: Future>(seed: u64, test: impl FnOnce(Dice) -> F) -> F::Output {
+fn simulated<F: Future>(seed: u64, test: impl FnOnce(SharedDice) -> F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
     runtime.expect("a runtime").block_on(async {
-        let dice = Dice::new(seed);
+        let dice = SharedDice::new(seed);
         world::simulate(Some(Rc::new(Machine { begun: Instant::now(), dice: dice.fork() })));
         let ended = test(dice).await;
         world::simulate(None);
@@ -355,7 +355,7 @@ const CHANGES: u64 = 300;
 const BYTES: usize = 1_000;
 
 /// Follows a cluster with `steps`, until everything is backed up.
-async fn follow_changes(cluster: &Cluster, dice: &Dice, steps: &Steps) -> Result<()> {
+async fn follow_changes(cluster: &Cluster, dice: &SharedDice, steps: &Steps) -> Result<()> {
     let (reach, place) = (Arc::new(Reach::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
     let work = Arc::new(Work { reach, place, pace: Pace::new(None) });
     let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
@@ -376,7 +376,7 @@ async fn follow_changes(cluster: &Cluster, dice: &Dice, steps: &Steps) -> Result
 
 #[test]
 fn somebody_who_follows_writes_each_change_only_a_few_times() {
-    let written = simulated(1, |dice: Dice| async move {
+    let written = simulated(1, |dice: SharedDice| async move {
         let world = World::new();
         let steps = Steps::new(&world.store, dice.fork());
         follow_changes(&world.cluster, &dice, &steps).await.expect("nothing fails");
@@ -387,7 +387,7 @@ fn somebody_who_follows_writes_each_change_only_a_few_times() {
 
 #[test]
 fn changes_are_backed_up_where_there_is_no_room_to_join_them() {
-    let restored = simulated(1, |dice: Dice| async move {
+    let restored = simulated(1, |dice: SharedDice| async move {
         let world = World::new();
         let steps = Steps::new(&world.store, dice.fork()).with_room_for(30 * BYTES as u64);
         follow_changes(&world.cluster, &dice, &steps).await?;
@@ -398,14 +398,14 @@ fn changes_are_backed_up_where_there_is_no_room_to_join_them() {
 }
 
 /// The number of users that a restore of `target` brings back.
-async fn users(world: &World, dice: &Dice, target: Target) -> usize {
+async fn users(world: &World, dice: &SharedDice, target: Target) -> usize {
     let past = Past::find(world.place(dice), None, target).await.expect("a backup");
     past.others().await.expect("readable").users.users.len()
 }
 
 #[test]
 fn users_are_backed_up_though_no_key_has_changed() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let world = World::new();
         let create = async || {
             let made = create::make(&world.work(world.place(&dice)), false, false).await;
@@ -448,7 +448,7 @@ fn users_are_backed_up_though_no_key_has_changed() {
 fn a_new_cluster_is_not_backed_up_in_place_of_the_lost_one() {
     let mut lost = 0;
     for moment in 0..60 {
-        let (made, left) = simulated(moment, |dice: Dice| async move {
+        let (made, left) = simulated(moment, |dice: SharedDice| async move {
             let world = World::new();
             let losing = async {
                 // The command has asked which cluster it is.
@@ -472,7 +472,7 @@ fn a_new_cluster_is_not_backed_up_in_place_of_the_lost_one() {
 
 #[test]
 fn a_cluster_that_has_gone_back_is_not_taken_for_backed_up() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let world = World::new();
         let copied = world.cluster.newest();
         ["second", "third"].into_iter().for_each(|value| world.cluster.change("k0", Some(value.into())));
@@ -489,7 +489,7 @@ fn a_cluster_that_has_gone_back_is_not_taken_for_backed_up() {
 /// No run has seen the cluster below the revision of its last backup.
 #[test]
 fn a_cluster_that_has_gone_back_and_caught_up_is_backed_up_anew() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let world = World::new();
         let copied = world.cluster.newest();
         world.create(world.place(&dice), false).await.expect("it is there");
@@ -513,7 +513,7 @@ fn a_cluster_that_has_gone_back_and_caught_up_is_backed_up_anew() {
 
 #[test]
 fn another_history_up_to_the_same_revision_is_not_taken_for_backed_up() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let world = World::new();
         let copied = world.cluster.newest();
         world.create(world.place(&dice), false).await.expect("it is there");
@@ -528,7 +528,7 @@ fn another_history_up_to_the_same_revision_is_not_taken_for_backed_up() {
 
 #[test]
 fn somebody_who_follows_a_cluster_that_goes_back_begins_anew() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let world = World::new();
         let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
         let work = world.work(world.place(&dice));

@@ -1,8 +1,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use braid_judges::Random;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredChange;
+use braid_scripts::dice::Dice;
 
 use super::*;
 
@@ -50,7 +50,7 @@ fn spread(lanes: &mut Lanes, cuts: &Cuts, load: Load) {
 #[test]
 fn every_change_arrives_once_and_those_of_a_key_in_order() {
     for seed in 0..300 {
-        let mut random = Random::new(seed, 0);
+        let mut random = Dice::new(seed);
         let (mut real, mut known) = (Cuts::new(), Cuts::new());
         let mut lanes = Lanes::default();
         let mut under_way: Vec<(Bytes, Load)> = Vec::new();

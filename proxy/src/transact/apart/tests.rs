@@ -1,13 +1,13 @@
 //! Compares ranges that are read after the transaction with ranges over a complete state.
 
-use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::key::user_key;
 use braid_proto::range::merge;
+use braid_scripts::dice::Dice;
 
 use super::*;
 
-fn some_key(random: &mut Random) -> Bytes {
+fn some_key(random: &mut Dice) -> Bytes {
     Bytes::from(format!("{}", (b'a' + random.below(10) as u8) as char))
 }
 
@@ -29,8 +29,8 @@ fn answered(request: &RangeRequest, live: &Live) -> RangeResponse {
     finish(request, inside.into_iter().take(read).collect(), count)
 }
 
-fn live(random: &mut Random) -> Live {
-    let key_value = |random: &mut Random| {
+fn live(random: &mut Dice) -> Live {
+    let key_value = |random: &mut Dice| {
         let mod_revision = 1 + random.below(NOW as u64 - 1) as i64;
         KeyValue {
             key: some_key(random),
@@ -45,7 +45,7 @@ fn live(random: &mut Random) -> Live {
 }
 
 /// Random changes of a transaction. Applies them to `live`.
-fn changes(random: &mut Random, live: &mut Live) -> Vec<Change> {
+fn changes(random: &mut Dice, live: &mut Live) -> Vec<Change> {
     let mut changes = Vec::new();
     for _ in 0..random.below(6) {
         let key = some_key(random);
@@ -74,7 +74,7 @@ fn changes(random: &mut Random, live: &mut Live) -> Vec<Change> {
     changes
 }
 
-fn request(random: &mut Random) -> RangeRequest {
+fn request(random: &mut Dice) -> RangeRequest {
     let range_end = if random.below(3) == 0 { Bytes::from_static(&[0]) } else { some_key(random) };
     let mut request = RangeRequest { key: some_key(random), range_end, ..RangeRequest::default() };
     request.limit = random.below(5) as i64;
@@ -97,7 +97,7 @@ fn request(random: &mut Random) -> RangeRequest {
 fn a_range_sees_what_its_transaction_has_written_before_it() {
     let (mut shown, mut more) = (0, 0);
     for seed in 0..20_000 {
-        let random = &mut Random::new(seed, 0);
+        let random = &mut Dice::new(seed);
         let before = live(random);
         let mut now = before.clone();
         let first = changes(random, &mut now);

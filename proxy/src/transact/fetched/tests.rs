@@ -1,11 +1,11 @@
 //! The data read for a transaction leads to the same outcome as the whole state.
 
-use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::compare::TargetUnion;
 use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::pb::region_response;
+use braid_scripts::dice::Dice;
 use braid_store_core::eval::{self, Context, Evaluated, Looks, Request, deciding};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::View;
@@ -14,7 +14,7 @@ use super::super::plan::{LookAt, Plan};
 use super::*;
 
 /// A key and, for a range, its end.
-fn some_keys(random: &mut Random) -> (Bytes, Bytes) {
+fn some_keys(random: &mut Dice) -> (Bytes, Bytes) {
     let (a, b) = (b'a' + random.below(8) as u8, b'a' + random.below(9) as u8);
     match random.below(3) {
         0 => (vec![a].into(), Bytes::new()),
@@ -22,11 +22,11 @@ fn some_keys(random: &mut Random) -> (Bytes, Bytes) {
     }
 }
 
-fn some_value(random: &mut Random) -> Bytes {
+fn some_value(random: &mut Dice) -> Bytes {
     ["", "x", "x", "y"][random.below(4) as usize].into()
 }
 
-fn some_compare(random: &mut Random) -> Compare {
+fn some_compare(random: &mut Dice) -> Compare {
     let (key, range_end) = some_keys(random);
     let (target, union) = match random.below(3) {
         0 => (0, TargetUnion::Version(random.below(3) as i64)),
@@ -35,7 +35,7 @@ fn some_compare(random: &mut Random) -> Compare {
     Compare { key, range_end, target, result: random.below(4) as i32, target_union: Some(union) }
 }
 
-fn some_op(random: &mut Random, depth: u64) -> RequestOp {
+fn some_op(random: &mut Dice, depth: u64) -> RequestOp {
     let (key, range_end) = some_keys(random);
     let op = match random.below(4 + depth) {
         0 => Op::RequestPut(PutRequest {
@@ -57,7 +57,7 @@ fn some_op(random: &mut Random, depth: u64) -> RequestOp {
     RequestOp { request: Some(op) }
 }
 
-fn some_txn(random: &mut Random, depth: u64) -> TxnRequest {
+fn some_txn(random: &mut Dice, depth: u64) -> TxnRequest {
     let compare = (0..random.below(3)).map(|_| some_compare(random)).collect();
     let [success, failure] = [(); 2].map(|()| (0..=random.below(2)).map(|_| some_op(random, depth)).collect());
     TxnRequest { compare, success, failure }
@@ -137,7 +137,7 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
 
 #[test]
 fn what_locks_answer_decides_a_transaction_as_the_whole_state_does() {
-    let mut random = Random::new(1, 0);
+    let mut random = Dice::new(1);
     let mut taken = [0; 2];
     for _ in 0..20_000 {
         let mut kvs: Vec<KeyValue> = Vec::new();

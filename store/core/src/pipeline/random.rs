@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
     ResponseHeader, ResponseOp, TxnRequest, TxnResponse, compare, request_op, response_op,
@@ -11,6 +10,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::user_key;
 use braid_proto::pb::{Region, RegionEntry, region_response};
+use braid_scripts::dice::Dice;
 use bytes::Bytes;
 use prost::Message;
 
@@ -21,12 +21,12 @@ use crate::view::model::Model;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
-fn some_key(random: &mut Random) -> Bytes {
+fn some_key(random: &mut Dice) -> Bytes {
     Bytes::from(KEYS[random.below(4) as usize])
 }
 
 /// A range of one key, or of all keys from one on.
-fn some_end(random: &mut Random) -> Bytes {
+fn some_end(random: &mut Dice) -> Bytes {
     if random.below(3) == 0 { Bytes::from_static(b"\0") } else { Bytes::new() }
 }
 
@@ -155,7 +155,7 @@ fn decide(c: &Compare, kv: &KeyValue) -> bool {
 
 // ---------------------------------------------------------------- programs
 
-fn request(random: &mut Random, near: i64) -> Request {
+fn request(random: &mut Dice, near: i64) -> Request {
     match random.below(6) {
         0 | 1 => Request::Put(put(random)),
         2 => Request::DeleteRange(delete(random)),
@@ -166,16 +166,16 @@ fn request(random: &mut Random, near: i64) -> Request {
     }
 }
 
-fn put(random: &mut Random) -> PutRequest {
+fn put(random: &mut Dice) -> PutRequest {
     let value = Bytes::from(random.below(4).to_string());
     PutRequest { key: some_key(random), value, prev_kv: random.below(2) == 0, ..Default::default() }
 }
 
-fn delete(random: &mut Random) -> DeleteRangeRequest {
+fn delete(random: &mut Dice) -> DeleteRangeRequest {
     DeleteRangeRequest { key: some_key(random), range_end: some_end(random), prev_kv: random.below(2) == 0 }
 }
 
-fn branch(random: &mut Random) -> Vec<RequestOp> {
+fn branch(random: &mut Dice) -> Vec<RequestOp> {
     let mut touched = Vec::new();
     let mut ops = Vec::new();
     for _ in 0..random.below(4) {
@@ -208,7 +208,7 @@ fn branch(random: &mut Random) -> Vec<RequestOp> {
 }
 
 /// The constants are near the current revisions, so that the result often depends on an unknown number.
-fn compare(random: &mut Random, near: i64) -> Compare {
+fn compare(random: &mut Dice, near: i64) -> Compare {
     use compare::{CompareTarget as T, TargetUnion as U};
     let revision = near + random.below(9) as i64 - 4;
     let (target, with) = match random.below(4) {
@@ -276,7 +276,7 @@ impl World {
 #[test]
 fn any_program_answers_as_one_etcd_would() {
     for seed in 1..=400_u64 {
-        let mut random = Random::new(seed, 0);
+        let mut random = Dice::new(seed);
         let mut pipeline = Pipeline::new(Region { id: 7, epoch: Some(EPOCH), ..Default::default() });
         pipeline.on_leader(Term(5), Vec::new(), Vec::new(), &mut Vec::new());
         let mut world = World {

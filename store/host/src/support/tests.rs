@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use braid_judges::Random;
+use braid_scripts::dice::Dice;
 
 use super::*;
 
@@ -294,7 +294,7 @@ struct Clock {
 }
 
 impl Clock {
-    fn draw(random: &mut Random) -> Clock {
+    fn draw(random: &mut Dice) -> Clock {
         Clock { offset: random.below(1 << 50), rate_ppm: 990_000 + random.below(20_001) }
     }
 
@@ -314,14 +314,14 @@ fn the_holder_never_holds_what_the_granter_does_not_promise() {
     assert!(renewed > 10_000, "the runs hold support most of the time: {renewed}");
 }
 
-fn table_of_any_patience(host: u64, incarnation: u64, random: &mut Random) -> SupportTable {
+fn table_of_any_patience(host: u64, incarnation: u64, random: &mut Dice) -> SupportTable {
     let patience = Duration::from_millis(random.below(3) * 700);
     SupportTable::new(host, incarnation, SupportConfig { patience, ..config() })
 }
 
 /// Returns in how many steps support was held. Real time runs in steps of 5 ms.
 fn run(seed: u64) -> u64 {
-    let mut random = Random::new(seed, 0);
+    let mut random = Dice::new(seed);
     let clocks = [Clock::draw(&mut random), Clock::draw(&mut random)];
     let mut lives = [1, 1];
     let mut tables = [0, 1].map(|host| table_of_any_patience(host, 1, &mut random));
@@ -372,7 +372,7 @@ fn run(seed: u64) -> u64 {
 
 fn post(
     wire: &mut Vec<(u64, usize, u64, pb::Support)>,
-    random: &mut Random,
+    random: &mut Dice,
     real: u64,
     delay_max: u64,
     to: usize,

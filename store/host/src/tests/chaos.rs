@@ -5,23 +5,12 @@ use std::time::Duration;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Peer, Region};
+use braid_scripts::dice::Dice;
 
 use super::changes::voters;
 use super::cluster::{Cluster, eventually, propose, region};
 use super::kv::assert_indexed;
 use crate::{ChangeRefused, Outcome, PeerChange};
-
-/// A small random number generator. The tests have few seeds, and count on the changes that these draw.
-pub struct Dice(pub u64);
-
-impl Dice {
-    pub fn roll(&mut self, sides: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % sides
-    }
-}
 
 #[test]
 fn outcomes_tell_the_truth_whatever_happens_to_the_leaders() {
@@ -33,17 +22,17 @@ fn outcomes_tell_the_truth_whatever_happens_to_the_leaders() {
         for host in 1..=3 {
             let handle = cluster.handle(host, 1).unwrap();
             let term = handle.term();
-            for n in 0..1 + dice.roll(20) {
+            for n in 0..1 + dice.below(20) {
                 let key = format!("r{round}h{host}n{n}");
                 let told = propose(&handle, term, &key, "v");
                 asked.push((key, told));
             }
         }
-        match dice.roll(5) {
-            0 => cluster.net.isolate(1 + dice.roll(3)),
-            1 => cluster.net.cut_from(1 + dice.roll(3)),
+        match dice.below(5) {
+            0 => cluster.net.isolate(1 + dice.below(3)),
+            1 => cluster.net.cut_from(1 + dice.below(3)),
             2 => {
-                let host = 1 + dice.roll(3);
+                let host = 1 + dice.below(3);
                 cluster.stop(host);
                 cluster.start(host);
             }
@@ -127,13 +116,13 @@ fn too_many_proposals_end_the_term_instead_of_leaving_a_gap() {
 
 /// A random change of `region` that may be valid.
 fn some_change(region: &Region, dice: &mut Dice, next_id: u64) -> PeerChange {
-    let host = 1 + dice.roll(5);
+    let host = 1 + dice.below(5);
     match region.peer_on(StoreId(host)) {
         None => PeerChange::AddLearner(Peer::learner(next_id, host)),
-        Some(peer) if peer.learner && dice.roll(3) == 0 => PeerChange::Remove(StoreId(host)),
+        Some(peer) if peer.learner && dice.below(3) == 0 => PeerChange::Remove(StoreId(host)),
         Some(peer) => {
             let other = region.peers.iter().filter(|other| other.learner != peer.learner);
-            let other = other.filter(|_| dice.roll(3) > 0).last().map(|other| other.store_id);
+            let other = other.filter(|_| dice.below(3) > 0).last().map(|other| other.store_id);
             let (mine, other) = (vec![host], other.into_iter().collect::<Vec<_>>());
             if peer.learner { voters(&mine, &other) } else { voters(&other, &mine) }
         }
@@ -163,7 +152,7 @@ fn peers_come_and_go(seed: u64) -> (usize, usize) {
         for host in 1..=5 {
             let Some(handle) = cluster.handle(host, 1) else { continue };
             let term = handle.term();
-            for n in 0..1 + dice.roll(10) {
+            for n in 0..1 + dice.below(10) {
                 let key = format!("r{round}h{host}n{n}");
                 let receiver = propose(&handle, term, &key, "v");
                 asked.push((key, receiver));
@@ -176,11 +165,11 @@ fn peers_come_and_go(seed: u64) -> (usize, usize) {
             handle.propose_change(term, region.region_epoch(), change, done);
             changes.push(receiver);
         }
-        match dice.roll(6) {
-            0 => cluster.net.isolate(1 + dice.roll(5)),
-            1 => cluster.net.cut_from(1 + dice.roll(5)),
+        match dice.below(6) {
+            0 => cluster.net.isolate(1 + dice.below(5)),
+            1 => cluster.net.cut_from(1 + dice.below(5)),
             2 => {
-                let host = 1 + dice.roll(5);
+                let host = 1 + dice.below(5);
                 cluster.stop(host);
                 cluster.start(host);
             }

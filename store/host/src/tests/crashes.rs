@@ -4,7 +4,7 @@
 //! host ends its process. The host is then opened again, and the run continues to its end. There is one run for each write of the log and
 //! of the database. So whatever is written before something else must be correct without it.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
@@ -18,6 +18,7 @@ use std::time::Duration;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::{Domain, Peer, RaftFrame, RaftMessage, Region};
 use braid_proto::service::BoxFuture;
+use braid_scripts::dice::Dice;
 use braid_world::world::{self, Simulated};
 use parking_lot::Mutex;
 use protobuf::Message as _;
@@ -47,7 +48,7 @@ const TRAVEL: Duration = Duration::from_millis(60);
 
 struct World {
     begun: Instant,
-    dice: Cell<u64>,
+    dice: RefCell<Dice>,
 }
 
 impl Simulated for World {
@@ -56,8 +57,7 @@ impl Simulated for World {
     }
 
     fn draw(&self) -> u64 {
-        self.dice.set(self.dice.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407));
-        self.dice.get() >> 33
+        self.dice.borrow_mut().draw()
     }
 
     fn connect(&self, _: Endpoint) -> BoxFuture<Result<Channel, Error>> {
@@ -452,7 +452,7 @@ fn run(end: End, last: u64) -> (u64, usize) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime");
     let done = runtime.block_on(async {
-        world::simulate(Some(Rc::new(World { begun: Instant::now(), dice: Cell::new(11) })));
+        world::simulate(Some(Rc::new(World { begun: Instant::now(), dice: RefCell::new(Dice::new(11)) })));
         let mut run = Run::new(end, last);
         let lived = timeout(PATIENCE, async {
             run.live().await;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use braid_judges::Random;
+use braid_scripts::dice::Dice;
 
 use super::cluster::{Cluster, eventually};
 use crate::Allowance;
@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 64 << 10;
 
 /// Text that the log cannot compress.
 fn noise() -> String {
-    Random::new(1, 0).bytes(VALUE_BYTES).into_iter().map(|byte| char::from(b'?' + byte % 64)).collect()
+    Dice::new(1).bytes(VALUE_BYTES).into_iter().map(|byte| char::from(b'?' + byte % 64)).collect()
 }
 
 #[test]

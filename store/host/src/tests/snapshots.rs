@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use braid_judges::Random;
 use braid_proto::pb::{Peer, Region, SnapshotFile, SnapshotManifest};
+use braid_scripts::dice::Dice;
 use rocksdb::{Options, SstFileWriter};
 
 use super::cluster::{Cluster, eventually, get, region};
@@ -175,7 +175,7 @@ fn a_raft_snapshot_that_has_arrived_does_not_wait_behind_those_that_are_made() {
     cluster.snapshot_pace = 256 << 10;
     cluster.start(1);
     cluster.create(&[region(1, "", "h", &[1]), region(2, "h", "p", &[1]), region(3, "p", "", &[2])]);
-    let mut random = Random::new(1, 0);
+    let mut random = Dice::new(1);
     let mut letter = || char::from(b' ' + random.below(64) as u8);
     for n in 0..100 {
         for (region, prefix) in [(1, "a"), (2, "i"), (3, "q")] {

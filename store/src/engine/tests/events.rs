@@ -69,7 +69,7 @@ fn scene(transactions: u64) -> Scene {
     let db = open_with(&dir, &boundary);
     boundary.open(&db).expect("readable");
     let data = RegionData::open(Arc::clone(&db), &region(), Arc::clone(&boundary));
-    let mut random = Random(77);
+    let mut random = Dice(77);
     let mut history = History { revision: 1, ..Default::default() };
     let mut made = Vec::new();
     for _ in 0..transactions {
@@ -93,7 +93,7 @@ fn every_source_tells_the_same() {
     let child = Region { id: 8, ..region() };
     let from_versions = RegionData::open(Arc::clone(&db), &child, Arc::clone(&boundary));
     assert_eq!(from_versions.snapshot().expect("readable").published().events_mark, history.revision);
-    let mut random = Random(3);
+    let mut random = Dice(3);
     let inherited = RegionData::open(Arc::clone(&db), &Region { id: 9, ..region() }, Arc::clone(&boundary));
     inherited.inherit(&data);
     for after in [1, 2, history.revision / 2, history.revision - 5, history.revision] {

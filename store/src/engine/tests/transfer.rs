@@ -101,7 +101,7 @@ struct Hosts {
     dir: TempDir,
     model: Leased,
     leases: BTreeMap<i64, StoredLease>,
-    random: Random,
+    random: Dice,
 }
 
 impl Hosts {
@@ -208,7 +208,7 @@ fn leases_and_the_index_of_their_keys_come_through_raft_snapshots() {
         dir: tempfile::tempdir().expect("a temporary folder"),
         model: Leased { revision: 1, ..Default::default() },
         leases: BTreeMap::new(),
-        random: Random(0x1ea5e),
+        random: Dice(0x1ea5e),
     };
     // The third host was never told of the region, so it gets everything by snapshot.
     for host in [1, 2] {

@@ -2,26 +2,25 @@
 
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::RestoredLease;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use braid_scripts::dice::Dice;
 
 use super::*;
 use crate::merge::Merge;
 
-fn change(random: &mut StdRng, revision: i64, sub: u32) -> RestoredChange {
-    let value = vec![random.random_range(b'a'..b'e'); random.random_range(0..40_000)];
-    let key = format!("key {}", random.random_range(0..50)).into();
+fn change(random: &mut Dice, revision: i64, sub: u32) -> RestoredChange {
+    let value = vec![b'a' + random.roll(4) as u8; random.roll(40_000)];
+    let key = format!("key {}", random.roll(50)).into();
     let kv = KeyValue { key, value: value.into(), mod_revision: revision, version: 1, ..KeyValue::default() };
-    RestoredChange { kv: Some(kv), sub, deleted: random.random_ratio(1, 9) }
+    RestoredChange { kv: Some(kv), sub, deleted: random.one_in(9) }
 }
 
 /// Random changes, in order.
-fn changes(random: &mut StdRng) -> Vec<(i64, RestoredChange)> {
+fn changes(random: &mut Dice) -> Vec<(i64, RestoredChange)> {
     let mut revision = 1;
     let mut all = Vec::new();
-    for _ in 0..random.random_range(0..60) {
-        revision += random.random_range(1..4);
-        let together = if random.random_ratio(1, 20) { 40 } else { random.random_range(1..4) };
+    for _ in 0..random.roll(60) {
+        revision += 1 + random.roll(3) as i64;
+        let together = if random.one_in(20) { 40 } else { 1 + random.roll(3) as u32 };
         all.extend((0..together).map(|sub| (revision, change(random, revision, sub))));
     }
     all
@@ -45,11 +44,11 @@ fn read(bytes: &[u8]) -> Result<Seal, Unreadable> {
 #[test]
 fn what_is_cut_into_files_comes_back_in_order() {
     for seed in 0..40 {
-        let random = &mut StdRng::seed_from_u64(seed);
+        let random = &mut Dice::new(seed);
         let all = changes(random);
-        let mut files = vec![Vec::new(); random.random_range(1..6)];
+        let mut files = vec![Vec::new(); 1 + random.roll(5)];
         for change in &all {
-            let file = random.random_range(0..files.len());
+            let file = random.roll(files.len());
             files[file].push(change.clone());
         }
         let others = RestorePart {
@@ -68,14 +67,14 @@ fn what_is_cut_into_files_comes_back_in_order() {
 
 #[test]
 fn whatever_has_changed_or_is_missing_is_found() {
-    let random = &mut StdRng::seed_from_u64(1);
+    let random = &mut Dice::new(1);
     let all: Vec<_> = (1..200).map(|revision| (revision, change(random, revision, 0))).collect();
     let (bytes, seal) = write(&all, RestorePart::default());
     assert!(all.len() > 100 && read(&bytes).expect("whole") == seal && seal.bytes == bytes.len() as u64);
     for _ in 0..300 {
-        let at = random.random_range(0..bytes.len());
+        let at = random.roll(bytes.len());
         let mut wrong = bytes.clone();
-        wrong[at] ^= 1 << random.random_range(0..8);
+        wrong[at] ^= 1 << random.roll(8);
         assert!(read(&wrong).is_err(), "byte {at}");
         assert!(read(&bytes[..at]).is_err(), "cut at {at}");
     }
@@ -99,7 +98,7 @@ fn others_files_are_told_apart() {
 
 #[test]
 fn a_file_can_be_ended_while_it_grows() {
-    let random = &mut StdRng::seed_from_u64(3);
+    let random = &mut Dice::new(3);
     let mut writer = Writer::begin(Vec::new()).expect("memory takes it");
     for revision in 1..20 {
         writer.change(revision, change(random, revision, 0)).expect("memory takes it");

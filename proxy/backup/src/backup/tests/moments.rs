@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Keys;
-use super::dice::Dice;
+use super::dice::SharedDice;
 use super::model::{Model, State, ttl_of};
 use super::{Named, World, simulated};
 use crate::backup::moment::UNKNOWN_TTL;
@@ -40,7 +40,7 @@ const TARGETS: usize = 8;
 struct Trial {
     world: World,
     model: Model,
-    dice: Dice,
+    dice: SharedDice,
     /// Times at which a command has reported a revision as backed up.
     reported: RefCell<Vec<(i64, i64)>>,
     /// Whether any file was removed. From then on, commands may fail.
@@ -76,7 +76,7 @@ impl Restored {
 }
 
 impl Trial {
-    fn new(dice: Dice) -> Self {
+    fn new(dice: SharedDice) -> Self {
         let world = World::new();
         Self {
             model: Model::of(&world.cluster),
@@ -91,7 +91,7 @@ impl Trial {
         self.create(false).await?;
         for _ in 0..ROUNDS {
             Box::pin(self.round()).await?;
-            if self.dice.once_in(4) {
+            if self.dice.one_in(4) {
                 self.remove().await?;
             }
             self.check(Target::Newest).await?;
@@ -121,12 +121,12 @@ impl Trial {
         let life = Duration::from_secs(20 + self.dice.below(60));
         let removing = async {
             sleep(self.up_to(life)).await;
-            if self.dice.once_in(4) { self.remove().await } else { Ok(()) }
+            if self.dice.one_in(4) { self.remove().await } else { Ok(()) }
         };
         let (followed, scheduled, removed) = tokio::select! {
             biased;
             all = async { tokio::join!(Box::pin(self.follow(life)), self.cron(life), removing) } => all,
-            () = self.model.live(self.dice.fork(), !self.dice.once_in(5)) => unreachable!("it never ends"),
+            () = self.model.live(self.dice.fork(), !self.dice.one_in(5)) => unreachable!("it never ends"),
         };
         removed?;
         if let Ok(Some(promised)) = &followed {
@@ -148,7 +148,7 @@ impl Trial {
             // Before that, it is still making its first backup.
             Some(self.model.last()).filter(|_| behind.revision() > 0)
         };
-        let killed = if self.dice.once_in(4) { self.up_to(life) } else { super::RUN_TIMEOUT };
+        let killed = if self.dice.one_in(4) { self.up_to(life) } else { super::RUN_TIMEOUT };
         let following = timeout(killed, follow::run_on(&work, "backups", Duration::from_secs(1), &behind, &stop));
         match tokio::join!(following, stopping) {
             (Ok(followed), state) => followed.map(|()| state.filter(|state| behind.revision() >= state.revision)),
@@ -158,11 +158,11 @@ impl Trial {
 
     /// Runs `create` and `prune` a few times.
     async fn cron(&self, life: Duration) -> Result<()> {
-        let killed = || if self.dice.once_in(4) { self.up_to(Duration::from_secs(8)) } else { super::RUN_TIMEOUT };
+        let killed = || if self.dice.one_in(4) { self.up_to(Duration::from_secs(8)) } else { super::RUN_TIMEOUT };
         for _ in 0..self.dice.below(3) {
             sleep(self.up_to(life / 2)).await;
-            timeout(killed(), self.create(self.dice.once_in(4))).await.unwrap_or(Ok(()))?;
-            if self.dice.once_in(3) {
+            timeout(killed(), self.create(self.dice.one_in(4))).await.unwrap_or(Ok(()))?;
+            if self.dice.one_in(3) {
                 let place = self.world.place(&self.dice);
                 timeout(killed(), prune::prune(&place, 1, None, false)).await.unwrap_or(Ok(()))?;
                 // What a killed one has left is half of a chain.

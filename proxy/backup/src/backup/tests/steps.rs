@@ -17,7 +17,7 @@ use object_store::{
 };
 use tokio::time::sleep;
 
-use super::dice::Dice;
+use super::dice::SharedDice;
 
 /// Maximum duration of a call in milliseconds.
 const STEP_MS_MAX: u64 = 400;
@@ -26,7 +26,7 @@ const STEP_MS_MAX: u64 = 400;
 #[derive(Clone, Debug)]
 pub struct Steps {
     store: Arc<InMemory>,
-    dice: Dice,
+    dice: SharedDice,
     /// How many bytes were written.
     written: Arc<AtomicU64>,
     /// Larger files are refused.
@@ -35,7 +35,7 @@ pub struct Steps {
 
 impl Steps {
     /// Access to `store` for a command with its own `dice`.
-    pub fn new(store: &Arc<InMemory>, dice: Dice) -> Self {
+    pub fn new(store: &Arc<InMemory>, dice: SharedDice) -> Self {
         Self { store: Arc::clone(store), dice, written: Arc::default(), file_bytes_max: u64::MAX }
     }
 

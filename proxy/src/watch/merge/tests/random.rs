@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_judges::Random;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Follow, RegionEpoch, RegionEvent, RegionEvents, RegionFrontier, StoreFrontier};
+use braid_scripts::dice::Dice;
 use parking_lot::Mutex;
 
 use super::super::{Effect, Limits, Merge, Tile, Trouble};
@@ -20,7 +20,7 @@ const STEPS: usize = 300;
 const STORES: u64 = 3;
 const KEYS: &[&str] = &["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 
-fn some_index(random: &mut Random, len: usize) -> usize {
+fn some_index(random: &mut Dice, len: usize) -> usize {
     random.below(len as u64) as usize
 }
 
@@ -119,7 +119,7 @@ struct Watch {
 }
 
 struct World {
-    random: Random,
+    random: Dice,
     merge: Merge,
     /// Whether stores sometimes promise more than they know. Wrong promises from before a piece was followed again cannot be detected, so
     /// regions do not move then, and all watches start now.
@@ -141,7 +141,7 @@ struct World {
 
 impl World {
     fn new(seed: u64, lies: bool) -> Self {
-        let mut random = Random::new(seed, 0);
+        let mut random = Dice::new(seed);
         let small = Limits {
             group_events: 6,
             total_bytes: 1_500,

@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 
-use braid_judges::Random;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use braid_proto::pb::{Change, EtcdError, region_response};
+use braid_scripts::dice::Dice;
 use bytes::Bytes;
 
 use super::naive::{Failure, Naive};
@@ -17,21 +17,6 @@ use crate::eval::{Context, Evaluated, Leases, Request, WaitFor, evaluate, fill, 
 use crate::overlay::Overlay;
 use crate::view::View;
 use crate::view::model::Model;
-
-trait Draw {
-    fn one_in(&mut self, n: u64) -> bool;
-    fn pick<T: Copy>(&mut self, from: &[T]) -> T;
-}
-
-impl Draw for Random {
-    fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-
-    fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize]
-    }
-}
 
 /// An evaluated request that waits for its number or bound.
 struct Waiting {
@@ -60,7 +45,7 @@ enum Outcome {
 
 /// A region's leader and its sequencer, and the naive etcd to compare with.
 struct World {
-    random: Random,
+    random: Dice,
     naive: Naive,
     base: Model,
     overlay: Overlay,
@@ -83,7 +68,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> Self {
         Self {
-            random: Random::new(seed, 0),
+            random: Dice::new(seed),
             naive: Naive::default(),
             base: Model::default(),
             overlay: Overlay::default(),
@@ -279,7 +264,7 @@ impl World {
     }
 
     fn key(&mut self) -> Bytes {
-        Bytes::from_static(self.random.pick(&["a", "b", "bb", "c", "d", "e"]).as_bytes())
+        Bytes::from_static(self.random.choose(&["a", "b", "bb", "c", "d", "e"]).as_bytes())
     }
 
     fn keys(&mut self) -> (Bytes, Bytes) {
@@ -304,7 +289,7 @@ impl World {
 
     fn put(&mut self) -> PutRequest {
         let ignore_value = self.random.one_in(8);
-        let value = if ignore_value { "" } else { self.random.pick(&["", "x", "y", "z"]) };
+        let value = if ignore_value { "" } else { self.random.choose(&["", "x", "y", "z"]) };
         PutRequest {
             key: self.key(),
             value: Bytes::from_static(value.as_bytes()),
@@ -327,10 +312,10 @@ impl World {
         range.keys_only = self.random.one_in(6);
         range.count_only = self.random.one_in(6);
         if self.random.one_in(3) {
-            range.set_sort_order(self.random.pick(&[SortOrder::None, SortOrder::Ascend, SortOrder::Descend]));
+            range.set_sort_order(self.random.choose(&[SortOrder::None, SortOrder::Ascend, SortOrder::Descend]));
             let targets =
                 [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
-            range.set_sort_target(self.random.pick(&targets));
+            range.set_sort_target(self.random.choose(&targets));
         }
         if self.random.one_in(4) {
             match self.random.below(4) {
@@ -352,7 +337,7 @@ impl World {
 
     fn compare(&mut self) -> Compare {
         let (key, range_end) = self.keys();
-        let target = self.random.pick(&[
+        let target = self.random.choose(&[
             CompareTarget::Version,
             CompareTarget::Create,
             CompareTarget::Mod,
@@ -363,14 +348,14 @@ impl World {
         let near = self.counter - 3 + self.random.below(8) as i64;
         let union = match target {
             CompareTarget::Version => TargetUnion::Version(self.random.below(4) as i64),
-            CompareTarget::Create => TargetUnion::CreateRevision(self.random.pick(&[0, near])),
-            CompareTarget::Mod => TargetUnion::ModRevision(self.random.pick(&[0, near, i64::MAX])),
+            CompareTarget::Create => TargetUnion::CreateRevision(self.random.choose(&[0, near])),
+            CompareTarget::Mod => TargetUnion::ModRevision(self.random.choose(&[0, near, i64::MAX])),
             CompareTarget::Value => {
-                TargetUnion::Value(Bytes::from_static(self.random.pick(&["", "x", "y"]).as_bytes()))
+                TargetUnion::Value(Bytes::from_static(self.random.choose(&["", "x", "y"]).as_bytes()))
             }
             CompareTarget::Lease => TargetUnion::Lease(self.random.below(2) as i64),
         };
-        let result = self.random.pick(&[
+        let result = self.random.choose(&[
             CompareResult::Equal,
             CompareResult::NotEqual,
             CompareResult::Greater,

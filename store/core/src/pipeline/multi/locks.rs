@@ -196,16 +196,16 @@ impl LockTable {
 
 #[cfg(test)]
 mod tests {
-    use braid_judges::Random;
     use braid_proto::pb::LockRange;
+    use braid_scripts::dice::Dice;
     use bytes::Bytes;
 
     use super::*;
 
     /// Up to four keys or ranges, some of them empty or unbounded.
-    fn spans(random: &mut Random) -> Vec<(KeyRange, bool)> {
+    fn spans(random: &mut Dice) -> Vec<(KeyRange, bool)> {
         let keys = ["a", "a\0", "b", "c", "c\0", "d", "e", "f", "g", ""];
-        let span = |random: &mut Random| {
+        let span = |random: &mut Dice| {
             let (start, end) = (Bytes::from(random.choose(&keys[..9])), Bytes::from(random.choose(&keys)));
             let span = if random.below(4) == 0 { KeyRange { start, end } } else { KeyRange::single(start) };
             (span, random.below(2) == 0)
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn the_index_finds_the_same_locks_as_a_comparison_with_each() {
         for seed in 0..200 {
-            let (mut random, mut table) = (Random::new(seed, 0), LockTable::default());
+            let (mut random, mut table) = (Dice::new(seed), LockTable::default());
             for seq in 1..40 {
                 let some = random.below(seq) + 1;
                 match random.below(8) {

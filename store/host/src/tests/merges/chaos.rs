@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use braid_scripts::dice::Dice;
+
 use super::*;
-use crate::tests::chaos::Dice;
 
 #[derive(Default)]
 struct Counts {
@@ -128,7 +129,7 @@ fn step_towards(handle: &PeerHandle, term: Term, stores: &[u64], new_peer: u64) 
 }
 
 fn key(dice: &mut Dice, n: usize) -> String {
-    format!("{}{n}", (b'a' + dice.roll(26) as u8) as char)
+    format!("{}{n}", (b'a' + dice.below(26) as u8) as char)
 }
 
 #[test]
@@ -171,10 +172,10 @@ fn run(seed: u64) -> Counts {
         }
         let now = leaders(&cluster);
         let regions: Vec<u64> = now.keys().copied().collect();
-        let picked = (!regions.is_empty()).then(|| &now[&regions[dice.roll(regions.len() as u64) as usize]]);
+        let picked = (!regions.is_empty()).then(|| &now[&regions[dice.roll(regions.len())]]);
         if let Some((_, handle, term)) = picked {
             let region = handle.region();
-            match dice.roll(8) {
+            match dice.below(8) {
                 0 | 1 if regions.len() < 6 => {
                     let at = key(&mut dice, 0);
                     next_id += 1 + region.peers.len() as u64;
@@ -187,7 +188,7 @@ fn run(seed: u64) -> Counts {
                 }
                 2 => {
                     next_id += 1;
-                    let stores: Vec<u64> = (1..=4).filter(|store| *store != 1 + dice.roll(4)).collect();
+                    let stores: Vec<u64> = (1..=4).filter(|store| *store != 1 + dice.below(4)).collect();
                     counts.moves += usize::from(step_towards(handle, *term, &stores, next_id));
                 }
                 _ => {
@@ -218,12 +219,12 @@ fn run(seed: u64) -> Counts {
                 }
             }
         }
-        drive(&cluster, &mut counts, dice.roll(4) == 0);
-        match dice.roll(7) {
-            0 => cluster.net.isolate(1 + dice.roll(4)),
-            1 => cluster.net.cut_from(1 + dice.roll(4)),
+        drive(&cluster, &mut counts, dice.below(4) == 0);
+        match dice.below(7) {
+            0 => cluster.net.isolate(1 + dice.below(4)),
+            1 => cluster.net.cut_from(1 + dice.below(4)),
             2 => {
-                let host = 1 + dice.roll(4);
+                let host = 1 + dice.below(4);
                 cluster.stop(host);
                 cluster.start(host);
             }

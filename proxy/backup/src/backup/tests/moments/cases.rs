@@ -21,7 +21,7 @@ async fn hour(trial: &Trial, is_enabled: bool, ttl: i64) -> i64 {
 
 #[test]
 fn in_doubt_authentication_is_on_and_the_restore_says_so() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let (trial, mut revisions) = (Trial::new(dice), Vec::new());
         for is_enabled in [false, false, true, true, false] {
             revisions.push(hour(&trial, is_enabled, 600).await);
@@ -46,7 +46,7 @@ fn in_doubt_authentication_is_on_and_the_restore_says_so() {
 
 #[test]
 fn one_second_in_an_old_backup_is_no_ttl() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let trial = Trial::new(dice);
         hour(&trial, false, 600).await;
         let (known, unknown) = (hour(&trial, false, 1).await, hour(&trial, false, 1).await);
@@ -60,7 +60,7 @@ fn one_second_in_an_old_backup_is_no_ttl() {
 
 #[test]
 fn a_time_after_a_missing_backup_is_refused() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let trial = Trial::new(dice);
         for _ in 0..3 {
             hour(&trial, false, 600).await;
@@ -77,7 +77,7 @@ fn a_time_after_a_missing_backup_is_refused() {
 
 #[test]
 fn follow_replaces_a_full_backup_that_is_gone() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let trial = Trial::new(dice);
         let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
         let work = trial.world.work(trial.place());
@@ -98,7 +98,7 @@ fn follow_replaces_a_full_backup_that_is_gone() {
 
 #[test]
 fn a_time_inside_an_old_backup_is_restored_with_a_warning() {
-    simulated(1, |dice: Dice| async move {
+    simulated(1, |dice: SharedDice| async move {
         let trial = Trial::new(dice);
         let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
         let work = trial.world.work(trial.place());
