@@ -3,8 +3,8 @@
 use crate::planted::Bug;
 use crate::situations::{
     broken_connections, broken_link, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hanging_disk, hasty,
-    inherited_leases, late_leases, late_numbers, late_rows, late_shares, leases, long_reads, no_placement, no_room,
-    one_way, outage, overtaken, power_cuts, restarts, stuck,
+    inherited_leases, late_leases, late_numbers, late_rows, late_shares, leases, long_reads, long_work, no_placement,
+    no_room, one_way, outage, overtaken, power_cuts, restarts, stuck,
 };
 use crate::{Setup, programs, run};
 
@@ -101,7 +101,7 @@ pub const RULES: [Rule; 59] = [
     part("M5", Bug::LockTwice, WRONG).since(2),
     rare("M6", ended, WAITS).since(13),
     line("M7", &["split transaction", "frontier_said"]),
-    line("M8", WRONG).since(94),
+    rare("M8", long_work, WRONG),
     line("M9", &["wrong answer", UNLIKE_ETCD]),
     part("F1", Bug::HastyPromise, &["frontier_heard"]),
     line("F2", &["frontier_said"]),
