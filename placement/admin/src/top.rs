@@ -1,10 +1,10 @@
 //! `braid top`: a live view of the console's first two screens in a terminal.
 //!
 //! ```text
-//!  feed ──Seen──► Known ─┐
-//!                        ├─► picture (pure): lines ──► terminal
-//!  keys ──Key───► View ──┘
-//!                  └──Wish──► feed: what is on the screen is asked for, and nothing else
+//!  feed ──QueryResult──► LastState ─┐
+//!                                   ├─► picture (pure): lines ──► terminal
+//!  keys ──Key──────────► View ──────┘
+//!                         └──Query──► feed: what is on the screen is asked for, and nothing else
 //! ```
 //!
 //! The terminal is not touched before the first response, so a wrong address or password is reported in one line, as by `braid admin`.
