@@ -25,8 +25,8 @@ use crate::progress;
 
 /// Simulated regions replace the real one that begins with this key, and has no end.
 pub const FIRST_KEY: &str = "simulated/";
-/// Ids of regions and peers begin far above those that placement has given out.
-const FIRST_ID: u64 = 1 << 32;
+/// Ids of regions and peers begin above those that placement has given out. It has to skip them all before it schedules.
+const FIRST_ID: u64 = 1 << 22;
 /// Neither split nor merged.
 const REGION_BYTES: u64 = 200 << 20;
 /// Between two heartbeats, and how long each may take: as in a real store.

@@ -21,9 +21,13 @@ pub async fn refill(shared: &Shared, term: Term) -> Result<(), CommitError> {
     if used > 0 {
         tracing::warn!(newest, used, "ids that are in use are skipped: placement's data is older than the regions");
     }
-    // The planner gives out none up to the newest one that is in use.
-    let count = (used + wanted).min(IDS_MAX);
-    let first = shared.allocate(term, count).await?;
-    shared.memory(term).dispatch.planner.feed_ids(first, count);
+    let mut left = used + wanted;
+    while left > 0 {
+        let count = left.min(IDS_MAX);
+        let first = shared.allocate(term, count).await?;
+        // The planner gives out none up to the newest one that is in use.
+        shared.memory(term).dispatch.planner.feed_ids(first, count);
+        left -= count;
+    }
     Ok(())
 }

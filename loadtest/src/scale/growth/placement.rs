@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use braid_proto::admin::TOO_EARLY;
+use braid_proto::pb::BalanceResponse;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
@@ -73,17 +75,18 @@ fn puts(cluster: &Cluster, plan: &Plan) -> runner::Plan {
     runner::Plan { rate: Some(RATE), ..plan.load(cluster, Workload::Put, CLIENTS) }
 }
 
-/// Waits until placement's leader knows all simulated regions.
+/// Waits until placement's leader knows all simulated regions, and is ready to schedule.
 async fn until_known(cluster: &mut Cluster, simulated: &mut Simulated, within: Duration) -> anyhow::Result<()> {
     let (began, mut admin) = (Instant::now(), cluster.admin().await?);
     loop {
         cluster.check()?;
         simulated.check()?;
         let unknown = admin.stores().await.map(|stores| simulated.regions_missing_in(&stores));
-        if matches!(unknown, Ok(0)) {
+        let schedules = |balance: BalanceResponse| !balance.waits_for.iter().any(|why| why.contains(TOO_EARLY));
+        if matches!(unknown, Ok(0)) && admin.balance().await.is_ok_and(schedules) {
             return Ok(());
         }
-        ensure!(began.elapsed() < within, "regions that placement does not know after {within:?}: {unknown:?}");
+        ensure!(began.elapsed() < within, "placement does not schedule after {within:?}; unknown regions: {unknown:?}");
         sleep(LOOK).await;
     }
 }

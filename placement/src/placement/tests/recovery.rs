@@ -10,6 +10,7 @@ use braid_proto::id::StoreId;
 use rocksdb::{DB, Options};
 
 use super::*;
+use crate::dispatch::spare_ids;
 use crate::machine::CF_PLACEMENT;
 use crate::state::rows::Row;
 use crate::state::{IDS_MAX, State};
@@ -32,6 +33,22 @@ pub async fn same_state(group: &Group, member: u64) {
         (leader == member).then_some(())
     };
     eventually("equal states", same).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_refill_skips_all_ids_that_are_in_use() {
+    let mut group = Group::start(1).await;
+    let wanted_afterwards = async || {
+        let shared = &group.leader().await.shared;
+        let term = shared.leading()?;
+        let peers = vec![braid_proto::pb::Peer::voter(5 * IDS_MAX, 1)];
+        shared.memory(term).dispatch.learn(braid_proto::pb::Region { id: 4 * IDS_MAX, peers, ..Default::default() });
+        spare_ids::refill(shared, term).await.ok()?;
+        Some(shared.memory(term).dispatch.planner().ids_wanted())
+    };
+    assert_eq!(eventually("ids", wanted_afterwards).await, 0);
+    assert!(allocate(&group, 1).await > 4 * IDS_MAX);
+    group.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
