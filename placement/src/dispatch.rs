@@ -243,6 +243,11 @@ impl Dispatch {
         gone
     }
 
+    /// Whether orders are waiting to be sent.
+    pub fn has_orders(&self) -> bool {
+        !self.queue.waiting.is_empty()
+    }
+
     /// Regions that a store is asked about: whether they have been merged into a region that has a replica there.
     pub fn doubted(&mut self) -> Vec<u64> {
         let now_ms = self.now_ms();

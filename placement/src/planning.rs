@@ -8,13 +8,17 @@
 
 use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use braid_proto::service::BoxFuture;
 use braid_world::world;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -25,6 +29,11 @@ use tonic::server::NamedService;
 const QUEUED_MAX: usize = 1_024;
 /// This call renews a proxy's right to serve, and does not use the leader's memory. It is answered on the request thread.
 const FOLLOW_USERS: &str = "/braid.Users/FollowUsers";
+const STORE_HEARTBEAT: &str = "/braid.Placement/StoreHeartbeat";
+/// The longest time for which a heartbeat waits for others.
+const BATCH_TIME: Duration = Duration::from_millis(20);
+/// Heartbeats wait only if so many come in that time, as from 300 stores.
+const BATCH_MIN: usize = 6;
 
 /// A handle of the thread, which ends with its last handle or with the runtime.
 #[derive(Clone)]
@@ -73,7 +82,7 @@ impl Planning {
 
     /// Has the thread answer the calls of `service`.
     pub fn serve<S>(&self, service: S) -> PlanningService<S> {
-        PlanningService { planning: self.clone(), service }
+        PlanningService { planning: self.clone(), service, batch: Arc::default() }
     }
 }
 
@@ -97,6 +106,28 @@ async fn work(mut queue: mpsc::Receiver<BoxFuture<()>>, mut runtime_ended: onesh
 pub struct PlanningService<S> {
     planning: Planning,
     service: S,
+    batch: Arc<Mutex<Batch>>,
+}
+
+/// Heartbeats that go to the thread together. Waking it, and the request thread afterwards, costs more than a heartbeat does.
+#[derive(Default)]
+struct Batch {
+    ends: Option<Instant>,
+    count: usize,
+    /// The one just before was large enough.
+    waits: bool,
+}
+
+impl Batch {
+    /// Adds a heartbeat. Returns until when it waits.
+    fn join(&mut self, now: Instant) -> Option<Instant> {
+        if self.ends.is_none_or(|ends| now >= ends) {
+            let waits = self.count >= BATCH_MIN && self.ends.is_some_and(|ends| now < ends + BATCH_TIME);
+            *self = Self { ends: Some(now + BATCH_TIME), count: 0, waits };
+        }
+        self.count += 1;
+        self.ends.filter(|_| self.waits)
+    }
 }
 
 impl<S: NamedService> NamedService for PlanningService<S> {
@@ -121,10 +152,17 @@ where
             return Box::pin(self.service.call(request));
         }
         let planning = self.planning.clone();
+        let may_wait = planning.jobs.is_some() && request.uri().path() == STORE_HEARTBEAT;
+        let turn = if may_wait { self.batch.lock().join(Instant::now()) } else { None };
         let call: Self::Future = Box::pin(self.service.call(request));
         // Not "unavailable", which tells the caller that the call was certainly not executed.
         let stopped = || Ok(Status::unknown("this placement member is stopping").into_http());
-        Box::pin(async move { planning.run(call).await.unwrap_or_else(stopped) })
+        Box::pin(async move {
+            if let Some(turn) = turn {
+                sleep_until(turn).await;
+            }
+            planning.run(call).await.unwrap_or_else(stopped)
+        })
     }
 }
 
@@ -150,5 +188,15 @@ mod tests {
         let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
         let planning = runtime().block_on(async { Planning::start() });
         assert_eq!(runtime().block_on(planning.run::<u8>(Box::pin(async { 7 }))), None);
+    }
+
+    #[test]
+    fn heartbeats_wait_for_each_other_only_while_there_are_many() {
+        let (mut batch, begun) = (Batch::default(), Instant::now());
+        let at = |ms: u64| begun + Duration::from_millis(ms);
+        assert!((0..10).all(|beat| batch.join(at(10 * beat)).is_none()));
+        assert!((100..120).all(|ms| batch.join(at(ms)).is_none()));
+        assert!((120..140).all(|ms| batch.join(at(ms)) == Some(at(140))));
+        assert_eq!(batch.join(at(1_000)), None);
     }
 }

@@ -321,8 +321,10 @@ impl PlacementService {
         super::admin::recovery::hear(&self.shared, &mut memory, &mut beat, answer);
         answer.gone = memory.dispatch.hear(beat);
         answer.doubted = memory.dispatch.doubted();
+        if memory.dispatch.has_orders() {
+            self.shared.work.notify_one();
+        }
         drop(memory);
-        self.shared.work.notify_one();
         if let Some(stats) = stats {
             self.shared.sequencer.hear(Revision(stats.heard_revision));
         }
