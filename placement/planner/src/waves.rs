@@ -27,6 +27,8 @@ pub struct Waves {
     /// Waves that have ended since stores joined or left.
     pub ended: u32,
     stores: usize,
+    /// Stores that may lead, but lead nothing.
+    unused: usize,
 }
 
 impl Waves {
@@ -35,10 +37,15 @@ impl Waves {
         self.moving_since_ms.is_some()
     }
 
-    /// Starts again if stores have joined or left. Call it before the schedulers.
+    /// Starts again if stores have joined or left, or one has lost all its leaders, as by a restart. Call it before the schedulers.
     pub(super) fn with_stores(self, map: &RegionMap, now_ms: u64) -> Self {
         let stores = map.stores().filter(|store| store.may_come_back() && store.draining.is_none()).count();
-        if stores == self.stores { self } else { Self { stores, rests_until_ms: now_ms + STILL_MS, ..Self::default() } }
+        let unused = map.leading().filter(|store| store.leaders.is_empty()).count();
+        if stores == self.stores && (unused <= self.unused || self.is_moving()) {
+            Self { unused, ..self }
+        } else {
+            Self { stores, unused, rests_until_ms: now_ms + STILL_MS, ..Self::default() }
+        }
     }
 
     /// Forgets earlier waves. Moves that were made without strain must not delay the first relief.

@@ -131,6 +131,23 @@ fn three_servers_split_only_if_the_others_have_cores_to_spare() {
 }
 
 #[test]
+fn a_restarted_store_does_not_wait_for_the_end_of_a_rest() {
+    let mut model = Model::new(1, 6, 2.5);
+    model.run(240);
+    let waves = &mut model.sim.planner.map_mut().waves;
+    (waves.ended, waves.rests_until_ms) = (1, model.sim.now_ms + 480_000);
+    let led = |model: &Model| model.sim.planner.map().store(StoreId(1)).unwrap().leaders.clone();
+    for id in led(&model) {
+        model.sim.change(id, |news| {
+            news.leader.0 = news.region.peers.iter().find(|peer| peer.store_id != 1).unwrap().id;
+            news.term += 1;
+        });
+    }
+    model.run(30);
+    assert!(!led(&model).is_empty(), "{}", model.sim.status(Kind::Hot));
+}
+
+#[test]
 fn a_weak_store_gets_less() {
     let mut model = Model::new(1, 6, 2.5);
     model.weak = 2;
