@@ -76,7 +76,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let share_ops = map.stores().map(|store| store.held.steady_ops).sum::<u64>() / map.leading().count().max(1) as u64;
     let mut search =
         Search { pass: *pass, busiest: busiest.collect(), share_ops, best: None, blocked: 0.0, waits: None };
-    if let Some(plan) = search.split() {
+    if let Some(plan) = search.split(&stores) {
         return Proposal::one(plan);
     }
     if !waves.is_moving() && pass.now_ms < waves.split_ms + pass.config.load_settle_ms * 3 / 4 {
@@ -110,14 +110,16 @@ struct Search<'a> {
     waits: Option<String>,
 }
 
-impl Search<'_> {
-    fn split(&self) -> Option<Plan> {
-        let is_due = |region: &&&RegionView| {
+impl<'a> Search<'a> {
+    /// Looks at all regions that `relieve` does, because that leaves one alone until it has been split.
+    fn split(&self, sources: &[&StoreView]) -> Option<Plan> {
+        let is_due = |region: &&RegionView| {
             self.is_too_busy(region)
                 && self.has_settled(region.range_since_ms.max(region.led_since_ms))
                 && hot::is_ready(&self.pass, region)
         };
-        let region = self.busiest.iter().find(is_due)?;
+        let others = sources.iter().take(STORES_MAX).flat_map(|source| self.hot_on(source));
+        let region = self.busiest.iter().copied().chain(others).find(is_due)?;
         let why =
             format!("{} operations per second, and {} is near its limit", region.news.load.ops, region.leader_store());
         self.pass.ready(Plan::split(region, SplitAt::Load), why).ok()
@@ -139,8 +141,8 @@ impl Search<'_> {
         self.pass.now_ms.saturating_sub(since_ms) >= self.pass.config.load_settle_ms / 4
     }
 
-    /// Considers the moves away from `source`.
-    fn relieve(&mut self, source: &StoreView, targets: &[&StoreView]) {
+    /// Some of the hot regions that have a replica on `source`.
+    fn hot_on(&self, source: &StoreView) -> Vec<&'a RegionView> {
         let (pass, map) = (self.pass, self.pass.map);
         let some = around(&source.replicas, pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| map.region(id));
         let busiest = self.busiest.iter().copied().filter(|region| source.replicas.contains(&region.id()));
@@ -148,7 +150,13 @@ impl Search<'_> {
             some.chain(busiest).filter(|region| hot::is_hot(map, pass.config, region)).collect();
         regions.sort_by_key(|region| region.id());
         regions.dedup_by_key(|region| region.id());
-        for region in regions.into_iter().filter(|region| hot::is_ready(&pass, region)) {
+        regions
+    }
+
+    /// Considers the moves away from `source`.
+    fn relieve(&mut self, source: &StoreView, targets: &[&StoreView]) {
+        let (pass, map) = (self.pass, self.pass.map);
+        for region in self.hot_on(source).into_iter().filter(|region| hot::is_ready(&pass, region)) {
             if self.is_too_busy(region) || !self.has_settled(region.range_since_ms) {
                 self.waits.get_or_insert_with(|| format!("the load of {} is being measured", region.id()));
                 continue;
