@@ -117,6 +117,8 @@ struct State {
     doubtful: bool,
     /// The task that monitors the store, if it is waiting because the store owes nothing.
     watcher: Option<Waker>,
+    /// The task that waits in [`Outbox::poll_drained`].
+    drainer: Option<Waker>,
 }
 
 /// What happens to new requests.
@@ -208,6 +210,16 @@ impl Outbox {
         Poll::Ready(())
     }
 
+    /// Ready as soon as the store owes no answer, or has fallen silent.
+    pub fn poll_drained(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut state = self.state.lock();
+        if state.sent.is_empty() || state.gate == Gate::Silent {
+            return Poll::Ready(());
+        }
+        state.drainer = Some(context.waker().clone());
+        Poll::Pending
+    }
+
     /// Finds the requests whose callers have left, for the next frame. Call this every [`super::pulse::LOOK`] while the store owes answers.
     ///
     /// A client that fails fast and tries again can leave many times as many requests behind as it has in progress. If they wait for a
@@ -250,7 +262,11 @@ impl Outbox {
         self.trouble.unanswered(Instant::now());
         let waiting = std::mem::take(&mut state.waiting);
         let put_off: Vec<_> = state.sent.values_mut().filter_map(SentRequest::put_off).collect();
+        let drainer = state.drainer.take();
         drop(state);
+        if let Some(drainer) = drainer {
+            drainer.wake();
+        }
         waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
         put_off.into_iter().for_each(|(reply, answer)| _ = reply.send(Answer::Late(answer)));
         finding
@@ -281,10 +297,9 @@ impl Outbox {
         }
         let answers: Vec<_> = responses.into_iter().filter_map(|tagged| state.take_in(tagged)).collect();
         let writer = if state.unwanted.is_empty() { None } else { state.writer.take() };
+        let drainer = if state.sent.is_empty() { state.drainer.take() } else { None };
         drop(state);
-        if let Some(writer) = writer {
-            writer.wake();
-        }
+        writer.into_iter().chain(drainer).for_each(Waker::wake);
         for (reply, answer) in answers {
             _ = reply.send(answer);
         }

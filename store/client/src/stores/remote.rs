@@ -45,8 +45,6 @@ use crate::trouble::Trouble;
 const PATIENCE: Duration = Duration::from_millis(500);
 /// How long new requests are held back, so that those under way are answered before the connection takes another way.
 const DRAIN: Duration = Duration::from_millis(200);
-/// How often that is checked.
-const DRAIN_LOOK: Duration = Duration::from_millis(5);
 /// The longest pause between two attempts to leave a detour that works.
 const DRAIN_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// So many reads in a row take the same connection, so that they still share frames.
@@ -265,6 +263,7 @@ impl Shared {
     /// Returns when the connection through `via` has to make room for one that takes another way. A way that still works is left only when
     /// nothing is under way on it, so that no request fails because a link has recovered, or a busy store has missed a probe.
     async fn leave(&self, via: Option<&str>) {
+        let drained = || std::future::poll_fn(move |context| self.outbox.poll_drained(context));
         for attempt in 0.. {
             // The outbox stays open meanwhile, because only then does it notice silence.
             loop {
@@ -272,18 +271,18 @@ impl Shared {
                 if self.outbox.is_refusing() {
                     return;
                 }
-                if self.detours.via(&self.address).is_none() || !self.outbox.is_owed() {
+                let next = self.detours.via(&self.address);
+                if next.is_none() || !self.outbox.is_owed() {
                     break;
                 }
-                sleep(DRAIN_LOOK).await;
+                tokio::select! {
+                    biased;
+                    () = drained() => {}
+                    () = self.detours.changed(&self.address, next.as_deref()) => {}
+                }
             }
             self.outbox.wait();
-            let drained = async {
-                while self.outbox.is_owed() {
-                    sleep(DRAIN_LOOK).await;
-                }
-            };
-            if timeout(reach(DRAIN), drained).await.is_ok() || self.detours.via(&self.address).is_some() {
+            if timeout(reach(DRAIN), drained()).await.is_ok() || self.detours.via(&self.address).is_some() {
                 return;
             }
             self.outbox.open();
@@ -338,7 +337,7 @@ impl Stream for Frames {
 mod tests {
     use std::task::Waker;
 
-    use braid_proto::pb::ReadRequest;
+    use braid_proto::pb::{ReadRequest, TaggedResponse};
 
     use super::*;
 
@@ -361,14 +360,32 @@ mod tests {
         assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (false, [1, 0]));
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_store_that_stays_silent_loses_its_connection() {
+    /// A connection on which one request has been sent.
+    fn asked() -> (Shared, oneshot::Receiver<Answer>) {
         let (cluster_id, store_id, address) = (ClusterId(1), StoreId(1), String::new());
         let shared = Shared { cluster_id, store_id, address, outbox: Outbox::default(), detours: Arc::default() };
         shared.outbox.open();
-        let _answer = shared.outbox.push(RegionRequest::default());
+        let answer = shared.outbox.push(RegionRequest::default());
         let sent = shared.outbox.poll_frame(0, &mut Context::from_waker(Waker::noop()));
         assert!(matches!(sent, Poll::Ready(Some(_))));
+        (shared, answer)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_detour_that_works_is_left_with_its_last_answer() {
+        let (shared, _answer) = asked();
+        let mut leaving = pin!(shared.leave(Some("a member")));
+        // Into the second attempt.
+        assert!(timeout(DRAIN * 11 + DRAIN / 2, &mut leaving).await.is_err());
+        let begun = Instant::now();
+        let answering = async { shared.outbox.answer(vec![TaggedResponse { id: 1, ..TaggedResponse::default() }]) };
+        tokio::join!(leaving, answering);
+        assert_eq!(begun.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_stays_silent_loses_its_connection() {
+        let (shared, _answer) = asked();
         let end = timeout(Duration::from_secs(60), shared.look_after()).await;
         assert!(matches!(end, Ok(Down::Mute)));
     }
