@@ -240,7 +240,13 @@ impl RegionMap {
     /// same epoch, or a region with some of the same keys and a version that is not lower. Otherwise returns the regions about which
     /// nothing is known any more, because this one has all their keys.
     pub fn take(&mut self, news: RegionNews, now_ms: u64) -> Option<Vec<RegionId>> {
-        self.place(news, Source::Leader, now_ms)
+        match self.regions.get(&news.region.region_id()).is_some_and(|known| known.differs_only_in_amounts(&news)) {
+            true => {
+                self.measure(news, now_ms);
+                Some(Vec::new())
+            }
+            false => self.place(news, Source::Leader, now_ms),
+        }
     }
 
     /// Processes the report of a replica that knows no leader. Returns the same as [`RegionMap::take`], and also `None` if something at
@@ -360,7 +366,11 @@ impl RegionMap {
     }
 
     /// Checks news, and replaces what it makes outdated.
-    fn place(&mut self, news: RegionNews, source: Source, now_ms: u64) -> Option<Vec<RegionId>> {
+    fn place(&mut self, mut news: RegionNews, source: Source, now_ms: u64) -> Option<Vec<RegionId>> {
+        // A key of a decoded message keeps that message's whole buffer in memory.
+        for key in [&mut news.region.start, &mut news.region.end] {
+            *key = key.to_vec().into();
+        }
         let (id, range) = (news.region.region_id(), news.region.range());
         self.newest_id = news.region.peers.iter().map(|peer| peer.id).fold(self.newest_id.max(id.0), u64::max);
         // Leftover replicas of a region that was merged into another one prove nothing.

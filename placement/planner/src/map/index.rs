@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use braid_proto::id::RegionId;
 use bytes::Bytes;
 
+use super::news::RegionNews;
 use super::region::RegionView;
 
 /// Indexes and sums. Only the first four include regions that no leader or replica has reported.
@@ -58,17 +59,7 @@ impl Index {
         if !region.is_counted() {
             return;
         }
-        self.by_bytes.insert((news.bytes, id));
-        self.by_keys.insert((news.keys, id));
-        if news.keys == 0 {
-            self.empty.insert(id);
-        }
-        if news.load.ops > 0 {
-            self.by_ops.insert((news.load.ops, id));
-        }
-        if news.load.written > 0 {
-            self.by_written.insert((news.load.written, id));
-        }
+        self.add_amounts(news);
         self.by_voters.entry(region.voters().count()).or_default().insert(id);
         self.by_crowding.entry(region.crowding).or_default().insert(id);
         if !region.is_calm() {
@@ -80,8 +71,6 @@ impl Index {
         if news.is_frozen() {
             self.frozen.insert(id);
         }
-        self.ops += news.load.ops;
-        self.written += news.load.written;
     }
 
     pub(super) fn remove(&mut self, region: &RegionView) {
@@ -92,16 +81,38 @@ impl Index {
         if !region.is_counted() {
             return;
         }
-        self.by_bytes.remove(&(news.bytes, id));
-        self.by_keys.remove(&(news.keys, id));
-        self.empty.remove(&id);
-        self.by_ops.remove(&(news.load.ops, id));
-        self.by_written.remove(&(news.load.written, id));
+        self.remove_amounts(news);
         take(&mut self.by_voters, region.voters().count(), id);
         take(&mut self.by_crowding, region.crowding, id);
         self.unwell.remove(&id);
         self.moving.remove(&id);
         self.frozen.remove(&id);
+    }
+
+    pub(super) fn add_amounts(&mut self, news: &RegionNews) {
+        let id = news.region.region_id();
+        self.by_bytes.insert((news.bytes, id));
+        self.by_keys.insert((news.keys, id));
+        if news.keys == 0 {
+            self.empty.insert(id);
+        }
+        if news.load.ops > 0 {
+            self.by_ops.insert((news.load.ops, id));
+        }
+        if news.load.written > 0 {
+            self.by_written.insert((news.load.written, id));
+        }
+        self.ops += news.load.ops;
+        self.written += news.load.written;
+    }
+
+    pub(super) fn remove_amounts(&mut self, news: &RegionNews) {
+        let id = news.region.region_id();
+        self.by_bytes.remove(&(news.bytes, id));
+        self.by_keys.remove(&(news.keys, id));
+        self.empty.remove(&id);
+        self.by_ops.remove(&(news.load.ops, id));
+        self.by_written.remove(&(news.load.written, id));
         self.ops -= news.load.ops;
         self.written -= news.load.written;
     }

@@ -3,16 +3,30 @@
 use braid_proto::id::{RegionId, StoreId};
 
 use super::RegionMap;
+use super::news::RegionNews;
 use super::region::RegionView;
 use super::store::StoreView;
 
 impl RegionMap {
-    /// The only way to change anything that indexes and sums depend on.
+    /// Changes anything that indexes and sums depend on.
     pub(super) fn change_region(&mut self, id: RegionId, change: impl FnOnce(&mut RegionView)) {
         if let Some(mut region) = self.unlink(id) {
             change(&mut region);
             self.link(region);
         }
+    }
+
+    /// Takes a report that [differs only in amounts](RegionView::differs_only_in_amounts), without any search by key.
+    pub(super) fn measure(&mut self, mut news: RegionNews, now_ms: u64) {
+        let Some(mut region) = self.regions.remove(&news.region.region_id()) else { return };
+        self.index.remove_amounts(&region.news);
+        self.count(&region, |sum, amount| *sum -= amount);
+        // Equal, but its keys are not part of a message.
+        news.region.clone_from(&region.news.region);
+        region.renew(news, now_ms);
+        self.index.add_amounts(&region.news);
+        self.count(&region, |sum, amount| *sum += amount);
+        self.regions.insert(region.id(), region);
     }
 
     pub(super) fn link(&mut self, mut region: RegionView) {

@@ -108,6 +108,12 @@ impl RegionView {
         self.news = news;
     }
 
+    /// Whether its leader's report has no news but sizes and loads, as nearly all reports do.
+    pub(super) fn differs_only_in_amounts(&self, news: &RegionNews) -> bool {
+        let RegionNews { bytes, keys, load, .. } = self.news;
+        self.source == Source::Leader && !self.cut && self.news == RegionNews { bytes, keys, load, ..news.clone() }
+    }
+
     /// Its range has changed, and nobody has tried to split the new one.
     pub(super) fn recut(&mut self, now_ms: u64) {
         (self.range_since_ms, self.rest_from_cuts) = (now_ms, Rest::default());

@@ -101,3 +101,16 @@ fn schedulers_go_around_a_set_from_any_point() {
     }
     assert_eq!(around(&BTreeSet::new(), 5).count(), 0);
 }
+
+#[test]
+fn new_amounts_are_counted_and_no_message_stays_in_memory() {
+    let (mut dice, mut map) = (Dice(1), RegionMap::default());
+    (1..=5).for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
+    let first = random_news(&mut dice, 1, 1);
+    for keys in [5, 0, 7] {
+        map.take(RegionNews { keys, bytes: keys << 30, load: Load { ops: keys, written: keys }, ..first.clone() }, 0);
+        check(&map);
+        assert_eq!((map.index().ops, map.index().empty.len()), (keys, usize::from(keys == 0)));
+        assert!(first.region.start.is_unique());
+    }
+}
