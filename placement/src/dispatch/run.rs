@@ -1,17 +1,20 @@
 //! What runs while a member leads: the schedulers every second, the orders of their operators, and the removal of stores that are no longer
 //! needed.
 
+use std::time::Duration;
+
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::RemoveStore;
 use braid_proto::pb::placement_command::Op;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::carry::carry;
 use super::meters::Meters;
 use super::spare_ids;
 use crate::leader::Shared;
+use crate::presence::DISCONNECTED;
 use crate::state::State;
 
 /// How many orders are sent at once: each is one call that waits for a store.
@@ -34,13 +37,24 @@ async fn look(shared: &Shared, term: Term) {
         {
             tracing::debug!(%error, "no ids for new peers and regions yet");
         }
-        if let Some(dispensable) = schedule(shared, term, &meters) {
+        let began = Instant::now();
+        let dispensable = schedule(shared, term, &meters);
+        leave_time(&mut ticks, began.elapsed());
+        if let Some(dispensable) = dispensable {
             remove(shared, term, dispensable).await;
         }
         super::hand_over::look(shared, term);
         shared.work.notify_one();
         // An operator may have ended just because of the time. Wakes the tasks that are waiting for that.
         shared.news.notify_waiters();
+    }
+}
+
+/// Leaves three quarters of the thread's time to heartbeats. Otherwise long runs would follow each other at once, all stores would seem
+/// silent, and that makes the runs longer.
+fn leave_time(ticks: &mut Interval, took: Duration) {
+    if took * 4 > ticks.period() {
+        ticks.reset_after(DISCONNECTED.min(took * 3));
     }
 }
 
@@ -79,5 +93,19 @@ async fn give(shared: &Shared, term: Term) {
             Some(()) = under_way.next() => {}
             () = shared.work.notified() => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_long_run_is_followed_by_time_for_heartbeats() {
+        let (mut ticks, took) = (tokio::time::interval(Duration::from_millis(1)), Duration::from_millis(5));
+        let ended = Instant::now();
+        leave_time(&mut ticks, took);
+        let due = ticks.tick().await;
+        assert!(due >= ended + took * 3);
     }
 }
