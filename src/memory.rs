@@ -1,5 +1,8 @@
 //! Keeps the resident memory of the process close to what it uses.
 
+#[cfg(target_os = "linux")]
+pub mod huge_pages;
+
 use std::time::Duration;
 
 /// Interval of returning free memory.

@@ -61,6 +61,8 @@ impl StorePart {
             appliers: apply_threads,
             ..
         } = config;
+        #[cfg(target_os = "linux")]
+        crate::memory::huge_pages::use_while_busy(block_cache_bytes);
         let (placement, numbers) = (Arc::clone(&links.placement), Arc::clone(&links.numbers));
         let regions = Arc::clone(&links.regions);
         let store =
