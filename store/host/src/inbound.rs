@@ -58,7 +58,7 @@ impl Inbound for Door {
         }
         let takes_entries = core.room.allowance().takes_entries;
         let mut letters: Vec<Vec<Letter>> = Vec::new();
-        letters.resize_with(core.posts.len(), Vec::new);
+        letters.resize_with(core.posts.len(), || Vec::with_capacity(frame.messages.len() / core.posts.len()));
         for message in frame.messages {
             if let Some(letter) = open(message) {
                 let lost = match letter.message.get_msg_type() {

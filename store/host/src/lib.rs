@@ -31,6 +31,7 @@ mod absorb;
 mod applied;
 mod apply;
 mod bell;
+mod by_region;
 mod change;
 pub mod config;
 mod data_loss;

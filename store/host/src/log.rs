@@ -184,6 +184,8 @@ impl EngineLog {
             // Etcd's values are often text that compresses well, but the fsync costs more than the bytes. So only large batches are
             // compressed.
             batch_compression_threshold: ReadableSize::kb(64),
+            // LZ4's acceleration: commits wait for it, and the log is soon truncated.
+            compression_level: Some(16),
             ..Config::default()
         };
         let engine = Engine::open_with_file_system(config, Arc::new(disk.clone()));

@@ -9,7 +9,7 @@
 //! The log is written on this thread. So a store with a hanging disk also stops ticking, sending heartbeats and requesting support, and
 //! loses its leaders, instead of keeping leaders that cannot commit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use raft::Ready;
 
 use crate::absorb::{Absorbed, Leftovers};
 use crate::apply::ApplyTask;
+use crate::by_region::{RegionMap, RegionSet, take_in_order};
 use crate::data_loss::fatal_for_data;
 use crate::error::fatal;
 use crate::gc::Need;
@@ -63,13 +64,12 @@ pub(crate) struct Worker {
     core: Arc<Core>,
     mail: Arc<MailBox>,
     notes: Receiver<Note>,
-    /// By region. Ordered, so that the same input has the same result. Boxed, because the nodes of the tree are half empty when ids are
-    /// inserted in ascending order.
-    peers: BTreeMap<u64, Box<Peer>>,
+    /// Boxed, because many slots of the table are empty.
+    peers: RegionMap<Box<Peer>>,
     /// Peers for which raft may have something to do.
-    dirty: BTreeSet<u64>,
+    dirty: RegionSet,
     /// Peers that are ticked. All others sleep.
-    awake: BTreeSet<u64>,
+    awake: RegionSet,
     /// How this store and the others stood to each other at the last tick. Sleeping peers rely on it.
     standings: Vec<Standing>,
     patience: Patience,
@@ -102,9 +102,9 @@ impl Worker {
             core,
             mail,
             notes,
-            peers: BTreeMap::new(),
-            dirty: BTreeSet::new(),
-            awake: BTreeSet::new(),
+            peers: RegionMap::default(),
+            dirty: RegionSet::default(),
+            awake: RegionSet::default(),
             standings: Vec::new(),
             patience: Patience::new(),
             ticks: 0,
@@ -372,7 +372,7 @@ impl Worker {
             if self.dirty.is_empty() && self.compactions.is_empty() {
                 return;
             }
-            let dirty = std::mem::take(&mut self.dirty);
+            let dirty = take_in_order(&mut self.dirty);
             let mut effects = Effects::default();
             let room = self.core.apply.bytes() < APPLY_BYTES_MAX;
             let mut taken: Vec<(u64, Ready)> = Vec::with_capacity(dirty.len());

@@ -4,18 +4,19 @@
 //! also needs the host's one [`Turn`]. Only the thread that has the turn locks a second share, and those that wait for it hold none. So
 //! these changes happen one after the other, as on a single thread, while data is applied to other regions.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Delegate;
 use super::results::Results;
+use crate::by_region::RegionMap;
 use crate::host::Core;
 
 /// The regions of one thread.
 #[derive(Default)]
 pub(super) struct Share {
-    pub live: HashMap<u64, Delegate>,
+    pub live: RegionMap<Delegate>,
     /// Regions whose peer was destroyed and did not come back. Grows only with the number of regions that have left this host.
     pub buried: HashSet<u64>,
 }

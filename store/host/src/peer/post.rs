@@ -21,6 +21,10 @@ impl Peer {
         for mut message in messages {
             match message.get_msg_type() {
                 MessageType::MsgSnapshot => self.send_snapshot(message, effects),
+                // The usual case among many busy regions.
+                MessageType::MsgAppend if message.entries.len() <= 1 && is_in_order(&message) => {
+                    self.post(message, effects);
+                }
                 MessageType::MsgAppend => {
                     for part in cut(message) {
                         self.post(part, effects);
@@ -56,7 +60,7 @@ impl Peer {
             message.get_msg_type(),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgSnapshot
         ) || (message.get_msg_type() == MessageType::MsgHeartbeat && message.commit == 0);
-        let region = self.handle.region();
+        let region = self.handle.0.region.load();
         // The configuration that raft uses, because it contains the receiver.
         let epoch = Some(RegionEpoch { conf_ver: self.members.conf_ver, ..region.region_epoch() });
         let (start, end) = if creates { (region.start.clone(), region.end.clone()) } else { Default::default() };

@@ -18,8 +18,11 @@ impl Worker {
             metrics::counter!("braid_raft_messages_sent_total").increment(effects.messages.len() as u64);
         }
         let mut frames: BTreeMap<u64, Vec<RaftMessage>> = BTreeMap::new();
+        let count = effects.messages.len();
         for (host, message) in effects.messages.drain(..) {
-            frames.entry(host).or_default().push(message);
+            // With few hosts, the first ones get most of the messages.
+            let room = count / (frames.len() + 1);
+            frames.entry(host).or_insert_with(|| Vec::with_capacity(room)).push(message);
         }
         for (host, messages) in frames {
             let mut part = Vec::with_capacity(messages.len());

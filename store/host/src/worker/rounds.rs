@@ -3,9 +3,8 @@
 //! All loops cover only peers that are awake. A peer is woken by everything that happens to it (`Worker::touch`), by a change between this
 //! store and another one that it depends on (`look_around`), and by the patrol.
 
-use std::collections::BTreeSet;
-
 use super::{Effects, Now, Peer, Worker};
+use crate::by_region::{RegionSet, in_order};
 use crate::gc::Need;
 use crate::support::Standing;
 
@@ -113,19 +112,20 @@ impl Worker {
         }
         let from = self.patrolled.map_or(0, |last| last + 1);
         self.patrolled = None;
-        for (region, peer) in self.peers.range_mut(from..).take(share as usize) {
-            if self.awake.insert(*region) {
+        for region in in_order(self.peers.keys().filter(|region| **region >= from)).into_iter().take(share as usize) {
+            if self.awake.insert(region) {
+                let peer = self.peers.get_mut(&region).expect("just seen");
                 peer.wake(now);
                 peer.stir();
                 peer.greet();
             }
-            self.patrolled = Some(*region);
+            self.patrolled = Some(region);
         }
     }
 }
 
 /// Has `peer` ticked until it has been quiet for a while.
-pub(super) fn keep_awake(awake: &mut BTreeSet<u64>, region: u64, peer: &mut Peer) {
+pub(super) fn keep_awake(awake: &mut RegionSet, region: u64, peer: &mut Peer) {
     if awake.insert(region) {
         peer.wake(Now::monotonic());
     }

@@ -1,8 +1,8 @@
 //! The regions whose followers do not know yet of everything committed. They are told together, when the worker's commits pause. Pure.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::by_region::{RegionSet, take_in_order};
 use crate::support::Now;
 
 /// How long the pause has to be for each region, because each costs messages that its next entry would save.
@@ -11,7 +11,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Untold {
-    regions: BTreeSet<u64>,
+    regions: RegionSet,
     last_commit: Now,
 }
 
@@ -29,8 +29,8 @@ impl Untold {
     }
 
     /// The regions to tell now.
-    pub fn take_due(&mut self, now: Now) -> BTreeSet<u64> {
-        if self.due().is_some_and(|due| due <= now) { std::mem::take(&mut self.regions) } else { BTreeSet::new() }
+    pub fn take_due(&mut self, now: Now) -> Vec<u64> {
+        if self.due().is_some_and(|due| due <= now) { take_in_order(&mut self.regions) } else { Vec::new() }
     }
 }
 
