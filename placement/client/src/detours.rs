@@ -5,6 +5,8 @@
 //! 3. If a member gets through, the address gets another chance, because it may only have been busy or starting. If it misses that, too,
 //!    and the first probe is still unanswered, the member is its detour.
 //! 4. While there is a detour, the search is repeated with growing pauses, until the link works again or no member gets through.
+//! 5. A late answer to the caller ([`Detours::answered`]) outweighs all probes. The direct ones need a new connection, which an overloaded
+//!    process serves much later than the one that a member has open.
 //!
 //! Raft's messages take no detours: a majority does without the broken link.
 
@@ -45,8 +47,17 @@ struct State {
     members: Vec<String>,
     /// Connections to members, and to the addresses in `searches`.
     channels: BTreeMap<String, Channel>,
-    /// Wakes the search for an address.
-    searches: BTreeMap<String, Arc<Notify>>,
+    searches: BTreeMap<String, Search>,
+}
+
+/// The search for a way to one address.
+#[derive(Default)]
+struct Search {
+    doubted: Arc<Notify>,
+    /// The address has answered directly since the last doubt.
+    is_answered: bool,
+    /// It has done so since the doubt that led to the probes under way.
+    is_refuted: bool,
 }
 
 impl Detours {
@@ -73,15 +84,36 @@ impl Detours {
     /// `address` does not answer: looks for another way to it, in the background.
     pub fn doubt(self: &Arc<Self>, address: &str) {
         let mut state = self.state.lock();
-        if let Some(search) = state.searches.get(address) {
-            return search.notify_one();
+        if let Some(search) = state.searches.get_mut(address) {
+            search.is_answered = false;
+            return search.doubted.notify_one();
         }
         sabotage!(V3, return);
         if state.members.iter().all(|member| member == address) {
             return;
         }
-        let doubted = Arc::clone(state.searches.entry(address.to_owned()).or_default());
+        let doubted = Arc::clone(&state.searches.entry(address.to_owned()).or_default().doubted);
         tokio::spawn(keep_searching(Arc::downgrade(self), address.to_owned(), doubted));
+    }
+
+    /// `address` has answered after all, on a direct connection. So it was only busy, and needs no detour.
+    pub fn answered(&self, address: &str) {
+        if let Some(search) = self.state.lock().searches.get_mut(address) {
+            (search.is_answered, search.is_refuted) = (true, true);
+        }
+        self.set(address, None);
+    }
+
+    /// Takes the way that `probes` find, unless the address has answered.
+    async fn decide(&self, address: &str, probes: impl Future<Output = Option<String>>) -> Option<String> {
+        if let Some(search) = self.state.lock().searches.get_mut(address) {
+            search.is_refuted = search.is_answered;
+        }
+        let found = probes.await;
+        let state = self.state.lock();
+        let via = found.filter(|_| state.searches.get(address).is_some_and(|search| !search.is_refuted));
+        self.set(address, via.as_deref());
+        via
     }
 
     /// A link to `address`, directly or through `via`. It connects when it is first used.
@@ -171,8 +203,7 @@ impl Detours {
 async fn keep_searching(detours: Weak<Detours>, address: String, doubted: Arc<Notify>) {
     let mut pause = PAUSE_MIN;
     while let Some(detours) = detours.upgrade() {
-        let via = detours.search(&address).await;
-        detours.set(&address, via.as_deref());
+        let via = detours.decide(&address, detours.search(&address)).await;
         sleep(PAUSE_MIN).await;
         // Without a detour, only a doubt that has come meanwhile is a reason to go on.
         let wait = if via.is_some() { pause } else { Duration::ZERO };
@@ -229,5 +260,22 @@ mod tests {
             let via = choose(after(first_ms, responds), after(150, Some(String::new())), after(400, responds)).await;
             assert_eq!(via.is_some(), has_detour, "{first_ms} ms, {responds}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_late_answer_outweighs_the_probes() {
+        let detours = Arc::new(Detours::default());
+        detours.state.lock().searches.insert("store".to_owned(), Search::default());
+        let found = || std::future::ready(Some("member".to_owned()));
+        let stuttering = async {
+            detours.answered("store");
+            detours.doubt("store");
+            found().await
+        };
+        assert_eq!(detours.decide("store", stuttering).await, None);
+        assert!(detours.decide("store", found()).await.is_some(), "silent during a whole search");
+        detours.answered("store");
+        assert_eq!(detours.via("store"), None);
+        assert_eq!(detours.decide("store", found()).await, None, "no doubt since");
     }
 }

@@ -206,7 +206,7 @@ impl Shared {
                     let end = tokio::select! {
                         // Answers that have arrived are read first. Only then can the store count as silent.
                         biased;
-                        end = self.serve(answers) => end,
+                        end = self.serve(answers, via) => end,
                         end = self.look_after() => end,
                         () = self.leave(via) => Down::Rerouted,
                     };
@@ -298,11 +298,16 @@ impl Shared {
     }
 
     /// Passes on answers until the connection ends. Returns why it did.
-    async fn serve(&self, mut answers: Streaming<ResponseFrame>) -> Down {
+    async fn serve(&self, mut answers: Streaming<ResponseFrame>, via: Option<&str>) -> Down {
         self.outbox.open();
         loop {
             match answers.message().await {
-                Ok(Some(frame)) => self.outbox.answer(frame.responses),
+                Ok(Some(frame)) => {
+                    if via.is_none() && self.outbox.is_refusing() {
+                        self.detours.answered(&self.address);
+                    }
+                    self.outbox.answer(frame.responses);
+                }
                 Ok(None) => return Down::Closed,
                 Err(status) => return Down::Refused(status),
             }
