@@ -20,7 +20,9 @@ const QUIET_TICKS: u64 = 10;
 const DEFERRED_ELECTIONS: usize = 3;
 
 /// Ticks after its last entry for which a leader expects the next one to do the work of a heartbeat.
-const FLOWING_TICKS: u64 = 5;
+const FLOWING_TICKS: u64 = 9;
+/// Ticks between two ticks of its raft meanwhile. With few entries in each region, heartbeats would be a large part of all messages.
+const FLOWING_RAFT_TICKS: u64 = 4 * RESTING_TICKS;
 
 /// How long a peer has been awake, and quiet.
 #[derive(Default)]
@@ -106,11 +108,11 @@ impl Peer {
         }
         self.leave_joint(env);
         self.reign_anew(now, env);
-        let pace = if self.flows(now, env) { Pace::Rests } else { self.pace(now, env) };
-        let ticks = match pace {
-            Pace::Busy => 1,
-            Pace::Waiting => WAITING_TICKS,
-            Pace::Rests => RESTING_TICKS,
+        let ticks = match (!self.flows(now, env)).then(|| self.pace(now, env)) {
+            Some(Pace::Busy) => 1,
+            Some(Pace::Waiting) => WAITING_TICKS,
+            Some(Pace::Rests) => RESTING_TICKS,
+            None => FLOWING_RAFT_TICKS,
         };
         let mut greets = self.reign_mut().is_some_and(|reign| std::mem::take(&mut reign.greets));
         if turn.is_multiple_of(ticks) {
