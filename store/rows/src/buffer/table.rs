@@ -150,7 +150,7 @@ impl Table {
             while let Some(older) = order.runs.pop_if(|older| older.len() < RUN_GROWTH * run.len()) {
                 run.extend_from_slice(&older);
             }
-            order.runs.push(self.sort(run).into());
+            order.runs.push(self.sort(&run));
             order.sorted = self.keys.len();
         }
         order.runs.clone()
@@ -160,14 +160,17 @@ impl Table {
     pub fn sorted(&self) -> Run {
         match &self.runs()[..] {
             [only] => Arc::clone(only),
-            runs => self.sort(runs.concat()).into(),
+            runs => self.sort(&runs.concat()),
         }
     }
 
-    fn sort(&self, mut ids: Vec<KeyId>) -> Vec<KeyId> {
+    /// Most comparisons are decided by the bytes after the keys' common prefix. These are kept beside the ids, as a number.
+    fn sort(&self, ids: &[KeyId]) -> Run {
+        let common = ids.iter().map(|id| self.key(*id)).reduce(common_prefix).map_or(0, <[u8]>::len);
+        let mut heads: Vec<_> = ids.iter().map(|id| (head(&self.key(*id)[common..]), *id)).collect();
         // The stable sort only merges parts that are in order already.
-        ids.sort_by_key(|id| self.key(*id));
-        ids
+        heads.sort_by(|one, other| one.0.cmp(&other.0).then_with(|| self.key(one.1).cmp(self.key(other.1))));
+        heads.into_iter().map(|(_, id)| id).collect()
     }
 
     fn add_key(&mut self, key: &[u8]) -> KeyId {
@@ -203,6 +206,15 @@ impl Table {
     }
 }
 
+fn common_prefix<'a>(one: &'a [u8], other: &'a [u8]) -> &'a [u8] {
+    &one[..one.iter().zip(other).take_while(|(one, other)| one == other).count()]
+}
+
+/// The first bytes, filled up with zeros. Different heads are in the order of their keys.
+fn head(key: &[u8]) -> u64 {
+    (0..8).fold(0, |head, at| head << 8 | u64::from(key.get(at).copied().unwrap_or(0)))
+}
+
 /// The index uses both the lowest and the highest bits of a hash.
 fn widened(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
@@ -219,4 +231,19 @@ fn word(bytes: &[u8], at: usize) -> u32 {
 
 fn set_word(bytes: &mut [u8], at: usize, word: u32) {
     bytes[at..at + 4].copy_from_slice(&word.to_ne_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_with_equal_heads_are_sorted_by_all_their_bytes() {
+        let keys: [&[u8]; 7] = [b"p/", b"p/\0", b"p/\0\0", b"p/12345678", b"p/12345678a", b"p/12345678b", b"p/\xff"];
+        let mut table = Table::default();
+        for key in keys.iter().rev() {
+            table.add(key, None, 1);
+        }
+        assert_eq!(table.sorted().iter().map(|id| table.key(*id)).collect::<Vec<_>>(), keys);
+    }
 }
