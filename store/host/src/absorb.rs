@@ -22,7 +22,7 @@
 //! | target, apply state, source's tombstone      | a tombstone without data; the log    | the log is cleaned       |
 //! | log of the source cleaned (its worker)       | a tombstone                          | nothing                  |
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -31,6 +31,7 @@ use raft::eraftpb::Entry;
 
 use crate::PeerHandle;
 use crate::apply::Delegate;
+use crate::by_region::RegionMap;
 use crate::change::ChangeRefused;
 use crate::destroy::uncovered;
 use crate::error::fatal;
@@ -190,7 +191,7 @@ pub(crate) fn overlaps_another(table: &RegionTable, region: &Region) -> bool {
 
 /// Takes the delegate of a source when it is merged. The protocol guarantees that it is here and frozen; otherwise its data would be lost.
 pub(crate) fn take_source(
-    live: &mut HashMap<u64, Delegate>,
+    live: &mut RegionMap<Delegate>,
     buried: &mut HashSet<u64>,
     target: u64,
     epoch: RegionEpoch,

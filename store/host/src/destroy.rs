@@ -15,7 +15,6 @@
 //! From the first step to the last, the region's range stays reserved and its id is taken. So no other region can have data where the old
 //! data is deleted. After a restart, the remaining steps are done before any region is opened.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -26,6 +25,7 @@ use prost::Message as _;
 
 use crate::StateMachine;
 use crate::apply::Delegate;
+use crate::by_region::RegionMap;
 use crate::data_loss;
 use crate::error::fatal;
 use crate::force::has_leapt;
@@ -38,7 +38,7 @@ use crate::table::Holder;
 
 /// Step 1, for a peer that the worker has given up. False: it stays, because it was frozen, or because its region is being created or
 /// installed, or because another region is about to replace its data.
-pub(crate) fn bury(core: &Arc<Core>, regions: &mut HashMap<u64, Delegate>, region: u64, own: Peer) -> bool {
+pub(crate) fn bury(core: &Arc<Core>, regions: &mut RegionMap<Delegate>, region: u64, own: Peer) -> bool {
     // If the worker has given up a blank peer, the region may have been created with another one since. That one stays.
     if let Some(delegate) = regions.get(&region).filter(|delegate| delegate.handle.0.peer.id == own.id) {
         // It may have been frozen after the worker's check.
