@@ -1,0 +1,118 @@
+//! The correction of `:authority`, compared with the server's HTTP/2 library. An input is a size of reads, and a client's bytes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::{Pin, pin};
+use std::slice::Chunks;
+use std::task::{Context, Poll, Waker};
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
+
+use crate::Target;
+use crate::port::authority::MendAuthority;
+
+pub const TARGET: Target = Target { seeds, check };
+
+/// The preface, and empty settings.
+const START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const PREFACE_BYTES: usize = 24;
+const HEADERS: u8 = 1;
+
+fn seeds() -> Vec<Vec<u8>> {
+    let long = [&b"\x41\x7f\x01"[..], &b"a:1,".repeat(32)].concat();
+    let fields: [&[u8]; 6] = [
+        b"\x41\x0e127.0.0.1:2379",
+        b"\x41\x15http://127.0.0.1:2379",
+        b"\x40\x0a:authority\x07a:1,b:2\x00\x01n\x01v",
+        // In Huffman code: www.example.com, and "a/b" under a literal name.
+        b"\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff",
+        b"\x40\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f\x83\x1b\x11\xff",
+        &long,
+    ];
+    let connection = |field: &[u8]| {
+        let block = [b"\x3f\xe1\x1f\x83\x86\x04\x02/p", field].concat();
+        let padded_with_priority = [&[2, 0, 0, 0, 0, 9], &block[..], &[0, 0]].concat();
+        let frames = [
+            frame(HEADERS, 0x4, 1, &block),
+            frame(0, 0x1, 1, b"body"),
+            frame(HEADERS, 0x2d, 3, &padded_with_priority),
+            // From the header table, in a CONTINUATION.
+            frame(HEADERS, 0x1, 5, b"\x82\x84\x86"),
+            frame(9, 0x4, 5, b"\xbe"),
+        ];
+        [&[6], START, &frames.concat()].concat()
+    };
+    fields.map(connection).into()
+}
+
+fn check(input: &[u8]) -> Option<()> {
+    let (size, sent) = input.split_first()?;
+    let mended = mend(sent, 4_096);
+    assert_eq!(mend(sent, usize::from(*size) + 1), mended, "the size of reads matters");
+    assert_eq!(mend(&mended, 4_096), mended, "a corrected authority is still invalid");
+    if mended == sent {
+        return Some(());
+    }
+    assert_eq!(without_headers(sent), without_headers(&mended), "more than headers has changed");
+    let (before, after) = (requests(sent), requests(&mended));
+    for (stream, request) in &after {
+        assert!(before.get(stream).is_none_or(|valid| valid == request), "{before:?} became {after:?}");
+    }
+    (after.len() > before.len()).then_some(())
+}
+
+fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
+}
+
+/// The frames, without length and payload of complete HEADERS.
+fn without_headers(connection: &[u8]) -> Vec<&[u8]> {
+    let (preface, mut rest) = connection.split_at(PREFACE_BYTES);
+    let mut frames = vec![preface];
+    while let [a, b, c, kind, ..] = *rest
+        && let Some(frame) = rest.split_off(..9 + u32::from_be_bytes([0, a, b, c]) as usize)
+    {
+        frames.push(if kind == HEADERS { &frame[3..9] } else { frame });
+    }
+    frames.push(rest);
+    frames
+}
+
+fn mend(sent: &[u8], read_bytes: usize) -> Vec<u8> {
+    let mut mended = Vec::new();
+    let mut connection = MendAuthority::new(Client { pieces: sent.chunks(read_bytes), piece: &[], closes: true });
+    poll_once(connection.read_to_end(&mut mended)).expect("all has arrived").expect("memory is readable");
+    mended
+}
+
+/// The requests that the library accepts, by stream.
+fn requests(sent: &[u8]) -> BTreeMap<u32, (http::Method, String, http::HeaderMap)> {
+    let client = tokio::io::join(Client { pieces: sent.chunks(4_096), piece: &[], closes: false }, tokio::io::sink());
+    let mut server = poll_once(h2::server::handshake(client)).and_then(Result::ok).expect("a preface");
+    let accepted: Vec<_> = std::iter::from_fn(|| poll_once(server.accept())??.ok()).collect();
+    let heads = accepted.into_iter().map(|(request, answer)| (answer.stream_id().as_u32(), request.into_parts().0));
+    heads.map(|(stream, head)| (stream, (head.method, head.uri.to_string(), head.headers))).collect()
+}
+
+fn poll_once<T>(future: impl Future<Output = T>) -> Option<T> {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(value) => Some(value),
+        Poll::Pending => None,
+    }
+}
+
+/// Sends at most one piece for each read, and then closes or stays silent.
+struct Client<'a> {
+    pieces: Chunks<'a, u8>,
+    piece: &'a [u8],
+    closes: bool,
+}
+
+impl AsyncRead for Client<'_> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.piece.is_empty() {
+            self.piece = self.pieces.next().unwrap_or_default();
+        }
+        if self.piece.is_empty() && !self.closes { Poll::Pending } else { Pin::new(&mut self.piece).poll_read(cx, buf) }
+    }
+}
