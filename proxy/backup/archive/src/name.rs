@@ -80,7 +80,7 @@ impl fmt::Display for Name {
 
 /// The id of the cluster whose backups are in the folder with this name; `None` if it is another folder.
 pub fn cluster_of(folder: &str) -> Option<u64> {
-    u64::from_str_radix(folder, 16).ok().filter(|_| folder.len() == 16)
+    u64::from_str_radix(folder, 16).ok().filter(|_| folder.len() == 16 && !folder.starts_with('+'))
 }
 
 /// A time in the format for people and for `--at`.
@@ -117,6 +117,7 @@ mod tests {
         {
             assert_eq!(Name::parse("00000000000000ab", wrong), None, "{wrong}");
         }
+        assert_eq!(Name::parse("+0000000000000ab", &full.folder()), None);
         assert_eq!(Name::parse("ab", &full.folder()), None);
     }
 }
