@@ -47,6 +47,7 @@ fn seeds() -> Vec<Vec<u8>> {
 
 fn check(input: &[u8]) -> Option<()> {
     let (size, sent) = input.split_first()?;
+    must_be_served(sent.rchunks(usize::from(size % 126) + 1).next()?);
     let mended = mend(sent, 4_096);
     assert_eq!(mend(sent, usize::from(*size) + 1), mended, "the size of reads matters");
     assert_eq!(mend(&mended, 4_096), mended, "a corrected authority is still invalid");
@@ -59,6 +60,15 @@ fn check(input: &[u8]) -> Option<()> {
         assert!(before.get(stream).is_none_or(|valid| valid == request), "{before:?} became {after:?}");
     }
     (after.len() > before.len()).then_some(())
+}
+
+/// Any bytes will do as an authority, also from the header table, and a valid request behind them is not lost.
+fn must_be_served(authority: &[u8]) {
+    let literal = [&[0x41, authority.len() as u8], authority].concat();
+    let get = |stream, field: &[u8]| frame(HEADERS, 0x5, stream, &[b"\x82\x84\x86", field].concat());
+    let sent = [START, &get(1, &literal), &get(3, b"\xbe"), &get(5, b"\x41\x03a:1")].concat();
+    let served = requests(&mend(&sent, 4_096));
+    assert!(served.len() == 3 && served[&5].1 == "http://a:1/", "{served:?}");
 }
 
 fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
