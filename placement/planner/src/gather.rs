@@ -15,6 +15,7 @@
 use braid_proto::id::StoreId;
 
 use super::Config;
+use super::intent::Gathering;
 use super::map::{RegionMap, RegionView, StoreView, around};
 use super::plan::Plan;
 use super::scheduler::{Pass, Proposal};
@@ -30,17 +31,6 @@ const STRAINED_MS: u64 = 5_000;
 const SMALL_REGIONS_MAX: usize = 256;
 /// Leaders of a store checked in one pass.
 const LOOKED_AT_MAX: usize = 128;
-
-/// Whether leaders gather, and where.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Gathering {
-    loaded_until_ms: u64,
-    strained_since_ms: Option<u64>,
-    /// How often a strain has ended it, and when the pause after the last one is over.
-    strains: u32,
-    resumes_ms: u64,
-    at: Option<StoreId>,
-}
 
 impl Gathering {
     /// The state after another look at the cluster.

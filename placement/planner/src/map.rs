@@ -66,8 +66,8 @@ pub use teams::{FREE_STORES_MAX, Teams};
 pub use trend::{Forecast, Trend};
 pub use whole::{Gap, Gaps, Whole};
 
-use super::plan::Priority;
 use super::preference::Preference;
+use super::priority::Priority;
 
 /// All known regions and stores.
 #[derive(Debug, Default)]
@@ -94,9 +94,9 @@ pub struct RegionMap {
     /// The first keys of the regions that the cluster started with.
     pub first_borders: BTreeSet<Bytes>,
     /// Regions that an administrator wants scattered.
-    pub wishes: super::scatter::Wishes,
+    pub wishes: super::intent::Wishes,
     /// Whether leaders gather beside the sequencer.
-    pub(super) gathering: super::gather::Gathering,
+    pub(super) gathering: super::intent::Gathering,
     /// Set while load is spread because of strain: until when, if there is no more of it.
     pub(super) spreads_until_ms: Option<u64>,
     /// The mean level of the stores at the last tick.

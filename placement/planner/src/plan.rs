@@ -5,25 +5,11 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::RegionEpoch;
 
 use super::map::{Goal, RegionMap, RegionView};
+pub use super::priority::Priority;
 use super::scheduler::Kind;
 use super::step::{SplitAt, Step};
 
 pub mod missing_folders;
-
-/// The priority of a plan. An operator can be replaced by a plan of a higher priority.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Priority {
-    /// Housekeeping that can always wait: merges, and moves into teams.
-    Low,
-    /// Balancing bytes, leaders and load.
-    Balance,
-    /// Draining and relieving stores, splits, scattering, placement by labels.
-    Wanted,
-    /// Too few replicas.
-    Repair,
-    /// Requested by an administrator.
-    Admin,
-}
 
 /// The origin of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,11 +6,13 @@
 //! does not grow with the request, which matters because heartbeats wait meanwhile. If the number of replicas changes, all goals are planned
 //! again.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::{RegionId, StoreId};
 
 use super::Config;
+use super::intent::Spread;
+pub use super::intent::Wishes;
 use super::map::{Goal, RegionMap, RegionView, StoreView};
 use super::plan::Plan;
 use super::scheduler::{Findings, Pass, Proposal};
@@ -21,28 +23,6 @@ const WORKED_OUT_MAX: usize = 1_000;
 const COMPARED_MAX: usize = 30 * WORKED_OUT_MAX;
 /// Goals checked in one pass. A round has several passes.
 const LOOKED_AT_MAX: usize = 256;
-
-/// Regions that administrators want scattered.
-#[derive(Debug, Default)]
-pub struct Wishes {
-    /// Where regions should go.
-    goals: BTreeMap<RegionId, Goal>,
-    /// The first region of the part of the goals that is checked in this round.
-    part: RegionId,
-    /// Regions that are not planned yet.
-    open: VecDeque<RegionId>,
-    spread: Spread,
-}
-
-/// What the goals of a group assign to each store so far.
-#[derive(Debug, Default)]
-struct Spread {
-    replicas: usize,
-    peers: BTreeMap<StoreId, usize>,
-    leaders: BTreeMap<StoreId, usize>,
-    /// Bytes to copy to each store.
-    copied: BTreeMap<StoreId, u64>,
-}
 
 impl Wishes {
     /// Whether there is nothing to scatter.

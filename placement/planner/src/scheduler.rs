@@ -2,11 +2,9 @@
 
 use std::fmt;
 
+use super::Config;
 use super::map::{RegionMap, RegionView};
 use super::plan::{By, Plan, Priority};
-use super::{
-    Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split, teams, zones,
-};
 
 /// The schedulers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -104,27 +102,6 @@ impl Kind {
             | Self::Scatter => Priority::Wanted,
             Self::Hot | Self::Replicas | Self::Leaders => Priority::Balance,
             Self::Merge | Self::MergeEmpty | Self::Teams => Priority::Low,
-        }
-    }
-
-    /// Plans that could start now, or why there are none. The result depends only on the arguments.
-    pub fn propose(self, map: &RegionMap, config: &Config, now_ms: u64) -> Proposal {
-        let pass = Pass { map, config, now_ms, kind: self };
-        match self {
-            Self::Repair => repair::propose(&pass),
-            Self::Labels => labels::propose(&pass),
-            Self::Drain => drain::propose(&pass),
-            Self::Slow => slow::propose(&pass),
-            Self::Full => full::propose(&pass),
-            Self::Zones => zones::propose(&pass),
-            Self::Split => split::propose(&pass),
-            Self::Room => room::propose(&pass),
-            Self::Scatter => scatter::propose(&pass),
-            Self::Hot => hot::propose(&pass),
-            Self::Replicas => replicas::propose(&pass),
-            Self::Leaders => leaders::propose(&pass),
-            Self::Merge | Self::MergeEmpty => merge::propose(&pass),
-            Self::Teams => teams::propose(&pass),
         }
     }
 }

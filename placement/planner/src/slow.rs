@@ -20,6 +20,7 @@ use std::fmt;
 use braid_proto::id::StoreId;
 use braid_proto::pb::StorePace;
 
+pub use super::condition::{Measure, Slowness};
 use super::leaders;
 use super::map::{RegionMap, StoreState, StoreView};
 use super::scheduler::{Findings, Pass, Proposal};
@@ -41,17 +42,6 @@ const OCCUPIED_PERCENT: u32 = 35;
 /// The delay that is put down to load, if a store is busy and most others are occupied.
 const QUEUEING_MS: u32 = 1_000;
 
-/// What a store is slow at.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Measure {
-    /// Synced writes of its log.
-    Disk,
-    /// Waking up its raft thread.
-    Processor,
-    /// The responses of other stores.
-    Network,
-}
-
 impl Measure {
     const ALL: [Self; 3] = [Self::Disk, Self::Processor, Self::Network];
 
@@ -70,17 +60,6 @@ impl Measure {
             Self::Network => 150,
         }
     }
-}
-
-/// How a store is slow. The printed text follows the store's name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slowness {
-    /// What it is slow at.
-    pub measure: Measure,
-    /// How many milliseconds that takes.
-    pub ms: u32,
-    /// Half of the stores take at most this many milliseconds.
-    pub usual_ms: u32,
 }
 
 impl Slowness {

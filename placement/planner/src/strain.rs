@@ -4,6 +4,7 @@
 //! grow with the load. So it only says when to spread, and slowly corrects the share of a store that stays much busier than the others.
 
 use super::Config;
+pub use super::condition::Strain;
 use super::map::{Load, RegionMap, StoreView};
 
 /// How long the usage must be high before it counts: several measurements.
@@ -30,27 +31,6 @@ const STRENGTH_MS: u64 = 120_000;
 const STRENGTH_MIN: f64 = 0.2;
 /// A store with more than this multiple of its share is busy for that reason, and not because it is weak.
 const OVERLOADED: f64 = 1.25;
-
-/// What is remembered about the usage of one store.
-#[derive(Clone, Copy, Debug)]
-pub struct Strain {
-    /// Its usage in per cent, smoothed.
-    pub usage: f64,
-    /// The same over a time that is longer than a flush or a compaction.
-    lasting: f64,
-    /// What it can bear, relative to the strongest stores: above 0, at most 1.
-    pub strength: f64,
-    high_since_ms: Option<u64>,
-    strained_until_ms: u64,
-    /// Since when its strength and its regions have stayed the same.
-    steady_since_ms: u64,
-}
-
-impl Default for Strain {
-    fn default() -> Self {
-        Self { usage: 0.0, lasting: 0.0, strength: 1.0, high_since_ms: None, strained_until_ms: 0, steady_since_ms: 0 }
-    }
-}
 
 impl Strain {
     /// Whether the store is near its limit.

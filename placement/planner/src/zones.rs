@@ -3,6 +3,7 @@
 //! These are preferences, and no data moves for them. Any voter may still be elected, and takes over from a store that is slow, full or
 //! being drained if no better one can.
 
+pub use super::condition::Aversion;
 use super::map::{RegionMap, StoreView, around};
 use super::plan::Plan;
 use super::scheduler::{Findings, Pass, Proposal};
@@ -14,15 +15,6 @@ pub const EVICT_LABEL: (&str, &str) = ("evict-leaders", "true");
 const LOOKED_AT_MAX: usize = 128;
 /// Stores checked in one pass.
 const SOURCES_MAX: usize = 16;
-
-/// Why a store should not lead, the weaker reason first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Aversion {
-    /// It is in none of the leader zones, and a store there could lead.
-    Zone,
-    /// Its leaders are evicted.
-    Evicted,
-}
 
 impl Aversion {
     /// The text that follows the store's name.

@@ -3,7 +3,7 @@
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::{Peer, RegionState, Route};
 
-use super::super::plan::Priority;
+use super::super::priority::Priority;
 use super::RegionMap;
 use super::news::{Load, RegionNews, Source};
 use super::rest::Rest;

@@ -3,7 +3,7 @@
 //! A region has two of these. If it cannot be split because all its load is on one key, it can still be moved: its leader must not stay on
 //! a store that is slow, full or being drained.
 
-use super::super::plan::Priority;
+use super::super::priority::Priority;
 
 /// How often the rest is doubled at most.
 const DOUBLED_MAX: u32 = 6;

@@ -7,9 +7,7 @@ use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{StorePace, StoreStats};
 
 use super::{RegionMap, Trend};
-use crate::slow::Slowness;
-use crate::strain::Strain;
-use crate::zones::Aversion;
+use crate::condition::{Aversion, Slowness, Strain};
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;

@@ -8,8 +8,8 @@ use braid_proto::pb::{Region, StorePace};
 
 use super::store::{Drain, StoreState, StoreView};
 use super::{RegionMap, RegionNews};
+use crate::condition::Slowness;
 use crate::preference::Preference;
-use crate::slow::Slowness;
 
 /// Most location labels that can be told apart: each takes one byte of the measure of crowding.
 pub const LOCATION_LABELS_MAX: usize = 7;

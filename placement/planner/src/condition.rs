@@ -1,0 +1,53 @@
+//! What the map records about the condition of a store. The modules `slow`, `strain` and `zones` determine it.
+
+/// What a store is slow at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Measure {
+    /// Synced writes of its log.
+    Disk,
+    /// Waking up its raft thread.
+    Processor,
+    /// The responses of other stores.
+    Network,
+}
+
+/// How a store is slow. The printed text follows the store's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slowness {
+    /// What it is slow at.
+    pub measure: Measure,
+    /// How many milliseconds that takes.
+    pub ms: u32,
+    /// Half of the stores take at most this many milliseconds.
+    pub usual_ms: u32,
+}
+
+/// What is remembered about the usage of one store.
+#[derive(Clone, Copy, Debug)]
+pub struct Strain {
+    /// Its usage in per cent, smoothed.
+    pub usage: f64,
+    /// The same over a time that is longer than a flush or a compaction.
+    pub(crate) lasting: f64,
+    /// What it can bear, relative to the strongest stores: above 0, at most 1.
+    pub strength: f64,
+    pub(crate) high_since_ms: Option<u64>,
+    pub(crate) strained_until_ms: u64,
+    /// Since when its strength and its regions have stayed the same.
+    pub(crate) steady_since_ms: u64,
+}
+
+impl Default for Strain {
+    fn default() -> Self {
+        Self { usage: 0.0, lasting: 0.0, strength: 1.0, high_since_ms: None, strained_until_ms: 0, steady_since_ms: 0 }
+    }
+}
+
+/// Why a store should not lead, the weaker reason first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Aversion {
+    /// It is in none of the leader zones, and a store there could lead.
+    Zone,
+    /// Its leaders are evicted.
+    Evicted,
+}

@@ -1,0 +1,40 @@
+//! What `scatter` and `gather` keep in the map between rounds.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use braid_proto::id::{RegionId, StoreId};
+
+use super::map::Goal;
+
+/// Regions that administrators want scattered.
+#[derive(Debug, Default)]
+pub struct Wishes {
+    /// Where regions should go.
+    pub(crate) goals: BTreeMap<RegionId, Goal>,
+    /// The first region of the part of the goals that is checked in this round.
+    pub(crate) part: RegionId,
+    /// Regions that are not planned yet.
+    pub(crate) open: VecDeque<RegionId>,
+    pub(crate) spread: Spread,
+}
+
+/// What the goals of a group assign to each store so far.
+#[derive(Debug, Default)]
+pub(crate) struct Spread {
+    pub(crate) replicas: usize,
+    pub(crate) peers: BTreeMap<StoreId, usize>,
+    pub(crate) leaders: BTreeMap<StoreId, usize>,
+    /// Bytes to copy to each store.
+    pub(crate) copied: BTreeMap<StoreId, u64>,
+}
+
+/// Whether leaders gather, and where.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Gathering {
+    pub(crate) loaded_until_ms: u64,
+    pub(crate) strained_since_ms: Option<u64>,
+    /// How often a strain has ended it, and when the pause after the last one is over.
+    pub(crate) strains: u32,
+    pub(crate) resumes_ms: u64,
+    pub(crate) at: Option<StoreId>,
+}

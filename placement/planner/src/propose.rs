@@ -1,0 +1,30 @@
+//! Runs a scheduler by its kind.
+
+use super::map::RegionMap;
+use super::scheduler::{Kind, Pass, Proposal};
+use super::{
+    Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split, teams, zones,
+};
+
+impl Kind {
+    /// Plans that could start now, or why there are none. The result depends only on the arguments.
+    pub fn propose(self, map: &RegionMap, config: &Config, now_ms: u64) -> Proposal {
+        let pass = Pass { map, config, now_ms, kind: self };
+        match self {
+            Self::Repair => repair::propose(&pass),
+            Self::Labels => labels::propose(&pass),
+            Self::Drain => drain::propose(&pass),
+            Self::Slow => slow::propose(&pass),
+            Self::Full => full::propose(&pass),
+            Self::Zones => zones::propose(&pass),
+            Self::Split => split::propose(&pass),
+            Self::Room => room::propose(&pass),
+            Self::Scatter => scatter::propose(&pass),
+            Self::Hot => hot::propose(&pass),
+            Self::Replicas => replicas::propose(&pass),
+            Self::Leaders => leaders::propose(&pass),
+            Self::Merge | Self::MergeEmpty => merge::propose(&pass),
+            Self::Teams => teams::propose(&pass),
+        }
+    }
+}
