@@ -1,18 +1,15 @@
 //! What every member remembers of the cluster's recent past: its events, and how far replicas have been compared.
 //!
-//! The leader writes it ([`observe`], [`crate::replica_check`]), and copies it to the other members ([`share`]). So it lasts as long as
+//! The leader writes it ([`crate::chronicler`], [`crate::replica_check`]), and copies it to the other members. So it lasts as long as
 //! one member runs. It is not in the group's log: it must not delay the sequencer's windows, and version 0.1.0 would stop at such entries.
 
 use braid_insight::events::EventLog;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::{CheckProgress, ChronicleCopy, ClusterEvent};
+use braid_proto::pb::{CheckProgress, ChronicleCopy, ClusterEvent, ProxyHeartbeatRequest};
 use braid_world::world;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-pub mod observe;
-pub mod share;
 
 /// See [`Chronicle::record_once`].
 const REPEATS_WITHIN_MS: u64 = 30_000;
@@ -23,7 +20,7 @@ pub struct Chronicle {
     log: Mutex<EventLog>,
     check: Mutex<CheckProgress>,
     /// An event was recorded.
-    recorded: Notify,
+    pub recorded: Notify,
 }
 
 /// An event of the leader of `term` that happens now.
@@ -50,6 +47,14 @@ impl Chronicle {
         let is_known = self.log.lock().of_kind(event.kind()).any(is_same);
         if !is_known {
             self.record(event, || text);
+        }
+    }
+
+    /// Records a backup that a proxy reports.
+    pub fn record_backup(&self, term: Term, beat: &ProxyHeartbeatRequest) {
+        if beat.backup_revision > 0 {
+            let text = format!("a backup of revision {} has begun through {}", beat.backup_revision, beat.name);
+            self.record_once(event(term, Kind::Backup), text);
         }
     }
 
@@ -91,13 +96,13 @@ impl Chronicle {
     }
 
     /// The versions of the events and of the check.
-    fn versions(&self) -> (u64, u64) {
+    pub fn versions(&self) -> (u64, u64) {
         let events = self.log.lock().version();
         (events, self.check.lock().version)
     }
 
     /// What a member lacks that has the events up to `version`.
-    fn copy_after(&self, version: u64) -> ChronicleCopy {
+    pub fn copy_after(&self, version: u64) -> ChronicleCopy {
         let events = self.log.lock().changed_after(version);
         ChronicleCopy { events, check: Some(self.check()), ..Default::default() }
     }

@@ -11,7 +11,7 @@
 //!  overview     what heartbeats need to know about all stores
 //!  readiness    whether a server has its data
 //!                                                  compaction  the boundary below which history may be discarded
-//!                                                  chronicle   events, copied to all members
+//!                                                  chronicler  records events in the `chronicle`, and copies it to all members
 //!                                                  replica_check  compares replicas in the background
 //!                                                  leader      what the modules above share
 //!                                                  planning    the thread that uses the leader's memory
@@ -34,6 +34,7 @@
 pub mod bootstrap;
 mod check_schedule;
 mod chronicle;
+mod chronicler;
 mod compaction;
 mod dispatch;
 mod error;

@@ -9,7 +9,6 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::StoreTimes;
 use tokio::time::Instant;
 
-use crate::membership::roll::address;
 use crate::presence::Presence;
 use crate::state::{State, StoreRecord};
 
@@ -90,6 +89,11 @@ impl Overview {
     pub fn tell_times(&mut self) -> Option<StoreTimes> {
         self.times.take_if(|times| times.stores.len() > TIMES_FOR_ALL_MAX).or_else(|| self.times.clone())
     }
+}
+
+/// The part `host:port` of a URL.
+pub fn address(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, address)| address)
 }
 
 #[cfg(test)]

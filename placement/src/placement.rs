@@ -28,7 +28,7 @@ use tonic::service::Routes;
 
 use crate::bootstrap::Plan;
 use crate::check_schedule::CheckSchedule;
-use crate::chronicle::{observe, share};
+use crate::chronicler::{observe, share};
 use crate::compaction::{self, AutoCompaction};
 use crate::dispatch::{self, Setup};
 use crate::error::PlacementError;

@@ -25,7 +25,6 @@ use braid_proto::pb::{
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::chronicle::observe;
 use crate::leader::{Memory, Shared};
 use crate::presence::{PROXY_DOWN, Presence, member};
 use crate::readiness::{self, Process};
@@ -44,7 +43,7 @@ const HANDOVER_PATIENCE: Duration = Duration::from_millis(1_500);
 
 /// Takes a proxy's heartbeat in `term`. The caller adds the header to the response, and the information about placement's group.
 pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> ProxyHeartbeatResponse {
-    observe::proxy_beat(shared, term, &beat);
+    shared.chronicle.record_backup(term, &beat);
     let myself = member(&beat);
     let is_removed = shared.replica.read(|state| is_off_the_roll(state.roll(), &myself));
     if !is_removed && is_news(shared, &myself) {

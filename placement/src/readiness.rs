@@ -23,8 +23,7 @@ use braid_proto::pb::readiness::Known;
 use tokio::time::Instant;
 
 use crate::leader::Memory;
-use crate::membership::roll::address;
-use crate::overview::Overview;
+use crate::overview::{Overview, address};
 use crate::presence::Presence;
 use crate::state::{State, StoreRecord};
 

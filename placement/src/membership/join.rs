@@ -17,6 +17,7 @@ use crate::machine::propose_change;
 use crate::membership::others::Says;
 use crate::membership::roll::{self, MemberConfig};
 use crate::membership::{change, trust};
+use crate::overview::address;
 use crate::recovery;
 use crate::state::State;
 
@@ -148,7 +149,7 @@ async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<
 async fn readmit(shared: &Shared, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
     let found = shared.replica.read(|state| survivor(state, request)).filter(|_| recovery::has_lost_changes(term));
     let Some(member) = found else { return Some(JoinResponse { removed: true, ..Default::default() }) };
-    let peer_addr = roll::address(&member.peer_urls[0]).to_owned();
+    let peer_addr = address(&member.peer_urls[0]).to_owned();
     if let Err(why) = shared.others.ask(&MemberConfig { id: member.id, name: member.name.clone(), peer_addr }).await {
         return Some(waits(format!("the member does not answer at the address of its store: {why}")));
     }

@@ -19,6 +19,7 @@ use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Roll, RollMember};
 
+use crate::overview::address;
 use crate::state::{State, StoreRecord};
 
 /// The most members that a new placement group can have, and up to which members can be added. More would slow down its writes. An even
@@ -49,11 +50,6 @@ pub fn members(roll: &Roll) -> Option<Vec<MemberConfig>> {
 
 fn is_started(member: &RollMember) -> bool {
     !member.name.is_empty()
-}
-
-/// The part `host:port` of a URL.
-pub fn address(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, address)| address)
 }
 
 /// The URL of a new member. etcd accepts several; here each member has exactly one.

@@ -16,7 +16,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::chronicle::observe;
+use crate::chronicler::observe;
 use crate::compaction::{self, Failed};
 use crate::founding;
 use crate::leader::Shared;

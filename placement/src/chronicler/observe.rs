@@ -6,10 +6,10 @@ use std::time::Duration;
 use braid_planner::Change;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::{ClusterEvent, ProxyHeartbeatRequest, RegisterStoreRequest};
+use braid_proto::pb::{ClusterEvent, RegisterStoreRequest};
 use tokio::time::{Instant, sleep};
 
-use super::{Chronicle, event, store_event};
+use crate::chronicle::{Chronicle, event, store_event};
 use crate::leader::Shared;
 use crate::presence::Presence;
 use crate::state::State;
@@ -33,14 +33,6 @@ pub fn registered(shared: &Shared, term: Term, id: StoreId, request: &RegisterSt
         if request.store_id == 0 { (Kind::StoreJoined, "joined") } else { (Kind::StoreRestarted, "started") };
     let text = || format!("{} has {what}, with version {}", id.called(&request.name), request.version);
     shared.chronicle.record(store_event(term, kind, id), text);
-}
-
-/// Records a backup that a proxy reports.
-pub fn proxy_beat(shared: &Shared, term: Term, beat: &ProxyHeartbeatRequest) {
-    if beat.backup_revision > 0 {
-        let text = format!("a backup of revision {} has begun through {}", beat.backup_revision, beat.name);
-        shared.chronicle.record_once(event(term, Kind::Backup), text);
-    }
 }
 
 /// Observes the leader's memory for as long as it is polled.

@@ -1,0 +1,4 @@
+//! The tasks that write the [chronicle](crate::chronicle) and copy it to the other members.
+
+pub mod observe;
+pub mod share;
