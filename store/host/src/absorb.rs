@@ -30,17 +30,17 @@ use braid_proto::pb::{Peer, Region, RegionEpoch, SnapshotManifest};
 use raft::eraftpb::Entry;
 
 use crate::PeerHandle;
-use crate::apply::Delegate;
 use crate::by_region::RegionMap;
 use crate::change::ChangeRefused;
 use crate::destroy::uncovered;
 use crate::error::fatal;
-use crate::host::Core;
 use crate::lease::LeaseBasis;
 use crate::mail::{Command, Note, Reshape};
 use crate::merge::{Frozen, is_past};
 use crate::meta::Admin;
+use crate::shared::Core;
 use crate::table::RegionTable;
+use crate::tasks::Delegate;
 
 /// A frozen peer that ends because a raft snapshot of its target says that its region was absorbed.
 pub(crate) struct Absorbed {

@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_proto::id::{PeerId, StoreId, Term};
-use braid_proto::pb::{Peer, Region};
+use braid_proto::pb::Region;
 use braid_rows::{WriteBatch, WriteOptions};
 use crossbeam_channel::Receiver;
 use raft::eraftpb::{Entry as RaftEntry, EntryType};
@@ -28,64 +28,28 @@ use raft::eraftpb::{Entry as RaftEntry, EntryType};
 use crate::absorb::put_to_rest;
 use crate::bell::Bell;
 use crate::change;
-use crate::data_loss::{end_damaged, fatal_for_data};
+use crate::damage::{end_damaged, fatal_for_data};
 use crate::destroy;
 use crate::error::fatal;
 use crate::force::forced;
 use crate::handle::PeerHandle;
-use crate::host::Core;
 use crate::mail::{Applied, Birth, Note, Origin};
 use crate::merge::refuse_frozen;
 use crate::meta::{Admin, ApplyState, CF_HOST, Change, Key, RegionState};
-use crate::peer::Committed;
+use crate::shared::Core;
 use crate::split::halves;
 use crate::support::Now;
-use crate::{Done, Entry, Outcome, RegionMachine};
+use crate::tasks::{ApplyTask, Committed, Delegate};
+use crate::{Done, Entry, Outcome};
 
 mod later;
 mod merges;
-mod queues;
 mod results;
 mod shares;
 
 use later::Later;
-pub(crate) use queues::ApplyQueues;
 use results::Results;
 use shares::{Host, Shares};
-
-/// Work for the apply thread. The queue is unbounded, but workers pass on no more entries while those on their way exceed a limit in bytes.
-pub(crate) enum ApplyTask {
-    /// A new peer. It replaces everything known about its region.
-    Register(Box<Delegate>),
-    /// The entries of one round of a worker.
-    Committed(Vec<Committed>),
-    /// A reader waits for entries of this region.
-    Wanted(u64),
-    /// The worker has given up this peer, and sends no more of its entries.
-    Bury {
-        region: u64,
-        own: Peer,
-    },
-    /// A raft snapshot of its target, or a recovery, has ended this peer. `rest` is the part of its data that must be deleted.
-    Absorbed {
-        region: u64,
-        own: Peer,
-        rest: Option<Box<Region>>,
-    },
-    /// The host itself could not read data of this region.
-    Damaged {
-        region: u64,
-        why: String,
-    },
-    Stop,
-}
-
-/// A region's state on the apply thread.
-pub(crate) struct Delegate {
-    pub handle: PeerHandle,
-    pub machine: Arc<dyn RegionMachine>,
-    pub state: ApplyState,
-}
 
 /// Applies committed entries, task by task.
 pub(crate) struct Applier {
@@ -443,7 +407,7 @@ impl Delegate {
                     Outcome::Applied
                 }
                 Err(why) => {
-                    tracing::info!(region, index, why, "the region does not continue from one copy");
+                    tracing::info!(region, index, why, "forced recovery of the region was refused");
                     self.skip(core)
                 }
             },

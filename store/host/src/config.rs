@@ -149,6 +149,9 @@ impl Timing {
     }
 }
 
+/// Number of ticks in which the patrol wakes every sleeping peer once.
+pub(crate) const PATROL_TICKS: u64 = 6000;
+
 #[cfg(test)]
 mod tests {
     use super::*;

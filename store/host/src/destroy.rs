@@ -23,18 +23,18 @@ use braid_proto::pb::{Peer, Region};
 use braid_rows::{DB, WriteBatch, WriteOptions};
 use prost::Message as _;
 
-use crate::StateMachine;
-use crate::apply::Delegate;
 use crate::by_region::RegionMap;
 use crate::data_loss;
 use crate::error::fatal;
 use crate::force::has_leapt;
-use crate::host::Core;
 use crate::lease::LeaseBasis;
 use crate::mail::Note;
 use crate::meta::{CF_HOST, Key, PeerState, RegionState};
+use crate::shared::Core;
 use crate::snapshot::clear;
 use crate::table::Holder;
+use crate::tasks::Delegate;
+use crate::{StateMachine, damage};
 
 /// Step 1, for a peer that the worker has given up. False: it stays, because it was frozen, or because its region is being created or
 /// installed, or because another region is about to replace its data.
@@ -126,7 +126,7 @@ pub(crate) fn clear_away(core: &Core, region: &Region) {
     let live = core.table.lock().ranges_in(&region.range());
     if let Err(why) = clear_data(&core.db, &*core.machine, region, &live) {
         let what = format_args!("the data of r{}, whose peer is destroyed, cannot be deleted", region.id);
-        data_loss::fatal_for_data(core.db.path(), what, &why);
+        damage::fatal_for_data(core.db.path(), what, &why);
     }
     // CRASH: the data is gone, the tombstone still says that it must be deleted. Safe: no other region has the range yet.
     let Some(grave) = core.tombstone_state(region.id) else {
@@ -171,7 +171,7 @@ fn write(db: &DB, fill: impl FnOnce(&mut WriteBatch, braid_rows::Family<'_>)) {
     let mut options = WriteOptions::default();
     options.set_sync(true);
     if let Err(error) = db.write_opt(batch, &options) {
-        data_loss::fatal_for_data(db.path(), format_args!("{} cannot be written", db.path().display()), error.as_ref());
+        damage::fatal_for_data(db.path(), format_args!("{} cannot be written", db.path().display()), error.as_ref());
     }
 }
 
@@ -247,7 +247,7 @@ impl Core {
             },
             Err(error) => {
                 let what = format_args!("the state of r{region} cannot be read");
-                data_loss::fatal_for_data(self.db.path(), what, error.as_ref())
+                damage::fatal_for_data(self.db.path(), what, error.as_ref())
             }
         }
     }

@@ -14,11 +14,12 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
 use crate::error::fatal;
-use crate::host::Core;
 use crate::log::LogError;
 use crate::mail::Note;
 use crate::room::Allowance;
+use crate::shared::Core;
 use crate::support::Now;
+use crate::tasks::Truncated;
 
 /// How often the marks of the log's syncs are saved. After a power failure they may be this old.
 const MARKS_KEPT: Duration = Duration::from_secs(5);
@@ -36,12 +37,6 @@ const ENGINE_ASKS: usize = 9;
 const REGION_BYTES: u64 = 256 << 10;
 /// The limit for that, in multiples of the log's usual size. A start reads all of the log.
 const DEFERRED_MAX: u64 = 8;
-
-/// An applied entry has truncated a region's log. The bytes can be deleted once the database is durable.
-pub(crate) enum Truncated {
-    Region { region: u64, peer: u64, index: u64 },
-    Stop,
-}
 
 pub(crate) struct Garbage {
     core: Arc<Core>,
@@ -110,7 +105,7 @@ impl Garbage {
         if !self.truncated.is_empty() && goes(size, before_purge, now >= self.due) {
             if let Err(error) = core.db.flush_wal(true) {
                 let kv = core.db.path();
-                crate::data_loss::fatal_for_data(kv, format_args!("{} cannot be synced", kv.display()), error.as_ref());
+                crate::damage::fatal_for_data(kv, format_args!("{} cannot be synced", kv.display()), error.as_ref());
             }
             for (region, (peer, index)) in std::mem::take(&mut self.truncated) {
                 core.note(region, Note::Compact { region, peer, index });

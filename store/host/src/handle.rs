@@ -11,10 +11,9 @@ use braid_proto::pb::{FailedSnapshot, Peer, Region, RegionEpoch, RegionReport};
 use bytes::Bytes;
 
 use crate::applied::AppliedIndex;
-use crate::apply::{ApplyQueues, ApplyTask};
 use crate::bell::Ringing;
 use crate::change::{Changed, PeerChange};
-use crate::config::Timing;
+use crate::config::{PATROL_TICKS, Timing};
 use crate::lease::LeaseBasis;
 use crate::mail::{Command, Mail, MailBox, Note, Reshape};
 use crate::merge::Frozen;
@@ -22,7 +21,7 @@ use crate::meta::{ApplyState, Force};
 use crate::reads::Confirmed;
 use crate::split::SplitSpec;
 use crate::support::Now;
-use crate::worker::PATROL_TICKS;
+use crate::tasks::{ApplyQueues, ApplyTask};
 use crate::{Done, Outcome};
 
 /// Bytes of proposals of one host that may be on their way to its workers.

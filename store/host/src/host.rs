@@ -1,4 +1,4 @@
-//! A host: its threads and what they share.
+//! A host: opens its folder, and starts and stops its threads.
 //!
 //! | thread          | work                                                                            |
 //! |-----------------|---------------------------------------------------------------------------------|
@@ -9,16 +9,15 @@
 //! | `raft-snapshot` | creates one raft snapshot, with low priority                                    |
 //! | `log-gc`        | syncs RocksDB's WAL, truncates the log and purges its files, persists its marks |
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::path::PathBuf;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use braid_proto::id::{ClusterId, Incarnation, PeerId, RegionId, StoreId};
-use braid_proto::pb::{Domain, Peer, RaftFrame, Region, RegionEpoch};
+use braid_proto::id::{Incarnation, PeerId, RegionId, StoreId};
+use braid_proto::pb::{Peer, Region, RegionEpoch};
 use braid_rows::{DB, WriteBatch};
 use braid_world::world;
 use crossbeam_channel::Receiver;
@@ -26,28 +25,28 @@ use parking_lot::{Condvar, Mutex};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::apply::{Applier, ApplyQueues, ApplyTask, Delegate};
-use crate::bell::{self, Bell, Ringing};
+use crate::apply::Applier;
+use crate::bell::{self, Bell};
 use crate::config::{HostConfig, THREADS_MAX, Timing};
 use crate::dice::Dice;
 use crate::error::{AbortOnPanic, OpenError};
 use crate::fitness::Vitals;
-use crate::garbage::{Garbage, Truncated};
+use crate::garbage::Garbage;
 use crate::gc::Keep;
 use crate::handle::{PeerHandle, Post};
 use crate::inbound::Door;
-use crate::log::LogStore;
 use crate::mail::{Birth, MailBox, Note, Origin};
-use crate::meta::{ApplyState, Key, RegionState};
+use crate::meta::{ApplyState, Found, Key, RegionState};
 use crate::pace::Pace;
 use crate::peer::{Env, raft_logger};
-use crate::recover::{self, Found, Opened};
-use crate::room::Room;
-use crate::snapshot::{self, HelperTask};
+use crate::recover::{self, Opened};
+use crate::shared::Core;
+use crate::snapshot::{self};
 use crate::spill::Spiller;
 use crate::steps::{self, Steps};
 use crate::support::{Now, SupportTable};
 use crate::table::RegionTable;
+use crate::tasks::{ApplyQueues, ApplyTask, Delegate, HelperTask, Truncated};
 use crate::worker::Worker;
 use crate::{Inbound, StateMachine, Transport, meters};
 
@@ -59,118 +58,9 @@ const MAIL_MAX: usize = 16 << 10;
 /// The same in a simulation, which opens many hosts and has few clients.
 const MAIL_MAX_SIMULATED: usize = 256;
 /// How long creating a region waits for a raft snapshot of that region that has arrived first.
-const INSTALL_PATIENCE: Duration = Duration::from_secs(30);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Threads that install raft snapshots, and start those that create them.
 const HELPERS: usize = 2;
-
-/// What the threads of a host share.
-pub(crate) struct Core {
-    pub cluster_id: ClusterId,
-    pub domain: Domain,
-    pub incarnation: u64,
-    pub env: Env,
-    pub db: Arc<DB>,
-    pub log: Arc<dyn LogStore>,
-    pub machine: Arc<dyn StateMachine>,
-    pub transport: Arc<dyn Transport>,
-    pub table: Mutex<RegionTable>,
-    /// Peers without region state, by region. They are not in `table`.
-    pub blanks: Mutex<BTreeMap<u64, PeerHandle>>,
-    /// Notified when a reservation in `table` ends.
-    pub table_changed: Condvar,
-    /// Peers that this host has given up ([`crate::data_loss`]), by region, until their regions continue without them.
-    pub missed: Mutex<BTreeMap<u64, (Region, Peer)>>,
-    pub posts: Vec<Post>,
-    pub snap_dir: PathBuf,
-    pub snapshot_number: AtomicU64,
-    pub snapshots_running: Arc<AtomicUsize>,
-    pub snapshot_pace: Arc<Pace>,
-    pub apply: ApplyQueues,
-    /// A bit for each worker that has ticked since support was last considered.
-    ticked: AtomicU64,
-    /// Disk space for data that other hosts replicate to this one.
-    pub room: Arc<Room>,
-    /// Before this time, peers from an earlier start neither vote nor campaign.
-    pub still_until: Now,
-    /// Hosts that share a region with this one.
-    neighbours: ArcSwap<Vec<u64>>,
-    helpers: Ringing<HelperTask>,
-    gc: Ringing<Truncated>,
-    /// Locks the folder while it is in use.
-    _lock: std::fs::File,
-}
-
-impl Core {
-    pub fn worker_of(&self, region: u64) -> usize {
-        RegionId(region).spread_over(self.posts.len())
-    }
-
-    pub fn post(&self, region: u64) -> &Post {
-        &self.posts[self.worker_of(region)]
-    }
-
-    /// Sends a note to the worker of `region`. It is lost only if the worker has ended, and then the region has ended too.
-    pub fn note(&self, region: u64, note: Note) {
-        self.post(region).notes.send(note);
-    }
-
-    pub fn apply_later(&self, task: ApplyTask) {
-        self.apply.send(task);
-    }
-
-    /// Counts a tick of `worker`. Returns true whenever all workers have ticked.
-    pub fn count_tick(&self, worker: usize) -> bool {
-        let bit = 1_u64 << worker;
-        let is_last = (self.ticked.fetch_or(bit, Ordering::AcqRel) | bit).count_ones() as usize == self.posts.len();
-        is_last && self.ticked.swap(0, Ordering::AcqRel) != 0
-    }
-
-    pub fn help(&self, task: HelperTask) {
-        self.helpers.send(task);
-    }
-
-    pub fn truncated(&self, region: u64, peer: u64, index: u64) {
-        self.gc.send(Truncated::Region { region, peer, index });
-    }
-
-    /// Whether there is enough disk space for the log that all regions keep for followers that are away.
-    pub fn keeps_log(&self) -> bool {
-        let room = self.room.allowance();
-        room.keeps_log && self.log.used_bytes() <= self.env.keep.bytes_of_all().max(room.log_bytes)
-    }
-
-    /// An empty frame to `host`.
-    pub fn frame(&self, host: u64) -> RaftFrame {
-        RaftFrame {
-            cluster_id: self.cluster_id.0,
-            domain: self.domain as i32,
-            from_host: self.env.host_id,
-            to_host: host,
-            from_incarnation: self.incarnation,
-            messages: Vec::new(),
-            support: None,
-        }
-    }
-
-    /// Requests support from the neighbouring hosts that are due.
-    pub fn ask_support(&self, now: Now) {
-        let neighbours = self.neighbours.load();
-        for (host, request) in self.env.support.tick(neighbours.iter().copied(), now) {
-            self.transport.send(RaftFrame { support: Some(request), ..self.frame(host) });
-        }
-    }
-
-    /// Must be called after `table` has changed.
-    pub fn refresh_neighbours(&self) {
-        // Locked to the end, so that an older list does not replace a newer one.
-        let table = self.table.lock();
-        let mut hosts: Vec<u64> = table.neighbours(self.env.host_id).into_iter().collect();
-        hosts.sort_unstable();
-        if **self.neighbours.load() != hosts {
-            self.neighbours.store(Arc::new(hosts));
-        }
-    }
-}
 
 /// Uninterrupted periods of support from other hosts. If two values are equal, none of these periods has ended in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -376,7 +266,7 @@ impl Host {
         // Locked until the write is done: two creations, or a creation and a split, must not both pass this check.
         let mut table = self.core.table.lock();
         // A raft snapshot may arrive before the request to create its region. If so, wait until its installation has succeeded or failed.
-        let deadline = Instant::now() + INSTALL_PATIENCE;
+        let deadline = Instant::now() + INSTALL_TIMEOUT;
         let arriving = |table: &RegionTable, id: u64| table.get(id).is_none() && table.is_reserved(id);
         while let Some(busy) = regions.iter().find(|region| arriving(&table, region.id)) {
             if world::is_simulated() || self.core.table_changed.wait_until(&mut table, deadline.into_std()).timed_out()
@@ -496,7 +386,7 @@ impl Host {
 
     /// The raft log.
     #[cfg(test)]
-    pub fn log(&self) -> &dyn LogStore {
+    pub fn log(&self) -> &dyn crate::log::LogStore {
         &*self.core.log
     }
 

@@ -11,9 +11,9 @@ use braid_proto::pb::{RaftFrame, RaftMessage, Region, SnapshotManifest};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-use crate::host::Core;
 use crate::mail::{Letter, Mail, Parcel, SnapshotDir};
 use crate::pace::Pace;
+use crate::shared::Core;
 use crate::support::Now;
 use crate::{Claim, Inbound, parse};
 

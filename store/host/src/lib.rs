@@ -34,7 +34,9 @@ mod bell;
 mod by_region;
 mod change;
 pub mod config;
+mod damage;
 mod data_loss;
+mod database;
 mod destroy;
 mod dice;
 mod error;
@@ -62,6 +64,7 @@ mod reads;
 mod recover;
 mod room;
 mod seqlock;
+mod shared;
 mod snapshot;
 mod spill;
 mod split;
@@ -70,6 +73,7 @@ mod storage;
 pub mod support;
 mod sync;
 mod table;
+mod tasks;
 #[cfg(test)]
 mod tests;
 pub mod transport;
@@ -77,9 +81,8 @@ mod worker;
 
 pub use braid_rows::writes_wait_for_space;
 pub use change::{ChangeRefused, Changed, PeerChange, votes_new, votes_old};
-pub use data_loss::{
-    ASIDE, end_damaged, goes_on_without, is_damage, let_start_again, may_start_again, note_damage, start_again,
-};
+pub use damage::{end_damaged, is_damage, let_start_again, may_start_again, note_damage, start_again};
+pub use data_loss::{ASIDE, goes_on_without};
 pub use error::OpenError;
 pub use force::{LEAP, has_leapt};
 pub use handle::{Burst, PROPOSAL_BYTES_MAX, PeerHandle, Transferred};

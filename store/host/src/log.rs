@@ -16,7 +16,7 @@ use raft::eraftpb::Entry;
 use raft_engine::{Command, Config, Engine, Error as EngineError, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 use thiserror::Error;
 
-use crate::data_loss::is_damage;
+use crate::damage::is_damage;
 use crate::error::OpenError;
 use crate::meta::{NOTE_KEY, RAFT_STATE_KEY, RaftState};
 

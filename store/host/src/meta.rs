@@ -470,6 +470,17 @@ impl Admin {
     }
 }
 
+/// How far the incarnation jumps when an older folder is used again: others ignore a host whose incarnation is lower than before.
+pub(crate) const INCARNATION_LEAP: u64 = 1 << 20;
+
+/// A region of the folder, with its validated apply state.
+pub(crate) struct Found {
+    pub region: Region,
+    pub apply: ApplyState,
+    pub frozen: Option<Frozen>,
+    pub absorbed: Vec<u64>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -80,11 +80,10 @@ use clock::Clock;
 use election::Election;
 pub(crate) use logger::raft_logger;
 use members::Members;
-pub(crate) use ready::{Committed, Effects, OutgoingSnapshot};
+pub(crate) use ready::{Effects, OutgoingSnapshot};
 use reign::Reign;
 use role::Role;
 use snapshot::Arrival;
-pub(crate) use snapshot::Install;
 use transfer::Transfer;
 
 /// What all peers of a host share.

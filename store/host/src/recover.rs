@@ -15,34 +15,30 @@ use std::sync::Arc;
 use braid_proto::id::StoreId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Domain, Peer, Region};
-use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, WriteBatch, WriteOptions};
+use braid_rows::{DB, IteratorMode, WriteBatch, WriteOptions};
 use braid_world::durable;
 use prost::Message as _;
-use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode};
 
-use crate::StateMachine;
 use crate::config::HostConfig;
 use crate::data_loss::fences::Fences;
 use crate::data_loss::{self, Loss, notes};
+use crate::database::open_db;
 use crate::destroy::{clear_data, put_cleared};
 use crate::error::OpenError;
 use crate::log::{EngineLog, LogOp, LogStore, LogWrite, Unopened};
 use crate::memory::MemoryDisk;
 use crate::merge::Frozen;
-use crate::meta::{ApplyState, CF_HOST, FORMAT, Ident, Key, PeerState, RaftState, RegionState};
+use crate::meta::{
+    ApplyState, CF_HOST, FORMAT, Found, INCARNATION_LEAP, Ident, Key, PeerState, RaftState, RegionState,
+};
 use crate::snapshot::{replace_data, write_normal};
+use crate::{StateMachine, damage};
 
 mod checks;
 mod stopped;
 
 use checks::{Checks, read};
 pub use stopped::StoppedFolder;
-
-/// How far the incarnation jumps when an older folder is used again: others ignore a host whose incarnation is lower than before.
-pub(crate) const INCARNATION_LEAP: u64 = 1 << 20;
-
-/// Bytes of a file of RocksDB's messages (`LOG`), after which the next one begins.
-const MESSAGES_BYTES_MAX: usize = 16 << 20;
 
 /// Says whose folder it is. Written at the first start, before any region is created.
 const IDENT: &str = "IDENT";
@@ -92,14 +88,6 @@ pub(crate) struct Opened {
     pub fences: Fences,
 }
 
-/// A region of the folder, with its validated apply state.
-pub(crate) struct Found {
-    pub region: Region,
-    pub apply: ApplyState,
-    pub frozen: Option<Frozen>,
-    pub absorbed: Vec<u64>,
-}
-
 /// Both engines, and the state of every region in the database.
 struct Engines {
     db: Arc<DB>,
@@ -138,7 +126,7 @@ pub(crate) fn open(config: &HostConfig, machine: &dyn StateMachine) -> Result<Op
     // If a person has accepted the loss, the next start would not set the folder aside either, and would fail in the same way.
     if !accepts && let Err(OpenError::Damaged { what, .. }) = &opened {
         // The engines are open, so only the next start can set them aside.
-        data_loss::end_damaged(&dir.join("kv"), what);
+        damage::end_damaged(&dir.join("kv"), what);
     }
     opened
 }
@@ -241,7 +229,7 @@ fn look(config: &HostConfig, machine: &dyn StateMachine, fresh: bool, accepts: b
                 check_strangers(dir, &*log, &states)?;
                 return Ok(Look::Whole(Engines { db, log, states }));
             };
-            if data_loss::has_run_out(&what) {
+            if damage::has_run_out(&what) {
                 return Err(OpenError::engine(dir, what));
             }
             (what, Some(log))
@@ -375,68 +363,6 @@ fn write_ident(config: &HostConfig) -> Result<(), OpenError> {
     bytes.extend(body);
     let written = durable::replace(&config.dir, IDENT, IDENT_NEW, &bytes);
     written.map_err(|error| OpenError::io(&config.dir.join(IDENT), error))
-}
-
-/// Opens or creates the database in `dir`.
-pub(crate) fn open_db(config: &HostConfig, dir: &Path, machine: &dyn StateMachine) -> Result<DB, OpenError> {
-    if let Some(disk) = MemoryDisk::at(&config.dir) {
-        return Ok(DB::open_memory(&disk.rows, dir).with_buffer(config.buffer).with_lanes(config.appliers));
-    }
-    // Otherwise each new file takes its full size from the disk at once, which no measurement of the free space foresees.
-    let settings = format!("allow_fallocate=false;avoid_flush_during_recovery={}", lacks_room_to_flush(dir));
-    let mut options = Options::default().get_options_from_string(settings).expect("RocksDB has these options");
-    options.create_if_missing(true);
-    options.create_missing_column_families(true);
-    // A hole in the WAL must not be skipped: an apply state could get ahead of its data.
-    options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-    options.set_paranoid_checks(true);
-    options.set_max_total_wal_size(2 * config.memtable_bytes as u64);
-    // The raft log is on the same disk, and its writes wait for whatever is written at once.
-    options.set_bytes_per_sync(1 << 20);
-    options.set_wal_bytes_per_sync(512 << 10);
-    // Its own messages: some megabytes a day, even if nothing happens.
-    options.set_keep_log_file_num(4);
-    options.set_max_log_file_size(MESSAGES_BYTES_MAX);
-    options.set_max_background_jobs(background_jobs());
-    options.set_max_open_files(open_files_max(config.more_open_files));
-    let mut host = Options::default();
-    host.set_write_buffer_size(config.memtable_bytes.min(8 << 20));
-    let mut blocks = BlockBasedOptions::default();
-    blocks.set_block_cache(&Cache::new_lru_cache(config.block_cache_bytes.min(8 << 20)));
-    host.set_block_based_table_factory(&blocks);
-    let mut families = machine.column_families();
-    families.push(ColumnFamilyDescriptor::new(CF_HOST, host));
-    let mut unused = Options::default();
-    // After a write has found the disk full, RocksDB waits for room for its largest memtable.
-    unused.set_write_buffer_size(64 << 10);
-    families.push(ColumnFamilyDescriptor::new("default", unused));
-    let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| OpenError::engine(dir, error))?;
-    Ok(db.with_buffer(config.buffer).with_lanes(config.appliers))
-}
-
-/// Whether the write-ahead logs in `dir` would take most of the free space if they were written to files. They stay in memory then.
-fn lacks_room_to_flush(dir: &Path) -> bool {
-    // If the folder cannot be read, opening it says why.
-    let files = fs::read_dir(dir).into_iter().flatten().flatten();
-    let logs = files.filter(|file| file.path().extension().is_some_and(|kind| kind == "log"));
-    let bytes: u64 = logs.filter_map(|log| Some(log.metadata().ok()?.len())).sum();
-    braid_world::world::disk(dir).is_ok_and(|disk| disk.available < 2 * bytes)
-}
-
-/// How many files a database keeps open: an eighth of the process's limit. So two databases leave enough for logs, snapshots and
-/// connections even if the limit is low. A database with more files opens and closes them in turn, which makes reads slower: with a limit
-/// of 1,024, and files of 16 to 64 MiB, from 2 to 8 GB on. The process warns of such a limit when it starts.
-/// Beyond 1,024, it has only the `more` that were reserved for it.
-fn open_files_max(more: u64) -> i32 {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    i32::try_from((limit / 8).clamp(32, 1_024) + more).unwrap_or(i32::MAX)
-}
-
-/// Threads for flushes and compactions, by the machine's cores. As long as one compaction at a time keeps up, RocksDB runs no more than
-/// one, whatever this says. The others are for files that pile up in level 0, which would eventually make writes wait.
-fn background_jobs() -> i32 {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    cores.clamp(2, 8) as i32
 }
 
 /// Incarnation of the last start, if there was one.

@@ -18,7 +18,7 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread;
 
 use braid_proto::pb::{Region, SnapshotFile, SnapshotManifest};
@@ -29,64 +29,24 @@ use prost::Message as _;
 use raft::eraftpb::Snapshot;
 
 use crate::absorb::Absorbed;
-use crate::apply::{ApplyTask, Delegate};
 use crate::change::conf_state;
-use crate::data_loss::{fatal_for_data, is_damage, is_damage_of};
+use crate::damage::{fatal_for_data, is_damage, is_damage_of};
 use crate::error::AbortOnPanic;
-use crate::host::Core;
 use crate::low_priority::lower_priority;
 use crate::mail::Note;
 use crate::merge::raised;
 use crate::meta::{ApplyState, CF_HOST, Key, PeerState, RegionState};
-use crate::peer::Install;
 use crate::room::Claim;
-use crate::storage::SnapshotFiles;
+use crate::shared::Core;
+use crate::storage::{Permit, SnapshotFiles};
 use crate::table::Holder;
+use crate::tasks::{ApplyTask, Delegate, HelperTask, Install};
 use crate::{DataRange, PeerHandle, RegionMachine, StateMachine};
 
-/// Most raft snapshots that a host creates and sends at a time.
-const SNAPSHOTS_MAX: usize = 2;
 /// Bytes of a file that are written to the disk at once: the raft log is on the same disk, and its next write waits for them.
 const PIECE_BYTES: u64 = 1 << 20;
 /// Size at which the next file starts.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-
-/// Tasks of the helper threads.
-pub(crate) enum HelperTask {
-    Generate {
-        region: u64,
-        peer: u64,
-        to: u64,
-        permit: Permit,
-    },
-    Install(Box<Install>),
-    /// Deletes the data of a destroyed peer.
-    Clear {
-        region: Box<Region>,
-    },
-    /// The region no longer counts on the peer that was given up here.
-    Forget {
-        region: u64,
-    },
-    Stop,
-}
-
-/// The right to create and send one raft snapshot; returned when dropped.
-pub struct Permit(Arc<AtomicUsize>);
-
-impl Permit {
-    /// A permit, if one is left.
-    pub(crate) fn take(running: &Arc<AtomicUsize>) -> Option<Self> {
-        let taken = running.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < SNAPSHOTS_MAX).then_some(n + 1));
-        taken.is_ok().then(|| Self(Arc::clone(running)))
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
-    }
-}
 
 /// A helper thread's body. Creating a raft snapshot is slow on purpose, and only reads: it gets a thread of its own, with low priority.
 /// Permits limit their number. The other tasks keep the normal priority, because all writes of the store wait while RocksDB adds files,

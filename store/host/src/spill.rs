@@ -8,7 +8,7 @@ use std::time::Duration;
 use braid_rows::DB;
 
 use crate::bell::Bell;
-use crate::data_loss::fatal_for_data;
+use crate::damage::fatal_for_data;
 use crate::meters;
 use crate::support::Now;
 

@@ -11,10 +11,11 @@ use parking_lot::Mutex;
 use crate::apply::{Applier, Did};
 use crate::bell::Bell;
 use crate::garbage::Garbage;
-use crate::host::Core;
-use crate::snapshot::{self, HelperTask};
+use crate::shared::Core;
+use crate::snapshot::{self};
 use crate::spill::Spiller;
 use crate::support::Now;
+use crate::tasks::HelperTask;
 use crate::worker::Worker;
 
 /// Most tasks that the applier does in one turn. The number is random, so that it can fall behind the workers.

@@ -11,6 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raft::eraftpb::{ConfState, Entry, Snapshot};
 use raft::{GetEntriesContext, RaftState as InitialState, Storage, StorageError};
@@ -19,7 +20,6 @@ use crate::error::fatal;
 use crate::log::{LogError, LogStore};
 use crate::meta::{ApplyState, RaftState};
 use crate::room::Claim;
-use crate::snapshot::Permit;
 
 /// Bytes of entries that a leader keeps in memory for followers that lag. Entries that are not applied yet are kept in any case.
 const CACHE_BYTES_MAX: usize = 1 << 20;
@@ -347,6 +347,26 @@ impl Storage for PeerStorage {
             _ => {}
         }
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
+    }
+}
+
+/// Most raft snapshots that a host creates and sends at a time.
+const SNAPSHOTS_MAX: usize = 2;
+
+/// The right to create and send one raft snapshot; returned when dropped.
+pub struct Permit(Arc<AtomicUsize>);
+
+impl Permit {
+    /// A permit, if one is left.
+    pub(crate) fn take(running: &Arc<AtomicUsize>) -> Option<Self> {
+        let taken = running.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < SNAPSHOTS_MAX).then_some(n + 1));
+        taken.is_ok().then(|| Self(Arc::clone(running)))
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

@@ -19,22 +19,22 @@ use crossbeam_channel::Receiver;
 use raft::Ready;
 
 use crate::absorb::{Absorbed, Leftovers};
-use crate::apply::ApplyTask;
 use crate::by_region::{RegionMap, RegionSet, take_in_order};
-use crate::data_loss::fatal_for_data;
+use crate::damage::fatal_for_data;
 use crate::error::fatal;
 use crate::gc::Need;
 use crate::guard::VoteGuard;
 use crate::handle::PeerHandle;
-use crate::host::Core;
 use crate::log::LogOp;
 use crate::mail::{Birth, Letter, Mail, MailBox, Note, Origin, Parcel};
 use crate::meta::RaftState;
 use crate::meters;
 use crate::peer::{Effects, Peer};
-use crate::snapshot::{HelperTask, Permit};
+use crate::shared::Core;
+use crate::storage::Permit;
 use crate::support::{Now, Standing};
 use crate::table::Holder;
+use crate::tasks::{ApplyTask, HelperTask};
 
 mod births;
 mod deaths;
@@ -46,7 +46,6 @@ mod untold;
 
 use births::EarlyVotes;
 use patience::Patience;
-pub(crate) use rounds::PATROL_TICKS;
 use rounds::keep_awake;
 use untold::Untold;
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::peer::Committed;
 use crate::support::Now;
+use crate::tasks::Committed;
 
 /// The longest time for which an entry is delayed.
 const PATIENCE: Duration = Duration::from_millis(50);

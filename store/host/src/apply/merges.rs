@@ -8,16 +8,17 @@ use braid_proto::pb::Region;
 use braid_rows::WriteBatch;
 use prost::Message as _;
 
-use super::{Delegate, Host};
+use super::Host;
 use crate::Outcome;
 use crate::absorb::take_source;
-use crate::data_loss::fatal_for_data;
-use crate::host::Core;
+use crate::damage::fatal_for_data;
 use crate::lease::LeaseBasis;
 use crate::mail::Note;
 use crate::merge::{Frozen, absorbed, bumped, frozen, merged, raised, thawed};
 use crate::meta::{Admin, Key, Merge, RegionState};
+use crate::shared::Core;
 use crate::table::Holder;
+use crate::tasks::Delegate;
 
 impl Delegate {
     /// Applies such an entry. The applied index is already that of the entry. Returns the outcome, or `None` if this peer has ended

@@ -1,8 +1,8 @@
 //! Results of applied entries that are not reported yet. They are reported for all regions of a round at once, so that the threads that
 //! get them wake once, and their answers share frames.
 
-use crate::host::Core;
 use crate::mail::Note;
+use crate::shared::Core;
 use crate::support::Now;
 use crate::{Done, Outcome, meters};
 

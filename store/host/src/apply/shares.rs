@@ -8,10 +8,10 @@ use std::collections::HashSet;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::Delegate;
 use super::results::Results;
 use crate::by_region::RegionMap;
-use crate::host::Core;
+use crate::shared::Core;
+use crate::tasks::Delegate;
 
 /// The regions of one thread.
 #[derive(Default)]

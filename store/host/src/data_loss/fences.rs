@@ -15,8 +15,7 @@ use prost::Message;
 
 use crate::force::has_leapt;
 use crate::log::{LogStore, each_after};
-use crate::meta::Admin;
-use crate::recover::Found;
+use crate::meta::{Admin, Found};
 
 const FILE: &str = "FENCED";
 

@@ -65,7 +65,7 @@ pub(crate) fn loss(log: &dyn LogStore, what: String) -> Result<Loss, String> {
     let states: Vec<(u64, RegionState)> = states.into_iter().collect();
     let blanks = blanks(log, &states);
     // The note may be older than the last start.
-    Ok(Loss { what, states, blanks, incarnation: last + crate::recover::INCARNATION_LEAP })
+    Ok(Loss { what, states, blanks, incarnation: last + crate::meta::INCARNATION_LEAP })
 }
 
 /// Peers that a message has created and that are missing in `states`: they may have voted.

@@ -13,14 +13,14 @@ use braid_proto::pb::Region;
 use braid_rows::WriteBatch;
 use prost::Message as _;
 
-use super::Core;
 use crate::PeerHandle;
-use crate::apply::ApplyTask;
-use crate::data_loss::fatal_for_data;
+use crate::damage::fatal_for_data;
 use crate::destroy::{add_tombstone, clear_data, put_cleared};
 use crate::mail::Origin;
 use crate::meta::{ApplyState, Key, RegionState};
+use crate::shared::Core;
 use crate::table::Holder;
+use crate::tasks::ApplyTask;
 
 impl Core {
     /// Replaces the peer by `pieces`, on its apply thread. After an error nothing has changed.

@@ -5,14 +5,14 @@ use braid_world::sabotage;
 use raft::Ready;
 use raft::eraftpb::Entry;
 
-use super::snapshot::{Arrival, Install};
+use super::snapshot::Arrival;
 use super::{Env, Peer};
-use crate::Done;
 use crate::data_loss::notes;
 use crate::log::{LogOp, LogWrite};
 use crate::meta::RaftState;
 use crate::storage::{SnapshotFiles, entry_bytes};
 use crate::support::Now;
+use crate::tasks::{Committed, Install};
 
 /// Everything that the peers of a worker want done in one round.
 #[derive(Default)]
@@ -29,34 +29,6 @@ pub(crate) struct Effects {
     pub snapshots: Vec<OutgoingSnapshot>,
     /// Number of entries in `log`, for metrics.
     pub appended: u64,
-}
-
-/// Committed entries of one region, for the apply thread.
-pub(crate) struct Committed {
-    pub region: u64,
-    pub peer: u64,
-    pub entries: Vec<Entry>,
-    /// Callbacks of the proposers, by index.
-    pub done: Vec<(u64, Done)>,
-    /// The term, if this peer leads it and the term's first entry is among the entries.
-    pub lead: Option<u64>,
-    pub bytes: usize,
-    /// Nothing is known to wait for these entries: the region is led elsewhere, and they only change its data.
-    pub can_wait: bool,
-    /// This peer leads, and its followers do not know yet that the entries are committed.
-    pub is_untold: bool,
-}
-
-impl Committed {
-    /// Adds the next entries of the same peer.
-    pub fn append(&mut self, next: Self) {
-        assert_eq!((self.region, self.peer), (next.region, next.peer), "entries of another peer");
-        self.entries.extend(next.entries);
-        self.done.extend(next.done);
-        self.lead = next.lead.or(self.lead);
-        self.bytes += next.bytes;
-        self.can_wait &= next.can_wait;
-    }
 }
 
 /// An outgoing raft snapshot.

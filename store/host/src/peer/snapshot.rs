@@ -10,29 +10,17 @@
 use std::sync::Arc;
 
 use braid_proto::id::PeerId;
-use braid_proto::pb::{Region, SnapshotManifest};
+use braid_proto::pb::SnapshotManifest;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Entry, Message, Snapshot};
 
 use super::{Effects, Env, Holds, OutgoingSnapshot, Peer};
 use crate::RegionMachine;
-use crate::handle::PeerHandle;
 use crate::mail::{Letter, Parcel, SnapshotDir};
 use crate::meta::{ApplyState, RaftState};
 use crate::storage::{ReadySnapshot, SnapshotFiles, SnapshotSlot};
 use crate::support::Now;
-
-/// A raft snapshot that is to replace a region's data here.
-pub(crate) struct Install {
-    pub handle: PeerHandle,
-    pub region: Region,
-    /// The region before; `None` if the peer had nothing.
-    pub replaced: Option<Region>,
-    pub manifest: SnapshotManifest,
-    pub dir: SnapshotDir,
-    pub apply: ApplyState,
-    pub raft_state: RaftState,
-}
+use crate::tasks::Install;
 
 /// An incoming raft snapshot.
 pub(super) enum Arrival {

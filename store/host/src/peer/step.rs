@@ -5,7 +5,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::post::without_stray_entries;
 use super::{Env, Holds, Peer};
-use crate::data_loss::fatal_for_data;
+use crate::damage::fatal_for_data;
 use crate::guard::{Followed, asks_for_vote, from_leader};
 use crate::lease::Seen;
 use crate::support::Now;

@@ -27,7 +27,7 @@ impl StoppedFolder {
     pub fn open(dir: &Path, family: &'static str) -> Result<Self, String> {
         let lock = super::lock(dir).map_err(|error| error.to_string())?;
         let mut options = Options::default();
-        options.set_max_open_files(super::open_files_max(0));
+        options.set_max_open_files(crate::database::open_files_max(0));
         let db = DB::open_cf_for_read_only(&options, dir.join("kv"), [CF_HOST, family], false)?;
         Ok(Self { dir: dir.to_owned(), db, family, _lock: lock })
     }

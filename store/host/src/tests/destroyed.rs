@@ -17,12 +17,12 @@ use super::cluster::{Cluster, eventually, propose, region};
 use super::kv::{Event, Kv, assert_indexed};
 use super::net::{dismisses, is};
 use super::splits::{spec, split};
-use crate::apply::ApplyTask;
 use crate::destroy::{clear_away, clear_data, put_cleared, put_tombstone};
 use crate::log::{LogOp, LogWrite};
 use crate::merge::raised;
 use crate::meta::{Key, RaftState, RegionState};
 use crate::table::Holder;
+use crate::tasks::ApplyTask;
 use crate::{Outcome, PeerChange, recover};
 
 /// A region with voters 1, 2, 3 and an up-to-date learner on host 4.

@@ -15,9 +15,9 @@ use super::kv::{CF, Event, INDEX, Kv, assert_indexed, niceness};
 use crate::log::{LogOp, LogWrite};
 use crate::mail::SnapshotDir;
 use crate::meta::{ApplyState, RaftState};
-use crate::peer::Install;
 use crate::recover;
 use crate::snapshot::{checksum, put_intent, replace_data, write_normal};
+use crate::tasks::Install;
 use crate::{PeerChange, StateMachine};
 
 /// Stops host 3, and writes until the others have truncated entries that it needs.

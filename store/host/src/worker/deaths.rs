@@ -3,10 +3,11 @@
 
 use braid_proto::pb::Region;
 
-use super::{ApplyTask, HelperTask, Letter, LogOp, Worker, fatal};
+use super::{Letter, LogOp, Worker, fatal};
 use crate::data_loss::notes;
 use crate::log::LogWrite;
 use crate::meta::RegionState;
+use crate::tasks::{ApplyTask, HelperTask};
 
 impl Worker {
     /// Condemns the peer here if `letter` shows that it was removed: either it says so, or it is addressed to a later peer of the region.

@@ -5,11 +5,10 @@
 
 use super::{Effects, Now, Peer, Worker};
 use crate::by_region::{RegionSet, in_order};
+use crate::config::PATROL_TICKS;
 use crate::gc::Need;
 use crate::support::Standing;
 
-/// Number of ticks in which the patrol wakes every sleeping peer once.
-pub(crate) const PATROL_TICKS: u64 = 6000;
 /// Ticks between two patrols. Sleeping peers are woken in groups, so that their messages share frames.
 const PATROL_EVERY: u64 = 60;
 

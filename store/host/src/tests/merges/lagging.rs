@@ -6,8 +6,8 @@ use crate::destroy::clear_data;
 use crate::mail::SnapshotDir;
 use crate::merge::raised;
 use crate::meta::ApplyState;
-use crate::peer::Install;
 use crate::snapshot::{put_intent, replace_data, write_normal};
+use crate::tasks::Install;
 use crate::tests::snapshots::{received, truncated};
 
 /// Like [`two`], with logs that are truncated early.

@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use braid_proto::id::RegionId;
 use crossbeam_channel::Receiver;
 
-use super::ApplyTask;
 use crate::bell::{self, Bell, Ringing};
-use crate::peer::Committed;
+use crate::tasks::{ApplyTask, Committed};
 
 /// The writing ends, by thread.
 #[derive(Clone)]

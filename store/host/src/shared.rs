@@ -1,0 +1,133 @@
+//! The state that all threads of a host work on. It knows their queues, but none of the threads.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use arc_swap::ArcSwap;
+use braid_proto::id::{ClusterId, RegionId};
+use braid_proto::pb::{Domain, Peer, RaftFrame, Region};
+use braid_rows::DB;
+use parking_lot::{Condvar, Mutex};
+
+use crate::bell::Ringing;
+use crate::handle::{PeerHandle, Post};
+use crate::log::LogStore;
+use crate::mail::Note;
+use crate::pace::Pace;
+use crate::peer::Env;
+use crate::room::Room;
+use crate::support::Now;
+use crate::table::RegionTable;
+use crate::tasks::{ApplyQueues, ApplyTask, HelperTask, Truncated};
+use crate::{StateMachine, Transport};
+
+/// What the threads of a host share.
+pub(crate) struct Core {
+    pub cluster_id: ClusterId,
+    pub domain: Domain,
+    pub incarnation: u64,
+    pub env: Env,
+    pub db: Arc<DB>,
+    pub log: Arc<dyn LogStore>,
+    pub machine: Arc<dyn StateMachine>,
+    pub transport: Arc<dyn Transport>,
+    pub table: Mutex<RegionTable>,
+    /// Peers without region state, by region. They are not in `table`.
+    pub blanks: Mutex<BTreeMap<u64, PeerHandle>>,
+    /// Notified when a reservation in `table` ends.
+    pub table_changed: Condvar,
+    /// Peers that this host has given up ([`crate::data_loss`]), by region, until their regions continue without them.
+    pub missed: Mutex<BTreeMap<u64, (Region, Peer)>>,
+    pub posts: Vec<Post>,
+    pub snap_dir: PathBuf,
+    pub snapshot_number: AtomicU64,
+    pub snapshots_running: Arc<AtomicUsize>,
+    pub snapshot_pace: Arc<Pace>,
+    pub apply: ApplyQueues,
+    /// A bit for each worker that has ticked since support was last considered.
+    pub ticked: AtomicU64,
+    /// Disk space for data that other hosts replicate to this one.
+    pub room: Arc<Room>,
+    /// Before this time, peers from an earlier start neither vote nor campaign.
+    pub still_until: Now,
+    /// Hosts that share a region with this one.
+    pub neighbours: ArcSwap<Vec<u64>>,
+    pub helpers: Ringing<HelperTask>,
+    pub gc: Ringing<Truncated>,
+    /// Locks the folder while it is in use.
+    pub _lock: std::fs::File,
+}
+
+impl Core {
+    pub fn worker_of(&self, region: u64) -> usize {
+        RegionId(region).spread_over(self.posts.len())
+    }
+
+    pub fn post(&self, region: u64) -> &Post {
+        &self.posts[self.worker_of(region)]
+    }
+
+    /// Sends a note to the worker of `region`. It is lost only if the worker has ended, and then the region has ended too.
+    pub fn note(&self, region: u64, note: Note) {
+        self.post(region).notes.send(note);
+    }
+
+    pub fn apply_later(&self, task: ApplyTask) {
+        self.apply.send(task);
+    }
+
+    /// Counts a tick of `worker`. Returns true whenever all workers have ticked.
+    pub fn count_tick(&self, worker: usize) -> bool {
+        let bit = 1_u64 << worker;
+        let is_last = (self.ticked.fetch_or(bit, Ordering::AcqRel) | bit).count_ones() as usize == self.posts.len();
+        is_last && self.ticked.swap(0, Ordering::AcqRel) != 0
+    }
+
+    pub fn help(&self, task: HelperTask) {
+        self.helpers.send(task);
+    }
+
+    pub fn truncated(&self, region: u64, peer: u64, index: u64) {
+        self.gc.send(Truncated::Region { region, peer, index });
+    }
+
+    /// Whether there is enough disk space for the log that all regions keep for followers that are away.
+    pub fn keeps_log(&self) -> bool {
+        let room = self.room.allowance();
+        room.keeps_log && self.log.used_bytes() <= self.env.keep.bytes_of_all().max(room.log_bytes)
+    }
+
+    /// An empty frame to `host`.
+    pub fn frame(&self, host: u64) -> RaftFrame {
+        RaftFrame {
+            cluster_id: self.cluster_id.0,
+            domain: self.domain as i32,
+            from_host: self.env.host_id,
+            to_host: host,
+            from_incarnation: self.incarnation,
+            messages: Vec::new(),
+            support: None,
+        }
+    }
+
+    /// Requests support from the neighbouring hosts that are due.
+    pub fn ask_support(&self, now: Now) {
+        let neighbours = self.neighbours.load();
+        for (host, request) in self.env.support.tick(neighbours.iter().copied(), now) {
+            self.transport.send(RaftFrame { support: Some(request), ..self.frame(host) });
+        }
+    }
+
+    /// Must be called after `table` has changed.
+    pub fn refresh_neighbours(&self) {
+        // Locked to the end, so that an older list does not replace a newer one.
+        let table = self.table.lock();
+        let mut hosts: Vec<u64> = table.neighbours(self.env.host_id).into_iter().collect();
+        hosts.sort_unstable();
+        if **self.neighbours.load() != hosts {
+            self.neighbours.store(Arc::new(hosts));
+        }
+    }
+}

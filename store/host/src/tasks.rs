@@ -1,0 +1,116 @@
+//! The work that the threads of a host pass to each other. What raft workers receive is in [`crate::mail`].
+
+use std::sync::Arc;
+
+use braid_proto::pb::{Peer, Region, SnapshotManifest};
+use raft::eraftpb::Entry;
+
+use crate::handle::PeerHandle;
+use crate::mail::SnapshotDir;
+use crate::meta::{ApplyState, RaftState};
+use crate::storage::Permit;
+use crate::{Done, RegionMachine};
+
+mod queues;
+
+pub(crate) use queues::ApplyQueues;
+
+/// Work for the apply thread. The queue is unbounded, but workers pass on no more entries while those on their way exceed a limit in bytes.
+pub(crate) enum ApplyTask {
+    /// A new peer. It replaces everything known about its region.
+    Register(Box<Delegate>),
+    /// The entries of one round of a worker.
+    Committed(Vec<Committed>),
+    /// A reader waits for entries of this region.
+    Wanted(u64),
+    /// The worker has given up this peer, and sends no more of its entries.
+    Bury {
+        region: u64,
+        own: Peer,
+    },
+    /// A raft snapshot of its target, or a recovery, has ended this peer. `rest` is the part of its data that must be deleted.
+    Absorbed {
+        region: u64,
+        own: Peer,
+        rest: Option<Box<Region>>,
+    },
+    /// The host itself could not read data of this region.
+    Damaged {
+        region: u64,
+        why: String,
+    },
+    Stop,
+}
+
+/// A region's state on the apply thread.
+pub(crate) struct Delegate {
+    pub handle: PeerHandle,
+    pub machine: Arc<dyn RegionMachine>,
+    pub state: ApplyState,
+}
+
+/// Committed entries of one region, for the apply thread.
+pub(crate) struct Committed {
+    pub region: u64,
+    pub peer: u64,
+    pub entries: Vec<Entry>,
+    /// Callbacks of the proposers, by index.
+    pub done: Vec<(u64, Done)>,
+    /// The term, if this peer leads it and the term's first entry is among the entries.
+    pub lead: Option<u64>,
+    pub bytes: usize,
+    /// Nothing is known to wait for these entries: the region is led elsewhere, and they only change its data.
+    pub can_wait: bool,
+    /// This peer leads, and its followers do not know yet that the entries are committed.
+    pub is_untold: bool,
+}
+
+impl Committed {
+    /// Adds the next entries of the same peer.
+    pub fn append(&mut self, next: Self) {
+        assert_eq!((self.region, self.peer), (next.region, next.peer), "entries of another peer");
+        self.entries.extend(next.entries);
+        self.done.extend(next.done);
+        self.lead = next.lead.or(self.lead);
+        self.bytes += next.bytes;
+        self.can_wait &= next.can_wait;
+    }
+}
+
+/// Tasks of the helper threads.
+pub(crate) enum HelperTask {
+    Generate {
+        region: u64,
+        peer: u64,
+        to: u64,
+        permit: Permit,
+    },
+    Install(Box<Install>),
+    /// Deletes the data of a destroyed peer.
+    Clear {
+        region: Box<Region>,
+    },
+    /// The region no longer counts on the peer that was given up here.
+    Forget {
+        region: u64,
+    },
+    Stop,
+}
+
+/// A raft snapshot that is to replace a region's data here.
+pub(crate) struct Install {
+    pub handle: PeerHandle,
+    pub region: Region,
+    /// The region before; `None` if the peer had nothing.
+    pub replaced: Option<Region>,
+    pub manifest: SnapshotManifest,
+    pub dir: SnapshotDir,
+    pub apply: ApplyState,
+    pub raft_state: RaftState,
+}
+
+/// An applied entry has truncated a region's log. The bytes can be deleted once the database is durable.
+pub(crate) enum Truncated {
+    Region { region: u64, peer: u64, index: u64 },
+    Stop,
+}
