@@ -42,7 +42,8 @@ impl Waves {
         let stores = map.stores().filter(|store| store.may_come_back() && store.draining.is_none()).count();
         let unused = map.leading().filter(|store| store.leaders.is_empty()).count();
         if stores == self.stores && (unused <= self.unused || self.is_moving()) {
-            Self { unused, ..self }
+            // A store that this wave leaves unused starts another.
+            Self { unused: unused.min(self.unused), ..self }
         } else {
             Self { stores, unused, rests_until_ms: now_ms + STILL_MS, ..Self::default() }
         }
