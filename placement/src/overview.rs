@@ -16,9 +16,9 @@ mod addresses;
 
 pub use addresses::Addresses;
 
-/// An overview is used for this long for every [`STORES_PER_STEP`] stores: a quarter of a second with 1,000, and only once in a small
+/// An overview is used for this long for every [`STORES_PER_STEP`] stores: half a second with 1,000, and only once in a small
 /// cluster.
-const AGE_STEP: Duration = Duration::from_millis(8);
+const AGE_STEP: Duration = Duration::from_millis(16);
 const STORES_PER_STEP: usize = 32;
 /// A longer list of silent stores goes to one store for each overview. The next leader needs only the newest copy.
 const TIMES_FOR_ALL_MAX: usize = 32;

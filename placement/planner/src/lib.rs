@@ -179,12 +179,16 @@ impl Planner {
     /// Processes the report of a region's leader. Returns the next order if there is one.
     pub fn report(&mut self, news: RegionNews, now_ms: u64) -> Option<Order> {
         let id = news.region.region_id();
+        let was_reported = self.map.region(id).is_some() && !self.map.index().unsure.contains(&id);
         let covered = self.map.take(news, now_ms)?;
         self.end_in(&covered, id, now_ms);
-        // If it is the right half of a region that is being split, that operator may be done.
         if self.operators.active().len() == 0 {
             return None;
         }
+        if was_reported {
+            return self.drive(id, now_ms);
+        }
+        // If it is the right half of a region that is being split, that operator may be done.
         let left = self.map.get(id).and_then(|region| self.map.previous(region)).map(RegionView::id);
         let left = left.filter(|left| self.operators.on(*left).is_some_and(|operator| operator.creates(id)));
         self.drive(id, now_ms).or_else(|| self.drive(left?, now_ms))
