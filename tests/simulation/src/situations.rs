@@ -17,7 +17,10 @@ pub type Situation = fn(Setup) -> Setup;
 pub const RARE: [(Situation, &[&str]); 4] = [
     (interrupted, &["finished the installation of a raft snapshot", "finished the destruction of a peer"]),
     (slow_snapshots, &["entries have waited behind a raft snapshot"]),
-    (lost_server, &["placement lists a store as down", "a store is removed for good", "placement refuses this store"]),
+    (
+        lost_server,
+        &["placement lists a store as down", "a store is removed for good", "the store of this server is refused"],
+    ),
     (
         lost_folder,
         &[

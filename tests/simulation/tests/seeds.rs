@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use braid_judges::seeds;
-use braid_simulation::faults::{Away, Handicap};
+use braid_simulation::faults::{Away, Handicap, Kind};
 use braid_simulation::planted::{Bug, found};
 use braid_simulation::seen::Seen;
 use braid_simulation::situations::{
@@ -70,6 +70,15 @@ fn servers_that_crash_during_their_first_start_begin_one_cluster() {
         report.faults.to_string()
     });
     assert!(crashes.iter().any(|count| count != "0"));
+}
+
+#[test]
+fn processes_of_every_role_come_back_with_their_ids_or_get_new_ones() {
+    apart::each(&[(1, Kind::Folder), (2, Kind::Sync), (3, Kind::Stop)], |(seed, kind)| {
+        let roles = Setup { separate: true, bare: true, requests: 15, ..crashed_founders(Setup::of(seed)) };
+        let report = run(Setup { faults: Some(Duration::from_millis(400)), only: Some(kind), ..roles });
+        assert!(report.faults > 0 && report.is_well(), "{report}");
+    });
 }
 
 #[test]
