@@ -8,8 +8,9 @@ use braid_store_client::deadline::request_timeout;
 
 const SEED: u64 = 1;
 const KEYS: u64 = 1_000;
-/// Besides a factor of two: a part of a bucket of the counts, a buffer that grows, and what idle servers do.
-const NOISE: Work = [200, 32 << 10, 10, 2 << 10, 1];
+/// Besides a factor of two: a part of a bucket of the counts, a buffer that grows, and what idle servers do. These send about 50 messages
+/// at once now and then, which as few as three requests share.
+const NOISE: Work = [200, 32 << 10, 20, 2 << 10, 1];
 
 #[test]
 fn requests_cost_the_same_among_ten_times_as_many_keys() {
