@@ -17,6 +17,8 @@ const QUOTA: &str = "16000000";
 const VALUE: usize = 400_000;
 /// Schedulers look once a second: what they would undo is undone within this.
 const LASTS: Duration = Duration::from_secs(10);
+/// How long `defrag` waits for room at most.
+const DEFRAG_WAITS: Duration = Duration::from_secs(30);
 
 /// Text that no compressor makes much smaller.
 fn noise() -> String {
@@ -62,7 +64,11 @@ fn a_quota_is_filled_emptied_and_filled_again() {
         let revision = deleted["header"]["revision"].to_string();
         etcdctl.lines(&["compaction", &revision]);
         // Scripts for etcd write right after this.
-        etcdctl.lines(&["--command-timeout=30s", "defrag"]);
+        wait_for("a defrag that does not give up", || {
+            let started = Instant::now();
+            etcdctl.lines(&["--command-timeout=60s", "defrag"]);
+            (started.elapsed() < DEFRAG_WAITS).then_some(())
+        });
         etcdctl.put("a", "1");
         wait_for("the space to come back", || {
             (status()["dbSize"].as_u64()? < QUOTA.parse::<u64>().ok()? / 2).then_some(())
