@@ -344,7 +344,7 @@ impl Drop for Named {
 #[test]
 fn what_a_command_has_promised_can_be_restored_whatever_ran_beside_it() {
     let first = seeds::first();
-    for seed in first..first + seeds::count(15, 100) {
+    for seed in first..first + seeds::count(15, 400) {
         let _named = Named(seed);
         try_seed(seed);
     }

@@ -313,7 +313,7 @@ fn try_seed(seed: u64) -> Result<(), String> {
 #[test]
 fn a_restore_equals_the_model_or_says_why_not() {
     let first = seeds::first();
-    let failed: Vec<String> = (first..first + seeds::count(8, 60)).filter_map(|seed| try_seed(seed).err()).collect();
+    let failed: Vec<String> = (first..first + seeds::count(8, 400)).filter_map(|seed| try_seed(seed).err()).collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
 
