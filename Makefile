@@ -77,6 +77,7 @@ test: setup fmt-check lint-scripts lint unit
 
 test-all: export BRAID_TEST_LONG := 1
 test-all: export NEXTEST_PROFILE := all
+test-all: TEST_BUILD := --config .config/optimised.toml
 test-all: test doc
 
 explore: setup setup-best
@@ -115,10 +116,10 @@ lint-scripts: setup
 	@.ci/lint-scripts.sh
 
 unit: setup
-	$(CARGO) nextest run --locked --workspace
+	$(CARGO) nextest run --locked --workspace $(TEST_BUILD)
 
 doc: setup-build
-	$(CARGO) test --locked --workspace --doc
+	$(CARGO) test --locked --workspace --doc $(TEST_BUILD)
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
 # Changes files; everything above only reads them.
