@@ -223,8 +223,12 @@ async fn follow(
             (changes, begun) = (changes.next()?, Instant::now());
         }
         if is_last {
+            let users = written.stored.users.clone();
             ensure!(check(work, &mut written).await?, "{UNLINKED}: run braid backup create");
-            return Ok(End::Stopped);
+            // A missing backup without keys breaks no chain. If it had the latest users, one more round writes them again.
+            if written.stored.users == users {
+                return Ok(End::Stopped);
+            }
         }
     }
 }

@@ -97,6 +97,29 @@ fn follow_replaces_a_full_backup_that_is_gone() {
 }
 
 #[test]
+fn follow_replaces_a_backup_of_users_that_is_gone_just_before_it_stops() {
+    simulated(1, |dice: SharedDice| async move {
+        let trial = Trial::new(dice);
+        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+        let work = trial.world.work(trial.place());
+        let users = vec![UserChange { change: Some(Change::Enable(AuthEnableRequest {})) }];
+        let removing = async {
+            sleep(Duration::from_secs(20)).await;
+            trial.world.cluster.set_others(RestorePart { users: users.clone(), ..RestorePart::default() });
+            sleep(Duration::from_secs(20)).await;
+            let found = trial.place().find().await.expect("it can be listed");
+            let name = found.finished().into_iter().find(|name| name.is_without_keys()).expect("users have changed");
+            trial.place().delete_all(name, found.files(name)).await.expect("it is there");
+            wish.send_replace(true);
+        };
+        let (followed, ()) =
+            tokio::join!(follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop), removing);
+        followed.expect("nothing fails");
+        assert_eq!(trial.restore(Target::Newest).await.expect("it is there").users.users, users);
+    });
+}
+
+#[test]
 fn a_time_inside_an_old_backup_is_restored_with_a_warning() {
     simulated(1, |dice: SharedDice| async move {
         let trial = Trial::new(dice);
