@@ -38,6 +38,7 @@ mod liveness;
 mod messenger;
 mod racer;
 mod rights;
+mod splitter;
 mod watch_probe;
 mod witness;
 

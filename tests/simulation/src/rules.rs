@@ -4,7 +4,7 @@ use crate::planted::Bug;
 use crate::situations::{
     broken_connections, broken_link, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hanging_disk, hasty,
     inherited_leases, late_leases, late_numbers, late_rows, late_shares, leases, long_reads, long_work, no_placement,
-    no_room, one_way, outage, overtaken, power_cuts, restarts, stuck,
+    no_room, one_way, outage, overtaken, power_cuts, restarts, split_locks, stuck,
 };
 use crate::{Setup, programs, run};
 
@@ -111,7 +111,7 @@ pub const RULES: [Rule; 59] = [
     rare("F6", late_numbers, &["lost event"]).since(3),
     rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]).since(5),
     rare("S2", stuck, TWO_LEADERS),
-    rare("S3", cut_locks, &["split transaction", NO_SUCH_KEY]).since(5),
+    rare("S3", split_locks, &["split transaction", NO_SUCH_KEY]),
     line("S4", &["cannot be merged"]).since(4),
     line("K1", &["destroyed replica"]).since(5),
     rare("K2", outage, &["has no quorum without it"]),
@@ -160,6 +160,7 @@ impl Rule {
         if counts(&report.findings()) {
             return Some(report.to_string());
         }
+        tracing::debug!(seed, findings = report.findings(), "none of these findings counts");
         if !self.symptoms.contains(&UNLIKE_ETCD) {
             return None;
         }

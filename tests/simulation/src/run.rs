@@ -215,10 +215,11 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     let keys = Keys::new(&prefixes, 3).expect("prefixes that differ");
     let mut record = Recorder::new(1);
     record.accounts(keys.accounts());
-    let beside = [setup.leases, setup.compactions.is_some(), setup.lists, setup.races, setup.relays, setup.bulk]
-        .map(u32::from)
-        .iter()
-        .sum::<u32>();
+    let beside =
+        [setup.leases, setup.compactions.is_some(), setup.lists, setup.races, setup.splits, setup.relays, setup.bulk]
+            .map(u32::from)
+            .iter()
+            .sum::<u32>();
     let applies_late = setup.threads > Duration::from_millis(100);
     let book = Book {
         record: Rc::new(RefCell::new(record)),
@@ -280,6 +281,9 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     }
     if setup.races {
         clients.push(Box::pin(book.clone().race(seed)));
+    }
+    if setup.splits {
+        clients.push(Box::pin(book.clone().split_locks(seed)));
     }
     if setup.relays {
         clients.push(Box::pin(book.clone().relay(seed)));

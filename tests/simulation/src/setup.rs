@@ -78,6 +78,8 @@ pub struct Setup {
     pub lists: bool,
     /// Whether several clients ask for the same key at the same moment.
     pub races: bool,
+    /// Whether a client splits a region between the keys of its own transactions.
+    pub splits: bool,
     /// Whether a client reads at one server what it has just written at another.
     pub relays: bool,
     /// Traffic that is always slower than the rest.
@@ -161,6 +163,7 @@ impl Setup {
             small: random.below(3) == 0,
             lists: false,
             races: random.below(2) == 0,
+            splits: false,
             relays: false,
             late: None,
             favourite: None,

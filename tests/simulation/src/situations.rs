@@ -120,6 +120,12 @@ pub fn cut_locks(setup: Setup) -> Setup {
     Setup { orders: Some(Duration::from_millis(100)), cuts: vec!["b/"], ..late(STORE_PORT, false, setup) }
 }
 
+/// One region is split again and again while a transaction has locked keys on both sides.
+pub fn split_locks(setup: Setup) -> Setup {
+    let quiet = Setup { clients: 1, rest: Duration::from_millis(300), orders: None, races: false, ..busy(setup) };
+    Setup { splits: true, cuts: vec!["b/"], latency: Duration::from_millis(20), ..quiet }
+}
+
 /// Leases end while messages to a region that is about to use them are late.
 pub fn late_leases(setup: Setup) -> Setup {
     Setup { leases: true, ..late(STORE_PORT, false, setup) }
