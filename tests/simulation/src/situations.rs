@@ -43,7 +43,8 @@ fn busy(setup: Setup) -> Setup {
 pub fn small_disks(setup: Setup) -> Setup {
     let mut random = Random::new(setup.seed, 23_000);
     let servers = 3 + setup.seed % 3;
-    let eighths = |server| if server <= 2 { 12 } else { 24 } + random.below(3);
+    // A store that was full takes replicas again only with twelve eighths of its reserve free, so every disk is larger than that.
+    let eighths = |server| (if server <= 2 { 12 } else { 24 } + random.below(3)).max(13);
     let disks = (1..=servers).map(eighths).map(|eighths| FREE_BYTES_MIN / 8 * eighths).collect();
     let cuts = Setup::prefixes()[1..].to_vec();
     Setup {
