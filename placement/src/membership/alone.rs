@@ -6,7 +6,7 @@
 //!    A member reports its request before it asks the others, so of two members at least one learns of the other's.
 //! 3. The member's log is taken as the truth, and some entries are added at once (`braid_host`'s `force`): they skip the revisions and ids
 //!    that the others may have assigned, take every store for one that has peers, and leave only this member in the roll and in the
-//!    configuration. Other servers rejoin as long as their stores are not given up ([`crate::membership::join`]).
+//!    configuration. Other servers rejoin as long as their stores are not given up (`membership::join`).
 
 use std::collections::BTreeSet;
 use std::fs;
