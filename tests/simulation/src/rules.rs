@@ -111,7 +111,7 @@ pub const RULES: [Rule; 59] = [
     rare("F6", late_numbers, &["lost event"]).since(3),
     rare("S1", cut_locks, &["lost event", "in the middle of it", NO_SUCH_KEY]).since(5),
     rare("S2", stuck, TWO_LEADERS),
-    rare("S3", split_locks, &["split transaction", NO_SUCH_KEY]),
+    rare("S3", split_locks, &["lost event", "split transaction", NO_SUCH_KEY]).since(4),
     line("S4", &["cannot be merged"]).since(4),
     line("K1", &["destroyed replica"]).since(5),
     rare("K2", outage, &["has no quorum without it"]),
