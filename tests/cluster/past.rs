@@ -406,6 +406,8 @@ fn a_cluster_that_compacts_while_everything_is_backed_up_is_followed() {
         server.lines(&["compaction", &server.revision_of("small").to_string()]);
         (files(&dest).iter().filter(|file| file.ends_with("manifest")).count() > 1).then_some(())
     });
+    let revision = server.revision_of("small");
+    wait_for("the last put to be backed up", || (*ends(&dest).last()? >= revision).then_some(()));
     assert!(stop(&mut follow).success());
     let full = says(&mut command(&["backup", "list", &dest])).matches("  full\n").count();
     assert_eq!(full, 1, "one was enough");

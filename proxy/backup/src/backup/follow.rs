@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_admin::args::types::Url;
 use braid_admin::stop::Stop;
 use braid_archive::chain::Chain;
@@ -21,7 +21,7 @@ use braid_archive::manifest::Manifest;
 use braid_archive::name::Name;
 use braid_archive::timeline;
 use indicatif::ProgressBar;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::changes::{Changes, Gap, SpoolError};
 use super::create::{self, line};
@@ -44,12 +44,16 @@ const FILE_LASTS: Duration = Duration::from_secs(600);
 const PARTS_MAX: usize = 12;
 /// When stopping, how long to wait for the cluster to send the last changes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// When stopping, the pause before each attempt to replace a missing backup of users.
+const REWRITE_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 /// Time limit for reporting progress to the cluster. The next report comes soon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two checks of the earlier backups. Each lists the folder or bucket.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// What a failed check means.
 const UNLINKED: &str = "the latest changes cannot be restored, because a backup before them is missing or incomplete";
+/// What [`Gap::Compacted`] means.
+pub const OVERTAKEN: &str = "a compaction has overtaken the watch";
 
 /// Why following has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,16 +97,16 @@ async fn tell(report: impl Future<Output = Result<()>>) {
 
 /// The same, with everything prepared.
 pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behind, stop: &Stop) -> Result<()> {
-    let mut is_linked = true;
+    let mut restart_reason = None;
     loop {
         let history = create::keep_history(work, false).await?;
         let mut changes = Changes::after(history.said.cluster_id, history.said.revision)?;
-        let last = tokio::select! {
-            last = copy(work, &mut changes, every) => last?,
-            () = stop.wanted() => {
-                ensure!(is_linked, "{UNLINKED}: run braid backup create");
-                return Ok(());
+        let Some(last) = copy(work, &mut changes, every, stop).await? else {
+            if let Some(reason) = restart_reason {
+                bail!("{reason}: run braid backup create");
             }
+            say("stopped before the first backup was complete; run braid backup create to have one");
+            return Ok(());
         };
         drop(history);
         let end = match last {
@@ -112,21 +116,27 @@ pub async fn run_on(work: &Arc<Work>, dest: &str, every: Duration, behind: &Behi
             }
             Err(gap) => End::Gap(gap),
         };
-        is_linked = end != End::Unlinked;
-        match end {
+        let reason = match end {
             End::Stopped => return Ok(()),
-            End::Gap(Gap::Compacted) => say("a compaction has overtaken the watch: starting again"),
-            End::Gap(Gap::OtherHistory) => say("the cluster differs from the last backup: starting again"),
-            End::Unlinked => say(format_args!("{UNLINKED}: starting again")),
-        }
+            End::Gap(Gap::Compacted) => OVERTAKEN,
+            End::Gap(Gap::OtherHistory) => "the cluster differs from the last backup",
+            End::Unlinked => UNLINKED,
+        };
+        say(format_args!("{reason}: starting again"));
+        restart_reason = Some(reason);
     }
 }
 
-/// Makes a full backup while `changes` receives new changes. The inner error is a gap in those.
-async fn copy(work: &Arc<Work>, changes: &mut Changes, every: Duration) -> Result<Result<Name, Gap>> {
-    let is_copied = Cell::new(false);
+/// Makes a full backup while `changes` receives new changes. The inner error is a gap in those. `None`: stopped before the backup was made.
+async fn copy(
+    work: &Arc<Work>,
+    changes: &mut Changes,
+    every: Duration,
+    stop: &Stop,
+) -> Result<Option<Result<Name, Gap>>> {
+    let made = Cell::new(None);
     let watching = async {
-        while !is_copied.get() {
+        while made.get().is_none() {
             if let Some(gap) = changes.take_until(work, Instant::now() + every).await? {
                 return Ok(Some(gap));
             }
@@ -134,12 +144,14 @@ async fn copy(work: &Arc<Work>, changes: &mut Changes, every: Duration) -> Resul
         anyhow::Ok(None)
     };
     let copying = async {
-        let made = create::make(work, false, true).await;
-        is_copied.set(true);
-        made
+        made.set(Some(create::make(work, false, true).await?.last));
+        Ok(())
     };
-    let (made, gap) = tokio::try_join!(copying, watching)?;
-    Ok(gap.map_or(Ok(made.last), Err))
+    let gap = tokio::select! {
+        both = async { tokio::try_join!(copying, watching) } => both?.1,
+        () = stop.wanted() => None,
+    };
+    Ok(made.get().map(|last| gap.map_or(Ok(last), Err)))
 }
 
 /// What is backed up of the changes that are being followed.
@@ -165,6 +177,7 @@ async fn follow(
     let stored = Stored { newest: last, users: None };
     let mut written = BackupProgress { parts: Vec::new(), stored, checked: ManifestCache::default() };
     let (mut begun, mut next_check) = (Instant::now(), Instant::now());
+    let mut rewrite_pauses = REWRITE_PAUSES.into_iter();
     loop {
         if Instant::now() >= next_check {
             match check(work, &mut written).await {
@@ -229,6 +242,12 @@ async fn follow(
             if written.stored.users == users {
                 return Ok(End::Stopped);
             }
+            let Some(pause) = rewrite_pauses.next() else {
+                bail!(
+                    "the latest backup of users in {dest} keeps being deleted or replaced: stop what does that, and run braid backup create"
+                );
+            };
+            sleep(pause).await;
         }
     }
 }

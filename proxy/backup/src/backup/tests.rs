@@ -79,6 +79,14 @@ impl Simulated for Machine {
     }
 }
 
+/// Whether a `follow` that was stopped claims to have everything. It does not during its first backup, or if it reports a compaction.
+fn has_promised(followed: Result<()>, behind: &Behind) -> Result<bool> {
+    match followed {
+        Err(error) if error.to_string().starts_with(follow::OVERTAKEN) => Ok(false),
+        followed => followed.map(|()| behind.revision() > 0),
+    }
+}
+
 /// A cluster, its backups, and what commands have promised.
 struct World {
     cluster: Cluster,
@@ -197,9 +205,7 @@ impl World {
         let (work, behind) = (self.work(place), Behind::begin());
         let following = follow::run_on(&work, "backups", Duration::from_secs(1), &behind, &stop);
         let (followed, newest) = tokio::join!(following, stopping);
-        followed?;
-        // If it was stopped during the full backup, it has promised nothing.
-        if behind.revision() >= newest {
+        if has_promised(followed, &behind)? {
             self.promises.borrow_mut().push(newest);
         }
         Ok(())

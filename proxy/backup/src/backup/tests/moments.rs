@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::cluster::Keys;
 use super::dice::SharedDice;
 use super::model::{Model, State, ttl_of};
-use super::{Named, World, simulated};
+use super::{Named, World, has_promised, simulated};
 use crate::backup::moment::UNKNOWN_TTL;
 use crate::backup::place::Place;
 use crate::backup::planted::{Bug, PLANTED};
@@ -145,13 +145,12 @@ impl Trial {
                 self.reported.borrow_mut().push((now(), behind.revision()));
             }
             wish.send_replace(true);
-            // Before that, it is still making its first backup.
-            Some(self.model.last()).filter(|_| behind.revision() > 0)
+            self.model.last()
         };
         let killed = if self.dice.one_in(4) { self.up_to(life) } else { super::RUN_TIMEOUT };
         let following = timeout(killed, follow::run_on(&work, "backups", Duration::from_secs(1), &behind, &stop));
         match tokio::join!(following, stopping) {
-            (Ok(followed), state) => followed.map(|()| state.filter(|state| behind.revision() >= state.revision)),
+            (Ok(followed), state) => Ok(has_promised(followed, &behind)?.then_some(state)),
             (Err(_), _) => Ok(None),
         }
     }

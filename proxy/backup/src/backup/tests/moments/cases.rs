@@ -119,6 +119,74 @@ fn follow_replaces_a_backup_of_users_that_is_gone_just_before_it_stops() {
     });
 }
 
+/// Follows with `every` seconds, and stops as soon as `meanwhile` has ended.
+async fn follow_during(trial: &Trial, every: u64, meanwhile: impl Future<Output = ()>) -> Result<()> {
+    let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+    let work = trial.world.work(trial.world.place(&trial.dice));
+    let stopping = async {
+        meanwhile.await;
+        wish.send_replace(true);
+    };
+    tokio::join!(Box::pin(follow::run_on(&work, "backups", Duration::from_secs(every), &behind, &stop)), stopping).0
+}
+
+#[test]
+fn follow_keeps_the_changes_of_its_first_interval_when_it_stops() {
+    simulated(1, |dice: SharedDice| async move {
+        let trial = Trial::new(dice);
+        let writing = async {
+            sleep(Duration::from_secs(60)).await;
+            trial.model.write("k1".to_owned(), Some("late".to_owned()), None);
+        };
+        follow_during(&trial, 600, writing).await.expect("nothing fails");
+        trial.must_have(&trial.model.last()).await.expect("everything is there");
+    });
+}
+
+#[test]
+fn follow_fails_if_it_finds_a_gap_when_it_stops() {
+    simulated(1, |dice: SharedDice| async move {
+        let trial = Trial::new(dice);
+        let cluster = &trial.world.cluster;
+        let going_back = async {
+            let copied = cluster.newest();
+            sleep(Duration::from_secs(60)).await;
+            cluster.change("k1", Some("lost".into()));
+            sleep(Duration::from_secs(60)).await;
+            cluster.go_back_to(copied);
+            cluster.change("k2", Some("other".into()));
+        };
+        let why = follow_during(&trial, 5, going_back).await.expect_err("the last change is missing");
+        assert_eq!(why.to_string(), "the cluster differs from the last backup: run braid backup create");
+    });
+}
+
+#[test]
+fn follow_gives_up_on_backups_of_users_that_keep_being_deleted() {
+    simulated(1, |dice: SharedDice| async move {
+        let trial = Trial::new(dice);
+        let adding = async {
+            sleep(Duration::from_secs(30)).await;
+            trial.world.cluster.add_user("one");
+        };
+        let removing = async {
+            for _ in 0..120_000 {
+                let found = trial.place().find().await.expect("it can be listed");
+                for name in found.finished().into_iter().filter(|name| name.is_without_keys()) {
+                    trial.place().delete_all(name, found.files(name)).await.expect("it is there");
+                }
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let why = tokio::select! {
+            biased;
+            () = removing => panic!("follow does not stop"),
+            followed = follow_during(&trial, 5, adding) => followed.expect_err("the user is missing"),
+        };
+        assert!(why.to_string().contains("keeps being deleted"), "{why:#}");
+    });
+}
+
 #[test]
 fn a_time_inside_an_old_backup_is_restored_with_a_warning() {
     simulated(1, |dice: SharedDice| async move {
