@@ -167,7 +167,8 @@ fn follow_gives_up_on_backups_of_users_that_keep_being_deleted() {
         let trial = Trial::new(dice);
         let adding = async {
             sleep(Duration::from_secs(30)).await;
-            trial.world.cluster.add_user("one");
+            let users = vec![UserChange { change: Some(Change::Enable(AuthEnableRequest {})) }];
+            trial.world.cluster.set_others(RestorePart { users, ..RestorePart::default() });
         };
         let removing = async {
             for _ in 0..120_000 {
@@ -181,7 +182,7 @@ fn follow_gives_up_on_backups_of_users_that_keep_being_deleted() {
         let why = tokio::select! {
             biased;
             () = removing => panic!("follow does not stop"),
-            followed = follow_during(&trial, 5, adding) => followed.expect_err("the user is missing"),
+            followed = follow_during(&trial, 5, adding) => followed.expect_err("the change is missing"),
         };
         assert!(why.to_string().contains("keeps being deleted"), "{why:#}");
     });
