@@ -3,6 +3,9 @@
 //! Private parsers are compiled here from their source files, under the module names that those expect. So the product exports nothing
 //! for fuzzing, and neither the proxy nor RocksDB is built.
 
+// `cargo test --workspace --lib` overrides `test = false`, but the tests in those files compile only in their own crates.
+#![cfg(not(test))]
+
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::{env, fs};
