@@ -19,6 +19,17 @@ async fn hour(trial: &Trial, is_enabled: bool, ttl: i64) -> i64 {
     trial.world.cluster.newest() - 1
 }
 
+/// Follows with `every` seconds, and stops as soon as `meanwhile` has ended.
+async fn follow_during(trial: &Trial, place: Place, every: u64, meanwhile: impl Future<Output = ()>) -> Result<()> {
+    let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
+    let work = trial.world.work(place);
+    let stopping = async {
+        meanwhile.await;
+        wish.send_replace(true);
+    };
+    tokio::join!(Box::pin(follow::run_on(&work, "backups", Duration::from_secs(every), &behind, &stop)), stopping).0
+}
+
 #[test]
 fn in_doubt_authentication_is_on_and_the_restore_says_so() {
     simulated(1, |dice: SharedDice| async move {
@@ -79,19 +90,14 @@ fn a_time_after_a_missing_backup_is_refused() {
 fn follow_replaces_a_full_backup_that_is_gone() {
     simulated(1, |dice: SharedDice| async move {
         let trial = Trial::new(dice);
-        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
-        let work = trial.world.work(trial.place());
         let removing = async {
             sleep(Duration::from_secs(30)).await;
             let found = trial.place().find().await.expect("it can be listed");
             let full = found.finished()[0];
             trial.place().delete_all(full, found.files(full)).await.expect("it is there");
             _ = timeout(Duration::from_secs(60), trial.model.live(trial.dice.fork(), true)).await;
-            wish.send_replace(true);
         };
-        let (followed, ()) =
-            tokio::join!(follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop), removing);
-        followed.expect("nothing fails");
+        follow_during(&trial, trial.place(), 5, removing).await.expect("nothing fails");
         trial.must_have(&trial.model.last()).await.expect("everything is there");
     });
 }
@@ -100,8 +106,6 @@ fn follow_replaces_a_full_backup_that_is_gone() {
 fn follow_replaces_a_backup_of_users_that_is_gone_just_before_it_stops() {
     simulated(1, |dice: SharedDice| async move {
         let trial = Trial::new(dice);
-        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
-        let work = trial.world.work(trial.place());
         let users = vec![UserChange { change: Some(Change::Enable(AuthEnableRequest {})) }];
         let removing = async {
             sleep(Duration::from_secs(20)).await;
@@ -110,24 +114,10 @@ fn follow_replaces_a_backup_of_users_that_is_gone_just_before_it_stops() {
             let found = trial.place().find().await.expect("it can be listed");
             let name = found.finished().into_iter().find(|name| name.is_without_keys()).expect("users have changed");
             trial.place().delete_all(name, found.files(name)).await.expect("it is there");
-            wish.send_replace(true);
         };
-        let (followed, ()) =
-            tokio::join!(follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop), removing);
-        followed.expect("nothing fails");
+        follow_during(&trial, trial.place(), 5, removing).await.expect("nothing fails");
         assert_eq!(trial.restore(Target::Newest).await.expect("it is there").users.users, users);
     });
-}
-
-/// Follows with `every` seconds, and stops as soon as `meanwhile` has ended.
-async fn follow_during(trial: &Trial, every: u64, meanwhile: impl Future<Output = ()>) -> Result<()> {
-    let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
-    let work = trial.world.work(trial.world.place(&trial.dice));
-    let stopping = async {
-        meanwhile.await;
-        wish.send_replace(true);
-    };
-    tokio::join!(Box::pin(follow::run_on(&work, "backups", Duration::from_secs(every), &behind, &stop)), stopping).0
 }
 
 #[test]
@@ -138,7 +128,7 @@ fn follow_keeps_the_changes_of_its_first_interval_when_it_stops() {
             sleep(Duration::from_secs(60)).await;
             trial.model.write("k1".to_owned(), Some("late".to_owned()), None);
         };
-        follow_during(&trial, 600, writing).await.expect("nothing fails");
+        follow_during(&trial, trial.world.place(&trial.dice), 600, writing).await.expect("nothing fails");
         trial.must_have(&trial.model.last()).await.expect("everything is there");
     });
 }
@@ -156,7 +146,9 @@ fn follow_fails_if_it_finds_a_gap_when_it_stops() {
             cluster.go_back_to(copied);
             cluster.change("k2", Some("other".into()));
         };
-        let why = follow_during(&trial, 5, going_back).await.expect_err("the last change is missing");
+        let why = follow_during(&trial, trial.world.place(&trial.dice), 5, going_back)
+            .await
+            .expect_err("the last change is missing");
         assert_eq!(why.to_string(), "the cluster differs from the last backup: run braid backup create");
     });
 }
@@ -182,7 +174,7 @@ fn follow_gives_up_on_backups_of_users_that_keep_being_deleted() {
         let why = tokio::select! {
             biased;
             () = removing => panic!("follow does not stop"),
-            followed = follow_during(&trial, 5, adding) => followed.expect_err("the change is missing"),
+            followed = follow_during(&trial, trial.world.place(&trial.dice), 5, adding) => followed.expect_err("the change is missing"),
         };
         assert!(why.to_string().contains("keeps being deleted"), "{why:#}");
     });
@@ -192,18 +184,13 @@ fn follow_gives_up_on_backups_of_users_that_keep_being_deleted() {
 fn a_time_inside_an_old_backup_is_restored_with_a_warning() {
     simulated(1, |dice: SharedDice| async move {
         let trial = Trial::new(dice);
-        let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
-        let work = trial.world.work(trial.place());
         let living = async {
             for _ in 0..6 {
                 sleep(Duration::from_secs(5)).await;
                 trial.model.write("k1".to_owned(), Some("value".to_owned()), None);
             }
-            wish.send_replace(true);
         };
-        let (followed, ()) =
-            tokio::join!(follow::run_on(&work, "backups", Duration::from_secs(5), &behind, &stop), living);
-        followed.expect("nothing fails");
+        follow_during(&trial, trial.place(), 5, living).await.expect("nothing fails");
         trial.make_old().await.expect("there is room");
         let restored = trial.restore(Target::Time(now() - 10)).await.expect("it is there");
         assert!(restored.warnings.starts_with("no backup has the users"), "{restored:?}");
