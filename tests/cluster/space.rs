@@ -6,7 +6,7 @@ use braid_loadtest::process::{Process, Spec};
 use braid_scripts::dice::Dice;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, free_url, http_get, must_run, spec, stop, texts, turn, wait_for};
+use crate::harness::{Cluster, PATIENCE, free_url, http_get, must_run, spec, stop, texts, turn, wait_for};
 use crate::kill::{prefixes, wait_whole};
 
 mod life;
@@ -17,8 +17,6 @@ const QUOTA: &str = "16000000";
 const VALUE: usize = 400_000;
 /// Schedulers look once a second: what they would undo is undone within this.
 const LASTS: Duration = Duration::from_secs(10);
-/// How long `defrag` waits for room at most.
-const DEFRAG_WAITS: Duration = Duration::from_secs(30);
 
 /// Text that no compressor makes much smaller.
 fn noise() -> String {
@@ -59,16 +57,21 @@ fn a_quota_is_filled_emptied_and_filled_again() {
         assert_eq!(http_get(&url, "/health?exclude=NOSPACE").expect("served").0, 200);
         assert_eq!(etcdctl.lines(&["alarm", "disarm"]).len(), 1);
         assert!(etcdctl.get("q/0").len() == 2, "reads go on");
+        if round == 0 {
+            // On a busy machine, etcdctl's own timeout may come first.
+            wait_for("defrag to say that it has given up", || {
+                etcdctl
+                    .error(&["--command-timeout=2s", "defrag"], b"")
+                    .contains("stores are still full (s")
+                    .then_some(())
+            });
+        }
 
         let deleted = etcdctl.json(&["del", "q/", "--prefix"]);
         let revision = deleted["header"]["revision"].to_string();
         etcdctl.lines(&["compaction", &revision]);
         // Scripts for etcd write right after this.
-        wait_for("a defrag that does not give up", || {
-            let started = Instant::now();
-            etcdctl.lines(&["--command-timeout=60s", "defrag"]);
-            (started.elapsed() < DEFRAG_WAITS).then_some(())
-        });
+        etcdctl.lines(&[&format!("--command-timeout={PATIENCE:?}"), "defrag"]);
         etcdctl.put("a", "1");
         wait_for("the space to come back", || {
             (status()["dbSize"].as_u64()? < QUOTA.parse::<u64>().ok()? / 2).then_some(())

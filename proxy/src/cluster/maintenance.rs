@@ -1,12 +1,10 @@
 //! etcd's Maintenance service, as far as it applies to braid.
 //!
 //! Status describes this endpoint, and placement's raft group in place of etcd's only one. A proxy without a store reports the size of all
-//! stores. Defragment does nothing itself, because space is reclaimed in the background. While a store is full, it waits until that has
-//! happened, so that a script can compact, defragment and then write. MoveLeader moves the leadership of the placement group. Hash is the
-//! hash of all keys at the newest revision.
+//! stores. Defragment only waits for room (`defragment`). MoveLeader moves the leadership of the placement group. Hash is the hash of all
+//! keys at the newest revision.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use braid_proto::error;
 use braid_proto::etcd::EMPTY_BYTES;
@@ -20,8 +18,6 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::pb::RaisedAlarm;
 use braid_proto::pb::change_members_request::Change;
 use braid_store_client::bound::unheard;
-use braid_store_client::deadline::Patience;
-use braid_store_client::retry;
 use tokio::time::timeout_at;
 use tonic::{Code, Request, Response, Status};
 
@@ -32,10 +28,8 @@ use crate::cluster::hash_kv;
 use crate::cluster::members;
 use crate::shared::{Shared, alarms};
 
+mod defragment;
 mod downgrade;
-
-/// How long Defragment waits for a full store. There may be nothing to reclaim.
-const RECLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The Maintenance service of one proxy.
 pub struct MaintenanceService {
@@ -144,15 +138,7 @@ impl Maintenance for MaintenanceService {
 
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
         self.shared.root(&request).await?;
-        let patience = Patience::of(request.metadata(), RECLAIM_TIMEOUT);
-        let emptied = async {
-            let mut attempt = 0;
-            while !self.shared.presence.news().await.full.is_empty() {
-                tokio::time::sleep(retry::pause(attempt)).await;
-                attempt += 1;
-            }
-        };
-        _ = timeout_at(patience.deadline, emptied).await;
+        defragment::run(&self.shared.presence, request.metadata()).await?;
         Ok(Response::new(DefragmentResponse { header: None }))
     }
 

@@ -156,18 +156,20 @@ async fn status_speaks_of_this_endpoint_and_of_placements_leader() {
 }
 
 #[tokio::test]
-async fn a_store_that_stays_full_does_not_make_its_defragmentation_fail() {
+async fn a_defragmentation_names_the_store_that_stays_full() {
     let cluster = Cluster::local(&[]).await;
-    cluster.placement.word.lock().full = vec![pb::FullStore::default()];
+    let full = pb::FullStore { store_id: 7, peer_addr: "n7:2380".to_owned(), ..pb::FullStore::default() };
+    cluster.placement.word.lock().full = vec![full];
     let mut client = MaintenanceClient::new(cluster.channel().await);
-    // Ends while the proxy pauses between two looks, 100 ms before the client's own time: a busy machine may need another attempt.
+    // It ends 100 ms before the client's own time: a busy machine may need another attempt.
     for attempt in 1.. {
         let mut request = tonic::Request::new(DefragmentRequest {});
         request.set_timeout(Duration::from_millis(2_100));
-        match client.defragment(request).await {
-            Ok(_) => break,
-            Err(status) => assert!(attempt < 5, "there may be nothing to reclaim: {status}"),
+        let status = client.defragment(request).await.expect_err("there is no room");
+        if status.code() == Code::ResourceExhausted {
+            return assert!(status.message().contains("still full (s7 at n7:2380)"), "{status}");
         }
+        assert!(attempt < 5, "{status}");
     }
 }
 
