@@ -125,6 +125,19 @@ async fn serializable_gets_see_what_their_server_has_acknowledged() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_serializable_page_up_to_a_revision_from_another_server_has_that_revision() {
+    let cluster = Cluster::servers(&["--initial-regions", "1"]);
+    wait_whole(&cluster, 1);
+    let mut clients = connect(&cluster).await;
+    for reader in (0..60).map(|number| number / 20) {
+        let max_mod_revision = put(&mut clients[(reader + 1) % 3], "k", "").await;
+        let page = RangeRequest { serializable: true, max_mod_revision, ..range("a", "z") };
+        let found = clients[reader].range(page).await.expect("served").into_inner().kvs;
+        assert_eq!(found.first().map(|kv| kv.mod_revision), Some(max_mod_revision), "at server {reader}");
+    }
+}
+
 /// Watches `key` from `start` on, does `then` once that stands, and returns the revision of the first event beside what came of
 /// it.
 async fn first_event<T>(url: &str, key: &str, start: i64, then: impl Future<Output = T>) -> (i64, T) {
@@ -162,7 +175,7 @@ async fn serializable_gets_need_no_quorum() {
     let told = async { while clients[2].range(both.clone()).await.expect("served").into_inner().kvs.len() < 2 {} };
     tokio::time::timeout(Duration::from_secs(60), told).await.expect("their leaders say so");
     // So that one region is behind what clients know, and nobody is left to say how far it is.
-    put(&mut clients[2], "zz", "newer").await;
+    let newest = put(&mut clients[2], "zz", "newer").await;
     for victim in ["n1", "n2"] {
         cluster.process(victim).kill().expect("it can be killed");
     }
@@ -176,4 +189,8 @@ async fn serializable_gets_need_no_quorum() {
     };
     // Three hundred reads that waited for somebody would take minutes.
     tokio::time::timeout(Duration::from_secs(60), answered).await.expect("nobody is waited for");
+    // Nobody can say whether the revision of a filter exists. Only the header shows that the page does not reach it.
+    let page = RangeRequest { max_mod_revision: newest + 1_000_000, ..both };
+    let page = clients[2].range(page).await.expect("served").into_inner();
+    assert!(page.kvs.len() == 2 && header_revision(&page) < newest + 1_000_000, "{page:?}");
 }

@@ -35,7 +35,7 @@ pub async fn range(shared: &Shared, request: &RangeRequest, patience: Patience) 
     // A `revision` above the floor is left to the leaders. A filter would silently get older data.
     let before_min = request.min_mod_revision.max(request.min_create_revision).saturating_sub(1);
     let filter = request.max_mod_revision.max(request.max_create_revision).max(before_min);
-    let floor = shared.seen.floor_naming(&shared.numbers, filter).await;
+    let floor = shared.seen.floor_naming(&shared.numbers, filter, patience.deadline).await;
     sabotage!(N7, let floor = floor.max(request.revision));
     if is_compacted(request.revision, shared.seen.compacted()) {
         return Err(error::COMPACTED.into());

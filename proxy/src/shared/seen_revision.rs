@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_placement_client::{Block, NumberError, Numbers};
+use braid_proto::elections;
 use braid_store_client::bound;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -21,6 +22,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 const FRESH: Duration = Duration::from_millis(20);
 /// How long reads wait for a new one.
 const PATIENCE: Duration = Duration::from_millis(100);
+/// How long reads wait that name a newer revision than is known here. Older data would be wrong for them, so they wait out an election.
+const NAMED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// See the module documentation.
 pub struct SeenRevision {
@@ -40,14 +43,14 @@ pub struct SeenRevision {
 struct Question {
     /// When the current request was sent.
     asked: Option<Instant>,
-    /// Whether the last request failed.
-    failed: bool,
+    /// When the last request failed, if it did.
+    failed: Option<Instant>,
 }
 
 impl Question {
-    /// Whether the last request failed, or the current one is overdue.
-    fn is_unanswered(&self) -> bool {
-        self.failed || self.asked.is_some_and(|asked| asked.elapsed() >= PATIENCE)
+    /// Whether the current request has been unanswered for `time`, or the last one has failed within it.
+    fn is_unanswered(&self, time: Duration) -> bool {
+        self.failed.is_some_and(|at| at.elapsed() < time) || self.asked.is_some_and(|at| at.elapsed() >= time)
     }
 }
 
@@ -101,11 +104,16 @@ impl SeenRevision {
     }
 
     /// The same for a read that names a revision. Its client may have that from another proxy, so the sequencer is asked at once if it is
-    /// newer. The client's number itself is not believed (rule N7).
-    pub async fn floor_naming(self: &Arc<Self>, numbers: &Numbers, named: i64) -> i64 {
-        let asks = self.floor(numbers).await < named && !self.question.lock().is_unanswered();
+    /// newer. The client's number itself is not believed (rule N7). Half of the time until `deadline` is left for the read itself.
+    pub async fn floor_naming(self: &Arc<Self>, numbers: &Numbers, named: i64, deadline: Instant) -> i64 {
+        if self.floor(numbers).await >= named {
+            return self.revision();
+        }
+        let longest = elections::outlast(NAMED_TIMEOUT);
+        let wait = longest.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let asks = !self.question.lock().is_unanswered(longest);
         // A request that is already on its way may be older than the revision (rule Q1).
-        if asks && let Ok(Ok(bound)) = timeout(PATIENCE, bound::request(numbers)).await {
+        if asks && let Ok(Ok(bound)) = timeout(wait, bound::request(numbers)).await {
             self.note(bound.revision);
         }
         self.revision()
@@ -127,7 +135,7 @@ impl SeenRevision {
             // The response may arrive before this returns.
             numbers.request(0, Box::new(move |answer| seen.take_in(asked, answer)));
         }
-        let failed = self.question.lock().failed;
+        let failed = self.question.lock().failed.is_some();
         (!failed && !self.is_fresh()).then(|| asked + PATIENCE)
     }
 
@@ -138,7 +146,7 @@ impl SeenRevision {
             let fresh = asked.duration_since(self.begun) + FRESH;
             self.fresh_until.store(fresh.as_millis() as u64, Ordering::Release);
         }
-        *self.question.lock() = Question { asked: None, failed: answer.is_err() };
+        *self.question.lock() = Question { asked: None, failed: answer.is_err().then(Instant::now) };
         self.answered.notify_waiters();
     }
 }
@@ -150,14 +158,16 @@ mod tests {
     use braid_placement_client::{NumbersConfig, PlacementClient};
     use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
     use braid_proto::service::NumberService;
+    use tokio::net::TcpSocket;
 
     use super::*;
 
     /// A sequencer that assigns what the test says, while it leads.
-    #[derive(Default)]
     struct Counter {
         newest: AtomicI64,
         leads: AtomicBool,
+        /// The port of placement's other members, which refuses connections.
+        others: TcpSocket,
     }
 
     impl NumberService for Counter {
@@ -169,12 +179,17 @@ mod tests {
     }
 
     fn start() -> (Arc<SeenRevision>, Arc<Counter>, Arc<Numbers>) {
-        let counter = Arc::new(Counter::default());
-        counter.leads.store(true, Ordering::SeqCst);
-        // Port 1 of this machine, where nothing is listening.
-        let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()]));
+        let others = TcpSocket::new_v4().expect("a socket");
+        others.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let counter = Arc::new(Counter { newest: 0.into(), leads: true.into(), others });
+        let placement = Arc::new(PlacementClient::new(vec![counter.others.local_addr().expect("bound").to_string()]));
         let local = Arc::clone(&counter) as Arc<dyn NumberService>;
         (Arc::default(), counter, Numbers::start(NumbersConfig::new(1, 1), placement, Some(local)))
+    }
+
+    /// The deadline of a request that has just arrived.
+    fn usual() -> Instant {
+        Instant::now() + braid_store_client::deadline::request_timeout()
     }
 
     #[tokio::test]
@@ -198,9 +213,9 @@ mod tests {
         counter.newest.store(10, Ordering::SeqCst);
         assert_eq!(seen.floor(&numbers).await, 10);
         counter.newest.store(12, Ordering::SeqCst);
-        assert_eq!(seen.floor_naming(&numbers, 10).await, 10, "a known revision costs no request");
-        assert_eq!(seen.floor_naming(&numbers, 11).await, 12);
-        assert_eq!(seen.floor_naming(&numbers, i64::MAX).await, 12);
+        assert_eq!(seen.floor_naming(&numbers, 10, usual()).await, 10, "a known revision costs no request");
+        assert_eq!(seen.floor_naming(&numbers, 11, usual()).await, 12);
+        assert_eq!(seen.floor_naming(&numbers, i64::MAX, usual()).await, 12);
     }
 
     #[tokio::test(start_paused = true)]
@@ -216,13 +231,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reads_that_name_a_revision_do_not_wait_for_a_sequencer_that_is_overdue() {
+    async fn a_read_that_names_a_revision_waits_for_a_late_sequencer_even_after_an_earlier_outage() {
+        let (seen, counter, numbers) = start();
+        counter.leads.store(false, Ordering::SeqCst);
+        let failed = seen.answered.notified();
+        seen.floor(&numbers).await;
+        failed.await;
+        tokio::time::sleep(NAMED_TIMEOUT).await;
+        counter.newest.store(8, Ordering::SeqCst);
+        let elected = async {
+            tokio::time::sleep(NAMED_TIMEOUT / 2).await;
+            counter.leads.store(true, Ordering::SeqCst);
+        };
+        assert_eq!(tokio::join!(seen.floor_naming(&numbers, 8, usual()), elected).0, 8);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_that_name_a_revision_end_in_time_and_do_not_wait_for_a_sequencer_that_is_overdue() {
         let (seen, counter, numbers) = start();
         counter.leads.store(false, Ordering::SeqCst);
         seen.note(7);
-        seen.floor(&numbers).await;
-        let begun = Instant::now();
-        assert_eq!(seen.floor_naming(&numbers, 8).await, 7);
-        assert!(begun.elapsed() < PATIENCE);
+        let soon = Instant::now() + NAMED_TIMEOUT / 2;
+        assert_eq!(seen.floor_naming(&numbers, 8, soon).await, 7);
+        assert!(Instant::now() < soon);
+        assert_eq!(seen.floor_naming(&numbers, 8, usual()).await, 7);
+        for _ in 0..20 {
+            let begun = Instant::now();
+            assert_eq!(seen.floor_naming(&numbers, 8, usual()).await, 7);
+            assert!(begun.elapsed() < PATIENCE);
+            tokio::time::sleep(NAMED_TIMEOUT / 4).await;
+        }
     }
 }
