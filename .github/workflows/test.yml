@@ -19,7 +19,8 @@ jobs:
     # Debian 12 and root, so that setup installs what is missing.
     container:
       image: rust:1.95-bookworm
-      options: --init
+      # Tests of full and hanging disks mount file systems on loop devices, and fail in CI if they cannot.
+      options: --init --privileged --volume /dev:/dev
     steps:
       - uses: actions/checkout@v4
         with:

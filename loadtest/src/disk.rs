@@ -11,6 +11,7 @@ use anyhow::{Context, bail, ensure};
 use rustix::fs::{FallocateFlags, fallocate, major};
 
 mod freeze;
+pub mod testing;
 
 pub use freeze::Freeze;
 
@@ -169,18 +170,29 @@ fn run(program: &str, args: &[impl AsRef<OsStr>], folder: &Path) -> anyhow::Resu
 mod tests {
     use super::*;
 
-    /// Root may mount, other users and most containers may not; both are accepted.
     #[test]
-    fn a_disk_is_full_and_has_room_again_or_it_is_said_why_there_is_none() {
-        fill_and_clear(Medium::Memory);
-        fill_and_clear(Medium::Loop);
+    fn a_disk_in_memory_is_full_and_has_room_again() {
+        testing::in_namespace(|| fill_and_clear(Medium::Memory));
+    }
+
+    #[test]
+    fn a_loop_device_is_full_and_has_room_again() {
+        if testing::can_mount(Medium::Loop) {
+            fill_and_clear(Medium::Loop);
+        }
+    }
+
+    #[test]
+    fn a_disk_that_cannot_be_created_says_what_it_needs() {
+        let folder = tempfile::tempdir().unwrap();
+        for medium in [Medium::Memory, Medium::Loop] {
+            let why = Disk::lacks(&folder.path().join("missing"), medium).unwrap();
+            assert!(why.contains("as root") && why.contains("unshare") == (medium == Medium::Memory), "{why}");
+        }
     }
 
     fn fill_and_clear(medium: Medium) {
         let folder = tempfile::tempdir().unwrap();
-        if let Some(why) = Disk::lacks(folder.path(), medium) {
-            return assert!(why.contains("as root") && why.contains("unshare") == (medium == Medium::Memory), "{why}");
-        }
         let place = folder.path().join("small");
         let disk = Disk::mount(&place, medium).unwrap();
         fs::write(place.join("before"), vec![1; 3 << 20]).unwrap();

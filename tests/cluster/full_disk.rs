@@ -1,23 +1,25 @@
-//! One server on a real disk that other files fill. Mounting it needs root or `unshare --map-root-user --mount`; without that, these
-//! tests only say so.
+//! A store on a real disk that other files fill.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 
+use braid_loadtest::disk::testing::in_namespace;
 use braid_loadtest::disk::{Disk, Medium};
 use braid_loadtest::process::Process;
 use braid_scripts::dice::Dice;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{free_url, must_run, spec, texts, turn, wait_for};
+use crate::harness::{Cluster, free_url, must_run, spec, texts, turn, wait_for};
+use crate::kill::wait_whole;
 
 /// Runs `test` with a server that has so many keys under `k/`, each with a megabyte that does not compress.
 fn with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &Etcdctl)) {
     let _turn = turn();
+    in_namespace(|| run_with_server(keys, test));
+}
+
+fn run_with_server(keys: usize, test: impl FnOnce(&Disk, &Path, &mut Process, &Etcdctl)) {
     let dir = tempfile::tempdir().expect("a temporary folder");
-    if let Some(why) = Disk::lacks(dir.path(), Medium::Memory) {
-        return eprintln!("not tested: {why}");
-    }
     let disk = Disk::mount(&dir.path().join("disk"), Medium::Memory).expect("mounted");
     let (url, data) = (free_url(), dir.path().join("disk/data"));
     let args = texts(&["dev", "--listen-client-urls", &url, "--data-dir", &data.display().to_string()]);
@@ -107,5 +109,46 @@ fn a_server_that_was_killed_while_it_wrote_serves_reads_from_a_full_disk() {
         disk.fill(0).expect("filled again");
         server.restart().expect("started");
         succeed(server, etcdctl, &["get", "k/4"], b"");
+    });
+}
+
+#[test]
+fn a_drain_names_the_store_that_was_full_until_that_has_128_mib_of_room() {
+    let _turn = turn();
+    in_namespace(|| {
+        let mut cluster = Cluster::servers(&["--initial-regions", "1"]);
+        wait_whole(&cluster, 1);
+        // The new store must get no replica before it is full.
+        cluster.admin(&["scheduler", "pause", "all"]);
+        let disk = Disk::mount(Path::new(&cluster.path("disk")), Medium::Memory).expect("mounted");
+        let (placement, data) = (cluster.metrics_of("n1"), cluster.path("disk/data"));
+        let mut args = texts(&["store", "--name", "small", "--data-dir", &data]);
+        args.extend(texts(&["--placement-endpoints", &placement, "--listen-peer-urls", &free_url()]));
+        cluster.spawn("small", args);
+        cluster.wait_stores(4);
+        wait_for("the reserve", || {
+            Path::new(&data).join("RESERVE").metadata().ok().filter(|file| file.len() == 160 << 20)
+        });
+        let store = |name: &str| cluster.admin(&["store", "show", name])["store"].clone();
+        // A store keeps 256 MiB free.
+        let leave_room = |mib: i64| {
+            disk.fill((256 + mib).unsigned_abs() << 20).expect("filled");
+            let is_reported =
+                || ((store("small")["available_bytes"].as_i64()? >> 20) - mib.max(0)).abs().lt(&16).then_some(());
+            wait_for(&format!("{mib} MiB of room"), is_reported);
+        };
+        leave_room(-50);
+        leave_room(100);
+
+        cluster.admin(&["scheduler", "resume", "drain"]);
+        cluster.admin(&["store", "drain", "n3"]);
+        let reason = format!("s{} is full", store("small")["id"]);
+        wait_for("the drain to say why it waits", || {
+            let drain = store("n3")["drain"].clone();
+            assert_eq!(drain["replicas_left"], 1);
+            drain["waits_for"].as_str()?.contains(&reason).then_some(())
+        });
+        leave_room(150);
+        wait_for("the drain to end", || (store("n3")["drain"]["replicas_left"] == 0).then_some(()));
     });
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use braid_loadtest::cluster::{Binary, Cluster, Setup, System};
-use braid_loadtest::disk::{Disk, Medium};
+use braid_loadtest::disk::Medium;
+use braid_loadtest::disk::testing::can_mount;
 use braid_loadtest::faults::availability::Probes;
 use braid_loadtest::faults::blows::stall::Stall;
 use braid_loadtest::faults::targets::Targets;
@@ -15,8 +16,7 @@ use crate::harness::{PATIENCE, texts, turn};
 
 /// A cluster with two regions, and the faults that this machine allows: only root with loop devices can make a disk hang.
 async fn start(setup: Setup, folder: &TempDir) -> (Cluster, Vec<Fault>) {
-    let lacks = Disk::lacks(folder.path(), Medium::Loop).inspect(|why| eprintln!("no disk hangs in this test: {why}"));
-    let disks = lacks.is_none().then_some(Medium::Loop);
+    let disks = can_mount(Medium::Loop).then_some(Medium::Loop);
     let setup = Setup { relays: true, disks, placement_flags: texts(&["--initial-regions=2"]), ..setup };
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     let mut cluster = Cluster::start(&binary, &setup, folder.path()).unwrap();

@@ -15,7 +15,7 @@ use crate::harness::{Cluster, free_url, must_run, spec, texts, wait_for};
 
 const MIB: u64 = 1 << 20;
 /// The servers, and their disks in MiB. A store keeps about 300 MiB of a disk free. Once it was full, it takes replicas again only with
-/// 128 MiB more, and the drain needs n2 to be well above that after the delete.
+/// 128 MiB more, and the drain needs n2 to be well above that after the delete. `full_disk` has the drain that must wait.
 const SERVERS: [(&str, u64); 3] = [("n1", 680), ("n2", 740), ("n3", 820)];
 /// Each is the beginning of a region.
 const PREFIXES: [&str; 8] = ["new/0", "new/1", "new/2", "new/3", "old/0", "old/1", "old/2", "old/3"];
