@@ -52,6 +52,11 @@ pub trait Simulated {
         None
     }
 
+    /// See [`cpu_percent`].
+    fn cpu_percent(&self) -> u32 {
+        0
+    }
+
     /// How long work on another thread takes, including the wait for that thread.
     fn delay(&self) -> Duration {
         Duration::ZERO
@@ -205,6 +210,11 @@ pub fn disk(path: &Path) -> io::Result<DiskBytes> {
     let [total, free, available] =
         [fs.f_blocks, fs.f_bfree, fs.f_bavail].map(|blocks| blocks.saturating_mul(fs.f_frsize));
     Ok(DiskBytes { total, free, available })
+}
+
+/// How much of its CPU a simulated machine uses, or 0 if it does not tell; `None`: measure the real one.
+pub fn cpu_percent() -> Option<u32> {
+    here().map(|simulated| simulated.cpu_percent())
 }
 
 /// A limit on how much is done or stored at once. On a machine it is `usual`. A simulation may return a small one, so that a little data is

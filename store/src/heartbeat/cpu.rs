@@ -28,8 +28,12 @@ pub struct CpuMeter {
 impl CpuMeter {
     /// See `StorePace::busy_percent`. 0 where the system does not tell.
     pub fn busy_percent(&mut self) -> u32 {
+        if let Some(percent) = braid_world::world::cpu_percent() {
+            (self.percent, self.machine_percent) = (percent, percent);
+            return percent;
+        }
         let now = Instant::now();
-        if braid_world::world::is_simulated() || self.last.as_ref().is_some_and(|(at, _)| now - *at < MEASURED_MIN) {
+        if self.last.as_ref().is_some_and(|(at, _)| now - *at < MEASURED_MIN) {
             return self.percent;
         }
         let times = times();

@@ -32,6 +32,7 @@ mod channel;
 mod compactor;
 mod copier;
 mod filler;
+mod leaders;
 mod lease_holder;
 mod lister;
 mod liveness;

@@ -13,7 +13,7 @@ use crate::computers::Computers;
 use crate::crash::{self, CUES, Last};
 use crate::machine::{self, Stuck};
 use crate::net::{self, Address, Way};
-use crate::server::{Folder, Machine, PLACEMENT_PORT, STORE_PORT, name};
+use crate::server::{Folder, Machine, PLACEMENT_PORT, name, store_port};
 use crate::setup::Setup;
 
 mod handicap;
@@ -379,6 +379,7 @@ impl Faults {
         let least = if matches!(kind, Kind::Port | Kind::Deaf) { 1_500 } else { 100 };
         let until = on.computers.elapsed() + Duration::from_millis(least + self.random.below(3_000));
         let others = (1..=servers).filter(|other| *other != server);
+        let store_port = store_port(on.machines[0].has_one_port);
         let ways: Vec<Way> = match kind {
             Kind::Reset => {
                 on.disturb(server, other);
@@ -396,13 +397,13 @@ impl Faults {
             }
             Kind::Isolate => Way::around(server, others.filter(|other| *other != spared), None).collect(),
             Kind::Port => {
-                let port = [PLACEMENT_PORT, STORE_PORT][self.random.below(2) as usize];
+                let port = [PLACEMENT_PORT, store_port][self.random.below(2) as usize];
                 on.book.scene.troubles(server);
                 Way::around(server, others, Some(port)).collect()
             }
             Kind::Deaf => {
                 on.book.scene.troubles(server);
-                Way::around(server, others, Some(STORE_PORT)).filter(|way| way.to == server).collect()
+                Way::around(server, others, Some(store_port)).filter(|way| way.to == server).collect()
             }
             _ => vec![Way::between(server, other)],
         };

@@ -37,6 +37,15 @@ const SMALL_MAX: u64 = 8;
 /// The disk of a machine that has no small one: half of a terabyte is free.
 const DISK: DiskBytes = DiskBytes { total: 1 << 40, free: 1 << 39, available: 1 << 39 };
 
+/// How much of their CPU the servers use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cpu {
+    /// At first.
+    pub percent: u32,
+    /// From this time of the simulation on, they use all of it.
+    pub saturated_from: Option<Duration>,
+}
+
 struct Machines {
     dice: RefCell<SmallRng>,
     seed: u64,
@@ -44,6 +53,7 @@ struct Machines {
     small: bool,
     lists: bool,
     minute: Duration,
+    cpu: Option<Cpu>,
     broken: Option<&'static str>,
 }
 
@@ -98,13 +108,13 @@ pub fn has_stuck_disk(computer: Address) -> bool {
 
 /// Runs this thread in the simulation that `setup` describes, until the guard is dropped.
 pub fn enter(setup: &Setup) -> Guard {
-    let Setup { seed, threads, small, minute, broken, .. } = *setup;
+    let Setup { seed, threads, small, minute, cpu, broken, .. } = *setup;
     let lists = setup.lists || setup.bulk;
     let dice = RefCell::new(SmallRng::seed_from_u64(seed));
     RATES.take();
     STUCK.take();
     SMALL_DISKS.take();
-    world::simulate(Some(Rc::new(Machines { dice, seed, threads, small, lists, minute, broken })));
+    world::simulate(Some(Rc::new(Machines { dice, seed, threads, small, lists, minute, cpu, broken })));
     turn(Duration::ZERO);
     Guard
 }
@@ -157,6 +167,11 @@ impl Simulated for Machines {
             let free = total.checked_sub(disk.row_bytes()).expect("a store writes no more than its disk holds");
             DiskBytes { total, free, available: free }
         }))
+    }
+
+    fn cpu_percent(&self) -> u32 {
+        let is_saturated = |cpu: Cpu| cpu.saturated_from.is_some_and(|from| computers::elapsed() >= from);
+        self.cpu.map_or(0, |cpu| if is_saturated(cpu) { 100 } else { cpu.percent })
     }
 
     /// Half of the time a thread is free at once. Occasionally the wait is long.

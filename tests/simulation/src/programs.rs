@@ -149,7 +149,7 @@ pub(crate) fn server(number: u64, cuts: &[&[u8]], dir: &Path) -> Arc<Machine> {
 
 /// Some seeds have small limits, so that work is split over several entries, locks or pages.
 pub(crate) fn world_of(seed: u64) -> crate::Setup {
-    crate::Setup { threads: Duration::ZERO, minute: MINUTE, ..crate::Setup::of(seed) }
+    crate::Setup { threads: Duration::ZERO, minute: MINUTE, cpu: None, ..crate::Setup::of(seed) }
 }
 
 /// Runs the programs, with an administrator beside them if `setup` says so.

@@ -156,7 +156,8 @@ impl Rule {
             (Breach::Line, Some(situation)) => Setup { broken, ..situation(Setup::of(seed)) },
             (Breach::Line, None) => Setup { broken, ..Setup::of(seed) },
         };
-        let report = run(setup);
+        // Most breaches show only between leaders on different servers, so leaders must not gather.
+        let report = run(Setup { cpu: None, ..setup });
         if counts(&report.findings()) {
             return Some(report.to_string());
         }

@@ -191,6 +191,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
         Arc::new(Machine {
             number,
             servers: setup.servers,
+            has_one_port: setup.has_one_port(),
             is_bare: setup.bare_server() == Some(number),
             cuts: setup.cuts.iter().map(|key| user_key(key.as_bytes())).collect(),
             folder: Mutex::new(Folder::new(dir.join(name(number)))),
@@ -287,6 +288,9 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     }
     if setup.relays {
         clients.push(Box::pin(book.clone().relay(seed)));
+    }
+    if let Some(cpu) = setup.cpu {
+        clients.push(Box::pin(book.clone().follow_leaders(seed, cpu)));
     }
     clients.push(Box::pin(book.clone().audit(seed)));
     clients.push(Box::pin(book.clone().probe_watches(seed)));

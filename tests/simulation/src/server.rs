@@ -5,10 +5,11 @@ use std::error::Error;
 use std::fs;
 use std::future::pending;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::extract::Request;
 use braid_host::memory::MemoryDisk;
 use braid_host::transport::TransportConfig;
 use braid_member::cluster::{MemberList, Membership};
@@ -35,8 +36,10 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server as GrpcServer;
+use tower::{ServiceExt, service_fn};
 
 use crate::computers::Outcome;
 use crate::net::{self, Address, Incoming};
@@ -45,7 +48,7 @@ use crate::{files, machine, slow_disk, work};
 
 /// Where placement's members listen.
 pub const PLACEMENT_PORT: u16 = 2380;
-/// Where stores listen.
+/// Where stores listen, unless they share their member's port.
 pub const STORE_PORT: u16 = 2381;
 /// Where a member listens after it has moved.
 const MOVED_PORT: u16 = 2382;
@@ -65,6 +68,8 @@ pub struct Machine {
     pub servers: u64,
     /// Whether it has only its placement member.
     pub is_bare: bool,
+    /// See [`crate::Setup::has_one_port`].
+    pub has_one_port: bool,
     /// Internal keys at which the first regions are split.
     pub cuts: Vec<Bytes>,
     /// Its current folder.
@@ -139,6 +144,11 @@ pub fn number(name: &str) -> Option<Address> {
     name.strip_prefix('n')?.parse().ok()
 }
 
+/// Where stores listen.
+pub fn store_port(has_one_port: bool) -> u16 {
+    if has_one_port { PLACEMENT_PORT } else { STORE_PORT }
+}
+
 fn member_port(has_moved: bool) -> u16 {
     if has_moved { MOVED_PORT } else { PLACEMENT_PORT }
 }
@@ -162,7 +172,7 @@ impl Machine {
         }
         self.is_member_open.store(false, Ordering::Relaxed);
         let mut folder = self.open_folder()?;
-        let Links { cluster, id, member, client, fabric } = self.join_cluster(&mut folder).await?;
+        let Links { cluster, id, member, client, fabric, store_routes } = self.join_cluster(&mut folder).await?;
         let drawn = NumbersConfig::new(world::draw().max(1), cluster.0);
         let request = self.registration(cluster);
         let mut registered = None;
@@ -182,7 +192,7 @@ impl Machine {
             let (client, numbers, regions) = (Arc::clone(&client), Arc::clone(&numbers), Arc::clone(&regions));
             store = Some(Store::open(config, client, numbers, regions, fabric.transport(), book).await?);
         }
-        let _leaves = store.as_ref().map(|store| self.serve_store(store, &regions, &fabric));
+        let _leaves = store.as_ref().map(|store| self.serve_store(store, &regions, &fabric, &store_routes));
 
         // With `beside_from: 1`, a few clients take the paths that otherwise need many.
         let auth = AuthConfig { bcrypt_cost: BCRYPT_COST, ..AuthConfig::default() };
@@ -256,7 +266,7 @@ impl Machine {
             self.folder.lock().cluster = Some(cluster);
             client.belong_to(cluster);
             let fabric = Arc::new(Fabric::new(cluster, TransportConfig { snapshot_bytes_per_second: 0 }));
-            Links { cluster, id, member: None, client: Arc::new(client), fabric }
+            Links { cluster, id, member: None, client: Arc::new(client), fabric, store_routes: Arc::default() }
         };
         if !self.has_member() {
             let endpoints: Vec<Url> = (1..=self.servers).map(|number| member_url(number, false)).collect();
@@ -282,7 +292,8 @@ impl Machine {
         let (checks, fabric) = (CheckSchedule::default(), &links.fabric);
         let mut member = Member::open(&membership, true, layout, AutoCompaction::Off, checks, folder, fabric).await?;
         member.remember_in(folder.path(), membership.roster());
-        serve(Incoming::at(self.number, port), fabric.guard(member.add_to(fabric.routes())), pending());
+        let routes = with_store(member.add_to(fabric.routes()), Arc::clone(&links.store_routes));
+        serve(Incoming::at(self.number, port), fabric.guard(routes), pending());
         self.is_member_open.store(true, Ordering::Relaxed);
         Ok(Links { member: Some(member), ..links })
     }
@@ -317,7 +328,13 @@ impl Machine {
     }
 
     /// Makes `store` reachable from this process and from others.
-    fn serve_store(&self, store: &Store, regions: &Arc<RegionClient>, fabric: &Fabric) -> Leaves {
+    fn serve_store(
+        &self,
+        store: &Store,
+        regions: &Arc<RegionClient>,
+        fabric: &Fabric,
+        at_member: &OnceLock<Routes>,
+    ) -> Leaves {
         *self.leases.lock() = Some(Box::new(store.leases()));
         let mut local = store.local();
         if let Some(bug) = self.bug {
@@ -333,7 +350,11 @@ impl Machine {
             .routes()
             .add_service(RegionStoreServer::new(store.service()))
             .add_service(RegionWatchServer::new(store.watch_service()));
-        serve(Incoming::at(self.number, STORE_PORT), fabric.guard(routes), pending());
+        if self.has_one_port && self.has_member() {
+            at_member.set(routes).expect("a process has one store");
+        } else {
+            serve(Incoming::at(self.number, store_port(self.has_one_port)), fabric.guard(routes), pending());
+        }
         Leaves(Arc::clone(regions), store.store_id())
     }
 
@@ -366,7 +387,7 @@ impl Machine {
     fn registration(&self, cluster: ClusterId) -> RegisterStoreRequest {
         RegisterStoreRequest {
             cluster_id: cluster.0,
-            peer_addr: format!("{}:{STORE_PORT}", name(self.number)),
+            peer_addr: format!("{}:{}", name(self.number), store_port(self.has_one_port)),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             name: name(self.number),
             ..RegisterStoreRequest::default()
@@ -382,6 +403,8 @@ struct Links {
     member: Option<Member>,
     client: Arc<PlacementClient>,
     fabric: Arc<Fabric>,
+    /// The services of its store at its member's port, once that is open.
+    store_routes: Arc<OnceLock<Routes>>,
 }
 
 /// Removes a store from its process's region client when dropped. A killed process frees all its memory, but here the two would keep each
@@ -411,6 +434,20 @@ fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
         snapshot_bytes_per_second: Some(0),
         space: SpaceLimits { quota_bytes: 0, free_bytes_min: FREE_BYTES_MIN },
     }
+}
+
+/// Passes the calls that a member does not know on to a store, which can open only after the member serves.
+fn with_store(member: Routes, store: Arc<OnceLock<Routes>>) -> Routes {
+    let pass_on = service_fn(move |request: Request| {
+        let store = store.get().cloned();
+        async move {
+            match store {
+                Some(store) => store.oneshot(request).await,
+                None => Ok(Status::unavailable("no store is open at this port").into_http()),
+            }
+        }
+    });
+    Routes::from(member.into_axum_router().fallback_service(pass_on))
 }
 
 /// Serves `routes` with the limits of `braid server`: a server that was frozen finds many requests that were cancelled meanwhile.

@@ -7,6 +7,7 @@ use braid_judges::Random;
 
 use crate::ambush::Change;
 use crate::faults::{ALWAYS, Away, Handicap, Kind, Outage};
+use crate::machine::Cpu;
 use crate::net::{Address, Late};
 use crate::planted::Bug;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
@@ -72,6 +73,8 @@ pub struct Setup {
     pub bulk: bool,
     /// Longest time that work waits for another thread.
     pub threads: Duration,
+    /// What the servers report of their CPU, by which placement gathers leaders and spreads load; `None`: nothing.
+    pub cpu: Option<Cpu>,
     /// Whether limits that are in the thousands on real machines are small.
     pub small: bool,
     /// Whether a client has hundreds of keys, and reads a few of them at a time.
@@ -160,6 +163,7 @@ impl Setup {
             handicap: None,
             bulk: false,
             threads: Duration::from_millis([0, 8, 400][random.below(3) as usize]),
+            cpu: draw_cpu(seed),
             small: random.below(3) == 0,
             lists: false,
             races: random.below(2) == 0,
@@ -236,6 +240,16 @@ impl Setup {
         (self.separate && self.bare).then_some(self.servers)
     }
 
+    /// Whether a server's store shares the port of its member, as in `braid server`. Only then does placement know which store is beside
+    /// its leader, and gather leaders there. Faults that hit only one of the two need two ports.
+    pub fn has_one_port(&self) -> bool {
+        let needs_two = self.late.is_some()
+            || self.restarts_move
+            || matches!(self.only, Some(Kind::Port | Kind::Deaf))
+            || matches!(self.handicap, Some(Handicap::NoPlacement | Handicap::NoStores));
+        self.cpu.is_some() && !needs_two
+    }
+
     /// The number of processes, including the separate store and proxy.
     pub fn processes(&self) -> u64 {
         self.servers + if self.separate { 2 } else { 0 }
@@ -247,7 +261,7 @@ impl Setup {
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
-        let calm = Self { ambush: None, handicap: None, bulk: false, disks: Vec::new(), ..calm };
+        let calm = Self { ambush: None, handicap: None, bulk: false, disks: Vec::new(), cpu: None, ..calm };
         let calm = Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
         Self { bug: Some(bug), ..if bug.needs_outage() { long_outage(calm) } else { calm } }
     }
@@ -256,4 +270,12 @@ impl Setup {
     pub fn prefixes() -> [&'static str; 6] {
         PREFIXES
     }
+}
+
+/// Most servers have CPU to spare, as real ones do. At 80 %, leaders neither come nor go.
+fn draw_cpu(seed: u64) -> Option<Cpu> {
+    let mut random = Random::new(seed, 24_000);
+    let percent = [5, 30, 60, 80][random.below(4) as usize];
+    let saturated_from = (random.below(3) == 0).then(|| Duration::from_millis(random.below(8_000)));
+    (random.below(4) > 0).then_some(Cpu { percent, saturated_from })
 }

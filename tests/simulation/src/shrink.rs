@@ -40,6 +40,7 @@ fn smaller(setup: &Setup) -> Vec<Setup> {
         with(&|setup| setup.lost_folders = false),
         with(&|setup| setup.copies = false),
         with(&|setup| setup.drift = false),
+        with(&|setup| setup.cpu = None),
         with(&|setup| setup.watchers = 0),
         with(&|setup| setup.cuts.clear()),
         with(&|setup| (setup.servers, setup.favourite) = (3, setup.favourite.filter(|server| *server <= 3))),

@@ -6,6 +6,7 @@ use braid_judges::Random;
 
 use crate::Setup;
 use crate::faults::{Away, Handicap, Kind, Outage};
+use crate::machine::Cpu;
 use crate::net::Late;
 use crate::server::{FREE_BYTES_MIN, PLACEMENT_PORT, STORE_PORT};
 use crate::setup::{MINUTE, SHORT_MINUTE};
@@ -14,7 +15,15 @@ use crate::setup::{MINUTE, SHORT_MINUTE};
 pub type Situation = fn(Setup) -> Setup;
 
 /// Situations that a hundred ordinary seeds may miss, with the log messages that show that they were reached.
-pub const RARE: [(Situation, &[&str]); 4] = [
+pub const RARE: [(Situation, &[&str]); 5] = [
+    (
+        saturated,
+        &[
+            "all leaders have gathered on one store",
+            "leaders that had gathered are balanced again",
+            "the load of a strained store is spread",
+        ],
+    ),
     (interrupted, &["finished the installation of a raft snapshot", "finished the destruction of a peer"]),
     (slow_snapshots, &["entries have waited behind a raft snapshot"]),
     (
@@ -43,8 +52,7 @@ fn busy(setup: Setup) -> Setup {
 pub fn small_disks(setup: Setup) -> Setup {
     let mut random = Random::new(setup.seed, 23_000);
     let servers = 3 + setup.seed % 3;
-    // A store that was full takes replicas again only with twelve eighths of its reserve free, so every disk is larger than that.
-    let eighths = |server| (if server <= 2 { 12 } else { 24 } + random.below(3)).max(13);
+    let eighths = |server| if server <= 2 { 12 } else { 24 } + random.below(3);
     let disks = (1..=servers).map(eighths).map(|eighths| FREE_BYTES_MIN / 8 * eighths).collect();
     let cuts = Setup::prefixes()[1..].to_vec();
     Setup {
@@ -57,6 +65,14 @@ pub fn small_disks(setup: Setup) -> Setup {
         minute: MINUTE,
         ..busy(setup)
     }
+}
+
+/// Three or four servers have CPU to spare at first, and then none.
+pub fn saturated(setup: Setup) -> Setup {
+    let cpu = Some(Cpu { percent: 30, saturated_from: Some(Duration::from_secs(8)) });
+    let quiet = Setup { clients: 2, watchers: 1, races: false, relays: false, leases: false, ..busy(setup) };
+    let steady = Setup { orders: None, compactions: None, copies: false, minute: MINUTE, ..quiet };
+    Setup { servers: 3 + steady.seed % 2, cpu, requests: 100, rest: Duration::from_millis(400), ..steady }
 }
 
 /// Raft has no room for a second entry.

@@ -6,8 +6,9 @@ use braid_judges::seeds;
 use braid_simulation::faults::{Away, Handicap, Kind};
 use braid_simulation::planted::{Bug, found};
 use braid_simulation::seen::Seen;
+use braid_simulation::server::FREE_BYTES_MIN;
 use braid_simulation::situations::{
-    crashed_founders, handicapped, long_outage, long_work, moved_server, no_folders, restarts, small_disks,
+    crashed_founders, handicapped, long_outage, long_work, moved_server, no_folders, restarts, saturated, small_disks,
 };
 use braid_simulation::{Setup, apart, run};
 
@@ -148,6 +149,35 @@ fn disks_of_different_sizes_fill_up_and_there_is_a_way_out() {
         let report = run(small_disks(Setup::of(seed)));
         assert!(report.is_well(), "{report}");
     });
+}
+
+#[test]
+fn a_drain_names_the_store_that_was_full_and_ends_when_that_has_room() {
+    apart::each(&[1], |seed| {
+        let seen = Seen::listen();
+        let disks = [13, 12, 14, 14].map(|eighths| FREE_BYTES_MIN / 8 * eighths).to_vec();
+        let report = run(Setup { servers: 4, disks, faults: None, ..small_disks(Setup::of(seed)) });
+        assert!(report.is_well(), "{report}");
+        assert!(seen.has("a drain waits for a store that was full"));
+    });
+}
+
+#[test]
+fn leaders_gather_while_there_is_cpu_to_spare_and_spread_when_there_is_none() {
+    let seeds: Vec<u64> = (1..=seeds::count(2, 8)).collect();
+    let logged = apart::results(&seeds, |seed| {
+        let seen = Seen::listen();
+        let report = run(saturated(Setup::of(*seed)));
+        assert!(report.is_well(), "{report}");
+        seen.texts().into_keys().collect()
+    });
+    for text in [
+        "all leaders have gathered on one store",
+        "leaders that had gathered are balanced again",
+        "the load of a strained store is spread",
+    ] {
+        assert!(logged.concat().contains(text), "no seed came to: {text}");
+    }
 }
 
 #[test]

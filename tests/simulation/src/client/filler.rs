@@ -5,21 +5,26 @@ use std::time::Duration;
 use braid_judges::{Answer, Random, Request};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeRequest;
-use braid_proto::pb::StoreSetRequest;
+use braid_proto::id::StoreId;
 use braid_proto::pb::admin_client::AdminClient;
+use braid_proto::pb::{StoreListRequest, StoreSetRequest};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::{Book, PATIENCE, call};
-use crate::Setup;
 use crate::computers::Outcome;
 use crate::server::FREE_BYTES_MIN;
+use crate::{Setup, machine};
 
 /// Stores measure their disks once a second, and a second of puts must be small compared with their reserve.
 const VALUE_BYTES: usize = 8 << 10;
 const PAUSE: Duration = Duration::from_millis(125);
 /// The cluster is full after so many refusals in a row, which leave placement the time to act.
 const REFUSALS: u32 = 80;
+/// A store that was full takes replicas again only with so many free bytes.
+const RECOVERED_BYTES: u64 = FREE_BYTES_MIN / 2 * 3;
+/// A drain is stuck once it has given the same reason so many times in a row.
+const WAITS: u32 = 80;
 
 impl Book {
     /// Puts until every region refuses, deletes everything, compacts, puts again, and drains the first store.
@@ -47,7 +52,7 @@ impl Book {
             self.insist(&mut random, Request::put(prefix, "again")).await;
         }
         if setup.servers > 3 {
-            self.drain_first_store(&mut random).await;
+            self.drain_first_store(&mut random, setup.disks[1]).await;
         }
         *self.busy.borrow_mut() = 0;
         Ok(())
@@ -84,15 +89,32 @@ impl Book {
         }
     }
 
-    async fn drain_first_store(&self, random: &mut Random) {
+    /// If the second disk is too small ever to take replicas again, a drain that needs it must say so. That disk is then enlarged.
+    async fn drain_first_store(&self, random: &mut Random, second_disk_bytes: u64) {
         let store_id = self.scene.store_of(1).expect("it has registered");
         let drain = || StoreSetRequest { store_id, drain: Some(true), ..StoreSetRequest::default() };
         while AdminClient::new(self.connect(random)).store_set(drain()).await.is_err() {
             sleep(PAUSE).await;
         }
-        while self.scene.truth().regions.values().flat_map(|region| &region.peers).any(|peer| peer.store_id == store_id)
-        {
+        let reason = format!("{} is full", StoreId(self.scene.store_of(2).expect("it has registered")));
+        let mut waits = 0;
+        while self.scene.truth().count_on(store_id).next().is_some() {
             sleep(PAUSE).await;
+            if second_disk_bytes <= RECOVERED_BYTES {
+                let is_stuck = self.drain_waits_for(random).await.is_some_and(|why| why.contains(&reason));
+                waits = if is_stuck { waits + 1 } else { 0 };
+            }
+            if waits == WAITS {
+                tracing::info!("a drain waits for a store that was full");
+                let disk = self.scene.machine(2).folder.lock().disks[1].clone();
+                machine::set_disk(2, Some((2 * RECOVERED_BYTES, disk)));
+            }
         }
+    }
+
+    /// Why the only drain does not advance, if placement responds.
+    async fn drain_waits_for(&self, random: &mut Random) -> Option<String> {
+        let listed = AdminClient::new(self.connect(random)).store_list(StoreListRequest::default()).await.ok()?;
+        listed.into_inner().stores.into_iter().find_map(|store| Some(store.drain?.waits_for))
     }
 }
