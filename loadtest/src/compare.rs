@@ -105,7 +105,7 @@ impl Options {
 }
 
 /// How long a cluster may take to respond.
-const READY: Duration = Duration::from_secs(60);
+pub(crate) const READY: Duration = Duration::from_secs(60);
 
 /// Duration of a measurement during which keys change: long enough for the servers to clean up behind the writes (flushes, compactions).
 const WRITING: Duration = Duration::from_secs(30);
@@ -446,7 +446,7 @@ impl Ratio {
 }
 
 /// The middle value, or the mean of the two middle ones.
-fn median(mut figures: Vec<f64>) -> f64 {
+pub(crate) fn median(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);
     let middle = figures.len() / 2;
     match figures.len() {

@@ -13,6 +13,7 @@
 //! schedule, and any free worker does the next one. Latency counts from the scheduled start, so if a server is stuck for a second, this
 //! shows in each operation that should have started meanwhile. A worker does one operation at a time, so there are never more in flight
 //! than clients. Scheduled operations that wait for a free worker are the backlog; the report contains its size at the end.
+//! `flood` is an open loop without this limit, for more requests than the servers bear.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -31,6 +32,7 @@ use crate::report::Report;
 use crate::resources::{self, Memory, Usage};
 use crate::workload::{Common, Workload};
 
+pub mod flood;
 pub(crate) mod light;
 mod worker;
 

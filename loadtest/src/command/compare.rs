@@ -208,7 +208,7 @@ fn variable(text: &str) -> Result<(String, String), String> {
     variable.ok_or_else(|| format!("{text:?}: an environment variable looks like NAME=VALUE"))
 }
 
-fn write(path: Option<&Path>, text: &str) -> anyhow::Result<()> {
+pub(super) fn write(path: Option<&Path>, text: &str) -> anyhow::Result<()> {
     let Some(path) = path else { return Ok(()) };
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }

@@ -15,6 +15,7 @@ mod control_plane;
 mod growth;
 mod juicefs;
 mod moves;
+mod overload;
 mod overwrite;
 mod started;
 
@@ -137,6 +138,8 @@ enum Case {
     Growth(Growth),
     /// Measure splits, leadership transfers, replica moves and a rebalance, under a steady load
     Moves(Moves),
+    /// Offer braid and etcd more requests than they bear, with deadlines; count what is served, refused and timed out
+    Overload(overload::Overload),
     /// Overwrite the same keys on servers with automatic compaction; measure disk usage and latency while history is deleted
     Overwrite(Overwrite),
     /// Measure the store of a Kubernetes control plane: lease renewals of many nodes, pods that come and go, API servers that watch
@@ -151,6 +154,7 @@ impl Run {
             None => self.measure_one(),
             Some(Case::Growth(case)) => block_on(case.run()),
             Some(Case::Moves(case)) => block_on(case.run()),
+            Some(Case::Overload(case)) => case.run(),
             Some(Case::Overwrite(case)) => block_on(case.run()),
             Some(Case::ControlPlane(case)) => case.run(),
             Some(Case::Juicefs(case)) => block_on(case.run()),

@@ -29,7 +29,8 @@ pub struct Bar {
     pub wanted: Option<f64>,
 }
 
-const WIDTH: f64 = 1000.0;
+/// Of every chart.
+pub(crate) const WIDTH: f64 = 1000.0;
 const NAMES: f64 = 230.0;
 /// The two columns on the right: CPU and speed.
 const CPU: f64 = 155.0;
@@ -46,7 +47,7 @@ const MOST: f64 = 1024.0;
 
 const LEGEND: &str = "Bars: CPU time, with the lowest and the highest round. Dots: speed.";
 
-pub(crate) const STYLE: &str = "\
+const STYLE: &str = "\
   .back { fill: #ffffff } .text { fill: #1f2328 } .dim { fill: #59636e } .line { stroke: #d1d9e0 }
   .one { stroke: #59636e } .good { fill: #2f81c7 } .bad { fill: #d1622b } .spread { stroke: #1f2328 }
   .speed { fill: #1f2328 } .goal { stroke: #d1622b }
@@ -84,17 +85,7 @@ pub fn svg(title: &str, below: &str, bars: &[Bar]) -> String {
     let axis = Axis::over(bars);
     let plot_end = TOP + ROW * bars.len() as f64;
     let height = plot_end + BOTTOM;
-    let mut out = String::new();
-    push(
-        &mut out,
-        format_args!(
-            r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" aria-label="{}">"#,
-            escaped(title)
-        ),
-    );
-    push(&mut out, format_args!("<title>{}</title>\n<style>\n{STYLE}\n</style>", escaped(title)));
-    push(&mut out, format_args!(r#"<rect class="back" width="{WIDTH}" height="{height}"/>"#));
-    text(&mut out, "title text", "start", 16.0, 24.0, title);
+    let mut out = head(title, height);
     let goals = if bars.iter().any(|bar| bar.wanted.is_some()) { " Red lines: its goals." } else { "" };
     small(&mut out, 42.0, &format!("{LEGEND}{goals}"));
     for tick in axis.ticks() {
@@ -199,6 +190,29 @@ impl Axis {
 /// 2, 0.5, 0.125: as short as possible without rounding.
 fn plain(tick: f64) -> String {
     format!("{tick}")
+}
+
+/// The beginning of any chart: its size, style, background and title.
+pub(crate) fn head(title: &str, height: f64) -> String {
+    let mut out = String::new();
+    push(
+        &mut out,
+        format_args!(
+            r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img" aria-label="{}">"#,
+            escaped(title)
+        ),
+    );
+    push(&mut out, format_args!("<title>{}</title>\n<style>\n{STYLE}\n</style>", escaped(title)));
+    push(&mut out, format_args!(r#"<rect class="back" width="{WIDTH}" height="{height}"/>"#));
+    text(&mut out, "title text", "start", 16.0, 24.0, title);
+    out
+}
+
+/// Up to nine round numbers from 0 to `most`.
+pub(crate) fn ticks(most: f64) -> impl Iterator<Item = f64> {
+    let mut steps = (0..18).flat_map(|power| [1.0, 2.0, 5.0].map(|digit: f64| digit * 10_f64.powi(power)));
+    let step = steps.find(|step| 8.0 * step >= most).unwrap_or(most);
+    (0..9_u8).map(move |tick| f64::from(tick) * step).filter(move |tick| *tick <= most)
 }
 
 pub(crate) fn text(out: &mut String, class: &str, anchor: &str, x: f64, y: f64, content: &str) {

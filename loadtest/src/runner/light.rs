@@ -173,18 +173,18 @@ fn timespec(time: Duration) -> Timespec {
 }
 
 /// One connection with its socket.
-struct Line {
+pub(super) struct Line {
     /// The endpoint, for errors.
     name: String,
     socket: TcpStream,
-    http: Connection,
+    pub(super) http: Connection,
     input: Vec<u8>,
     /// How many bytes of `input` have arrived but not been read.
     arrived: usize,
 }
 
 impl Line {
-    fn open(address: &Address, path: &str) -> anyhow::Result<Self> {
+    pub(super) fn open(address: &Address, path: &str) -> anyhow::Result<Self> {
         let host =
             address.open_host().with_context(|| format!("{address}: this client needs plain HTTP without users"))?;
         let socket = TcpStream::connect(host).with_context(|| format!("cannot connect to {address}"))?;
@@ -201,7 +201,7 @@ impl Line {
     }
 
     /// Sends as much as the socket takes.
-    fn send(&mut self) -> anyhow::Result<()> {
+    pub(super) fn send(&mut self) -> anyhow::Result<()> {
         while !self.http.out.is_empty() {
             match self.socket.write(&self.http.out) {
                 Ok(bytes) => {
@@ -215,18 +215,19 @@ impl Line {
         Ok(())
     }
 
-    /// Reads what has arrived, and adds the calls that have ended to `ended`.
-    fn receive(&mut self, ended: &mut Vec<Ended>) -> anyhow::Result<()> {
+    /// Reads what has arrived, and adds the calls that have ended to `ended`. Returns whether more has arrived than there was room for.
+    pub(super) fn receive(&mut self, ended: &mut Vec<Ended>) -> anyhow::Result<bool> {
         match self.socket.read(&mut self.input[self.arrived..]) {
             Ok(0) => bail!("{} closed the connection", self.name),
             Ok(bytes) => self.arrived += bytes,
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => return Ok(()),
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => return Ok(false),
             Err(error) => return Err(error).with_context(|| format!("cannot read from {}", self.name)),
         }
+        let is_full = self.arrived == self.input.len();
         let read = self.http.receive(&self.input[..self.arrived], ended).with_context(|| self.name.clone())?;
         self.input.copy_within(read..self.arrived, 0);
         self.arrived -= read;
-        Ok(())
+        Ok(is_full)
     }
 }
 

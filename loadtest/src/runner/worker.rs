@@ -83,7 +83,7 @@ impl Measured {
     }
 }
 
-fn named(status: &Status) -> String {
+pub(super) fn named(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 

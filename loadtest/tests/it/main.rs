@@ -4,6 +4,7 @@ mod churn;
 mod control_plane;
 mod differential;
 mod faults;
+mod flood;
 mod lease;
 mod load_and_verify;
 mod memory;

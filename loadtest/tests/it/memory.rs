@@ -42,6 +42,8 @@ pub enum Fault {
     Repeated,
     /// Not done: the server asks the client to retry later.
     Busy,
+    /// Not done: the server has too many requests.
+    Refused,
     /// Never answered.
     Hangs,
     /// Done, but not sent to watches.
@@ -240,6 +242,7 @@ impl Kv for Service {
         let prev_kv = state.keys.get(&request.key).filter(|_| request.prev_kv).cloned();
         match fault {
             Fault::Busy => return Err(Status::unavailable("etcdserver: no leader")),
+            Fault::Refused => return Err(Status::resource_exhausted("etcdserver: too many requests")),
             // The revision is used up, as if the write had been lost after it was acknowledged.
             Fault::Forgotten => state.revision += 1,
             Fault::Repeated => {

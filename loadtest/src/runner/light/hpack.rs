@@ -1,6 +1,8 @@
 //! Header blocks (HPACK, RFC 7541), for a gRPC client whose requests all have the same headers and that reads only the status of a
 //! response.
 
+use std::time::Duration;
+
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// `:method: POST` and `:scheme: http`, which are in the static table.
@@ -27,6 +29,16 @@ pub fn first(path: &str, authority: &str) -> Vec<u8> {
 
 /// The headers of every further request: the same, by their numbers. The newest entry of the server's table is number 62.
 pub const NEXT: [u8; 7] = [POST_HTTP[0], POST_HTTP[1], 0x80 | 66, 0x80 | 65, 0x80 | 64, 0x80 | 63, 0x80 | 62];
+
+/// Adds `grpc-timeout`, which the server does not add to its table. It is rounded up, so the server never gives up before the client.
+pub fn put_timeout(block: &mut Vec<u8>, timeout: Duration) {
+    /// gRPC allows eight digits.
+    const MILLIS_MAX: u128 = 99_999_999;
+    let millis = timeout.as_micros().div_ceil(1_000).clamp(1, MILLIS_MAX);
+    block.push(0);
+    put_text(block, "grpc-timeout");
+    put_text(block, &format!("{millis}m"));
+}
 
 fn put_text(block: &mut Vec<u8>, text: &str) {
     assert!(text.len() < 127, "{text:?} is too long for a length of one byte");

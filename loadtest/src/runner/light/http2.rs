@@ -1,13 +1,16 @@
 //! One HTTP/2 connection (RFC 9113) for gRPC calls of one method, without its socket: bytes come in and go out.
 //!
 //! 1. `call` queues a request. It is sent as soon as the server's limits allow: the number of streams, and the windows of the connection and
-//!    of the stream.
+//!    of the stream. A caller with a queue of its own uses `has_room` and `start` instead, and can `cancel` the call.
 //! 2. `receive` reads the server's frames, and returns the calls that have ended.
 //! 3. The server may send as much as it wants: the windows that it is given are larger than all responses that are under way.
 //!
 //! Frames that a gRPC server does not send (padding, pushes, headers in several frames) are errors, and so is the end of the connection.
 
+use std::borrow::Cow;
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use tonic::{Code, Status};
@@ -53,11 +56,20 @@ const WINDOW: u32 = 1 << 30;
 const TABLE_BYTES: u32 = 4096;
 /// The largest payload of a frame unless the receiver allows more. This client does not.
 pub const FRAME_BYTES_MAX: usize = 16_384;
+/// With this many bytes in `out`, there is no room for another call.
+const OUT_BYTES_MAX: usize = 64 << 10;
+/// How many header blocks are remembered with their status.
+const STATUSES_MAX: usize = 8;
+
+/// How a call ended. Calls share their errors, because most calls of a flood end with the same one.
+type Ending = Result<(), Arc<Status>>;
 
 /// The connection.
 pub struct Connection {
     /// Bytes for the server. The sender removes them.
     pub out: Vec<u8>,
+    /// The method streams in both directions. A request then leaves its stream open, and the call is cancelled at the first message.
+    pub is_streaming: bool,
     /// Headers of the first request.
     first: Vec<u8>,
     /// Id of the next stream.
@@ -76,12 +88,13 @@ pub struct Connection {
     frame_bytes_max: usize,
     /// Bytes of responses that the server's window has not been refilled for.
     received: u32,
-    /// The last header block that was read and said that a call succeeded. Usually the next one is the same.
-    success: Option<Vec<u8>>,
+    /// The latest header blocks that ended calls, with what they said. Usually the next one is among them.
+    statuses: VecDeque<(Vec<u8>, Ending)>,
 }
 
 struct Stream {
     caller: usize,
+    /// Empty once it has been sent.
     request: Vec<u8>,
     sent: usize,
     /// What the server has added to the stream's window.
@@ -94,17 +107,30 @@ struct Stream {
 pub struct Ended {
     /// Who called.
     pub caller: usize,
-    response: Result<Vec<u8>, Status>,
+    response: Result<Vec<u8>, Arc<Status>>,
 }
 
 impl Ended {
     /// The response, if the call succeeded.
     pub fn message(&self) -> Result<&[u8], Status> {
-        let response = self.response.as_ref().map_err(Status::clone)?;
-        match response.split_first_chunk::<PREFIX>() {
-            Some(([0, length @ ..], message)) if u32::from_be_bytes(*length) as usize == message.len() => Ok(message),
+        let response = self.response.as_ref().map_err(|status| Status::clone(status))?;
+        match first_message(response) {
+            Some((message, [])) => Ok(message),
             _ => Err(Status::internal("the server did not send exactly one message")),
         }
+    }
+
+    /// The error that ended the call, without a copy.
+    pub fn error(&self) -> Option<&Status> {
+        self.response.as_ref().err().map(Arc::as_ref)
+    }
+}
+
+/// The first message of a response, and what follows it; none if it has not arrived completely.
+fn first_message(response: &[u8]) -> Option<(&[u8], &[u8])> {
+    match response.split_first_chunk::<PREFIX>()? {
+        ([0, length @ ..], rest) => rest.split_at_checked(u32::from_be_bytes(*length) as usize),
+        _ => None,
     }
 }
 
@@ -130,6 +156,7 @@ impl Connection {
         put_frame(&mut out, WINDOW_UPDATE, 0, 0, &(WINDOW - WINDOW_AT_FIRST).to_be_bytes());
         Self {
             out,
+            is_streaming: false,
             first: hpack::first(path, authority),
             next: 1,
             queue: VecDeque::new(),
@@ -140,7 +167,7 @@ impl Connection {
             window: WINDOW_AT_FIRST.into(),
             frame_bytes_max: FRAME_BYTES_MAX,
             received: 0,
-            success: None,
+            statuses: VecDeque::new(),
         }
     }
 
@@ -148,6 +175,33 @@ impl Connection {
     pub fn call(&mut self, caller: usize, request: Vec<u8>) {
         self.queue.push_back((caller, request));
         self.send();
+    }
+
+    /// Whether a request would leave at once: the server allows another stream, and nothing much waits to be sent.
+    pub fn has_room(&self) -> bool {
+        self.has_free_stream() && self.sending.is_empty() && self.out.len() < OUT_BYTES_MAX
+    }
+
+    /// Opens a stream for a request, for which there must be room, and tells the server the timeout. Returns the stream's id.
+    pub fn start(&mut self, caller: usize, request: Vec<u8>, timeout: Duration) -> u32 {
+        let id = self.open(caller, request, Some(timeout));
+        self.send();
+        id
+    }
+
+    /// Cancels a call. False if it has ended before.
+    pub fn cancel(&mut self, id: u32) -> bool {
+        if self.streams.remove(&id).is_none() {
+            return false;
+        }
+        put_frame(&mut self.out, RST_STREAM, 0, id, &CANCEL.to_be_bytes());
+        self.send();
+        true
+    }
+
+    /// The number of calls that have a stream.
+    pub fn calls(&self) -> usize {
+        self.streams.len()
     }
 
     /// Reads all frames that have arrived completely, and adds the calls that have ended to `ended`. Returns how many bytes were read; the
@@ -177,20 +231,25 @@ impl Connection {
         match kind {
             DATA => {
                 self.received += payload.len() as u32;
-                if let Some(stream) = self.streams.get_mut(&stream) {
-                    stream.response.extend_from_slice(payload);
-                }
-                if flags & END_STREAM != 0 {
-                    self.end(stream, Err(without_status()), ended);
+                let Some(Stream { response, .. }) = self.streams.get_mut(&stream) else { return Ok(()) };
+                response.extend_from_slice(payload);
+                if self.is_streaming
+                    && let Some((message, _)) = first_message(response)
+                {
+                    response.truncate(PREFIX + message.len());
+                    self.end(stream, Ok(()), ended);
+                } else if flags & END_STREAM != 0 {
+                    self.end(stream, Err(without_status().into()), ended);
                 }
             }
+            HEADERS | RST_STREAM if !self.streams.contains_key(&stream) => {}
             HEADERS if flags & END_STREAM != 0 => {
                 let status = self.status(payload);
                 self.end(stream, status, ended);
             }
             RST_STREAM => {
                 let status = Status::unavailable(format!("the server reset the stream: error {}", number(payload)));
-                self.end(stream, Err(status), ended);
+                self.end(stream, Err(status.into()), ended);
             }
             SETTINGS if flags & ACK == 0 => self.settle(payload)?,
             PING if flags & ACK == 0 => put_frame(&mut self.out, PING, ACK, 0, payload),
@@ -229,39 +288,51 @@ impl Connection {
     }
 
     /// The status in the last header block of a call.
-    fn status(&mut self, block: &[u8]) -> Result<(), Status> {
-        if self.success.as_deref() == Some(block) {
-            return Ok(());
+    fn status(&mut self, block: &[u8]) -> Ending {
+        if let Some((_, ending)) = self.statuses.iter().find(|(known, _)| known == block) {
+            return ending.clone();
         }
         let fields = hpack::read(block);
         let status = fields.and_then(|fields| Status::from_header_map(&fields)).unwrap_or_else(without_status);
-        if status.code() != Code::Ok {
-            return Err(status);
-        }
-        self.success = Some(block.to_vec());
-        Ok(())
+        let ending = if status.code() == Code::Ok { Ok(()) } else { Err(Arc::new(status)) };
+        self.statuses.truncate(STATUSES_MAX - 1);
+        self.statuses.push_front((block.to_vec(), ending.clone()));
+        ending
     }
 
-    fn end(&mut self, id: u32, status: Result<(), Status>, ended: &mut Vec<Ended>) {
+    fn end(&mut self, id: u32, status: Ending, ended: &mut Vec<Ended>) {
         let Some(stream) = self.streams.remove(&id) else { return };
-        if stream.sent < stream.request.len() {
+        if self.is_streaming || !stream.request.is_empty() {
             put_frame(&mut self.out, RST_STREAM, 0, id, &CANCEL.to_be_bytes());
         }
         ended.push(Ended { caller: stream.caller, response: status.map(|()| stream.response) });
     }
 
+    fn has_free_stream(&self) -> bool {
+        self.streams.len() < self.streams_max.unwrap_or(0)
+    }
+
+    /// Sends the headers of a request. Returns the id of its stream.
+    fn open(&mut self, caller: usize, request: Vec<u8>, timeout: Option<Duration>) -> u32 {
+        let id = self.next;
+        assert!(id <= i32::MAX as u32, "a connection has no more than a billion streams");
+        self.next += 2;
+        let mut headers = Cow::from(if id == 1 { &self.first[..] } else { &hpack::NEXT[..] });
+        if let Some(timeout) = timeout {
+            hpack::put_timeout(headers.to_mut(), timeout);
+        }
+        put_frame(&mut self.out, HEADERS, END_HEADERS, id, &headers);
+        self.streams.insert(id, Stream { caller, request, sent: 0, granted: 0, response: Vec::new() });
+        self.sending.push(id);
+        id
+    }
+
     /// Sends as much of the requests as the server allows.
     fn send(&mut self) {
-        while self.streams.len() < self.streams_max.unwrap_or(0)
+        while self.has_free_stream()
             && let Some((caller, request)) = self.queue.pop_front()
         {
-            let id = self.next;
-            assert!(id <= i32::MAX as u32, "a connection has no more than a billion streams");
-            self.next += 2;
-            let headers = if id == 1 { &self.first[..] } else { &hpack::NEXT[..] };
-            put_frame(&mut self.out, HEADERS, END_HEADERS, id, headers);
-            self.streams.insert(id, Stream { caller, request, sent: 0, granted: 0, response: Vec::new() });
-            self.sending.push(id);
+            self.open(caller, request, None);
         }
         let mut sending = std::mem::take(&mut self.sending);
         sending.retain(|&id| self.send_from(id));
@@ -278,11 +349,12 @@ impl Connection {
             if piece == 0 {
                 return true;
             }
-            let flags = if piece == rest.len() { END_STREAM } else { 0 };
+            let flags = if piece == rest.len() && !self.is_streaming { END_STREAM } else { 0 };
             put_frame(&mut self.out, DATA, flags, id, &rest[..piece]);
             stream.sent += piece;
             self.window -= piece as i64;
         }
+        stream.request = Vec::new();
         false
     }
 }

@@ -1,10 +1,9 @@
 //! Puts per second while stores join, as an SVG chart. The stages follow each other without the measurements between them.
 
 use super::{Part, Row};
-use crate::compare::chart::{STYLE, push, small, text};
+use crate::compare::chart::{WIDTH, head, push, small, text, ticks};
 
 const TITLE: &str = "Puts per second while stores join";
-const WIDTH: f64 = 1000.0;
 const HEIGHT: f64 = 420.0;
 /// The edges of the plot.
 const LEFT: f64 = 64.0;
@@ -21,7 +20,11 @@ pub fn svg(rows: &[Row], store_cpu_percent: f64) -> Option<String> {
     let most = 1.05 * stages.iter().flat_map(|row| &row.timeline).map(|point| point.1).fold(1.0, f64::max);
     let x = |second: f64| LEFT + (RIGHT - LEFT) * second / seconds;
     let y = |rate: f64| BOTTOM - (BOTTOM - TOP) * rate / most;
-    let mut out = head(store_cpu_percent);
+    let mut out = head(TITLE, HEIGHT);
+    if store_cpu_percent > 0.0 {
+        let share = format!("Each store has {store_cpu_percent} % of a core, for puts and for moving replicas.");
+        small(&mut out, 42.0, &share);
+    }
     for rate in ticks(most) {
         push(&mut out, format_args!(r#"<path class="line" d="M{LEFT} {:.1}H{RIGHT}"/>"#, y(rate)));
         text(&mut out, "dim", "end", LEFT - 8.0, y(rate) + 4.5, &format!("{rate:.0}"));
@@ -39,29 +42,6 @@ pub fn svg(rows: &[Row], store_cpu_percent: f64) -> Option<String> {
     let pen = r##"fill="none" stroke="#2f81c7" stroke-width="2" stroke-linejoin="round""##;
     push(&mut out, format_args!("<polyline {pen} points=\"{}\"/>\n</svg>", points.join(" ")));
     Some(out)
-}
-
-fn head(store_cpu_percent: f64) -> String {
-    let size = format!(r#"width="{WIDTH}" height="{HEIGHT}""#);
-    let mut out =
-        format!(r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" {size} role="img">"#);
-    push(&mut out, format_args!("\n<title>{TITLE}</title>\n<style>\n{STYLE}\n</style>\n<rect class=\"back\" {size}/>"));
-    text(&mut out, "title text", "start", 16.0, 24.0, TITLE);
-    if store_cpu_percent > 0.0 {
-        small(
-            &mut out,
-            42.0,
-            &format!("Each store has {store_cpu_percent} % of a core, for puts and for moving replicas."),
-        );
-    }
-    out
-}
-
-/// Up to nine round numbers from 0 to `most`.
-fn ticks(most: f64) -> impl Iterator<Item = f64> {
-    let mut steps = (0..18).flat_map(|power| [1.0, 2.0, 5.0].map(|digit: f64| digit * 10_f64.powi(power)));
-    let step = steps.find(|step| 8.0 * step >= most).unwrap_or(most);
-    (0..9_u8).map(move |tick| f64::from(tick) * step).filter(move |tick| *tick <= most)
 }
 
 #[cfg(test)]

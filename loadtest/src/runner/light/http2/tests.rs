@@ -171,3 +171,40 @@ fn frames_that_are_not_supported_end_the_connection() {
         assert!(error.contains(want), "{error}");
     }
 }
+
+#[test]
+fn a_call_tells_its_timeout_and_can_be_cancelled_until_it_ends() {
+    let mut connection = connected(&[(MAX_CONCURRENT_STREAMS, 2)]);
+    sent(&mut connection, 0);
+    assert!(connection.has_room());
+    let id = connection.start(8, request(|out| out.push(1)), Duration::from_micros(250_001));
+    let (headers, _) = Frame::read(&connection.out).unwrap().unwrap();
+    let timeout = headers.payload.strip_prefix(&hpack::NEXT[..]).unwrap();
+    assert_eq!(hpack::read(timeout).unwrap()["grpc-timeout"], "251m");
+    sent(&mut connection, 0);
+    assert!(!connection.has_room());
+    assert!(connection.cancel(id) && !connection.cancel(id) && connection.has_room());
+    assert_eq!(sent(&mut connection, 0), [(RST_STREAM, 0, id, 4)]);
+    assert!(receive(&mut connection, &frame(HEADERS, END_HEADERS | END_STREAM, id, &trailers("0"))).is_empty());
+}
+
+#[test]
+fn there_is_no_room_while_a_request_waits_for_its_window() {
+    let mut connection = connected(&[(INITIAL_WINDOW_SIZE, 20)]);
+    let id = connection.start(8, request(|out| out.resize(100, 1)), Duration::from_secs(1));
+    assert!(!connection.has_room());
+    assert!(connection.cancel(id) && connection.has_room());
+}
+
+#[test]
+fn a_streaming_call_stays_open_until_its_first_message() {
+    let mut connection = connected(&[]);
+    connection.is_streaming = true;
+    sent(&mut connection, 0);
+    connection.call(8, request(|out| out.push(1)));
+    assert_eq!(sent(&mut connection, 0)[1], (DATA, 0, 3, 6));
+    let two = request(|out| out.extend_from_slice(b"yes")).repeat(2);
+    assert!(receive(&mut connection, &frame(DATA, 0, 3, &two[..6])).is_empty());
+    assert_eq!(receive(&mut connection, &frame(DATA, 0, 3, &two[6..]))[0].message().unwrap(), b"yes");
+    assert_eq!(sent(&mut connection, 0), [(RST_STREAM, 0, 3, 4)]);
+}

@@ -1,0 +1,101 @@
+//! The results under overload, as Markdown.
+
+use super::{Report, Trial};
+use crate::compare::chart::push;
+use crate::compare::median;
+use crate::histogram::Summary;
+
+const HEAD: &str = "| system | load | deadline | offered/s | sent/s | served/s | goodput | refused/s | timed out/s | failed/s \
+                    | p50 ms | p99 ms | leader changes | light client: lost | p99 ms | lease |\n\
+                    |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
+
+/// A line for each closed loop and each cell, and then the notes.
+pub fn markdown(report: &Report) -> String {
+    let versions: Vec<_> = report.sides.iter().map(|side| side.version.as_str()).collect();
+    let mut text =
+        format!("Floods of {} at three servers on one core: {}\n\n{HEAD}\n", report.requests, versions.join(", "));
+    let mut notes = String::new();
+    for side in &report.sides {
+        let cells = side.cells.iter();
+        let cells =
+            cells.map(|(cell, trials)| (format!("{}x", cell.load), format!("{} s", cell.deadline_seconds), trials));
+        for (load, deadline, trials) in [("closed".to_owned(), "–".to_owned(), &side.closed)].into_iter().chain(cells)
+        {
+            push(&mut text, format_args!("| {} | {load} | {deadline} | {} |", side.name, figures(trials).join(" | ")));
+            for (round, trial) in (1..).zip(trials) {
+                for note in &trial.notes {
+                    push(&mut notes, format_args!("- {}, {load}, {deadline}, round {round}: {note}", side.name));
+                }
+            }
+        }
+    }
+    text + "\nLeader changes and the light client's losses are sums of the rounds; the other figures are medians.\n"
+        + &notes
+}
+
+/// The median of a figure over the rounds.
+pub(super) fn median_of(trials: &[Trial], figure: impl Fn(&Trial) -> f64) -> f64 {
+    median(trials.iter().map(figure).collect())
+}
+
+fn figures(trials: &[Trial]) -> [String; 13] {
+    let rate = |figure: fn(&Trial) -> f64| format!("{:.0}", median_of(trials, figure));
+    let sum = |figure: fn(&Trial) -> u64| trials.iter().map(figure).sum::<u64>();
+    let leader_changes: Option<u64> = trials.iter().map(|trial| trial.leader_changes).sum();
+    [
+        rate(|trial| trial.offered),
+        rate(|trial| trial.sent),
+        rate(|trial| trial.served),
+        rate(Trial::goodput_percent) + " %",
+        rate(|trial| trial.refused),
+        rate(|trial| trial.timed_out),
+        rate(|trial| trial.failed),
+        millis(trials.iter().map(|trial| trial.latency), |latency| latency.p50_us),
+        millis(trials.iter().map(|trial| trial.latency), |latency| latency.p99_us),
+        leader_changes.map_or_else(|| "?".to_owned(), |changes| changes.to_string()),
+        format!("{} of {}", sum(|trial| trial.light.lost()), sum(|trial| trial.light.due)),
+        millis(trials.iter().map(|trial| trial.light_latency), |latency| latency.p99_us),
+        match sum(|trial| u64::from(!trial.lease_lived)) {
+            0 => "lived".to_owned(),
+            expired => format!("expired in {expired} of {}", trials.len()),
+        },
+    ]
+}
+
+/// The median over the rounds in which anything was served.
+fn millis(rounds: impl Iterator<Item = Summary>, micros: fn(Summary) -> f64) -> String {
+    let micros = median(rounds.filter(|latency| latency.count > 0).map(micros).collect());
+    if micros.is_nan() { "–".to_owned() } else { format!("{:.0}", micros / 1e3) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::overload::{Cell, Side};
+    use crate::runner::flood::Counts;
+
+    #[test]
+    fn one_bad_round_shows_in_the_sums_and_the_notes_but_not_in_the_medians() {
+        let good = Trial {
+            borne: 1_000.0,
+            offered: 2_000.0,
+            sent: 1_990.0,
+            served: 900.0,
+            refused: 1_090.0,
+            timed_out: 10.0,
+            latency: Summary { count: 1, p50_us: 20e3, p99_us: 300e3, ..Summary::default() },
+            leader_changes: Some(0),
+            light: Counts { due: 200, ..Counts::default() },
+            lease_lived: true,
+            ..Trial::default()
+        };
+        let light = Counts { due: 200, refused: 3, timed_out: 4, ..Counts::default() };
+        let bad = Trial { borne: 500.0, leader_changes: Some(2), light, notes: vec!["why".into()], ..Trial::default() };
+        let cells = vec![(Cell { load: 2.0, deadline_seconds: 0.5 }, vec![good.clone(), bad, good.clone()])];
+        let side = Side { name: "braid".into(), version: "1".into(), closed: vec![good], cells };
+        let text = markdown(&Report { requests: "puts", sides: vec![side] });
+        let line = "| braid | 2x | 0.5 s | 2000 | 1990 | 900 | 90 % | 1090 | 10 | 0 | 20 | 300 | 2 | 7 of 600 | – | expired in 1 of 3 |";
+        assert!(text.contains(line) && text.contains("- braid, 2x, 0.5 s, round 2: why"), "{text}");
+        assert!(HEAD.lines().all(|head| head.matches('|').count() == line.matches('|').count()));
+    }
+}

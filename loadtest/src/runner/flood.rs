@@ -1,0 +1,264 @@
+//! An open loop with deadlines: requests start on schedule, however many are unanswered. It runs on one thread, with the cheap client.
+//!
+//! Once in a `TICK`, it
+//! 1. reads the responses that have arrived;
+//! 2. gives up the requests whose deadline has passed, and cancels those that were sent;
+//! 3. queues the requests that are due, and sends them on the connections in turn, as far as flow control allows. Each tells the server how
+//!    much time it has left.
+//!
+//! Latency and the deadline count from the time when a request was due. No request is repeated. If a connection breaks, its requests fail,
+//! and it is opened again. After the end, the loop waits until every request has an outcome.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::light::Line;
+use super::light::http2::{self, Ended};
+use crate::client::Address;
+use crate::keys::{Distribution, KeySpace, Picker};
+
+mod request;
+mod tally;
+
+pub use request::Request;
+use tally::Outcome;
+pub use tally::{Counts, Period, Tally};
+
+/// What to send.
+#[derive(Debug, Clone)]
+pub struct Flood {
+    /// The endpoints, used in turn. They must have neither TLS nor users.
+    pub endpoints: Vec<Address>,
+    /// TCP connections.
+    pub connections: usize,
+    /// The type of all requests.
+    pub request: Request,
+    /// Keys and value size.
+    pub keys: KeySpace,
+    /// Makes keys and values repeatable.
+    pub seed: u64,
+    /// When requests are due.
+    pub pace: Pace,
+    /// How long a client waits for an answer.
+    pub deadline: Duration,
+    /// Warm-up time before the window.
+    pub warmup: Duration,
+    /// Length of the window.
+    pub duration: Duration,
+}
+
+/// When requests are due.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Pace {
+    /// This many in a second, at equal intervals.
+    Rate(f64),
+    /// Whenever fewer than this many are in progress: a closed loop, to find what the servers bear with the same requests.
+    Clients(usize),
+}
+
+/// Sending and receiving in batches makes a request cheap. It is also the resolution of latencies.
+const TICK: Duration = Duration::from_millis(1);
+
+/// The pause before a connection is opened again doubles, from the first of these to the second.
+const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
+
+impl Flood {
+    /// Runs it on this thread. No further request is due once `stop` is set.
+    pub fn run(&self, stop: &AtomicBool) -> anyhow::Result<Tally> {
+        let mut run = Run::new(self)?;
+        let mut end = self.warmup + self.duration;
+        loop {
+            let began = run.start.elapsed();
+            if stop.load(Ordering::Relaxed) {
+                end = end.min(began);
+            }
+            run.receive();
+            let now = run.start.elapsed();
+            run.expire(now);
+            run.offer(now, end);
+            run.send(now);
+            if now >= end && run.tally.whole.counts.in_progress() == 0 {
+                return Ok(run.tally);
+            }
+            let done = run.start.elapsed();
+            if done < began + TICK {
+                thread::sleep(began + TICK - done);
+                run.tally.rest(done..run.start.elapsed());
+            }
+        }
+    }
+
+    /// Opens the connection with this number.
+    fn connect(&self, number: usize) -> anyhow::Result<Line> {
+        let mut line = Line::open(&self.endpoints[number % self.endpoints.len()], self.request.path())?;
+        line.http.is_streaming = self.request == Request::Watch;
+        Ok(line)
+    }
+}
+
+/// A flood in progress. All times count from `start`.
+struct Run<'a> {
+    flood: &'a Flood,
+    start: Instant,
+    picker: Picker,
+    links: Vec<Link>,
+    /// The connection whose turn was last.
+    turn: usize,
+    /// When each request was due that has not been sent, in order.
+    waiting: VecDeque<Duration>,
+    tally: Tally,
+}
+
+/// A connection that is opened again if it breaks.
+struct Link {
+    /// None while it is broken.
+    line: Option<Line>,
+    /// The deadline and the stream of each request that was sent on it, in order. Many have ended already.
+    deadlines: VecDeque<(Duration, u32)>,
+    reopen_at: Duration,
+    pause: Duration,
+}
+
+impl<'a> Run<'a> {
+    fn new(flood: &'a Flood) -> anyhow::Result<Self> {
+        anyhow::ensure!(!flood.endpoints.is_empty() && flood.connections > 0, "a flood needs a connection");
+        flood.request.check_keys(&flood.keys)?;
+        let link =
+            |line| Link { line: Some(line), deadlines: VecDeque::new(), reopen_at: Duration::ZERO, pause: PAUSES[0] };
+        Ok(Self {
+            flood,
+            links: (0..flood.connections).map(|number| flood.connect(number).map(link)).collect::<Result<_, _>>()?,
+            picker: Picker::new(&flood.keys, Distribution::Uniform, flood.seed, 0, 1),
+            turn: 0,
+            waiting: VecDeque::new(),
+            tally: Tally::new(flood.warmup..flood.warmup + flood.duration),
+            start: Instant::now(),
+        })
+    }
+
+    fn receive(&mut self) {
+        let mut ended = Vec::new();
+        for link in &mut self.links {
+            while let Some(line) = &mut link.line {
+                let has_more = line.receive(&mut ended);
+                let now = self.start.elapsed();
+                for call in ended.drain(..) {
+                    link.pause = PAUSES[0];
+                    self.tally.end(now, outcome(self.flood, &call, now));
+                }
+                match has_more {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => link.lose(&error, now, &mut self.tally),
+                }
+            }
+        }
+    }
+
+    fn expire(&mut self, now: Duration) {
+        while self.waiting.front().is_some_and(|due| *due + self.flood.deadline <= now) {
+            self.waiting.pop_front();
+            self.tally.end(now, Outcome::TimedOut);
+        }
+        for Link { line, deadlines, .. } in &mut self.links {
+            while let Some(&(_, stream)) = deadlines.front().filter(|(deadline, _)| *deadline <= now) {
+                deadlines.pop_front();
+                if line.as_mut().is_some_and(|line| line.http.cancel(stream)) {
+                    self.tally.end(now, Outcome::TimedOut);
+                }
+            }
+        }
+    }
+
+    /// Queues the requests that are due by now, and before `end`.
+    fn offer(&mut self, now: Duration, end: Duration) {
+        loop {
+            let counts = &self.tally.whole.counts;
+            let due = match self.flood.pace {
+                Pace::Rate(rate) => Duration::try_from_secs_f64(counts.due as f64 / rate).ok(),
+                Pace::Clients(clients) => (counts.in_progress() < clients as u64).then_some(now),
+            };
+            let Some(due) = due.filter(|due| *due <= now && *due < end) else { return };
+            self.tally.offer(due, now);
+            self.waiting.push_back(due);
+        }
+    }
+
+    /// Sends until no request waits, or no connection takes any more.
+    fn send(&mut self, now: Duration) {
+        self.reopen(now);
+        loop {
+            self.deal(now);
+            for link in &mut self.links {
+                if let Some(Err(error)) = link.line.as_mut().map(Line::send) {
+                    link.lose(&error, now, &mut self.tally);
+                }
+            }
+            let mut lines = self.links.iter().filter_map(|link| link.line.as_ref());
+            if self.waiting.is_empty() || !lines.any(|line| line.http.has_room()) {
+                return;
+            }
+        }
+    }
+
+    /// Gives waiting requests to the connections that have room, in turn. A call's `caller` is its due time in microseconds.
+    fn deal(&mut self, now: Duration) {
+        let mut skipped = 0;
+        while skipped < self.links.len()
+            && let Some(&due) = self.waiting.front()
+        {
+            self.turn = (self.turn + 1) % self.links.len();
+            let Link { line, deadlines, .. } = &mut self.links[self.turn];
+            let Some(line) = line.as_mut().filter(|line| line.http.has_room()) else {
+                skipped += 1;
+                continue;
+            };
+            let request = http2::request(|out| self.flood.request.write(&mut self.picker, out));
+            let deadline = due + self.flood.deadline;
+            let stream = line.http.start(due.as_micros() as usize, request, deadline.saturating_sub(now));
+            deadlines.push_back((deadline, stream));
+            self.waiting.pop_front();
+            self.tally.send(now);
+            skipped = 0;
+        }
+    }
+
+    fn reopen(&mut self, now: Duration) {
+        for (number, link) in self.links.iter_mut().enumerate() {
+            if link.line.is_none() && link.reopen_at <= now {
+                match self.flood.connect(number) {
+                    Ok(line) => link.line = Some(line),
+                    Err(error) => link.lose(&error, now, &mut self.tally),
+                }
+            }
+        }
+    }
+}
+
+impl Link {
+    /// The connection has broken, or could not be opened.
+    fn lose(&mut self, error: &anyhow::Error, now: Duration, tally: &mut Tally) {
+        let calls = self.line.take().map_or(0, |line| line.http.calls());
+        tally.lose(now, calls as u64, format!("{error:#}"));
+        self.deadlines.clear();
+        self.reopen_at = now + self.pause;
+        self.pause = PAUSES[1].min(self.pause * 2);
+    }
+}
+
+/// What a response means that was read at `now`.
+fn outcome(flood: &Flood, call: &Ended, now: Duration) -> Outcome {
+    let latency = now.saturating_sub(Duration::from_micros(call.caller as u64));
+    if latency >= flood.deadline {
+        return Outcome::TimedOut;
+    }
+    if let Some(status) = call.error() {
+        return Outcome::of(status);
+    }
+    match call.message().and_then(|response| flood.request.check(response)) {
+        Ok(()) => Outcome::Served(latency),
+        Err(status) => Outcome::of(&status),
+    }
+}
