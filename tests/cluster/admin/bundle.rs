@@ -1,12 +1,17 @@
 //! `braid admin bundle`: what the file has, and what it must not have.
 
+use std::io::{self, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
+use std::sync::Arc;
+use std::thread;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::clients::output;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, run, wait_for};
+use crate::harness::{Cluster, free_url, run, texts, wait_for};
 
 const KEY: &str = "/plantedkey/a";
 const BOUND: &str = "plantedbound";
@@ -95,6 +100,51 @@ fn a_bundle_needs_root_but_no_majority_and_has_no_secrets() {
     must_lack(&text, "planted");
     cluster.process("n3").kill().unwrap();
     must_refuse(&cluster);
+}
+
+/// Passes connections at `listener` on to `target`. Returns what callers have sent so far.
+fn overhear(listener: TcpListener, target: String) -> Arc<Mutex<Vec<u8>>> {
+    let heard = Arc::new(Mutex::new(Vec::new()));
+    let noted = Arc::clone(&heard);
+    thread::spawn(move || {
+        for mut caller in listener.incoming().flatten() {
+            let Ok(mut callee) = TcpStream::connect(&target) else { continue };
+            let (mut from, mut to) = (callee.try_clone().unwrap(), caller.try_clone().unwrap());
+            thread::spawn(move || io::copy(&mut from, &mut to));
+            let (noted, mut bytes) = (Arc::clone(&noted), [0; 4_096]);
+            thread::spawn(move || {
+                while let Ok(count @ 1..) = caller.read(&mut bytes) {
+                    noted.lock().extend(&bytes[..count]);
+                    _ = callee.write_all(&bytes[..count]);
+                }
+            });
+        }
+    });
+    heard
+}
+
+#[test]
+fn a_password_goes_only_to_the_given_endpoints() {
+    let mut cluster = Cluster::servers_of(1, &["--bcrypt-cost=4"]);
+    let (server, proxy, peer) = (cluster.endpoints[0].clone(), free_url(), cluster.metrics_of("n1"));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let advertised = format!("http://{}", listener.local_addr().unwrap());
+    let heard = overhear(listener, proxy.replace("http://", ""));
+    let urls = ["--listen-client-urls", &proxy, "--advertise-client-urls", &advertised];
+    cluster.spawn("x1", texts(&[&["proxy", "--name=x1", "--placement-endpoints", &peer], &urls[..]].concat()));
+    for command in ["user add root:plantedpassword", "user grant-role root root", "auth enable"] {
+        Etcdctl::of(&cluster).lines(&command.split(' ').collect::<Vec<_>>());
+    }
+    let has_password = || String::from_utf8_lossy(&heard.lock()).contains("plantedpassword");
+
+    wait_for("the proxy to be asked, and to want a password", || {
+        let missing = bundle(&cluster, &server, &[ROOT]).0["missing"].to_string();
+        assert!(!has_password());
+        missing.contains("it requires the password, which is sent only to --endpoints").then_some(())
+    });
+    let both = format!("{server},{advertised}");
+    wait_for("both processes", || (names(&bundle(&cluster, &both, &[ROOT]).0) == ["n1", "x1"]).then_some(()));
+    assert!(has_password());
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //!
 //! Administrators often reach only client ports, so a proxy asks the processes with a cluster port for them. Separate proxies have none, and
 //! are asked at their client address. If an endpoint is itself a cluster port, the others are dialled directly.
+//!
+//! The password goes only to `--endpoints`. Another program may have taken the address that a proxy once advertised.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -37,7 +39,7 @@ pub struct Caller {
     urls: Vec<Url>,
     dial: Dial,
     timeout: Duration,
-    /// With only the user and the password.
+    /// With only the user and the password. For `urls` alone.
     signed: DescribeRequest,
 }
 
@@ -171,10 +173,10 @@ impl Caller {
         let peer_addr = known.peer_addr.clone();
         if peer_addr.is_empty() {
             let mut urls = known.client_urls.iter().filter_map(|url| url.parse::<Url>().ok());
-            let Some(url) = urls.find(|url| is_as_safe(url, &endpoint.url)) else {
+            let Some(url) = urls.find(|url| is_like(url, &endpoint.url)) else {
                 bail!("it advertises no address like {}; add it to --endpoints", endpoint.url);
             };
-            Ok((self.channel(&url)?, self.signed.clone()))
+            Ok((self.channel(&url)?, DescribeRequest::default()))
         } else if endpoint.is_proxy() {
             Ok((endpoint.channel.clone(), DescribeRequest { peer_addr, ..self.signed.clone() }))
         } else {
@@ -183,6 +185,7 @@ impl Caller {
     }
 
     async fn describe(&self, channel: Channel, message: DescribeRequest) -> Result<DescribeResponse> {
+        let is_password_withheld = message.user != self.signed.user;
         let mut request = Request::new(message);
         request.set_timeout(self.timeout);
         let answer = timeout(self.timeout, BundleClient::new(channel).describe(request)).await;
@@ -192,6 +195,9 @@ impl Caller {
             Err(_) => Status::deadline_exceeded(""),
         };
         Err(match status.code() {
+            _ if is_denied(&status) && is_password_withheld => {
+                anyhow!("it requires the password, which is sent only to --endpoints; add it there")
+            }
             _ if is_denied(&status) => anyhow!("a bundle requires the role root; give --user and --password"),
             _ if status.message() == error::AUTH_FAILED.message => anyhow!("--user: wrong name or password"),
             Code::Unimplemented => anyhow!("it is not braid 0.2.0 or later"),
@@ -201,8 +207,8 @@ impl Caller {
     }
 }
 
-/// Whether a password meant for `endpoint` may go to `advertised`. On another machine, "localhost" is not the proxy.
-fn is_as_safe(advertised: &Url, endpoint: &Url) -> bool {
+/// Whether `advertised` is reached in the same way as `endpoint`. On another machine, "localhost" is not the proxy.
+fn is_like(advertised: &Url, endpoint: &Url) -> bool {
     let is_local = |url: &Url| {
         let address = url.host().trim_matches(['[', ']']).parse::<IpAddr>();
         url.host() == "localhost" || url.is_wildcard() || address.is_ok_and(|address| address.is_loopback())
@@ -212,10 +218,10 @@ fn is_as_safe(advertised: &Url, endpoint: &Url) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::is_as_safe;
+    use super::is_like;
 
     #[test]
-    fn a_password_takes_no_worse_way_than_the_user_has_chosen() {
+    fn a_proxy_is_asked_in_no_other_way_than_the_user_has_chosen() {
         for (advertised, endpoint, expected) in [
             ("https://b:1", "https://a:1", true),
             ("http://[::1]:2", "http://localhost:1", true),
@@ -223,7 +229,7 @@ mod tests {
             ("http://localhost:1", "http://a:1", false),
             ("http://b:1", "http://127.0.0.1:1", false),
         ] {
-            assert_eq!(is_as_safe(&advertised.parse().unwrap(), &endpoint.parse().unwrap()), expected, "{advertised}");
+            assert_eq!(is_like(&advertised.parse().unwrap(), &endpoint.parse().unwrap()), expected, "{advertised}");
         }
     }
 }
