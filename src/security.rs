@@ -10,12 +10,14 @@
 //! Clients can be served on both kinds of addresses. Between processes of a cluster, either all addresses use TLS or none do, because a
 //! single one without TLS would bypass all certificates. Only while a running cluster is being switched do they accept both on the same
 //! address (`--peer-tls-optional`).
+//!
+//! Lists of allowed names and of revoked certificates are its [`guards`]. Those that the flags lack come from the members ([`inheritance`]).
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_proto::pb::{CertificateEnd, ClientBound};
+use braid_proto::pb::{CertificateEnd, ClientBound, Guards};
 use braid_proto::service::BoxFuture;
 use braid_proto::{certificate, limits_reached};
 use braid_tls::{
@@ -29,6 +31,9 @@ use crate::args::groups::{ClientArgs, ProcessArgs};
 use crate::args::security::{ClientTlsArgs, PeerTlsArgs, ProtocolArgs};
 use crate::args::types::Url;
 use crate::listen::{ListenError, Ports};
+
+mod guards;
+pub mod inheritance;
 
 /// Pause between two checks of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,10 +61,12 @@ pub enum SecurityError {
 }
 
 /// The certificates of a process.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Security {
     clients: Option<Arc<Credentials>>,
     peers: Option<Arc<Credentials>>,
+    /// Whether the process has a cluster port.
+    listens: bool,
     /// Whether processes without TLS are accepted too.
     plain_peers: bool,
     /// Flags without effect, because none of their addresses uses TLS.
@@ -125,7 +132,7 @@ impl Security {
             }
             (Some(_), None) => {
                 self.peers = Some(Arc::new(Credentials::load(settings)?));
-                self.plain_peers = tls.peer_tls_optional;
+                (self.listens, self.plain_peers) = (listens, tls.peer_tls_optional);
             }
             (None, _) if tls.peer_cert_file.is_some() || tls.peer_auto_tls => self.idle.push("--listen-peer-urls"),
             (None, _) => {}
@@ -174,20 +181,19 @@ impl Security {
             );
         }
         world::dial_with(Dialling(Dialler::new(self.peers.clone()).with_plain(self.plain_peers)));
-        let all: Vec<Arc<Credentials>> = self.clients.iter().chain(&self.peers).cloned().collect();
-        if all.is_empty() {
+        if self.all().next().is_none() {
             return;
         }
-        let announced = self.announced.clone();
-        tell(&all, &announced);
+        self.tell();
+        let security = self.clone();
         tokio::spawn(async move {
             let mut ticks = tokio::time::interval(RELOAD_INTERVAL);
             loop {
                 ticks.tick().await;
-                let (looking, announced) = (all.clone(), announced.clone());
+                let security = security.clone();
                 let looked = tokio::task::spawn_blocking(move || {
-                    looking.iter().for_each(|credentials| credentials.reload_changed());
-                    tell(&looking, &announced);
+                    security.all().for_each(|credentials| credentials.reload_changed());
+                    security.tell();
                 });
                 if let Err(error) = looked.await {
                     error!(%error, "no longer watching the certificates for changes: restart the process after replacing them");
@@ -195,6 +201,31 @@ impl Security {
                 }
             }
         });
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Arc<Credentials>> {
+        self.clients.iter().chain(&self.peers)
+    }
+
+    /// Reports when the certificates expire, in the metrics and in the process's health, which announced host they do not name, and which
+    /// guards the process lacks.
+    fn tell(&self) {
+        let loaded: Vec<Loaded> = self.all().flat_map(|credentials| credentials.loaded()).collect();
+        for Loaded { file, ends } in &loaded {
+            metrics::gauge!("braid_certificate_expiry_timestamp_seconds", "file" => file.to_string()).set(*ends as f64);
+        }
+        let first = loaded.into_iter().min_by_key(|loaded| loaded.ends);
+        let lacks = |(credentials, hosts): &(Arc<Credentials>, Vec<String>)| {
+            hosts.iter().find_map(|host| Some((host.clone(), credentials.lacks(host)?.to_string())))
+        };
+        let (unnamed_host, unnamed_in) = self.announced.iter().find_map(lacks).unwrap_or_default();
+        certificate::tell(first.map(|Loaded { file, ends }| CertificateEnd {
+            file: file.to_string(),
+            ends,
+            unnamed_host,
+            unnamed_in,
+            guards: Some(Guards { lists: Vec::new(), ..self.guards(false) }),
+        }));
     }
 }
 
@@ -213,25 +244,6 @@ impl Dial for Dialling {
     fn connect_lazily(&self, endpoint: Endpoint) -> Channel {
         self.0.connect_lazily(&endpoint)
     }
-}
-
-/// Reports when the certificates expire, in the metrics and in the process's health, and which host in `announced` they do not name.
-fn tell(all: &[Arc<Credentials>], announced: &[(Arc<Credentials>, Vec<String>)]) {
-    let loaded: Vec<Loaded> = all.iter().flat_map(|credentials| credentials.loaded()).collect();
-    for Loaded { file, ends } in &loaded {
-        metrics::gauge!("braid_certificate_expiry_timestamp_seconds", "file" => file.to_string()).set(*ends as f64);
-    }
-    let first = loaded.into_iter().min_by_key(|loaded| loaded.ends);
-    let lacks = |(credentials, hosts): &(Arc<Credentials>, Vec<String>)| {
-        hosts.iter().find_map(|host| Some((host.clone(), credentials.lacks(host)?.to_string())))
-    };
-    let (unnamed_host, unnamed_in) = announced.iter().find_map(lacks).unwrap_or_default();
-    certificate::tell(first.map(|Loaded { file, ends }| CertificateEnd {
-        file: file.to_string(),
-        ends,
-        unnamed_host,
-        unnamed_in,
-    }));
 }
 
 fn file(flag: &'static str, path: &Option<PathBuf>) -> Option<File> {

@@ -13,6 +13,7 @@ pub mod check;
 pub mod elections;
 pub mod error;
 pub mod etcd;
+pub mod guards;
 pub mod id;
 pub mod key;
 pub mod key_set;

@@ -88,7 +88,7 @@ pub struct ClientTlsArgs {
     #[arg(long, value_name = "FILE")]
     pub client_crl_file: Option<PathBuf>,
 
-    /// Serve only clients whose certificate has one of these common names
+    /// Serve only clients whose certificate has one of these common names; * allows all
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = entry)]
     pub client_cert_allowed_cn: Vec<String>,
 
@@ -132,7 +132,7 @@ pub struct PeerTlsArgs {
     #[arg(long, value_name = "FILE")]
     pub peer_crl_file: Option<PathBuf>,
 
-    /// Accept only processes whose certificate has one of these common names
+    /// Accept only processes whose certificate has one of these common names; * allows all
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = entry)]
     pub peer_cert_allowed_cn: Vec<String>,
 

@@ -10,10 +10,12 @@ use braid_proxy::config::Describe;
 use braid_world::world;
 use tonic::{Request, Response, Status};
 
+use super::process::Process;
 use crate::VERSION;
 use crate::args::effective::Effective;
 use crate::logging::recent::RecentLog;
 use crate::metrics::Metrics;
+use crate::security::Security;
 
 /// Further metrics are left out. With the log, a description stays below gRPC's usual limit of 4 MiB.
 const METRICS_BYTES_MAX: usize = 2 << 20;
@@ -51,13 +53,18 @@ fn samples(page: &str) -> String {
 /// The Bundle service of a cluster port. It asks nobody else: its caller can reach cluster ports.
 pub struct OwnDescription {
     describe: Describe,
+    security: Security,
     addresses: AddressBook,
 }
 
 impl OwnDescription {
     /// The service of a process that knows the others by `addresses`.
-    pub fn server(describe: &Describe, addresses: AddressBook) -> BundleServer<Self> {
-        BundleServer::new(Self { describe: Arc::clone(describe), addresses })
+    pub fn server(process: &Process, addresses: AddressBook) -> BundleServer<Self> {
+        BundleServer::new(Self {
+            describe: Arc::clone(&process.describe),
+            security: process.security.clone(),
+            addresses,
+        })
     }
 }
 
@@ -67,6 +74,10 @@ impl Bundle for OwnDescription {
         let request = request.into_inner();
         if !request.peer_addr.is_empty() {
             return Err(Status::invalid_argument("braid: a cluster port describes only its own process"));
+        }
+        if request.only_guards {
+            let guards = Some(self.security.guards(request.with_revoked));
+            return Ok(Response::new(DescribeResponse { guards, ..DescribeResponse::default() }));
         }
         let mut own = (self.describe)(request.log_bytes_max);
         if request.with_cluster {

@@ -7,9 +7,11 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use braid_member::cluster::source::Source;
 use braid_member::cluster::{MemberList, Membership};
+use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::{Identity, Role};
 use braid_member::{Layout, Settings, discovery};
+use braid_proto::pb::Domain;
 use braid_proto::url::Url;
 use tonic::service::Routes;
 use tracing::warn;
@@ -20,6 +22,7 @@ use crate::bootstrap::{self, BootstrapError};
 use crate::listen::Ports;
 use crate::roles::description::OwnDescription;
 use crate::roles::process::Process;
+use crate::security::inheritance::Inheritance;
 use crate::stop::Stop;
 
 mod registry_client;
@@ -33,6 +36,8 @@ pub struct Settled {
     pub membership: Membership,
     /// Its cluster ports, which are not being served yet.
     pub ports: Ports,
+    /// What it has inherited from the other members, for [`follow_guards`].
+    pub guards: Inheritance,
 }
 
 /// Reads the flags of a new cluster. `stores` is the number of stores that the cluster starts with, if the flags determine it.
@@ -93,11 +98,21 @@ pub async fn settle(
     ports: Ports,
     process: &Process,
 ) -> Result<Option<Settled>> {
+    let mut guards = Inheritance::recall(&process.security, Some(folder))?;
+    if folder.identity().is_none() {
+        let others = listed.others().map(|(_, url)| url.addr.clone()).collect();
+        // The members of a new cluster cannot wait for each other here, because none of them answers yet.
+        if settings.is_new {
+            guards.ask(others).await;
+        } else if process.unless_stopped(guards.learn(others)).await?.is_none() {
+            return Ok(None);
+        }
+    }
     let tls = ports.tls();
     let (stop, wish) = Stop::by_hand();
     let (mut unused, mut serving) = (Some(ports), None);
     let serve = async |routes: Routes| -> Result<()> {
-        let routes = routes.add_service(OwnDescription::server(&process.describe, Default::default()));
+        let routes = routes.add_service(OwnDescription::server(process, Default::default()));
         let ports = unused.take().expect("this is called once");
         let task = serving.insert(tokio::spawn(ports.serve(process.with_pages(routes), wish, GRACE)));
         tokio::select! {
@@ -110,6 +125,10 @@ pub async fn settle(
     };
     let settled = braid_member::meeting::settle(settings, role, listed, folder, serve).await?;
     let Some(membership) = settled else { return Ok(None) };
+    guards.belong_to(membership.cluster_id);
+    // The port still answers meanwhile, because the others do the same.
+    let others = membership.endpoints().into_iter().skip(1).collect();
+    let Some(()) = process.unless_stopped(guards.learn(others)).await? else { return Ok(None) };
     stop.send_replace(true);
     if let Some(task) = serving {
         task.await??;
@@ -118,7 +137,13 @@ pub async fn settle(
         Some(ports) => ports,
         None => Ports::bind("--listen-peer-urls", &settings.listen_peer_urls, tls).await?,
     };
-    Ok(Some(Settled { membership, ports }))
+    Ok(Some(Settled { membership, ports, guards }))
+}
+
+/// Keeps the inherited guards up to date with the members that `fabric` knows.
+pub fn follow_guards(guards: Inheritance, fabric: &Fabric) {
+    let addresses = fabric.addresses.clone();
+    guards.follow(move || addresses.all(Domain::Placement).into_iter().map(|(_, addr)| addr.to_string()).collect());
 }
 
 /// Exit code after the member was removed. A supervisor can stop restarting the process then.

@@ -76,7 +76,7 @@ impl PeerPort {
     /// Serves `routes` and the process's pages on `ports`.
     pub fn serve(fabric: &Fabric, ports: Ports, routes: Routes, process: &Process) -> Self {
         let (stop, wish) = Stop::by_hand();
-        let routes = routes.add_service(OwnDescription::server(&process.describe, fabric.addresses.clone()));
+        let routes = routes.add_service(OwnDescription::server(process, fabric.addresses.clone()));
         let serving = ports.serve(process.with_pages(fabric.guard(routes)), wish, GRACE);
         Self { stop, raft: fabric.raft.clone(), serving: tokio::spawn(serving) }
     }

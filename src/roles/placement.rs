@@ -38,11 +38,12 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     let found = member::discover(listed, &args.member, Role::Placement, &folder, &process.stop).await?;
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let settled = member::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
-    let Some(Settled { membership, ports }) = settled else { return Ok(ExitCode::SUCCESS) };
+    let Some(Settled { membership, ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default()));
     let mut member =
         Member::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
+    member::follow_guards(guards, &fabric);
     member.remember_in(folder.path(), membership.roster());
     let mut peers = PeerPort::serve(&fabric, ports, member.add_to(fabric.routes()), &process);
     let serving = async {

@@ -56,6 +56,8 @@ pub struct Process {
     pub metrics: Metrics,
     /// Describes it for a bundle.
     pub describe: Describe,
+    /// Its certificates and guards.
+    pub security: Security,
     /// Requests to stop.
     pub stop: Stop,
     health: Arc<OnceLock<Health>>,
@@ -81,7 +83,23 @@ impl Process {
         // The flags, the environment and the data folder have everything that a restart needs.
         braid_host::let_start_again();
         let describe = description::describer(&args.effective, metrics.clone(), log);
-        Ok(Self { metrics, describe, stop, health: Arc::default(), services: Mutex::default() })
+        Ok(Self {
+            metrics,
+            describe,
+            security: security.clone(),
+            stop,
+            health: Arc::default(),
+            services: Mutex::default(),
+        })
+    }
+
+    /// Waits for `work`; `None` if the process should stop first.
+    pub async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<Option<T>> {
+        tokio::select! {
+            biased;
+            done = work => done.map(Some),
+            () = self.stop.wanted() => Ok(None),
+        }
     }
 
     /// Declares the process complete, without a proxy. Its cluster port is being served.

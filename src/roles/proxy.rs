@@ -13,6 +13,7 @@ use crate::args::roles::ProxyArgs;
 use crate::args::types::Url;
 use crate::listen::Ports;
 use crate::security::Security;
+use crate::security::inheritance::Inheritance;
 
 /// Runs until a signal or a failure.
 pub async fn run(args: ProxyArgs) -> Result<()> {
@@ -31,10 +32,16 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
     let ports = Ports::bind("--listen-client-urls", &args.client.served(), security.client_port()).await?;
     let ports = process.wait_at(ports);
     process.serve_pages(security.metrics_ports(&args.process).await?);
-    let cluster_id = tokio::select! {
-        cluster_id = cluster_of(&placement) => cluster_id?,
-        () = process.stop.wanted() => return Ok(()),
+    let mut guards = Inheritance::recall(&security, None)?;
+    let joining = async {
+        let cluster_id = cluster_of(&placement).await?;
+        guards.belong_to(cluster_id);
+        guards.learn(placement.endpoints()).await?;
+        anyhow::Ok(cluster_id)
     };
+    let Some(cluster_id) = process.unless_stopped(joining).await? else { return Ok(()) };
+    let members = Arc::clone(&placement);
+    guards.follow(move || members.endpoints());
     let links = Links::new(cluster_id, placement, None, &args.process);
     let identity = ProxyIdentity {
         cluster_id,

@@ -75,7 +75,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let Some(listed) = found else { return Ok(ExitCode::SUCCESS) };
     let layout = member::layout(&args.member.bootstrap, listed.first_members())?;
     let settled = member::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
-    let Some(Settled { membership, ports: peer_ports }) = settled else { return Ok(ExitCode::SUCCESS) };
+    let Some(Settled { membership, ports: peer_ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let fabric = Arc::new(Fabric::new(membership.cluster_id, args.storage.transport()));
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
@@ -89,6 +89,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
         &server.fabric,
     )
     .await?;
+    member::follow_guards(guards, &server.fabric);
     member.remember_in(server.folder.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
     let mut peers = PeerPort::serve(&server.fabric, peer_ports, routes, &server.process);

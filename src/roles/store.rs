@@ -21,6 +21,7 @@ use crate::args::roles::StoreArgs;
 use crate::args::types::Url;
 use crate::listen::Ports;
 use crate::security::Security;
+use crate::security::inheritance::Inheritance;
 
 /// Runs until a signal or a failure.
 pub async fn run(mut args: StoreArgs) -> Result<()> {
@@ -61,11 +62,21 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
 
     // The port is served once the store is open. Before a store has registered, nothing is sent to it.
     let request = store_part::request(&args.name, &peer, &args.labels.labels, None);
-    let registered = tokio::select! {
-        biased;
-        registered = registration::admit(&placement, request.clone(), &mut folder, claim) => registered?,
-        () = process.stop.wanted() => return Ok(()),
+    let mut guards = Inheritance::recall(&security, Some(&folder))?.required();
+    let joining = async {
+        if folder.identity().is_none() {
+            // CRASH: admitted, and started again while no member answers. Safe: the guards are saved first.
+            guards.learn(placement.endpoints()).await?;
+        }
+        let registered = registration::admit(&placement, request.clone(), &mut folder, claim).await?;
+        // The first answer may have come from a member that was still waiting for the others.
+        guards.belong_to(registered.cluster_id);
+        guards.learn(placement.endpoints()).await?;
+        anyhow::Ok(registered)
     };
+    let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
+    let members = Arc::clone(&placement);
+    guards.follow(move || members.endpoints());
     let fabric = Arc::new(Fabric::new(registered.cluster_id, args.storage.transport()));
     neighbours::recall(folder.path(), &fabric.addresses);
     let remembering = tokio::spawn(neighbours::remember(Arc::from(folder.path()), fabric.addresses.clone()));

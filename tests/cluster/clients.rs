@@ -71,7 +71,7 @@ fn read(mut from: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
 }
 
 /// kill -9 for a child and what it has started. It may have ended.
-fn kill_group(child: &mut Child) {
+pub fn kill_group(child: &mut Child) {
     _ = kill_process_group(pid(child), Signal::KILL);
     _ = child.wait();
 }

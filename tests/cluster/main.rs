@@ -7,6 +7,7 @@
 //! - `applications`: the measurements that imitate JuiceFS, and the cache of an API server.
 //! - `growth`: the benchmark of growth, at a tiny size.
 //! - `tls`: certificates on every port: good ones, bad ones, new ones.
+//! - `guards`: a process that joins refuses what the members refuse; the manual's TLS, and its growth, word for word.
 //! - `doors`: who is served on which port: every call, asked by programs and by web pages.
 //! - `web`: `/health`, `/version`, `/metrics`.
 //! - `alerts`: alert rules, braid's own and those by etcd's names, on clusters that are well and others.
@@ -71,6 +72,7 @@ mod examples;
 mod full_disk;
 mod gateway;
 mod growth;
+mod guards;
 mod harness;
 mod health;
 mod joining;

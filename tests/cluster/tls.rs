@@ -2,7 +2,6 @@
 //! while clients go on.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use braid_loadtest::process::{Process, free_port};
@@ -50,6 +49,22 @@ impl Files {
         pair
     }
 
+    /// Replaces the list `revoked` by one with these certificates.
+    pub fn revoke(&self, names: &[&str]) {
+        let read = |name: &&str| fs::read_to_string(self.path(name)).expect("it was signed");
+        let certificates: Vec<String> = names.iter().map(read).collect();
+        let list = self.authority.revoke(&certificates.iter().map(String::as_str).collect::<Vec<_>>());
+        fs::write(self.path("revoked"), list.expect("a list")).expect("written");
+    }
+
+    /// Makes connections with certificate `name`.
+    pub fn dialler(&self, name: &str) -> Dialler {
+        let file = |flag, name: &str| File { flag, path: self.path(name).into() };
+        let dials_as = Some((file("--cert", name), file("--key", &format!("{name}-key"))));
+        let settings = Settings { dials_as, authorities: Some(file("--cacert", "ca")), ..Settings::default() };
+        Dialler::new(Some(Credentials::load(settings).expect("they go together").into()))
+    }
+
     /// Flags `--PREFIX-cert-file` and so on for certificate `name`.
     pub fn flags(&self, prefix: &str, name: &str) -> Vec<String> {
         let flags =
@@ -58,13 +73,13 @@ impl Files {
     }
 
     /// etcdctl's and admin's flags for certificate `name`.
-    fn client(&self, name: &str) -> [String; 3] {
+    pub fn client(&self, name: &str) -> [String; 3] {
         let key = self.path(&format!("{name}-key"));
         [format!("--cacert={}", self.path("ca")), format!("--cert={}", self.path(name)), format!("--key={key}")]
     }
 
     /// What `braid admin status` of `url` complains about with these flags.
-    fn refusal(&self, url: &str, flags: &[String]) -> String {
+    pub fn refusal(&self, url: &str, flags: &[String]) -> String {
         let flags = flags.iter().map(String::as_str).collect::<Vec<_>>();
         let output = run(&[&["admin", "--endpoints", url], &flags[..], &["status"]].concat());
         assert!(!output.status.success(), "{flags:?} is served");
@@ -122,7 +137,8 @@ fn etcdctl(endpoints: &str, flags: &[String], args: &[&str]) -> Command {
     command
 }
 
-fn curl(args: &[&str]) -> String {
+/// What curl prints, errors included.
+pub fn curl(args: &[&str]) -> String {
     let output = output(Command::new("curl").args(["--silent", "--show-error", "--max-time", "10"]).args(args), b"");
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
@@ -134,8 +150,8 @@ async fn only_good_certificates_are_served_and_new_ones_are_taken_at_once() {
         files.sign(name, 100);
     }
     files.sign("late", -1);
-    let lost = files.sign("lost", 100);
-    fs::write(files.path("revoked"), files.authority.revoke(&[&lost.certificate]).unwrap()).unwrap();
+    files.sign("lost", 100);
+    files.revoke(&["lost"]);
     let strangers = Authority::new("somebody else's").unwrap();
     files.write("stranger", &strangers.certificate("stranger", &[], 100).unwrap());
     fs::write(files.path("strangers-ca"), &strangers.pair().certificate).unwrap();
@@ -157,10 +173,7 @@ async fn only_good_certificates_are_served_and_new_ones_are_taken_at_once() {
     for how in ["--http1.1", "--http2"] {
         assert!(web(how).contains("\"health\":\"true\""), "{how}: {}", web(how));
     }
-    let file = |flag, name: &str| File { flag, path: Path::new(&files.path(name)).to_owned() };
-    let dials_as = Some((file("--cert", "alice"), file("--key", "alice-key")));
-    let settings = Settings { dials_as, authorities: Some(file("--cacert", "ca")), ..Settings::default() };
-    let dialler = Dialler::new(Some(Credentials::load(settings).expect("they go together").into()));
+    let dialler = files.dialler("alice");
     let channel = dialler.connect(Endpoint::from_shared(url.to_owned()).unwrap()).await.expect("it listens");
     let mut client = KvClient::new(channel);
     let get = || RangeRequest { key: "a".into(), ..Default::default() };

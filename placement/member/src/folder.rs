@@ -22,6 +22,7 @@ use tracing::info;
 
 pub mod contacts;
 pub mod founded;
+pub mod guards;
 pub mod identity;
 pub mod members;
 pub mod neighbours;
@@ -44,8 +45,16 @@ pub const PLACEMENT: &str = "placement";
 /// The subfolder of a store.
 pub const STORE: &str = "store";
 /// A folder that contains nothing but these still counts as new.
-const HARMLESS: [&str; 6] =
-    ["lost+found", reserve::FILE, LOCK_FILE, identity::TEMPORARY_FILE, members::TEMPORARY_FILE, members::MEMBERS_FILE];
+const HARMLESS: [&str; 8] = [
+    "lost+found",
+    reserve::FILE,
+    LOCK_FILE,
+    identity::TEMPORARY_FILE,
+    members::TEMPORARY_FILE,
+    members::MEMBERS_FILE,
+    guards::FILE,
+    guards::TEMPORARY_FILE,
+];
 
 /// Why a data folder cannot be used.
 #[derive(Debug, Error)]

@@ -197,6 +197,7 @@ impl Admin for AdminService {
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
         let shared = &*self.shared;
         let members = members::led(shared).await;
+        let guards = health::guards::ask(shared, &members).await;
         let (header, term) = shared.header();
         let Some(term) = term else {
             // If there is a leader, the client has to ask it.
@@ -206,7 +207,7 @@ impl Admin for AdminService {
             }));
         };
         shared.resync(term);
-        let findings = health::findings(shared, term, &members);
+        let findings = health::findings(shared, term, &members, &guards);
         let replica_check = Some(crate::replica_check::summary(shared));
         Ok(Response::new(HealthResponse { header: Some(header), findings, members, replica_check }))
     }

@@ -131,6 +131,15 @@ impl Acceptor {
         }
     }
 
+    /// Whether the lists in force now accept a caller whose handshake was some time ago. If not, the log says why.
+    pub fn still_accepts(&self, from: &str, accepted: &Accepted) -> bool {
+        let Some([own, others @ ..]) = accepted.stream.get_ref().1.peer_certificates() else { return true };
+        let Err(error) = self.credentials.check(own, others) else { return true };
+        let why = error_text::of_caller(&std::io::Error::other(error)).unwrap_or_default();
+        tracing::warn!(from, %why, "a connection was refused");
+        false
+    }
+
     async fn shake_hands(&self, stream: Socket) -> Result<Accepted, NotAccepted> {
         let first = timeout(HANDSHAKE_TIME, stream.first_byte()).await.map_err(|_| NotAccepted::Slow)?;
         let place = timeout(HANDSHAKE_TIME, self.limit.take(stream.address()));

@@ -1,10 +1,11 @@
 //! Makes rustls's configurations from the contents of files.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, InconsistentKeys, RootCertStore, ServerConfig};
@@ -12,9 +13,9 @@ use rustls::{ClientConfig, InconsistentKeys, RootCertStore, ServerConfig};
 use crate::certificate::Certificate;
 use crate::lenient::{self, Lenient};
 use crate::pem;
-use crate::reload::{Contents, LoadError, Loaded};
+use crate::reload::{Contents, InForce, LoadError, Loaded};
 use crate::revoked::Revoked;
-use crate::settings::{File, Identity, Settings};
+use crate::settings::{Allowed, File, Identity, Lists, Settings};
 use crate::verify::{Callers, Dialled, Judge};
 
 /// Protocols on braid's ports. The first one is preferred.
@@ -30,6 +31,10 @@ pub struct Built {
     pub loaded: Vec<Loaded>,
     /// The process's own certificate on its port, if it comes from a file.
     pub shown: Option<(File, Certificate)>,
+    /// The lists that they apply.
+    pub in_force: Arc<InForce>,
+    /// The certificates that those revoke.
+    pub revoked: Arc<Revoked>,
     /// When they were made, in seconds since 1970. Before that, they may lack a trusted certificate that has not expired.
     pub since: i64,
     /// When the next trusted certificate expires. Then both have to be made again.
@@ -74,21 +79,35 @@ pub fn build(settings: &Settings, contents: &Contents, now: i64) -> Result<Built
         }
         _ => contents.listed.clone(),
     };
-    let revoked = match (&settings.revoked, &contents.revoked) {
-        (Some(file), Some(bytes)) => {
-            let lists = pem::revocation_lists(bytes);
-            let lists = lists.map_err(|error| LoadError::Content { file: file.clone(), error })?;
-            Revoked::read(&lists).map_err(|why| LoadError::List { file: file.clone(), why })?
-        }
-        _ => Revoked::default(),
-    };
+    let (in_force, revoked) = lists(settings, contents)?;
     let own = me.as_ref().and_then(|me| me.cert.first().cloned()).filter(|_| settings.authorities.is_none());
     let until = trusted.iter().map(end).filter(|end| *end >= now).min().unwrap_or(i64::MAX);
-    let trust = Trust { settings, provider: &provider, own, trusted, now, revoked: Arc::new(revoked) };
+    let (allowed, revoked) = (in_force.lists.allowed.clone(), Arc::new(revoked));
+    let trust = Trust { settings, provider: &provider, own, trusted, now, revoked: Arc::clone(&revoked), allowed };
 
     let server = me.map(|me| trust.server(me)).transpose()?;
     let client = trust.client(dials_as)?;
-    Ok(Built { server, client, loaded, shown, since: now, until })
+    Ok(Built { server, client, loaded, shown, in_force: Arc::new(in_force), revoked, since: now, until })
+}
+
+/// The process's own lists, or the inherited ones where it has none.
+fn lists(settings: &Settings, contents: &Contents) -> Result<(InForce, Revoked), LoadError> {
+    let inherited = &contents.inherited;
+    let allowed = if settings.allowed.is_empty() { &inherited.allowed } else { &settings.allowed };
+    let lists: Vec<CertificateRevocationListDer<'_>> = match (&settings.revoked, &contents.revoked) {
+        (Some(file), Some(bytes)) => {
+            pem::revocation_lists(bytes).map_err(|error| LoadError::Content { file: file.clone(), error })?
+        }
+        _ => inherited.revoked.iter().map(|der| der.as_slice().into()).collect(),
+    };
+    let revoked = Revoked::read(&lists).map_err(|why| match &settings.revoked {
+        Some(file) => LoadError::List { file: file.clone(), why },
+        None => LoadError::InheritedList { why },
+    })?;
+    let lists = Lists { allowed: allowed.clone(), revoked: lists.iter().map(|der| der.to_vec()).collect() };
+    let mut digest = DefaultHasher::new();
+    lists.revoked.hash(&mut digest);
+    Ok((InForce { lists, revoked_digest: digest.finish().max(1) }, revoked))
 }
 
 /// When a certificate expires, in seconds since 1970.
@@ -133,6 +152,7 @@ struct Trust<'a> {
     trusted: Vec<CertificateDer<'static>>,
     now: i64,
     revoked: Arc<Revoked>,
+    allowed: Allowed,
 }
 
 impl Trust<'_> {
@@ -194,7 +214,7 @@ impl Trust<'_> {
             lenient: self.lenient(),
             trusted: self.trusted.clone(),
             revoked: Arc::clone(&self.revoked),
-            allowed: self.settings.allowed.clone(),
+            allowed: self.allowed.clone(),
         })
     }
 
@@ -206,7 +226,7 @@ impl Trust<'_> {
             provider: Arc::clone(self.provider),
             trusted: self.own.iter().chain(&self.trusted).cloned().collect(),
             revoked: Arc::clone(&self.revoked),
-            allowed: self.settings.allowed.clone(),
+            allowed: self.allowed.clone(),
         })
     }
 
@@ -258,6 +278,7 @@ mod tests {
             trusted: certificates(trusted),
             now,
             revoked: Arc::new(revoked),
+            allowed: Allowed::default(),
         };
         let callers = trust.callers().unwrap();
         callers.verify_client_cert(&certificates(&shown.certificate)[0], &[], UnixTime::now()).map(drop)
@@ -273,7 +294,15 @@ mod tests {
         let listed = certificates(Authority::new("in the machine's list").unwrap().pair());
         for trusted in [Vec::new(), listed] {
             let (me, revoked) = (Some(own.clone()), Arc::new(Revoked::default()));
-            let trust = Trust { settings: &settings, provider: &provider, own: me, trusted, now: now(), revoked };
+            let trust = Trust {
+                settings: &settings,
+                provider: &provider,
+                own: me,
+                trusted,
+                now: now(),
+                revoked,
+                allowed: Allowed::default(),
+            };
             let dialled = trust.dialled().unwrap();
             let is_accepted = |shown: &CertificateDer<'_>, host: &'static str| {
                 let host = ServerName::try_from(host).unwrap();

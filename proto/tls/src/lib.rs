@@ -38,8 +38,8 @@ pub use accept::{Accepted, Acceptor, Caller, Secured};
 pub use certificate::{Certificate, date};
 pub use dial::{Dialled, Dialler};
 pub use issue::{Authority, IssueError, Pair};
-pub use reload::{Credentials, LoadError, Loaded};
-pub use settings::{Allowed, File, Identity, Protocol, ProtocolError, Settings, Version};
+pub use reload::{Credentials, InForce, LoadError, Loaded};
+pub use settings::{Allowed, File, Identity, Lists, Protocol, ProtocolError, Settings, Version};
 pub use socket::{Listener, Socket, SocketFile};
 
 /// The common name in a client's certificate, which the port has verified. Requests on the client port have it as an extension, unless the

@@ -5,6 +5,8 @@
 //!    handshakes. Existing connections keep the old one.
 //! 3. If the new files cannot be used, the old configuration stays. The files may just be being copied, so an error is logged only if it is
 //!    still there at the next check, and only once.
+//!
+//! Where the settings have no list of names or of revoked certificates, [`Credentials::inherit`] supplies that of another process.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fs, io};
@@ -18,7 +20,7 @@ use crate::build::{Built, build};
 use crate::certificate::{Certificate, now};
 use crate::issue::{IssueError, self_signed};
 use crate::pem::{self, PemError};
-use crate::settings::{File, Identity, Settings};
+use crate::settings::{File, Identity, Lists, Settings};
 
 /// A certificate that braid has made itself is replaced this long before it expires.
 const RENEWED_BEFORE_SECONDS: i64 = 86_400;
@@ -53,6 +55,9 @@ pub enum LoadError {
     /// A revocation list cannot be used.
     #[error("{file}: cannot use this revocation list: {why}")]
     List { file: File, why: &'static str },
+    /// The same for one that comes from another process.
+    #[error("cannot use the revocation list of the cluster's members: {why}")]
+    InheritedList { why: &'static str },
     /// The process's own certificate cannot be made.
     #[error(transparent)]
     Made(#[from] IssueError),
@@ -76,6 +81,15 @@ pub struct Loaded {
     pub ends: i64,
 }
 
+/// The lists that new connections are checked against.
+#[derive(Debug)]
+pub struct InForce {
+    /// The process's own, or inherited ones.
+    pub lists: Lists,
+    /// Changes with the revocation lists. Never 0.
+    pub revoked_digest: u64,
+}
+
 /// The contents of the files at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
@@ -87,6 +101,8 @@ pub struct Contents {
     /// The machine's own list of authorities, where no file replaces it.
     pub listed: Vec<CertificateDer<'static>>,
     pub revoked: Option<Vec<u8>>,
+    /// From another process.
+    pub inherited: Lists,
 }
 
 impl Contents {
@@ -115,6 +131,7 @@ impl Contents {
             authorities: settings.authorities.as_ref().map(read).transpose()?,
             listed: listed(settings, before),
             revoked: settings.revoked.as_ref().map(read).transpose()?,
+            inherited: before.map(|before| before.inherited.clone()).unwrap_or_default(),
         })
     }
 }
@@ -174,6 +191,35 @@ impl Credentials {
     /// Reads the files again. Blocks while it reads from disk.
     pub fn reload_changed(&self) {
         self.look_at(now());
+    }
+
+    /// Applies `lists` to new connections, as far as the settings have none. They replace those of an earlier call.
+    ///
+    /// # Errors
+    /// If a revocation list cannot be used. Then nothing changes.
+    pub fn inherit(&self, lists: Lists) -> Result<(), LoadError> {
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let contents = Contents { inherited: lists, ..seen.0.clone() };
+        self.built.store(Arc::new(build(&self.settings, &contents, now())?));
+        seen.0 = contents;
+        Ok(())
+    }
+
+    /// The settings that it was loaded with.
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// The lists that it applies now.
+    pub fn in_force(&self) -> Arc<InForce> {
+        Arc::clone(&self.built.load().in_force)
+    }
+
+    /// Checks a certificate, and the others that were shown with it, against those lists.
+    pub(crate) fn check(&self, own: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+        let built = self.built.load();
+        built.revoked.check(own, others)?;
+        built.in_force.lists.allowed.check(own)
     }
 
     fn look_at(&self, now: i64) {
@@ -238,6 +284,11 @@ impl Credentials {
         let built = self.built.load();
         let (file, certificate) = built.shown.as_ref()?;
         (!certificate.is_for(host)).then(|| file.clone())
+    }
+
+    /// The common name in the process's own certificate.
+    pub fn own_name(&self) -> Option<String> {
+        self.built.load().shown.as_ref()?.1.common_name.clone()
     }
 
     /// The files in use, and when their certificates expire.

@@ -49,10 +49,19 @@ pub enum Identity {
 /// Which of the certificates signed by a trusted authority are accepted. If nothing is set, all are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Allowed {
-    /// Accepts certificates with one of these common names.
+    /// Accepts certificates with one of these common names; `*` alone stands for all.
     pub common_names: Vec<String>,
     /// Accepts certificates for one of these hosts.
     pub hosts: Vec<String>,
+}
+
+/// The lists by which certificates of a trusted authority are refused.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lists {
+    /// The allowed names.
+    pub allowed: Allowed,
+    /// Revocation lists, as DER.
+    pub revoked: Vec<Vec<u8>>,
 }
 
 /// All TLS settings for one kind of ports and connections.

@@ -26,8 +26,13 @@ use crate::revoked::Revoked;
 use crate::settings::Allowed;
 
 impl Allowed {
-    fn check(&self, der: &CertificateDer<'_>) -> Result<(), Error> {
-        if self.common_names.is_empty() && self.hosts.is_empty() {
+    /// Whether there is no list.
+    pub fn is_empty(&self) -> bool {
+        self.common_names.is_empty() && self.hosts.is_empty()
+    }
+
+    pub(crate) fn check(&self, der: &CertificateDer<'_>) -> Result<(), Error> {
+        if self.is_empty() || self.common_names == ["*"] {
             return Ok(());
         }
         let certificate = Certificate::read(der).ok_or(CertificateError::BadEncoding)?;

@@ -20,6 +20,7 @@ mod backups;
 mod certificates;
 mod damage;
 mod differences;
+pub mod guards;
 mod impact;
 mod links;
 mod members;
@@ -37,7 +38,7 @@ mod zones;
 type Look = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const LOOKS: [Look; 15] = [
+const LOOKS: [Look; 16] = [
     sequencer::look,
     alarms::look,
     members::look,
@@ -51,6 +52,7 @@ const LOOKS: [Look; 15] = [
     links::look,
     processes::look,
     certificates::look,
+    guards::look,
     backups::look,
     schedulers::look,
 ];
@@ -110,6 +112,8 @@ pub struct Scene<'a> {
     memory: &'a Memory,
     /// The members of placement's group.
     members: &'a [MemberState],
+    /// What processes have said about their guards.
+    guards: &'a guards::Asked,
     /// What a new cluster is waiting for before it starts; empty: it has started.
     waiting_for: String,
     /// Every store that ever joined.
@@ -153,12 +157,12 @@ impl Scene<'_> {
 }
 
 /// Everything that is wrong; empty: the cluster is healthy.
-pub fn findings(shared: &Shared, term: Term, members: &[MemberState]) -> Vec<HealthFinding> {
+pub fn findings(shared: &Shared, term: Term, members: &[MemberState], guards: &guards::Asked) -> Vec<HealthFinding> {
     let waiting_for = founding::waiting_for(shared, term);
     let record = |record: &StoreRecord| (StoreId(record.store.id), record.clone());
     let records = shared.replica.read(|state| state.stores().map(record).collect());
     let memory = shared.memory(term);
-    let scene = Scene { shared, memory: &memory, members, waiting_for, records, now: Instant::now() };
+    let scene = Scene { shared, memory: &memory, members, guards, waiting_for, records, now: Instant::now() };
     let mut found = Findings::default();
     LOOKS.iter().for_each(|look| look(&scene, &mut found));
     found.sorted()

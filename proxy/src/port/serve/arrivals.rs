@@ -82,6 +82,17 @@ impl Arrivals {
     /// The next connection. Cancel-safe: no connection is lost.
     pub(super) async fn next(&mut self) -> NewConnection {
         loop {
+            let arrived = self.next_unchecked().await;
+            // Its handshake may have begun before the process inherited its cluster's guards.
+            match (&self.port.tls, &arrived.connection) {
+                (Some(tls), Connection::Secured(accepted)) if !tls.still_accepts(&arrived.from, accepted) => {}
+                _ => return arrived,
+            }
+        }
+    }
+
+    async fn next_unchecked(&mut self) -> NewConnection {
+        loop {
             if let Some(arrived) = self.kept.pop() {
                 return arrived;
             }

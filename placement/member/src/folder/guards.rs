@@ -1,0 +1,27 @@
+//! The file with the guards of a process, so that it has them after a restart without their flags, and while no member answers.
+
+use std::path::Path;
+use std::{fs, io};
+
+use braid_world::durable;
+
+use super::Folder;
+
+/// A `braid.Guards` message.
+pub const FILE: &str = "guards";
+pub(super) const TEMPORARY_FILE: &str = "guards.new";
+
+/// The contents of the file; empty if there is none. In a new folder, it is left from a start that never joined a cluster, and is deleted.
+pub fn recall(folder: &Folder) -> io::Result<Vec<u8>> {
+    let path = folder.path().join(FILE);
+    let read = match folder.identity() {
+        Some(_) => fs::read(path),
+        None => fs::remove_file(path).map(|()| Vec::new()),
+    };
+    read.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) })
+}
+
+/// Replaces the file in `folder`.
+pub fn write(folder: &Path, contents: &[u8]) -> io::Result<()> {
+    durable::replace(folder, FILE, TEMPORARY_FILE, contents)
+}

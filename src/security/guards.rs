@@ -1,0 +1,74 @@
+//! The guards of this process: for each kind of port, a list of allowed names and one of revoked certificates.
+
+use braid_proto::pb::{Guard, GuardKind, Guards};
+use braid_tls::{Allowed, Credentials, Lists, LoadError};
+
+use super::Security;
+
+/// The kinds for names and for revoked certificates.
+type Kinds = [GuardKind; 2];
+
+const PEERS: Kinds = [GuardKind::PeerNames, GuardKind::PeerRevoked];
+const CLIENTS: Kinds = [GuardKind::ClientNames, GuardKind::ClientRevoked];
+
+impl Security {
+    /// The guards in force, as other processes are told.
+    pub fn guards(&self, with_revoked: bool) -> Guards {
+        let mut lists = Vec::new();
+        for (credentials, [names, revoked]) in self.checking() {
+            let (settings, in_force) = (credentials.settings(), credentials.in_force());
+            if !in_force.lists.allowed.is_empty() {
+                let Allowed { mut common_names, hosts } = in_force.lists.allowed.clone();
+                let is_inherited = settings.allowed.is_empty();
+                // A member need not list itself, but those who inherit its list must accept it.
+                if names == GuardKind::PeerNames && !is_inherited && hosts.is_empty() && common_names != ["*"] {
+                    let own = credentials.own_name().filter(|own| !common_names.contains(own));
+                    common_names.extend(own);
+                }
+                lists.push(Guard { kind: names.into(), is_inherited, common_names, hosts, ..Guard::default() });
+            }
+            if !in_force.lists.revoked.is_empty() {
+                let sent = in_force.lists.revoked.iter().filter(|_| with_revoked);
+                lists.push(Guard {
+                    kind: revoked.into(),
+                    is_inherited: settings.revoked.is_none(),
+                    revoked: sent.map(|der| der.clone().into()).collect(),
+                    digest: in_force.revoked_digest,
+                    ..Guard::default()
+                });
+            }
+        }
+        let peers = self.peers.iter().flat_map(|_| PEERS);
+        let clients = self.checking().filter(|(_, kinds)| *kinds == CLIENTS).flat_map(|_| CLIENTS);
+        let lacking = peers.chain(clients).filter(|kind| lists.iter().all(|guard| guard.kind() != *kind));
+        Guards { lacking: lacking.map(Into::into).collect(), lists }
+    }
+
+    /// The kinds that the process could apply, and that its flags do not set.
+    pub(super) fn inheritable(&self) -> Vec<GuardKind> {
+        let unset = self.checking().flat_map(|(credentials, [names, revoked])| {
+            let settings = credentials.settings();
+            [settings.allowed.is_empty().then_some(names), settings.revoked.is_none().then_some(revoked)]
+        });
+        unset.flatten().collect()
+    }
+
+    /// Applies `guards` where the flags have none.
+    pub(super) fn inherit(&self, guards: &[Guard]) -> Result<(), LoadError> {
+        let of = |kind| guards.iter().find(|guard| guard.kind() == kind).cloned().unwrap_or_default();
+        for (credentials, [names, revoked]) in self.checking() {
+            let Guard { common_names, hosts, .. } = of(names);
+            let revoked = of(revoked).revoked.into_iter().map(Vec::from).collect();
+            credentials.inherit(Lists { allowed: Allowed { common_names, hosts }, revoked })?;
+        }
+        self.tell();
+        Ok(())
+    }
+
+    /// The credentials that guards have an effect on. A port that asks for no certificates lets everybody in.
+    fn checking(&self) -> impl Iterator<Item = (&Credentials, Kinds)> {
+        let peers = self.peers.as_deref().filter(|peers| peers.settings().asks_callers || !self.listens);
+        let clients = self.clients.as_deref().filter(|clients| clients.settings().asks_callers);
+        peers.map(|peers| (peers, PEERS)).into_iter().chain(clients.map(|clients| (clients, CLIENTS)))
+    }
+}
