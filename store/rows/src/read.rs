@@ -16,7 +16,6 @@ pub struct ReadOptions<'a> {
     pub(crate) upper: Option<Vec<u8>>,
     keeps_cache: bool,
     prefix_same_as_start: bool,
-    total_order: bool,
 }
 
 impl<'a> ReadOptions<'a> {
@@ -40,15 +39,10 @@ impl<'a> ReadOptions<'a> {
         self.keeps_cache = !fill;
     }
 
-    /// Whether only rows with the same prefix as the sought key are wanted, so that a prefix filter can be used. Others may still be
-    /// returned.
+    /// Whether only rows with the same prefix as the sought key are wanted. Others may still be returned. No other iterator uses prefix
+    /// filters.
     pub fn set_prefix_same_as_start(&mut self, same: bool) {
         self.prefix_same_as_start = same;
-    }
-
-    /// Whether prefix filters are ignored.
-    pub fn set_total_order_seek(&mut self, total: bool) {
-        self.total_order = total;
     }
 
     pub(crate) fn moment(&self, rows: &Opened) -> Moment {
@@ -72,7 +66,9 @@ impl<'a> ReadOptions<'a> {
         }
         options.fill_cache(!self.keeps_cache);
         options.set_prefix_same_as_start(self.prefix_same_as_start);
-        options.set_total_order_seek(self.total_order);
+        // Also if the caller seeks to something without a prefix: RocksDB itself seeks to the end of a range delete, and a filter that
+        // lacks that key would hide the rest of its level, without an error.
+        options.set_total_order_seek(!self.prefix_same_as_start);
         options
     }
 

@@ -9,6 +9,7 @@ use super::files::{can_link, ingest};
 use super::*;
 
 mod buffer;
+mod levels;
 
 fn short_key(random: &mut Dice) -> Vec<u8> {
     vec![b'a' + random.below(3) as u8; 1 + random.roll(4)]

@@ -299,7 +299,6 @@ pub(super) fn has_rows(db: &DB, range: &KeyRange) -> Result<bool, Damaged> {
     let latest = (LATEST, range.start.to_vec(), range.end.to_vec());
     for (family, start, end) in [latest, (HISTORY, history_start, history_end)] {
         let mut options = braid_rows::ReadOptions::default();
-        options.set_total_order_seek(true);
         if !end.is_empty() {
             options.set_iterate_upper_bound(end);
         }

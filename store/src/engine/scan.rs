@@ -332,8 +332,6 @@ impl<'a> Reader<'a> {
         let (start, end) = key::history_range(range);
         let mut options = self.options();
         options.fill_cache(fill_cache);
-        // The prefix filter must not hide the keys of a walk over all of them.
-        options.set_total_order_seek(true);
         if !end.is_empty() {
             options.set_iterate_upper_bound(end);
         }

@@ -96,8 +96,7 @@ impl Leased {
 
 /// All rows of the index.
 pub fn rows(db: &DB) -> Vec<(i64, Bytes)> {
-    let mut options = braid_rows::ReadOptions::default();
-    options.set_total_order_seek(true);
+    let options = braid_rows::ReadOptions::default();
     let mut rows = db.raw_iterator_cf_opt(db.cf_handle(ATTACHED).expect("a family of the engine"), options);
     rows.seek_to_first();
     let mut found = Vec::new();
