@@ -7,6 +7,9 @@
 //! 3. *A failed sync never counts as a sync.* After one, Linux marks the pages as clean nevertheless. The process ends, but the next one
 //!    may read data from memory that is not on the disk, and another sync would not write it. So everything behind the mark is written
 //!    again and synced before anything relies on it.
+//! 4. *No file is deleted while something that replaces it is not synced.* For raft-engine, a write supersedes the older raft state or note
+//!    at once, synced or not. A power failure could then take the new one after a purge has taken the old one. So the newest file is synced
+//!    before any is deleted. raft-engine does that itself before it renames one for reuse.
 //!
 //! RocksDB needs nothing like this: when it opens, it writes the contents of its own log and its manifest to new files. The exception is a
 //! start on a disk that has no room for that.
@@ -22,6 +25,7 @@ use parking_lot::Mutex;
 use raft_engine::env::{DefaultFileSystem, FileSystem, Handle, Permission, WriteExt};
 
 use super::marks::{Mark, Marks, QUEUES, Queue};
+use crate::error::fatal;
 
 type PlainFile = <DefaultFileSystem as FileSystem>::Handle;
 type PlainReader = <DefaultFileSystem as FileSystem>::Reader;
@@ -44,6 +48,8 @@ struct Shared {
     trusted: AtomicBool,
     /// Files that were opened before `trusted` was set.
     files: Mutex<BTreeMap<(Queue, u64), Arc<Open>>>,
+    /// The file that new records are appended to. All before it are synced.
+    newest: Mutex<Option<Arc<Open>>>,
     /// The first loss that raft-engine has encountered, as text.
     loss: Mutex<Option<String>>,
 }
@@ -57,7 +63,7 @@ struct Open {
     writable: bool,
     /// Start of a broken end that is not cut off yet, or [`WHOLE`].
     cut: AtomicU64,
-    /// End of the last write.
+    /// End of the last write. A record is written at once, so this is never inside one.
     written: AtomicU64,
 }
 
@@ -66,7 +72,7 @@ impl Disk {
     pub fn new(dir: &Path, lenient: bool) -> io::Result<Self> {
         let marks = Marks::open(dir)?;
         let (trusted, files, loss) = (AtomicBool::new(false), Mutex::default(), Mutex::default());
-        Ok(Self(Arc::new(Shared { marks, lenient, trusted, files, loss })))
+        Ok(Self(Arc::new(Shared { marks, lenient, trusted, files, newest: Mutex::default(), loss })))
     }
 
     /// If raft-engine could not open the log because synced data is unreadable: a description of that data.
@@ -115,6 +121,20 @@ impl Disk {
 }
 
 impl Shared {
+    /// Syncs a file, and marks how far.
+    fn sync(&self, open: &Open) -> io::Result<()> {
+        if !self.trusted.load(Ordering::Acquire) {
+            // Nothing written before the host continues has to be durable.
+            return Ok(());
+        }
+        let end = open.written.load(Ordering::Acquire);
+        Handle::sync(&*open.plain)?;
+        match open.place {
+            Some((queue, file)) => self.marks.put(queue, Mark { file, end }),
+            None => Ok(()),
+        }
+    }
+
     /// Describes the loss if a queue ends before its mark.
     fn missing(&self, queue: Queue) -> Option<String> {
         let Mark { file, end } = self.marks.get(queue);
@@ -204,6 +224,11 @@ impl FileSystem for Disk {
     }
 
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
+        let newest = self.0.newest.lock().clone();
+        if let Some(Err(error)) = newest.map(|newest| self.0.sync(&newest)) {
+            // Not returned: a purge is tried again, and the next sync would succeed without writing anything.
+            fatal(format_args!("the raft log cannot be synced: {error}"));
+        }
         DefaultFileSystem.delete(path)
     }
 
@@ -218,6 +243,9 @@ impl FileSystem for Disk {
 
     fn new_writer(&self, file: Arc<LogFile>) -> io::Result<Writer> {
         let plain = DefaultFileSystem.new_writer(Arc::clone(&file.open.plain))?;
+        if let Some((Queue::Append, _)) = file.open.place {
+            *self.0.newest.lock() = Some(Arc::clone(&file.open));
+        }
         Ok(Writer { plain, file, at: 0 })
     }
 }
@@ -241,16 +269,7 @@ impl Handle for LogFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if !self.shared.trusted.load(Ordering::Acquire) {
-            // Nothing written before the host continues has to be durable.
-            return Ok(());
-        }
-        let end = self.open.written.load(Ordering::Acquire);
-        Handle::sync(&*self.open.plain)?;
-        match self.open.place {
-            Some((queue, file)) => self.shared.marks.put(queue, Mark { file, end }),
-            None => Ok(()),
-        }
+        self.shared.sync(&self.open)
     }
 }
 

@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use braid_scripts::dice::Dice;
 use raft::eraftpb::Entry;
 
 use super::*;
 use crate::log::{EngineLog, LogOp, LogStore, LogWrite, Unopened};
+use crate::meta::RaftState;
 
 fn open(dir: &Path) -> Result<Arc<EngineLog>, Unopened> {
     EngineLog::open(dir, 1 << 20, false)
@@ -129,4 +131,50 @@ fn whoever_accepts_the_loss_goes_on_from_there() {
     log.trust().unwrap();
     drop(log);
     assert_eq!(loss(scene.dir.path()), None, "the old mark is forgotten");
+}
+
+/// A copy of the log in `dir` as a power failure may leave it: without anything that was not synced.
+fn after_power_failure(dir: &Path) -> tempfile::TempDir {
+    let (copy, marks) = (tempfile::tempdir().unwrap(), Marks::open(dir).unwrap());
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some((queue, file)) = place(&path) {
+            bytes.truncate(marks.end_in(queue, file) as usize);
+        }
+        fs::write(copy.path().join(path.file_name().unwrap()), bytes).unwrap();
+    }
+    copy
+}
+
+#[test]
+fn a_power_failure_after_a_purge_leaves_a_raft_state_and_a_note() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = open(dir.path()).unwrap();
+    log.trust().unwrap();
+    let write = |region: u64, ops: Vec<LogOp>, sync: bool| {
+        let mut write = LogWrite::default();
+        ops.into_iter().for_each(|op| write.push(region, op));
+        log.write(write, sync).unwrap();
+    };
+    let state_and_note =
+        |commit: u64| vec![LogOp::State(RaftState { peer_id: 11, term: 7, vote: 12, commit }), LogOp::Note(vec![1])];
+    write(1, state_and_note(5), true);
+    // Another region fills more files than the engine keeps for reuse, and needs none of them.
+    let mut random = Dice::new(1);
+    for index in 6..16 {
+        let entry = Entry { index, term: 5, data: random.bytes(1 << 20).into(), ..Default::default() };
+        write(2, vec![LogOp::Append(vec![entry]), LogOp::Compact(index + 1)], true);
+    }
+    // The first of these begins a new file, which syncs the one before.
+    write(2, vec![LogOp::Note(vec![2])], false);
+    write(1, state_and_note(6), false);
+    let files = || fs::read_dir(dir.path()).unwrap().count();
+    let before = files();
+    log.purge().unwrap();
+    assert!(files() < before, "files were deleted");
+
+    let left = after_power_failure(dir.path());
+    let log = open(left.path()).unwrap();
+    assert_eq!(log.raft_state(1).unwrap().map(|state| (state.term, state.vote)), Some((7, 12)));
+    assert_eq!(log.note(1), Some(vec![1]));
 }
