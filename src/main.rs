@@ -57,6 +57,9 @@ fn start(cli: Cli) -> Result<ExitCode> {
         if let Some(keys) = process.keys_at_once {
             braid_store_core::eval::at_once(keys);
         }
+        if process.tiny_levels {
+            braid_store::engine::use_tiny_levels();
+        }
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads::for_requests(&cli.command, threads::cores()))

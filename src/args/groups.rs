@@ -69,6 +69,10 @@ pub struct ProcessArgs {
     #[arg(long, hide = true, value_name = "KEYS")]
     pub keys_at_once: Option<usize>,
 
+    /// For tests of braid: shrinks RocksDB's memtables, files and levels, so that a few megabytes fill every level
+    #[arg(long, hide = true)]
+    pub tiny_levels: bool,
+
     /// Messages about the settings, for the log.
     #[arg(skip)]
     pub remarks: Vec<Remark>,

@@ -67,7 +67,7 @@ pub use lease_index::{collect, forget};
 pub use loaded::rows_of;
 pub use look::{Effort, Look, QUICK_LOOKS_MAX, Still, quick_looks};
 pub use merge::merge;
-pub use options::{EngineOptions, buffer, column_families, data_ranges, file_options};
+pub use options::{EngineOptions, buffer, column_families, data_ranges, file_options, use_tiny_levels};
 pub use point::{Gone, Unread};
 pub use pressure::{Debt, LEVEL0_FULL, LEVEL0_SLOW, Pressure};
 pub use region::RegionData;

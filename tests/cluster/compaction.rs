@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::etcdctl::Etcdctl;
+use crate::harness::levels::{TINY_LEVELS, age, compare_replicas};
 use crate::harness::{Cluster, http_get, wait_for};
 use crate::kill::wait_whole;
 
@@ -69,8 +70,9 @@ fn store_metrics(cluster: &mut Cluster) -> Vec<String> {
 
 #[test]
 fn one_boundary_holds_in_every_region_and_at_every_endpoint_at_once() {
-    let mut cluster = Cluster::split(3, 3, 2, &["--initial-regions", "8"], &[]);
+    let mut cluster = Cluster::split(3, 3, 2, &["--initial-regions", "8"], &[TINY_LEVELS]);
     wait_whole(&cluster, 8);
+    age(&cluster);
     let (one, other) = (Etcdctl::at(&cluster.endpoints[0]), Etcdctl::at(&cluster.endpoints[1]));
     let first = round(&one, "a");
     let second = round(&one, "b");
@@ -111,13 +113,15 @@ fn one_boundary_holds_in_every_region_and_at_every_endpoint_at_once() {
     }
     assert_eq!(one.lines_with(&["txn"], "version(\"~~~\") = \"0\"\nversion(\"Qfive\") > \"0\"\n\n\n\n"), ["SUCCESS"]);
     refuses(&other, deleted - 1);
+    compare_replicas(&cluster);
 }
 
 #[test]
 fn the_boundary_survives_placements_leader_stores_that_restart_and_one_that_was_away() {
-    let keep = ["--raft-log-keep-entries", "16", "--raft-log-keep-bytes", "4096"];
+    let keep = ["--raft-log-keep-entries", "16", "--raft-log-keep-bytes", "4096", TINY_LEVELS];
     let mut cluster = Cluster::split(3, 3, 2, &["--initial-regions", "8"], &keep);
     wait_whole(&cluster, 8);
+    age(&cluster);
     let etcdctl = Etcdctl::of(&cluster);
     round(&etcdctl, "a");
     let second = round(&etcdctl, "b");
@@ -177,6 +181,7 @@ fn the_boundary_survives_placements_leader_stores_that_restart_and_one_that_was_
     refuses(&etcdctl, newest - 1);
     shows(&etcdctl, newest, "d");
     shows(&etcdctl, last, "e");
+    compare_replicas(&cluster);
 }
 
 #[test]

@@ -9,10 +9,11 @@ use braid_loadtest::writer::{Plan, Writer};
 use braid_placement_client::PlacementClient;
 use braid_proto::key::user_key;
 use braid_proto::pb::AwaitDroppedRequest;
-use rocksdb::{DB, Options};
+use rocksdb::{DB, IteratorMode, Options};
 use serde_json::Value;
 
 use crate::etcdctl::{Etcdctl, is_late};
+use crate::harness::levels::{TINY_LEVELS, age, check_replicas, compare_replicas};
 use crate::harness::{Cluster, PATIENCE, stop, wait_for};
 use crate::kill::wait_whole;
 
@@ -57,8 +58,9 @@ fn hash_of_all(etcdctl: &Etcdctl, endpoints: usize, revision: i64) -> Hash {
 
 #[test]
 fn every_endpoint_has_one_hash_through_splits_leader_changes_restarts_and_compaction() {
-    let mut cluster = Cluster::servers(&["--initial-regions", "4"]);
+    let mut cluster = Cluster::servers(&["--initial-regions", "4", TINY_LEVELS]);
     wait_whole(&cluster, 4);
+    age(&cluster);
     let etcdctl = Etcdctl::of(&cluster);
     fill(&etcdctl);
     let then = etcdctl.revision_of("Qfive");
@@ -107,8 +109,8 @@ fn every_endpoint_has_one_hash_through_splits_leader_changes_restarts_and_compac
     let gone = etcdctl.error(&["endpoint", "hashkv", &format!("--rev={}", boundary - 1)], b"");
     assert!(gone.contains("etcdserver: mvcc: required revision has been compacted"), "{gone}");
 
-    let check = cluster.admin(&["region", "check"]);
-    assert_eq!((check["same"].as_bool(), check["regions"].as_array().map(Vec::len)), (Some(true), Some(6)), "{check}");
+    assert_eq!(regions(&cluster).len(), 6);
+    compare_replicas(&cluster);
 }
 
 fn regions(cluster: &Cluster) -> Vec<u64> {
@@ -190,13 +192,18 @@ async fn replicas_are_compared_at_one_moment_while_clients_write() {
     writer.stop().await.expect("the cluster can be read");
 }
 
-/// Changes one byte of the live value of `key` in the database of a store that does not run.
-fn damage(store: &str, key: &str) {
+/// Opens the database of a store that does not run.
+fn database_of(store: &str) -> DB {
     let path = format!("{store}/store/kv");
     let mut options = Options::default();
     options.set_disable_auto_compactions(true);
     let families = DB::list_cf(&options, &path).expect("a database");
-    let db = DB::open_cf(&options, &path, families).expect("nobody else has it open");
+    DB::open_cf(&options, &path, families).expect("nobody else has it open")
+}
+
+/// Changes one byte of the live value of `key` in a store that does not run.
+fn damage(store: &str, key: &str) {
+    let db = database_of(store);
     let latest = db.cf_handle("latest").expect("the family of live records");
     let mut value = db.get_cf(latest, user_key(key.as_bytes())).expect("readable").expect("the key is live here");
     *value.last_mut().expect("a record") ^= 0x20;
@@ -267,6 +274,51 @@ fn one_damaged_value_is_found_and_its_store_named() {
     // An operator who has only etcd's tools sees it too: each endpoint speaks for the store beside it.
     let all: Vec<u64> = hashes(&etcdctl, 0).into_iter().map(|(hash, ..)| hash).collect();
     assert_eq!(all.iter().filter(|hash| **hash == sound).count(), 2, "{all:?}");
+}
+
+/// Deletes one old version in a store that does not run.
+fn lose_a_version(store: &str) {
+    let db = database_of(store);
+    let history = db.cf_handle("history").expect("the family of old versions");
+    let (row, _) = db.iterator_cf(history, IteratorMode::Start).next().expect("there is history").expect("readable");
+    db.delete_cf(history, row).expect("written");
+    db.flush_wal(true).expect("synced");
+}
+
+/// The steps of "Replicas that lack history" in consistency.md.
+#[test]
+fn two_replicas_that_lack_history_are_rebuilt_from_the_third() {
+    let mut cluster = Cluster::servers(&["--initial-regions", "1"]);
+    wait_whole(&cluster, 1);
+    let etcdctl = Etcdctl::of(&cluster);
+    fill(&etcdctl);
+    let all = compare_replicas(&cluster);
+    let [first, second, right] = ["n1", "n2", "n3"].map(|name| store_of(&mut cluster, name));
+    for name in ["n1", "n2"] {
+        stop(cluster.process(name));
+        lose_a_version(&cluster.path(name));
+        cluster.process(name).restart().expect("it starts again");
+        cluster.wait_healthy();
+    }
+    let region = check_replicas(&cluster).remove(0);
+    assert_eq!(region["differing_stores"], serde_json::json!([right]), "the majority is wrong");
+    let replicas = region["replicas"].as_array().expect("a list");
+    let fullest = replicas.iter().max_by_key(|replica| replica["versions"].as_u64()).expect("three replicas");
+    assert_eq!((fullest["store"].as_u64(), fullest["versions"].as_u64()), (Some(right), Some(all)));
+
+    cluster.admin(&["scheduler", "pause", "all"]);
+    // A replica that has just started or come may not be known to have caught up.
+    let order = |words: String| {
+        wait_for(&words, || cluster.admin_output(&words.split(' ').collect::<Vec<_>>()).status.success().then_some(()));
+    };
+    let id = &region["id"];
+    for wrong in [first, second] {
+        order(format!("region transfer-leader r{id} --to s{right}"));
+        order(format!("region remove-peer r{id} --store s{wrong} --wait --yes"));
+        order(format!("region add-peer r{id} --store s{wrong} --wait"));
+    }
+    assert_eq!(compare_replicas(&cluster), all);
+    assert_eq!(check_replicas(&cluster)[0]["replicas"].as_array().map(Vec::len), Some(3));
 }
 
 fn region_of(cluster: &Cluster, key: &str) -> u64 {

@@ -17,6 +17,7 @@ use braid_loadtest::judges::{Random, seeds};
 use bytes::Bytes;
 use etcd_client::{Client, Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp, TxnOpResponse};
 
+use crate::harness::levels::{TINY_LEVELS, age, compare_replicas};
 use crate::harness::{Cluster, run as run_braid, wait_for};
 
 /// Fifteen of the keys that programs use.
@@ -90,9 +91,10 @@ fn uncut_keys() -> Vec<Bytes> {
 
 /// Runs programs and fails at the first answer that is not etcd's.
 async fn judge(case: &Case) {
-    let cluster = Cluster::dev(case.flags);
+    let cluster = Cluster::dev(&[case.flags, &[TINY_LEVELS]].concat());
     let regions = || cluster.admin(&["region", "list"])["regions"].as_array().map_or(0, Vec::len);
     wait_for("the regions", || (regions() == case.regions).then_some(()));
+    age(&cluster);
     let known = case.regions as u64 + if case.reshapes { 100 } else { 0 };
     let new = seeds::first();
     let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
@@ -124,10 +126,11 @@ async fn judge(case: &Case) {
     assert!(splits.done > 0, "{splits:?}");
     if let Some(reshaping) = reshaping {
         assert!(reshaping.finish() > 0, "some were merged");
-        return;
+    } else {
+        let expected = case.regions + usize::try_from(splits.done).expect("few");
+        wait_for("the list to show every split", || (regions() == expected).then_some(()));
     }
-    let expected = case.regions + usize::try_from(splits.done).expect("few");
-    wait_for("the list to show every split", || (regions() == expected).then_some(()));
+    compare_replicas(&cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]

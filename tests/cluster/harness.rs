@@ -15,6 +15,8 @@ use tempfile::TempDir;
 
 use crate::clients::output;
 
+pub mod levels;
+
 /// How long a cluster may take to become what a test waits for. Debug builds on two busy cores are slow.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 /// Pause between two looks at something that is waited for.

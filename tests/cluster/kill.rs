@@ -9,6 +9,7 @@ use braid_loadtest::writer::{Plan, Writer};
 use serde_json::Value;
 
 use crate::etcdctl::{Etcdctl, is_late};
+use crate::harness::levels::{TINY_LEVELS, age, compare_replicas};
 use crate::harness::{Cluster, PATIENCE, http_get, wait_for};
 
 /// Puts that must be acknowledged between two blows: enough to reach every region from every client.
@@ -114,11 +115,12 @@ fn five_servers_survive_the_loss_of_two() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_was_away_for_long_catches_up_by_snapshot() {
     // Logs so short that a pause of a few hundred writes outlasts them.
-    let keep = ["--raft-log-keep-entries", "16", "--raft-log-keep-bytes", "4096"];
+    let keep = ["--raft-log-keep-entries", "16", "--raft-log-keep-bytes", "4096", TINY_LEVELS];
     let mut cluster = Cluster::split(1, 3, 1, &["--initial-regions", "8"], &keep);
     let (metrics, others) =
         (cluster.metrics_of("store-2"), [cluster.metrics_of("store-1"), cluster.metrics_of("store-3")]);
     wait_whole(&cluster, 8);
+    let old = age(&cluster);
     let mut writer = Writer::start(plan(&cluster, 1000)).await.expect("the load starts");
     writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
     cluster.process("store-2").kill().expect("it can be killed");
@@ -135,7 +137,9 @@ async fn a_store_that_was_away_for_long_catches_up_by_snapshot() {
     // Its data counts: with another store gone, the one that caught up is half of the quorum.
     cluster.process("store-1").kill().expect("it can be killed");
     writer.acked_more(ROUND, PATIENCE).await.expect("the store that caught up carries the load");
-    judge(writer).await;
+    let acked = judge(writer).await as u64;
+    cluster.process("store-1").restart().expect("it starts again");
+    assert!(compare_replicas(&cluster) >= old + acked);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

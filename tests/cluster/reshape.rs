@@ -10,6 +10,7 @@ use braid_loadtest::serializability::{self, Run};
 use braid_loadtest::writer::{self, Writer};
 use serde_json::Value;
 
+use crate::harness::levels::{LEVELS, Past, TINY_LEVELS, age, compare_replicas};
 use crate::harness::{Cluster, PATIENCE, wait_for};
 use crate::kill::{is_whole, prefixes, wait_whole};
 use crate::watch::tells_everything;
@@ -35,6 +36,13 @@ fn stores_of(region: &Value) -> Vec<u64> {
     region["peers"].as_array().expect("peers").iter().filter_map(|peer| peer["store"].as_u64()).collect()
 }
 
+/// A store that has no replica of `region`.
+fn store_without(cluster: &Cluster, region: &Value) -> u64 {
+    let stores = cluster.admin(&["store", "list"])["stores"].as_array().expect("stores").clone();
+    let mut stores = stores.iter().filter_map(|store| store["id"].as_u64());
+    stores.find(|store| !stores_of(region).contains(store)).expect("one more store")
+}
+
 fn count(cluster: &Cluster) -> usize {
     cluster.admin(&["region", "list"])["regions"].as_array().map_or(0, Vec::len)
 }
@@ -43,8 +51,9 @@ fn count(cluster: &Cluster) -> usize {
 /// were told is strictly serializable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merged() {
-    let mut cluster = Cluster::split(1, 4, 2, &["--initial-regions", "4"], &[]);
+    let mut cluster = Cluster::split(1, 4, 2, &["--initial-regions", "4"], &[TINY_LEVELS]);
     wait_whole(&cluster, 4);
+    let old = age(&cluster);
     cluster.admin(&["scheduler", "pause", "all"]);
     let keys = Keys::new(&prefixes(), 4).expect("good prefixes");
     let plan = serializability::Plan {
@@ -64,9 +73,7 @@ async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merge
         run.answered_more(ROUND, PATIENCE).await.expect("the cluster answers after a split");
         let (left, right) = (at_key(&cluster, &key[..3]), at_key(&cluster, key));
         let from = stores_of(&right)[0];
-        let stores = cluster.admin(&["store", "list"])["stores"].as_array().expect("stores").clone();
-        let mut stores = stores.iter().filter_map(|store| store["id"].as_u64());
-        let to = stores.find(|store| !stores_of(&right).contains(store)).expect("a fourth store");
+        let to = store_without(&cluster, &right);
         let (from, to, right) = (from.to_string(), to.to_string(), id_of(&right));
         cluster.admin(&["region", "move-peer", &right, "--from", &from, "--to", &to, "--wait"]);
         run.answered_more(ROUND, PATIENCE).await.expect("the cluster answers after a move");
@@ -99,14 +106,16 @@ async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merge
     let verdict = check(&history).expect("the history is complete");
     let texts: Vec<String> = verdict.violations.iter().take(5).map(ToString::to_string).collect();
     assert!(texts.is_empty(), "{} violations, such as\n{}", verdict.violations.len(), texts.join("\n"));
+    assert!(compare_replicas(&cluster) > old);
 }
 
 /// Regions are split by themselves as data comes, and merged again when they may be, spread over four stores meanwhile: a
 /// watch over everything tells each put once, in order, and nothing acknowledged is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_split_and_merge_by_themselves_and_a_watch_tells_everything() {
-    let cluster = Cluster::split(1, 4, 2, &["--initial-regions", "2"], &[]);
+    let cluster = Cluster::split(1, 4, 2, &["--initial-regions", "2"], &[TINY_LEVELS]);
     wait_whole(&cluster, 2);
+    let old = age(&cluster);
     let watching = Watching::start(&cluster.endpoints[1], everything(2)).await;
     cluster.admin(&["scheduler", "set", "load-settle-seconds=1", "merge-bytes=64KiB", "split-bytes=1MiB"]);
     let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes: 4_000 };
@@ -122,4 +131,23 @@ async fn regions_split_and_merge_by_themselves_and_a_watch_tells_everything() {
     writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
     let (history, _) = writer.stop().await.expect("the cluster can be read");
     tells_everything(&cluster, watching, &history).await;
+    assert!(compare_replicas(&cluster) >= old + history.acked().count() as u64);
+}
+
+/// A replica that leaves a store leaves a range delete there. When it is back, that sinks through the levels in pieces, between rows that
+/// the next raft snapshot must have.
+#[test]
+fn the_only_replica_keeps_its_history_while_it_moves_back_and_forth() {
+    let cluster = Cluster::split(1, 2, 1, &["--replicas", "1", "--initial-regions", "1"], &[TINY_LEVELS]);
+    wait_whole(&cluster, 1);
+    cluster.admin(&["scheduler", "pause", "all"]);
+    let mut past = Past::new(&cluster);
+    past.fill(LEVELS);
+    for moves in 1..=6 {
+        let region = at_key(&cluster, "k");
+        let (from, to) = (stores_of(&region)[0].to_string(), store_without(&cluster, &region).to_string());
+        cluster.admin(&["region", "move-peer", &id_of(&region), "--from", &from, "--to", &to, "--wait"]);
+        assert_eq!(compare_replicas(&cluster), past.versions, "after {moves} moves");
+        past.write(64);
+    }
 }

@@ -1,5 +1,7 @@
 //! The options of the column families, and where a region's data is in them.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use braid_host::DataRange;
 use braid_proto::pb::Region;
 use braid_rows::{BufferOptions, MEMTABLE_BLOCK_BYTES};
@@ -46,6 +48,24 @@ const HINTED: &str = "memtable_insert_with_hint_prefix_extractor=capped:1";
 /// Files above the last level are soon rewritten, so LZ4 searches them less thoroughly. A negative level is its acceleration.
 const COMPRESSION_EFFORT: &str = "compression_opts={level=-8};bottommost_compression_opts={level=-1;enabled=true}";
 
+/// See [`use_tiny_levels`].
+static HAS_TINY_LEVELS: AtomicBool = AtomicBool::new(false);
+/// RocksDB's smallest memtable.
+const TINY_MEMTABLE_BYTES: usize = 64 << 10;
+/// A few blocks. The first level has two such files, and each further one twice as many as the one before.
+const TINY_FILE_BYTES: u64 = 32 << 10;
+
+/// Shrinks the memtables, files and levels of the stores that this process opens, so that 2 MiB in a column family fill every level. Tests
+/// set this before they start: otherwise it takes hundreds of megabytes to have two levels below level 0.
+pub fn use_tiny_levels() {
+    HAS_TINY_LEVELS.store(true, Ordering::Relaxed);
+}
+
+/// The size of a memtable, if the settings ask for `wanted`.
+fn memtable_size(wanted: usize) -> usize {
+    if HAS_TINY_LEVELS.load(Ordering::Relaxed) { TINY_MEMTABLE_BYTES } else { wanted }
+}
+
 /// Memory that the column families may use.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineOptions {
@@ -59,7 +79,10 @@ pub struct EngineOptions {
 /// The write buffer in front of memtables of this size. It keeps `record_bytes` of live records after their spill.
 pub fn buffer(memtable_bytes: usize, record_bytes: usize) -> BufferOptions {
     // A write-ahead log has room for several spills.
-    BufferOptions { bytes: braid_world::world::limit(memtable_bytes / 2), kept: Some((LATEST, record_bytes)) }
+    BufferOptions {
+        bytes: braid_world::world::limit(memtable_size(memtable_bytes) / 2),
+        kept: Some((LATEST, record_bytes)),
+    }
 }
 
 /// The column families of region data. Compaction drops history below `boundary`.
@@ -67,7 +90,7 @@ pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<Colu
     // A cache without locks, because every point read uses it several times. It estimates the size of an entry by itself (0).
     let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
     let family = |name| {
-        let mut family = common(name, options.memtable_bytes, &cache);
+        let mut family = common(name, memtable_size(options.memtable_bytes), &cache);
         if name == LATEST && options.block_cache_bytes >= WARM_CACHE_BYTES_MIN {
             family = family.get_options_from_string(KEPT_WARM).expect("RocksDB has these options");
         }
@@ -76,6 +99,11 @@ pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<Colu
             family.set_target_file_size_base(HISTORY_FILE_BYTES);
             family.set_level_zero_file_num_compaction_trigger(HISTORY_LEVEL0_FILES);
             family.set_compaction_filter_factory(boundary.filter(name));
+        }
+        if HAS_TINY_LEVELS.load(Ordering::Relaxed) {
+            family.set_target_file_size_base(TINY_FILE_BYTES);
+            family.set_max_bytes_for_level_base(2 * TINY_FILE_BYTES);
+            family.set_max_bytes_for_level_multiplier(2.0);
         }
         ColumnFamilyDescriptor::new(name, family)
     };
@@ -158,8 +186,7 @@ fn blocks_of(family: &str) -> BlockBasedOptions {
 /// Sets what filters contain instead of whole rows.
 fn set_prefix(options: &mut Options, family: &str) {
     match family {
-        // Only whole rows have a prefix. A walk from the bound of a range seeks to something that is not the key of a row, so a filter that
-        // only contains such keys must not answer it.
+        // Only whole rows have a prefix; the bounds of ranges have none.
         HISTORY => {
             let by_key = SliceTransform::create("braid.history.key", key::history_prefix, Some(key::is_history_key));
             options.set_prefix_extractor(by_key);

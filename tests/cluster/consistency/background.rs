@@ -73,8 +73,9 @@ fn a_damaged_value_is_reported_by_every_leader_until_it_is_mended() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_difference() {
-    let cluster = Cluster::dev(&["--stores", "4", "--regions", "2", "--corrupt-check-time", "1ms"]);
+    let cluster = Cluster::dev(&["--stores", "4", "--regions", "2", "--corrupt-check-time", "1ms", TINY_LEVELS]);
     wait_whole(&cluster, 2);
+    age(&cluster);
     let etcdctl = Etcdctl::of(&cluster);
     let endpoints: Vec<Address> = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let layout = Layout { prefixes: KEYS.iter().map(|key| format!("{key}/")).collect(), keys: 40, value_bytes: 100 };
@@ -118,4 +119,5 @@ async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_differ
     wait_event(&cluster, "backup");
     wait_event(&cluster, "store_joined");
     assert_eq!(events(&cluster, "replicas_differ"), Vec::<Value>::new());
+    compare_replicas(&cluster);
 }
