@@ -15,7 +15,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     for (stores, regions) in by_stores {
         found.error(format!(
             "the replicas of {} differ, on {}, so reads may return wrong data: confirm it with `braid admin region check \
-             --region {}`, then stop the store that disagrees with the majority, keep its folder, and replace it",
+             --region {}`, and remove nothing before you have read docs/operations/consistency.md: the majority can be wrong",
             listed(regions.iter()),
             scene.names(stores.into_iter().map(StoreId)),
             regions[0]
