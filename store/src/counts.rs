@@ -1,4 +1,5 @@
 //! Keeps the key counts of all replicas ready and stored, so that neither a restart nor a new leader makes a request walk a region's keys.
+//! The same rounds drop the changes that replicas have kept in memory for some seconds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +53,30 @@ fn round(regions: &Regions, goes_on: &dyn Fn() -> bool) -> bool {
             tracing::warn!(region = %region.id(), %damage, "the counts of a region are not stored any more");
             data.stop_upkeep();
         }
+        is_done &= data.forget_old_changes();
     }
     is_done
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::id::RegionId;
+
+    use super::*;
+    use crate::test_store::TestStore;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn rounds_go_on_until_an_idle_replica_keeps_no_changes() {
+        let store = TestStore::open(1);
+        let region = store.regions.get(RegionId(1)).expect("just created");
+        while !region.leads() {
+            sleep(Duration::from_millis(5)).await;
+        }
+        let before = region.data().max_applied();
+        store.put(1, "k", 1).await;
+        let look = || (round(&store.regions, &|| true), region.data().remembers(before));
+        assert_eq!([look(), look(), look()], [(false, true), (false, true), (true, false)]);
+        drop(region);
+        store.close().await;
+    }
 }

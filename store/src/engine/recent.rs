@@ -4,8 +4,8 @@
 //! keys packed one after the other: a key that shared the raft entry's buffer would keep the whole entry in memory. A clone shares the
 //! chunks; adding to a shared one copies the last chunk.
 //!
-//! Limited to [`CHUNKS_MAX`] chunks of [`CHUNK_ROWS`] changes, or fewer if their keys are long. If a chunk is dropped, the revision above
-//! which the rest is complete rises (rule F5).
+//! Limited to [`CHUNKS_MAX`] chunks of [`CHUNK_ROWS`] changes, or fewer if their keys are long. Chunks are also dropped after some
+//! seconds, so an idle region has none. If a chunk is dropped, the revision above which the rest is complete rises (rule F5).
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -103,7 +103,19 @@ impl Recent {
         self.chunks.iter().flat_map(|chunk| chunk.changes())
     }
 
-    /// Forgets everything, to save memory while nothing happens.
+    /// The newest revision in the oldest chunk; `None` if there is no chunk.
+    pub fn first_chunk_ends(&self) -> Option<i64> {
+        self.chunks.front().map(|chunk| chunk.newest)
+    }
+
+    /// Drops the oldest chunks, as long as they have nothing above `revision`.
+    pub fn forget_upto(&mut self, revision: i64) {
+        while self.first_chunk_ends().is_some_and(|newest| newest <= revision) {
+            self.drop_oldest();
+        }
+    }
+
+    /// Forgets everything.
     pub fn clear(&mut self) {
         while !self.chunks.is_empty() {
             self.drop_oldest();

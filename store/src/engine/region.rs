@@ -82,6 +82,8 @@ pub struct RegionData {
     pub(super) counting: Mutex<()>,
     /// Locked after `counting`, and before `inner`.
     pub(super) stored: Mutex<Stored>,
+    /// The region's frontier at the last two calls of [`Self::forget_old_changes`], the earlier one first.
+    earlier_frontiers: Mutex<[i64; 2]>,
     /// What was written here; some of it may still be in memtables.
     pub(super) written: Mutex<Written>,
     /// Whether this is the child of a split that has just happened.
@@ -133,6 +135,7 @@ impl RegionData {
             marked: AtomicBool::new(events.marked),
             counting: Mutex::new(()),
             stored: Mutex::default(),
+            earlier_frontiers: Mutex::default(),
             written: Mutex::default(),
             newborn: events.newborn,
             damage,
@@ -204,6 +207,25 @@ impl RegionData {
     /// Releases memory that only a busy region needs. The newest changes are then read from disk.
     pub fn trim(&self) {
         Arc::make_mut(&mut self.inner.write().published).recent.clear();
+    }
+
+    /// Drops from memory the changes that were final two calls ago. Returns whether none are left.
+    pub fn forget_old_changes(&self) -> bool {
+        let (frontier, first) = {
+            let inner = self.inner.read();
+            (inner.least(), inner.published.recent.first_chunk_ends())
+        };
+        let mut earlier = self.earlier_frontiers.lock();
+        // Storing the counts needs all changes above the frontier.
+        let old = earlier[0].min(frontier);
+        *earlier = [earlier[1], frontier];
+        if first.is_none_or(|first| first > old) {
+            return first.is_none();
+        }
+        let mut inner = self.inner.write();
+        let recent = &mut Arc::make_mut(&mut inner.published).recent;
+        recent.forget_upto(old);
+        recent.first_chunk_ends().is_none()
     }
 
     pub(super) fn sound(&self) -> Result<(), Damaged> {
