@@ -1,4 +1,4 @@
-//! The default sizes of a store's caches and buffers, from the memory of the machine or of the process's control group.
+//! The default sizes of a store's caches and buffers, and of the budget for requests, from the memory of the machine or of the process's control group.
 
 use std::path::Path;
 
@@ -19,11 +19,7 @@ pub struct CacheSizes {
 impl CacheSizes {
     /// For each of the `stores` of this process.
     pub fn here(stores: u32) -> Self {
-        let memory = memory(Path::new("/")).unwrap_or_else(|| {
-            warn!("the size of the memory is unknown, so default sizes of caches are those for 1 GiB");
-            ASSUMED_BYTES
-        });
-        Self::of(memory, stores)
+        Self::of(memory_here(), stores)
     }
 
     /// The caches take at most a quarter. The kernel makes better use of the rest, because it keeps files compressed.
@@ -37,6 +33,19 @@ impl CacheSizes {
             memtable: (share / 32).clamp(4 << 20, 32 << 20),
         }
     }
+}
+
+/// What all requests of this process may hold together. Caches take another quarter. The rest is for the program, write buffers, raft,
+/// connections, and what the allocator has not returned yet.
+pub fn request_memory() -> u64 {
+    memory_here() / 4
+}
+
+fn memory_here() -> u64 {
+    memory(Path::new("/")).unwrap_or_else(|| {
+        warn!("the size of the memory is unknown, so default sizes are those for 1 GiB");
+        ASSUMED_BYTES
+    })
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub mod address;
 pub mod admin;
 pub mod alarm;
 pub mod backups;
+pub mod budget;
 pub mod byte_size;
 pub mod certificate;
 pub mod check;

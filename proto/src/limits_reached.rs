@@ -1,5 +1,5 @@
-//! Which of the limits in `proxy/src/in_flight.rs` and `proto/tls/src/handshake_limit.rs` have recently turned clients away. Heartbeats
-//! report that to placement, and `braid admin health` shows it.
+//! Which of the limits in `proxy/src/in_flight.rs`, `proto/tls/src/handshake_limit.rs` and [`crate::budget`] have recently turned clients
+//! away. Heartbeats report that to placement, and `braid admin health` shows it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,12 +9,13 @@ use braid_world::world;
 /// How long it is reported that a limit was reached.
 const NEWS_MS: u64 = 60_000;
 /// All limits, in the order of their numbers.
-const ALL: [ClientBound; 5] = [
+const ALL: [ClientBound; 6] = [
     ClientBound::Requests,
     ClientBound::RequestsOfOne,
     ClientBound::Resting,
     ClientBound::RestingOfOne,
     ClientBound::Handshakes,
+    ClientBound::Memory,
 ];
 
 /// When each limit last turned a client away, in milliseconds since 1970; 0: never.

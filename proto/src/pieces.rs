@@ -1,17 +1,19 @@
-//! Splits large answers into pieces, so that small answers can pass between them, and a large range is never encoded as a whole.
+//! Splits large answers into pieces, so that small answers can pass between them, and a large answer is never encoded as a whole.
 //!
-//! Protobuf does most of the work: encoded messages that follow each other are decoded as one, with their lists joined. So a range is split
-//! between two keys, and each part is encoded when it is sent. Any other answer is encoded first, and can then be split anywhere.
+//! Protobuf does most of the work: encoded messages that follow each other are decoded as one, with their lists joined. So the lists of keys
+//! are taken out of an answer, and each key is encoded when it is sent. The rest is encoded first, and can then be split anywhere.
 
 use std::collections::VecDeque;
 use std::vec;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::encoding::{self, WireType};
 use prost::{DecodeError, Message};
 
 use crate::etcd::etcdserverpb::RangeResponse;
+use crate::etcd::etcdserverpb::response_op::Response as Done;
 use crate::etcd::mvccpb::KeyValue;
-use crate::pb::{Phases, RegionResponse, region_response};
+use crate::pb::{RegionResponse, region_response};
 
 /// Approximate size of a piece in bytes. A piece ends with the key that reaches it.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -60,7 +62,7 @@ impl Iterator for Parts {
 }
 
 /// Approximate size of an answer's keys in bytes.
-pub fn range_bytes(answer: &RangeResponse) -> usize {
+fn range_bytes(answer: &RangeResponse) -> usize {
     answer.kvs.iter().map(key_bytes).sum()
 }
 
@@ -68,45 +70,164 @@ fn key_bytes(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len() + KEY_OVERHEAD
 }
 
-/// A region's answer while it is being sent.
+/// A message while it is being sent. Its pieces, one after the other, are its encoding.
+#[derive(Debug, Default)]
+pub struct Pieces {
+    rest: VecDeque<Segment>,
+}
+
+/// A part of an encoded message.
 #[derive(Debug)]
-pub enum Pieces {
-    /// A range, whose keys are encoded piece by piece. The phases go with the first piece.
-    Range(Parts, Option<Box<Phases>>),
-    /// The rest of an encoded answer.
+pub struct Piece {
+    /// Not empty.
+    pub bytes: Bytes,
+    /// How many keys it has.
+    pub keys: u32,
+}
+
+/// Never empty.
+#[derive(Debug)]
+enum Segment {
     Encoded(Bytes),
+    /// With the number of their field.
+    Keys(u32, vec::IntoIter<KeyValue>),
 }
 
 impl From<RegionResponse> for Pieces {
     fn from(answer: RegionResponse) -> Self {
-        match answer.result {
-            Some(region_response::Result::Range(range)) => Self::Range(range.into(), answer.phases),
-            result => Self::Encoded(RegionResponse { result, phases: answer.phases }.encode_to_vec().into()),
-        }
+        let mut pieces = Self::default();
+        pieces.add_answer(answer);
+        pieces
     }
 }
 
 impl Pieces {
+    /// `prefix`, and then the response to a client that is in `done`.
+    pub fn behind(prefix: Vec<u8>, done: Done) -> Self {
+        let mut pieces = Self::default();
+        pieces.add_encoded(prefix);
+        pieces.add_response(done);
+        pieces
+    }
+
     /// Whether there is none left.
     pub fn is_over(&self) -> bool {
-        match self {
-            Self::Range(parts, _) => parts.is_over(),
-            Self::Encoded(rest) => rest.is_empty(),
+        self.rest.is_empty()
+    }
+
+    // The numbers below are those of the fields in `proto/`.
+
+    fn add_answer(&mut self, answer: RegionResponse) {
+        use region_response::Result as Answer;
+        self.add_encoded(RegionResponse { result: None, phases: answer.phases }.encode_to_vec());
+        match answer.result {
+            Some(Answer::Range(range)) => self.add_field(2, Done::ResponseRange(range)),
+            Some(Answer::Put(put)) => self.add_field(3, Done::ResponsePut(put)),
+            Some(Answer::DeleteRange(delete)) => self.add_field(4, Done::ResponseDeleteRange(delete)),
+            Some(Answer::Txn(txn)) => self.add_field(5, Done::ResponseTxn(txn)),
+            Some(Answer::Together(all)) => {
+                self.begin_field(7, all.encoded_len());
+                for one in all.responses {
+                    self.begin_field(1, one.encoded_len());
+                    self.add_answer(one);
+                }
+            }
+            result => self.add_encoded(RegionResponse { result, phases: None }.encode_to_vec()),
+        }
+    }
+
+    fn add_response(&mut self, done: Done) {
+        match done {
+            Done::ResponseRange(mut range) => self.add_with_keys(2, std::mem::take(&mut range.kvs), &range),
+            Done::ResponsePut(mut put) => self.add_with_keys(2, put.prev_kv.take().into_iter().collect(), &put),
+            Done::ResponseDeleteRange(mut delete) => {
+                self.add_with_keys(3, std::mem::take(&mut delete.prev_kvs), &delete);
+            }
+            Done::ResponseTxn(mut txn) => {
+                let ops = std::mem::take(&mut txn.responses);
+                self.add_encoded(txn.encode_to_vec());
+                for op in ops {
+                    self.begin_field(3, op.encoded_len());
+                    match op.response {
+                        Some(done @ Done::ResponseRange(_)) => self.add_field(1, done),
+                        Some(done @ Done::ResponsePut(_)) => self.add_field(2, done),
+                        Some(done @ Done::ResponseDeleteRange(_)) => self.add_field(3, done),
+                        Some(done @ Done::ResponseTxn(_)) => self.add_field(4, done),
+                        None => {}
+                    }
+                }
+            }
+        }
+    }
+
+    fn add_field(&mut self, field: u32, done: Done) {
+        self.begin_field(field, response_len(&done));
+        self.add_response(done);
+    }
+
+    fn begin_field(&mut self, field: u32, length: usize) {
+        let mut head = Vec::new();
+        encoding::encode_key(field, WireType::LengthDelimited, &mut head);
+        encoding::encode_varint(length as u64, &mut head);
+        self.add_encoded(head);
+    }
+
+    fn add_with_keys(&mut self, field: u32, kvs: Vec<KeyValue>, others: &impl Message) {
+        self.add_encoded(others.encode_to_vec());
+        if !kvs.is_empty() {
+            self.rest.push_back(Segment::Keys(field, kvs.into_iter()));
+        }
+    }
+
+    fn add_encoded(&mut self, encoded: Vec<u8>) {
+        if !encoded.is_empty() {
+            self.rest.push_back(Segment::Encoded(encoded.into()));
         }
     }
 }
 
 impl Iterator for Pieces {
-    type Item = Bytes;
+    type Item = Piece;
 
-    fn next(&mut self) -> Option<Bytes> {
-        match self {
-            Self::Range(parts, phases) => {
-                let result = Some(region_response::Result::Range(parts.next()?));
-                Some(RegionResponse { result, phases: phases.take() }.encode_to_vec().into())
-            }
-            Self::Encoded(rest) => (!rest.is_empty()).then(|| rest.split_to(rest.len().min(PIECE_BYTES))),
+    fn next(&mut self) -> Option<Piece> {
+        if self.is_over() {
+            return None;
         }
+        // With room for the key that reaches the size, unless that is large.
+        let (mut bytes, mut keys) = (Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 8), 0);
+        while bytes.len() < PIECE_BYTES
+            && let Some(segment) = self.rest.front_mut()
+        {
+            let left = match segment {
+                Segment::Encoded(rest) => {
+                    bytes.extend_from_slice(&rest.split_to(rest.len().min(PIECE_BYTES - bytes.len())));
+                    rest.len()
+                }
+                Segment::Keys(field, kvs) => {
+                    let kv = kvs.next().expect("no segment is empty");
+                    bytes.reserve_exact(key_bytes(&kv) + KEY_OVERHEAD);
+                    encoding::message::encode(*field, &kv, &mut bytes);
+                    keys += 1;
+                    kvs.len()
+                }
+            };
+            if left == 0 {
+                self.rest.pop_front();
+            }
+        }
+        // A piece is counted by its length.
+        bytes.shrink_to_fit();
+        Some(Piece { bytes: bytes.into(), keys })
+    }
+}
+
+/// The encoded size of the response in `done`.
+fn response_len(done: &Done) -> usize {
+    match done {
+        Done::ResponseRange(range) => range.encoded_len(),
+        Done::ResponsePut(put) => put.encoded_len(),
+        Done::ResponseDeleteRange(delete) => delete.encoded_len(),
+        Done::ResponseTxn(txn) => txn.encoded_len(),
     }
 }
 
@@ -178,7 +299,8 @@ impl Buf for Chain {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::etcd::etcdserverpb::{PutResponse, ResponseHeader, ResponseOp, TxnResponse, response_op};
+    use crate::etcd::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, ResponseOp, TxnResponse};
+    use crate::pb::{EtcdError, Phases, TogetherResponse};
 
     fn range(keys: usize, value_bytes: usize) -> RangeResponse {
         let kv = |number: usize| KeyValue {
@@ -197,9 +319,9 @@ mod tests {
         let mut left = Pieces::from(whole.clone());
         let mut pieces = Vec::new();
         while !left.is_over() {
-            pieces.push(left.next().expect("a piece"));
+            pieces.push(left.next().expect("a piece").bytes);
         }
-        assert_eq!(left.next(), None);
+        assert!(left.next().is_none());
         assert!(pieces_expected.contains(&pieces.len()), "{} pieces", pieces.len());
         assert_eq!(join(pieces).expect("an answer"), whole);
     }
@@ -209,10 +331,20 @@ mod tests {
         check(region_response::Result::Range(range(3_000, 1_024)), 10..=14);
         check(region_response::Result::Range(range(5, 1 << 20)), 5..=5);
         check(region_response::Result::Range(range(0, 0)), 1..=1);
-        let put = ResponseOp { response: Some(response_op::Response::ResponsePut(PutResponse::default())) };
-        let read = ResponseOp { response: Some(response_op::Response::ResponseRange(range(700, 1_000))) };
-        let txn = TxnResponse { header: None, succeeded: true, responses: vec![read.clone(), put, read] };
-        check(region_response::Result::Txn(txn), 5..=7);
+        let txn = |all: Vec<Done>| {
+            let responses = all.into_iter().map(|done| ResponseOp { response: Some(done) }).collect();
+            TxnResponse { header: None, succeeded: true, responses }
+        };
+        let put = Done::ResponsePut(PutResponse { header: None, prev_kv: range(1, 10).kvs.pop() });
+        let delete = DeleteRangeResponse { header: None, deleted: 700, prev_kvs: range(700, 1_000).kvs };
+        let nested = Done::ResponseTxn(txn(vec![Done::ResponseDeleteRange(delete), put]));
+        let empty = Done::ResponsePut(PutResponse::default());
+        let txn = region_response::Result::Txn(txn(vec![Done::ResponseRange(range(700, 1_000)), empty, nested]));
+        check(txn.clone(), 5..=7);
+        let error = region_response::Result::Error(EtcdError { code: 1, message: "x".repeat(2 * PIECE_BYTES) });
+        check(error.clone(), 3..=3);
+        let responses = [Some(txn), None, Some(error)].map(|result| RegionResponse { result, phases: None }).into();
+        check(region_response::Result::Together(TogetherResponse { responses }), 7..=9);
     }
 
     #[test]
@@ -232,6 +364,7 @@ mod tests {
             result: Some(region_response::Result::Range(range(2_000, 500))),
             phases: None,
         })
+        .map(|piece| piece.bytes)
         .collect();
         let torn = pieces.pop().expect("several").slice(..100);
         pieces.push(torn);

@@ -51,7 +51,7 @@ pub(crate) mod settings;
 pub mod spool;
 
 use file::Contents;
-use spool::{Spool, Spooled};
+use spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 
 /// The messages for the client.
 pub type Answers = BoxStream<'static, Result<SnapshotResponse, Status>>;
@@ -108,6 +108,7 @@ async fn must_be_whole(shared: &Shared) -> Result<(), Status> {
 async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, Status>>) -> Result<(), Status> {
     // With the code UNAVAILABLE, etcd's clients would repeat the request for ever.
     must_be_whole(shared).await.map_err(|why| Status::failed_precondition(why.message()))?;
+    let _charge = shared.budget().take(run_bytes(shared) + MERGE_BYTES)?;
     let bound = bound::take(&shared.numbers, patience()).await?;
     shared.presence.begin_backup(bound.revision);
     let read = async {
@@ -134,10 +135,16 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     written.unwrap_or_else(|error| Err(std::io::Error::other(error))).map_err(|error| not_spooled(&error))
 }
 
+/// How much of a backup is sorted in memory at a time.
+fn run_bytes(shared: &Shared) -> usize {
+    RUN_BYTES.min(shared.budget().limit() / 8)
+}
+
 /// Reads everything into a spool.
 async fn collect(shared: &Shared, bound: Bound) -> Result<Spooled, Status> {
     let (pages, mut read) = mpsc::channel::<Vec<_>>(PAGES_READY);
-    let mut spool = Spool::new(shared.config.spool.clone().unwrap_or_else(std::env::temp_dir));
+    let mut spool =
+        Spool::new(shared.config.spool.clone().unwrap_or_else(std::env::temp_dir)).with_runs_of(run_bytes(shared));
     let spooling = world::off_thread(move || {
         while let Some(page) = read.blocking_recv() {
             spool.add(page)?;

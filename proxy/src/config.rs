@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::budget::Budget;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{DescribeResponse, ProxyMember};
 use braid_proto::service::BoxFuture;
@@ -27,12 +28,14 @@ pub const MAX_TXN_OPS: usize = 128;
 pub const MAX_IN_FLIGHT: usize = 100_000;
 /// The same for one connection, so that a single client that does not wait for responses cannot lock out the others.
 pub const MAX_IN_FLIGHT_OF_CLIENT: usize = 25_000;
-/// Maximum bytes of all large writes in progress. Beyond it, clients get the same error for such writes.
-pub const MAX_IN_FLIGHT_BYTES: usize = 2 << 30;
 /// Maximum number of watches, keep-alives, observers and waits for locks. Each takes about 3.5 KiB.
 pub const MAX_RESTING: usize = 400_000;
 /// The same for one connection, so that a program that forgets to end its watches only locks out itself.
 pub const MAX_RESTING_OF_CLIENT: usize = 20_000;
+/// What a request in progress takes that the budget does not count.
+const REQUEST_BYTES: usize = 8 << 10;
+/// The same for an idle stream.
+const RESTING_BYTES: usize = 4 << 10;
 /// For a single reader, asking the leader how far it is takes as long as asking it for the key. Several readers share one such request.
 pub const BESIDE_FROM: usize = 8;
 /// etcd's default for `--watch-progress-notify-interval`.
@@ -78,8 +81,6 @@ pub struct ProxyConfig {
     pub max_in_flight: usize,
     /// The same for one connection.
     pub max_in_flight_of_client: usize,
-    /// Maximum bytes of all large writes in progress.
-    pub max_in_flight_bytes: usize,
     /// Maximum number of idle streams and waits.
     pub max_resting: usize,
     /// The same for one connection.
@@ -135,7 +136,6 @@ impl ProxyConfig {
             max_txn_ops: MAX_TXN_OPS,
             max_in_flight: MAX_IN_FLIGHT,
             max_in_flight_of_client: MAX_IN_FLIGHT_OF_CLIENT,
-            max_in_flight_bytes: MAX_IN_FLIGHT_BYTES,
             max_resting: MAX_RESTING,
             max_resting_of_client: MAX_RESTING_OF_CLIENT,
             beside_from: BESIDE_FROM,
@@ -157,6 +157,12 @@ impl ProxyConfig {
             describe: Arc::new(|_| DescribeResponse::default()),
             metrics: Arc::new(String::new),
         }
+    }
+
+    /// Lowers the numbers of requests and idle streams, so that neither take more than the size of `budget`.
+    pub fn within(self, budget: &Budget) -> Self {
+        let max_in_flight = self.max_in_flight.min(budget.limit() / REQUEST_BYTES);
+        Self { max_in_flight, max_resting: self.max_resting.min(budget.limit() / RESTING_BYTES), ..self }
     }
 
     /// Maximum size of a received gRPC message.

@@ -7,16 +7,16 @@
 //!
 //! `braid_gateway` defines the JSON format of messages, and maps paths to methods.
 
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::convert::Infallible;
 use std::time::Duration;
 
-use braid_gateway::{Route, Writer, admin_route, error_text, http_status, route};
+use braid_gateway::{Route, admin_route, error_text, http_status, route};
+use braid_proto::budget::Budget;
 use braid_store_client::deadline::Patience;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
-use hyper::body::{Frame, Incoming};
+use hyper::body::Incoming;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 
 use crate::console;
 use crate::port::front::Front;
-use answers::{Answers, Lines};
+use answers::{Answers, Lines, Text};
 use requests::Requests;
 
 mod answers;
@@ -58,7 +58,12 @@ pub fn renew_path(uri: &mut Uri) {
 }
 
 /// Handles `request` by calling `front`. Messages of more than `receive_bytes_max` are refused.
-pub async fn answer(front: Front, request: Request<Incoming>, receive_bytes_max: usize) -> Response<Body> {
+pub async fn answer(
+    front: Front,
+    request: Request<Incoming>,
+    receive_bytes_max: usize,
+    budget: Budget,
+) -> Response<Body> {
     let path = request.uri().path();
     let admin = path.strip_prefix(console::API);
     let found = admin.map_or_else(|| path.strip_prefix(PREFIX).and_then(route), admin_route);
@@ -67,18 +72,18 @@ pub async fn answer(front: Front, request: Request<Incoming>, receive_bytes_max:
     };
     let text_max = receive_bytes_max.saturating_mul(TEXT_FACTOR);
     if admin.is_none() && socket::is_wanted(request.headers()) {
-        return socket::open(front, route, request, text_max);
+        return socket::open(front, route, request, text_max, budget);
     }
     if request.method() != Method::POST {
         return failed(&Status::unimplemented("Method Not Allowed"));
     }
     let (head, body) = request.into_parts();
-    let requests = Requests::new(body, route, text_max);
+    let requests = Requests::new(body, route, text_max, budget.clone());
     let call = call(route, &head.headers, axum::body::Body::new(requests));
     let deadline = deadline(call.headers());
-    let mut answers = Answers::new(front.grpc(call), deadline);
+    let mut answers = Answers::new(front.grpc(call), deadline, budget.clone());
     let first = std::future::poll_fn(|context| answers.poll_next(context)).await;
-    if route.gives_stream { lines(route, first, answers) } else { whole(route, first) }
+    if route.gives_stream { lines(route, first, answers) } else { whole(route, first, budget) }
 }
 
 /// The gRPC call for a request with these messages.
@@ -109,18 +114,19 @@ fn deadline(headers: &HeaderMap) -> Option<Instant> {
 }
 
 /// The response of a unary call.
-fn whole(route: &'static Route, answer: Option<Result<Bytes, Status>>) -> Response<Body> {
+fn whole(route: &'static Route, answer: Option<Result<Bytes, Status>>, budget: Budget) -> Response<Body> {
     let message = match answer {
         Some(Ok(message)) => message,
         Some(Err(status)) => return failed(&status),
         None => return failed(&Status::internal("braid: a call ended without an answer")),
     };
-    let mut writer = Writer::new(route.schema, route.answer, message);
-    let mut text = Vec::new();
-    match writer.next(&mut text, PART_BYTES) {
-        true => json(StatusCode::OK, Body::new(Parts { begun: Some(text), writer: Some(writer) })),
-        false => json(StatusCode::OK, text_body(text)),
+    let mut text = Text::new(route, Ok(message), budget);
+    let first = text.next().unwrap_or_default();
+    if text.is_over() {
+        return json(StatusCode::OK, text_body(first));
     }
+    let parts = futures::stream::iter([first].into_iter().chain(text).map(Ok::<_, Infallible>));
+    json(StatusCode::OK, Body::new(axum::body::Body::from_stream(parts)))
 }
 
 /// The responses of a stream, of which the first is known. If a stream fails immediately, the HTTP status shows it.
@@ -130,29 +136,6 @@ fn lines(route: &'static Route, first: Option<Result<Bytes, Status>>, answers: A
         _ => StatusCode::OK,
     };
     json(status, Body::new(Lines::new(route, first, answers)))
-}
-
-/// The rest of a large response.
-struct Parts {
-    begun: Option<Vec<u8>>,
-    writer: Option<Writer<'static>>,
-}
-
-impl hyper::body::Body for Parts {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Some(begun) = self.begun.take() {
-            return Poll::Ready(Some(Ok(Frame::data(begun.into()))));
-        }
-        let Some(writer) = &mut self.writer else { return Poll::Ready(None) };
-        let mut text = Vec::with_capacity(PART_BYTES);
-        if !writer.next(&mut text, PART_BYTES) {
-            self.writer = None;
-        }
-        Poll::Ready(Some(Ok(Frame::data(text.into()))))
-    }
 }
 
 /// An error as JSON.
@@ -177,6 +160,6 @@ fn json(status: StatusCode, body: Body) -> Response<Body> {
     response
 }
 
-fn text_body(text: Vec<u8>) -> Body {
-    Body::new(axum::body::Body::from(text))
+fn text_body(text: impl Into<Bytes>) -> Body {
+    Body::new(axum::body::Body::from(text.into()))
 }

@@ -1,7 +1,7 @@
 //! Limits the requests in progress: for each client, so that none can lock out the others, and for all clients together.
 //!
 //! Active requests and idle streams are counted separately. A watch, a keep-alive stream or a wait for a lock only takes a few kilobytes of
-//! memory while it exists. Large writes also count by their size, because all of them wait if the disks are slow.
+//! memory while it exists. What requests hold beyond that is paid for in [`braid_proto::budget`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,9 +11,6 @@ use braid_proto::{error, limits_reached};
 use tonic::Status;
 
 use crate::config::ProxyConfig;
-
-/// Writes from this size on also count by their size.
-const LARGE: usize = 16 << 10;
 
 /// A counter of requests in progress, with a limit.
 #[derive(Debug)]
@@ -26,8 +23,6 @@ pub struct InFlight {
 #[derive(Debug)]
 pub struct Ticket {
     of: Arc<InFlight>,
-    /// What it counts as.
-    size: usize,
 }
 
 impl InFlight {
@@ -38,24 +33,9 @@ impl InFlight {
 
     /// Starts one; `None` if there are too many.
     pub fn begin(self: &Arc<Self>) -> Option<Ticket> {
-        self.begin_as(1)
-    }
-
-    fn begin_as(self: &Arc<Self>, size: usize) -> Option<Ticket> {
-        let ticket = Ticket { of: Arc::clone(self), size };
+        let ticket = Ticket { of: Arc::clone(self) };
         // Dropping the ticket of a refused request corrects the count.
-        (self.count.fetch_add(size, Ordering::Relaxed) < self.max).then_some(ticket)
-    }
-
-    /// Starts a write of this size, where bytes are counted. A small one needs no ticket.
-    ///
-    /// # Errors
-    /// The large writes in progress have reached the limit.
-    pub fn begin_write(self: &Arc<Self>, bytes: usize) -> Result<Option<Ticket>, Status> {
-        if bytes < LARGE {
-            return Ok(None);
-        }
-        self.begin_as(bytes).map(Some).ok_or_else(|| too_many(ClientBound::Requests))
+        (self.count.fetch_add(1, Ordering::Relaxed) < self.max).then_some(ticket)
     }
 
     /// The number in progress.
@@ -66,7 +46,7 @@ impl InFlight {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.of.count.fetch_sub(self.size, Ordering::Relaxed);
+        self.of.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use braid_auth::{Access, Needs};
 use braid_proto::check;
 use braid_proto::etcd::etcdserverpb::kv_server::{Kv, KvServer};
+use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
@@ -76,6 +77,7 @@ impl KvService {
     }
 
     async fn serve_range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        let _charge = self.shared.budget().take(request.get_ref().key.len() + request.get_ref().range_end.len())?;
         let patience = self.range_patience(&request, is_page(request.get_ref()));
         let asked = self.may_range(&request, patience).await?;
         let request = request.into_inner();
@@ -91,13 +93,13 @@ impl KvService {
         answer.header = self.shared.complete(answer.header);
         self.operations.add(Count::RANGE);
         note::range_response(&answer);
-        Ok(large::response(answer))
+        Ok(large::response(answer, Done::ResponseRange, self.shared.budget()))
     }
 
     async fn serve_put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let size = request.get_ref().encoded_len();
         note::write(&request.get_ref().key, &Bytes::new(), size);
-        let _bytes = self.shared.in_flight_bytes.begin_write(size)?;
+        let _charge = self.shared.budget().take_for_write(size)?;
         let patience = self.shared.patience(request.metadata());
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let put = request.get_ref();
@@ -108,7 +110,7 @@ impl KvService {
         let mut answer = put::put(&self.shared, request.into_inner(), patience).await?;
         self.operations.add(Count::PUT);
         answer.header = self.shared.complete(answer.header);
-        Ok(Response::new(answer))
+        Ok(large::response(answer, Done::ResponsePut, self.shared.budget()))
     }
 
     async fn serve_delete_range(
@@ -119,6 +121,7 @@ impl KvService {
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let delete = request.get_ref();
         note::write(&delete.key, &delete.range_end, delete.encoded_len());
+        let _charge = self.shared.budget().take_for_write(delete.encoded_len())?;
         let _asked = caller.asks(|| check::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
         let _changing = self.shared.may_change(|| false, patience).await?;
         self.shared.watch_starts.wait_for_bounds().await;
@@ -126,13 +129,13 @@ impl KvService {
         note::delete_response(&answer);
         self.operations.add(Count::DELETE);
         answer.header = self.shared.complete(answer.header);
-        Ok(Response::new(answer))
+        Ok(large::response(answer, Done::ResponseDeleteRange, self.shared.budget()))
     }
 
     async fn serve_txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let size = request.get_ref().encoded_len();
         note::txn(request.get_ref(), size);
-        let _bytes = self.shared.in_flight_bytes.begin_write(size)?;
+        let _charge = self.shared.budget().take_for_write(size)?;
         let patience = self.range_patience(&request, reads_pages(request.get_ref()));
         let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
         let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
@@ -153,7 +156,7 @@ impl KvService {
             forget_leases_in(&request, &mut answer);
         }
         answer.header = self.shared.complete(answer.header);
-        Ok(Response::new(answer))
+        Ok(large::response(answer, Done::ResponseTxn, self.shared.budget()))
     }
 }
 

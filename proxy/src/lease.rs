@@ -13,6 +13,7 @@
 //! many minutes.
 
 pub mod allowed;
+mod collected;
 pub mod grant;
 pub mod keep_alive;
 pub mod keys;

@@ -4,6 +4,7 @@ mod authority;
 mod connection_executor;
 pub mod front;
 pub mod guard;
+pub(crate) mod paid;
 mod poll_budget;
 pub mod serve;
 mod write_buffer;

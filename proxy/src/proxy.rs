@@ -94,7 +94,6 @@ impl Proxy {
             presence,
             requests: Requests::new(&config),
             in_flight: InFlight::new(config.max_in_flight),
-            in_flight_bytes: InFlight::new(config.max_in_flight_bytes),
             resting: InFlight::new(config.max_resting),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),
             seen,

@@ -115,7 +115,7 @@ impl Recipes {
     }
 
     async fn txn(&self, request: TxnRequest, by: &By) -> Result<TxnResponse, Status> {
-        let _bytes = self.shared.in_flight_bytes.begin_write(request.encoded_len())?;
+        let _charge = self.shared.budget().take_for_write(request.encoded_len())?;
         let _asked = self.ask(Needs::txn(&request), by).await?;
         let patience = self.patience(by);
         let _changing = self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), patience).await?;

@@ -101,7 +101,7 @@ impl RestoreService {
                     restoring.heed(sent).await?;
                     continue;
                 }
-                part = parts.message(), if restoring.lanes.has_room() => part?,
+                part = parts.message(), if restoring.lanes.has_room(restoring.shared.budget().limit()) => part?,
             };
             let Some(part) = part else { return Err(Status::aborted("braid: the backup is incomplete")) };
             if !part.cuts.is_empty() {

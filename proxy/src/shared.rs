@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use braid_placement_client::{Numbers, PlacementClient};
 use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::budget::Budget;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
@@ -61,8 +62,6 @@ pub struct Shared {
     pub(crate) requests: Arc<Requests>,
     /// Requests in progress.
     pub in_flight: Arc<InFlight>,
-    /// Bytes of large writes in progress.
-    pub in_flight_bytes: Arc<InFlight>,
     /// Idle streams and waits.
     pub resting: Arc<InFlight>,
     /// What clients may have seen.
@@ -80,6 +79,11 @@ pub struct Changing {
 }
 
 impl Shared {
+    /// The memory for requests.
+    pub fn budget(&self) -> &Budget {
+        self.regions.budget()
+    }
+
     /// The timeout of a request that has just arrived.
     pub fn patience(&self, metadata: &MetadataMap) -> Patience {
         self.as_reached(Patience::of(metadata, self.config.request_timeout))

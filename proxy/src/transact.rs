@@ -110,10 +110,10 @@ async fn in_a_task(
     // Counted in addition to its request, which ends when the client disconnects, while this goes on.
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     let size = if let Request::Txn(txn) = &*request { txn.encoded_len() } else { 0 };
-    let bytes = shared.in_flight_bytes.begin_write(size)?;
+    let charge = shared.budget().take_for_write(size)?;
     let shared = Arc::clone(shared);
     let work = tokio::spawn(trace::traced(move || async move {
-        let _tickets = (ticket, bytes);
+        let _tickets = (ticket, charge);
         Box::pin(attempts(&shared, &request, patience.naming_lost())).await
     }));
     let _wait = trace::wait(Phase::Network);

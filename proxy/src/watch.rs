@@ -45,6 +45,12 @@ pub trait Receiver: Send + Sync + 'static {
     /// The subscription has ended, because history that it needs is compacted: history starts at `begin`. Returns false if there is no
     /// room; then this is called again after [`Source::resume`].
     fn end(&self, id: SubscriptionId, begin: i64) -> bool;
+
+    /// There is no memory for the next revision of the subscription: at the moment, or `for_good` because it is too large. If this returns
+    /// true, nothing is offered until [`Source::resume`], and the revision is then fetched again.
+    fn lacks_memory(&self, _: SubscriptionId, _for_good: bool) -> bool {
+        false
+    }
 }
 
 /// Provides events.

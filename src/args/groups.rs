@@ -65,6 +65,10 @@ pub struct ProcessArgs {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub store_streams: Option<u16>,
 
+    /// Memory that all requests of the process may hold together [default: 1/4 of its memory]
+    #[arg(long, value_name = "BYTES", value_parser = size::<u64>(16 << 20..=i64::MAX))]
+    pub request_memory_bytes: Option<u64>,
+
     /// For tests of braid: reduces the number of keys that a region changes or reads at once
     #[arg(long, hide = true, value_name = "KEYS")]
     pub keys_at_once: Option<usize>,

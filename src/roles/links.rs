@@ -1,15 +1,20 @@
 //! The connections of a process to the rest of the cluster: placement, the sequencer, the regions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_proto::budget::Budget;
 use braid_proto::id::ClusterId;
 use braid_proto::service::NumberService;
 use braid_store_client::RegionClient;
 use braid_world::world;
 
 use crate::args::groups::ProcessArgs;
-use crate::threads;
+use crate::{cache_sizes, threads};
+
+/// How often the metrics of the budget are renewed.
+const SHOW_EVERY: Duration = Duration::from_secs(1);
 
 /// Shared by all parts of a process.
 pub struct Links {
@@ -33,7 +38,19 @@ impl Links {
         let numbers =
             Numbers::start(NumbersConfig::new(world::draw().max(1), cluster_id.0), Arc::clone(&placement), member);
         let streams = threads::store_streams(args, threads::cores());
-        let regions = RegionClient::with_streams(cluster_id, Arc::clone(&placement), streams);
+        let bytes = args.request_memory_bytes.unwrap_or_else(cache_sizes::request_memory);
+        let budget = Budget::new(usize::try_from(bytes).unwrap_or(usize::MAX));
+        tokio::spawn(show(budget.clone()));
+        let regions = RegionClient::with_streams(cluster_id, Arc::clone(&placement), streams, budget);
         Self { placement, numbers, regions }
+    }
+}
+
+async fn show(budget: Budget) {
+    metrics::gauge!("braid_request_memory_limit_bytes").set(budget.limit() as f64);
+    let held = metrics::gauge!("braid_request_memory_bytes");
+    loop {
+        held.set(budget.held() as f64);
+        tokio::time::sleep(SHOW_EVERY).await;
     }
 }

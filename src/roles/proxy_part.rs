@@ -126,7 +126,8 @@ impl ProxyPart {
             describe: Arc::clone(&process.describe),
             metrics: process.render(),
             ..ProxyConfig::new(identity.cluster_id, identity.member_id, identity.name)
-        };
+        }
+        .within(links.regions.budget());
         let proxy =
             Proxy::start(config, Arc::clone(&links.placement), Arc::clone(&links.numbers), Arc::clone(&links.regions));
         let mut serving = JoinSet::new();

@@ -115,7 +115,10 @@ impl RegionPeer {
         Arc::new_cyclic(|me| Self {
             data,
             pipeline: Mutex::new(
-                Pipeline::new(Arc::clone(&region)).with_gone(Requester::is_gone).with_unparked(Requester::on_unparked),
+                Pipeline::new(Arc::clone(&region))
+                    .with_gone(Requester::is_gone)
+                    .with_unparked(Requester::on_unparked)
+                    .with_budget(shared.cluster.budget().clone()),
             ),
             handle,
             life: Life::default(),

@@ -398,7 +398,8 @@ impl RegionStore for RegionStoreService {
         }
         let (answers, outgoing) = mpsc::channel(connection::FRAMES_READY);
         let local = Arc::clone(&self.local) as Arc<dyn RegionService>;
-        tokio::spawn(connection::serve(local, first, frames, answers));
+        let budget = self.regions.shared().cluster.budget().clone();
+        tokio::spawn(connection::serve(local, budget, first, frames, answers));
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
     }
 

@@ -343,7 +343,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
     let space = Arc::new(Space::new(config.dir.clone(), config.space));
     let boundary = Arc::new(Boundary::default());
     let unrest = Arc::new(Unrest::new());
-    let publisher = Publisher::new(Arc::clone(&numbers), Arc::clone(&unrest));
+    let publisher = Publisher::new(Arc::clone(&numbers), Arc::clone(&unrest), cluster.budget().clone());
     Arc::new(Shared {
         numbers,
         runtime: Handle::current(),

@@ -78,7 +78,7 @@ impl TestStore {
         let counter = Arc::new(Counter(Mutex::new(1)));
         let numbers = Numbers::start(NumbersConfig::new(1, 80), Arc::clone(&placement), Some(counter));
         let unrest = Arc::new(Unrest::new());
-        let publisher = Publisher::new(Arc::clone(&numbers), Arc::clone(&unrest));
+        let publisher = Publisher::new(Arc::clone(&numbers), Arc::clone(&unrest), Default::default());
         let shared = Arc::new(Shared {
             numbers,
             runtime: Handle::current(),

@@ -29,6 +29,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use braid_host::Host;
 use braid_placement_client::Numbers;
+use braid_proto::budget::Budget;
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow as FollowOrder, Left, Refusal, WatchFeed, WatchOrder, watch_order};
@@ -55,6 +56,7 @@ const FOLLOWS_MAX: usize = 1 << 18;
 /// Sends events and frontiers to all proxies that follow regions of this store.
 pub struct Publisher {
     numbers: Arc<Numbers>,
+    budget: Budget,
     regions: OnceLock<Weak<Regions>>,
     /// By id, so that proxies are served in the order in which they connected.
     feeds: Mutex<BTreeMap<u64, Arc<Feed>>>,
@@ -81,9 +83,10 @@ pub enum BadOrder {
 
 impl Publisher {
     /// Starts without proxies. `unrest` has the regions that have stirred.
-    pub fn new(numbers: Arc<Numbers>, unrest: Arc<Unrest<RegionId>>) -> Arc<Self> {
+    pub fn new(numbers: Arc<Numbers>, unrest: Arc<Unrest<RegionId>>, budget: Budget) -> Arc<Self> {
         Arc::new(Self {
             numbers,
+            budget,
             regions: OnceLock::new(),
             feeds: Mutex::default(),
             next: AtomicU64::new(1),
@@ -123,7 +126,7 @@ impl Publisher {
 
     /// Connects a proxy.
     pub fn connect(self: &Arc<Self>) -> Following {
-        let feed = Feed::new(self.next.fetch_add(1, Ordering::Relaxed));
+        let feed = Feed::new(self.next.fetch_add(1, Ordering::Relaxed), self.budget.clone());
         self.feeds.lock().insert(feed.id, Arc::clone(&feed));
         metrics::gauge!("braid_watch_feeds").increment(1.0);
         Following { connection: Arc::new(Connection { publisher: Arc::clone(self), feed }) }

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{ends_early, limit, needs_values, passes, sort};
+use crate::budget::kv_bytes;
 use crate::etcd::etcdserverpb::RangeRequest;
 use crate::etcd::mvccpb::KeyValue;
 
@@ -16,13 +17,20 @@ pub struct Sieve<'a> {
     ends_early: bool,
     needs_values: bool,
     kept: Vec<KeyValue>,
+    bytes: usize,
 }
 
 impl<'a> Sieve<'a> {
     /// An empty one for `request`.
     pub fn new(request: &'a RangeRequest) -> Self {
         let wanted = limit(request).map_or(usize::MAX, |limit| limit.saturating_add(1));
-        Self { request, wanted, ends_early: ends_early(request), needs_values: needs_values(request), kept: Vec::new() }
+        let (ends_early, needs_values) = (ends_early(request), needs_values(request));
+        Self { request, wanted, ends_early, needs_values, kept: Vec::new(), bytes: 0 }
+    }
+
+    /// The memory that the kept keys take.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Takes the next key. Breaks if no later one matters.
@@ -33,13 +41,14 @@ impl<'a> Sieve<'a> {
         if !self.needs_values {
             kv.value = Bytes::new();
         }
+        self.bytes += kv_bytes(&kv);
         self.kept.push(kv);
         if self.ends_early && self.kept.len() >= self.wanted {
             return ControlFlow::Break(());
         }
         if self.kept.len() / 2 >= self.wanted {
             sort(self.request, &mut self.kept);
-            self.kept.truncate(self.wanted);
+            self.bytes -= self.kept.drain(self.wanted..).map(|kv| kv_bytes(&kv)).sum::<usize>();
         }
         ControlFlow::Continue(())
     }

@@ -10,14 +10,28 @@ use prost::encoding::decode_varint;
 use crate::schema::{Field, Kind, Message, MessageId, Schema};
 use crate::wire::{Value, take_field};
 
+/// A message in another one is converted step by step too, if it has more bytes than this.
+const AT_ONCE_MAX: usize = 64 << 10;
+
 /// Converts a message step by step, because a response may be large.
 pub struct Writer<'a, B = Bytes> {
     schema: &'a Schema,
-    message: &'a Message,
     bytes: B,
+    /// The message that is being written.
+    level: Level<'a>,
+    /// Those that contain it, the outermost first.
+    around: Vec<Level<'a>>,
+}
+
+/// How far a message is written.
+struct Level<'a> {
+    message: &'a Message,
+    /// Where it is in the bytes.
+    start: usize,
+    end: usize,
     /// Index of the current field.
     field: usize,
-    /// Position in the message.
+    /// Position in the bytes.
     at: usize,
     stage: Stage,
     /// Whether a list is open.
@@ -35,56 +49,74 @@ enum Stage {
     Ended,
 }
 
+impl<'a> Level<'a> {
+    fn new(message: &'a Message, start: usize, end: usize) -> Self {
+        Self { message, start, end, field: 0, at: start, stage: Stage::Begins, in_list: false }
+    }
+}
+
 impl<'a, B: AsRef<[u8]>> Writer<'a, B> {
     /// Converts the message in `bytes`, which has the type `id` and contains each non-repeated field at most once.
     pub fn new(schema: &'a Schema, id: MessageId, bytes: B) -> Self {
-        Self { schema, message: schema.of(id), bytes, field: 0, at: 0, stage: Stage::Begins, in_list: false }
+        let level = Level::new(schema.of(id), 0, bytes.as_ref().len());
+        Self { schema, bytes, level, around: Vec::new() }
     }
 
     /// Appends the next part of the text to `to`, until it has at least `enough` bytes. Returns false when the message is complete.
     pub fn next(&mut self, to: &mut Vec<u8>, enough: usize) -> bool {
-        if self.stage == Stage::Begins {
-            to.push(b'{');
-            self.stage = Stage::Empty;
-        }
-        while self.stage != Stage::Ended && to.len() < enough {
+        while self.level.stage == Stage::Begins || (self.level.stage != Stage::Ended && to.len() < enough) {
             self.step(to);
         }
-        self.stage != Stage::Ended
+        self.level.stage != Stage::Ended
     }
 
-    /// Writes one value, or moves to the next field.
+    /// Writes a bracket or one value, or moves to the next field.
     fn step(&mut self, to: &mut Vec<u8>) {
-        let Some(field) = self.message.fields.get(self.field) else {
+        let level = &mut self.level;
+        if level.stage == Stage::Begins {
+            to.push(b'{');
+            level.stage = Stage::Empty;
+            return;
+        }
+        let Some(field) = level.message.fields.get(level.field) else {
             to.push(b'}');
-            self.stage = Stage::Ended;
+            match self.around.pop() {
+                Some(outer) => *level = outer,
+                None => level.stage = Stage::Ended,
+            }
             return;
         };
-        let bytes = self.bytes.as_ref();
-        let mut rest = &bytes[self.at..];
+        let mut rest = &self.bytes.as_ref()[level.at..level.end];
         while let Some((number, value)) = take_field(&mut rest) {
             if number == field.number && says_something(field, value) {
-                self.at = if field.repeated { bytes.len() - rest.len() } else { bytes.len() };
-                match (self.in_list, self.stage) {
+                let behind = level.end - rest.len();
+                level.at = if field.repeated { behind } else { level.end };
+                match (level.in_list, level.stage) {
                     (true, _) | (false, Stage::Filled) => to.push(b','),
                     _ => {}
                 }
-                self.stage = Stage::Filled;
-                if !self.in_list {
+                level.stage = Stage::Filled;
+                if !level.in_list {
                     put_text(&field.name, to);
                     to.push(b':');
                 }
-                if field.repeated && !std::mem::replace(&mut self.in_list, true) {
+                if field.repeated && !std::mem::replace(&mut level.in_list, true) {
                     to.push(b'[');
                 }
-                put_values(self.schema, field, value, to);
+                match (field.kind, value) {
+                    (Kind::Message(id), Value::Bytes(inner)) if inner.len() > AT_ONCE_MAX => {
+                        let inner = Level::new(self.schema.of(id), behind - inner.len(), behind);
+                        self.around.push(std::mem::replace(level, inner));
+                    }
+                    _ => put_values(self.schema, field, value, to),
+                }
                 return;
             }
         }
-        if std::mem::take(&mut self.in_list) {
+        if std::mem::take(&mut level.in_list) {
             to.push(b']');
         }
-        (self.field, self.at) = (self.field + 1, 0);
+        (level.field, level.at) = (level.field + 1, level.start);
     }
 }
 

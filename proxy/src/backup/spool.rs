@@ -20,12 +20,14 @@ use prost::Message;
 
 use super::schema::Place;
 
-/// Size of a run in memory.
-const RUN_BYTES: usize = 32 << 20;
+/// Size of a run in memory, unless the caller has less.
+pub const RUN_BYTES: usize = 32 << 20;
 /// Number of runs that are merged at a time.
 const RUNS_MERGED: usize = 32;
 /// Bytes per read or write.
 const BUFFER: usize = 128 << 10;
+/// The memory for merging runs.
+pub const MERGE_BYTES: usize = RUNS_MERGED * 2 * BUFFER;
 /// Space that is left free on the disk. A store may be on the same one, and refuses puts when space runs out.
 const FREE_BYTES_KEPT: u64 = 2 << 30;
 /// Size of a head in a file.
@@ -74,6 +76,7 @@ pub struct Spool {
     /// Heads of the run in memory, with the positions of their bodies.
     heads: Vec<(Head, usize)>,
     bodies: Vec<u8>,
+    run_bytes: usize,
     tiers: Vec<Vec<Run>>,
     leases: HashSet<i64>,
 }
@@ -109,9 +112,21 @@ impl Spool {
         Self::sparing(folder, 0)
     }
 
+    /// The same with runs of this size.
+    pub fn with_runs_of(self, run_bytes: usize) -> Self {
+        Self { run_bytes, ..self }
+    }
+
     fn sparing(path: PathBuf, free_bytes_kept: u64) -> Self {
         let folder = Folder { path, free_bytes_kept };
-        Self { folder, heads: Vec::new(), bodies: Vec::new(), tiers: Vec::new(), leases: HashSet::new() }
+        Self {
+            folder,
+            heads: Vec::new(),
+            bodies: Vec::new(),
+            run_bytes: RUN_BYTES,
+            tiers: Vec::new(),
+            leases: HashSet::new(),
+        }
     }
 
     /// Adds some versions.
@@ -131,7 +146,7 @@ impl Spool {
             let bytes = u32::try_from(bytes).map_err(|_| io::Error::other("a value has more than 4 GiB"))?;
             kv.encode(&mut self.bodies).map_err(io::Error::other)?;
             self.heads.push((Head { place, until, bytes }, begin));
-            if self.bodies.len() + self.heads.len() * size_of::<(Head, usize)>() >= RUN_BYTES {
+            if self.bodies.len() + self.heads.len() * size_of::<(Head, usize)>() >= self.run_bytes {
                 self.end_run()?;
             }
         }

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use braid_gateway::{Route, Writer, error_text};
+use braid_proto::budget::Budget;
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -13,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::HEAD_BYTES;
+use super::{HEAD_BYTES, PART_BYTES};
 use crate::port::front::FrontFuture;
 
 /// The messages in a call's response.
@@ -27,16 +28,17 @@ pub struct Answers {
     begun: BytesMut,
     /// The result of the call.
     end: Option<Result<(), Status>>,
+    budget: Budget,
 }
 
 impl Answers {
     /// The messages of `call`, which is cancelled at `deadline`.
-    pub fn new(call: FrontFuture, deadline: Option<Instant>) -> Self {
+    pub fn new(call: FrontFuture, deadline: Option<Instant>, budget: Budget) -> Self {
         let late = match deadline {
             Some(deadline) => sleep_until(deadline).boxed(),
             None => std::future::pending().boxed(),
         };
-        Self { call: Some(call), body: Body::empty(), late, begun: BytesMut::new(), end: None }
+        Self { call: Some(call), body: Body::empty(), late, begun: BytesMut::new(), end: None, budget }
     }
 
     /// The next message. If the call fails, the error comes last.
@@ -78,7 +80,12 @@ impl Answers {
             return None;
         }
         self.begun.advance(HEAD_BYTES);
-        Some(self.begun.split_to(length).freeze())
+        let message = self.begun.split_to(length).freeze();
+        if self.begun.is_empty() {
+            // It would keep the message's memory.
+            self.begun = BytesMut::new();
+        }
+        Some(self.budget.count(message))
     }
 }
 
@@ -93,13 +100,15 @@ pub struct Lines {
     /// The first message, which was read before the response began.
     first: Option<Option<Result<Bytes, Status>>>,
     answers: Answers,
+    /// The rest of the current line.
+    text: Option<Text>,
     is_over: bool,
 }
 
 impl Lines {
     /// Returns `first` and then the rest.
     pub fn new(route: &'static Route, first: Option<Result<Bytes, Status>>, answers: Answers) -> Self {
-        Self { route, first: Some(first), answers, is_over: false }
+        Self { route, first: Some(first), answers, text: None, is_over: false }
     }
 }
 
@@ -108,6 +117,9 @@ impl hyper::body::Body for Lines {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(part) = self.text.as_mut().and_then(Text::next) {
+            return Poll::Ready(Some(Ok(Frame::data(part))));
+        }
         if self.is_over {
             return Poll::Ready(None);
         }
@@ -116,24 +128,59 @@ impl hyper::body::Body for Lines {
             None => ready!(self.answers.poll_next(context)),
         };
         self.is_over = !matches!(next, Some(Ok(_)));
-        Poll::Ready(next.map(|next| Ok(Frame::data(line(self.route, next).into()))))
+        self.text = next.map(|next| Text::new(self.route, next, self.answers.budget.clone()).ending_a_line());
+        Poll::Ready(self.text.as_mut().and_then(Text::next).map(|part| Ok(Frame::data(part))))
     }
 }
 
-/// A message of a stream, or the error that ends it.
-pub fn line(route: &'static Route, answer: Result<Bytes, Status>) -> Vec<u8> {
-    let name = if answer.is_ok() { "result" } else { "error" };
-    [format!("{{\"{name}\":").as_bytes(), &text(route, answer), b"}\n"].concat()
+/// A message or an error as JSON, in parts. The whole text of a large message would take more memory than the message.
+pub struct Text {
+    /// What comes first; `None` once it is returned.
+    begun: Option<Vec<u8>>,
+    writer: Option<Writer<'static>>,
+    /// What comes last.
+    end: Vec<u8>,
+    budget: Budget,
 }
 
-/// A message, or an error.
-pub fn text(route: &'static Route, answer: Result<Bytes, Status>) -> Vec<u8> {
-    match answer {
-        Ok(message) => {
-            let mut text = Vec::new();
-            Writer::new(route.schema, route.answer, message).next(&mut text, usize::MAX);
-            text
+impl Text {
+    /// The text of `answer`. In a stream, it is wrapped in an object that says whether it is a result or an error.
+    pub fn new(route: &'static Route, answer: Result<Bytes, Status>, budget: Budget) -> Self {
+        let name = if answer.is_ok() { "result" } else { "error" };
+        let (mut begun, end) = match route.gives_stream {
+            true => (format!("{{\"{name}\":").into_bytes(), b"}".to_vec()),
+            false => (Vec::new(), Vec::new()),
+        };
+        if let Err(status) = &answer {
+            begun.extend(error_text(status.code() as i32, status.message()));
         }
-        Err(status) => error_text(status.code() as i32, status.message()),
+        let writer = answer.ok().map(|message| Writer::new(route.schema, route.answer, message));
+        Self { begun: Some(begun), writer, end, budget }
+    }
+
+    /// Whether there is no part left.
+    pub fn is_over(&self) -> bool {
+        self.begun.is_none() && self.writer.is_none()
+    }
+
+    fn ending_a_line(mut self) -> Self {
+        self.end.push(b'\n');
+        self
+    }
+}
+
+impl Iterator for Text {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        if self.is_over() {
+            return None;
+        }
+        let mut part = self.begun.take().unwrap_or_else(|| Vec::with_capacity(PART_BYTES));
+        if !self.writer.as_mut().is_some_and(|writer| writer.next(&mut part, PART_BYTES)) {
+            self.writer = None;
+            part.append(&mut self.end);
+        }
+        Some(self.budget.count(part.into()))
     }
 }

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use braid_gateway::{Malformed, Route, Scan, read};
+use braid_proto::budget::{Budget, Charge, WRITE_COPIES};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use hyper::body::{Body, Frame};
 use tonic::Status;
@@ -25,8 +26,13 @@ pub struct Requests<B> {
     text: BytesMut,
     /// Its maximum size.
     text_max: usize,
-    /// Bytes received beyond the maximum.
+    budget: Budget,
+    /// For `text`, and what is made of it.
+    charge: Charge,
+    /// Bytes received beyond the maximum, or since there was no memory.
     overrun: usize,
+    /// Whether it was the latter.
+    lacks_memory: bool,
     /// The only message, until the body ends.
     found: Option<Bytes>,
     /// Whether to return it before the body ends.
@@ -40,14 +46,17 @@ where
     B: Body<Data = Bytes, Error: fmt::Display> + Unpin,
 {
     /// Reads requests for the method of `route` from `body`, with messages of at most `text_max` bytes.
-    pub fn new(body: B, route: &'static Route, text_max: usize) -> Self {
+    pub fn new(body: B, route: &'static Route, text_max: usize, budget: Budget) -> Self {
         Self {
             body,
             route,
             scan: Scan::default(),
             text: BytesMut::new(),
             text_max,
+            budget,
+            charge: Charge::default(),
             overrun: 0,
+            lacks_memory: false,
             found: None,
             at_once: false,
             is_read: false,
@@ -65,6 +74,9 @@ where
         let Some(value) = self.scan.next(&self.text, self.is_read)? else { return Ok(None) };
         let message = read(self.route.schema, self.route.request, &self.text[value.clone()])?;
         self.text.advance(value.end);
+        if self.text.is_empty() && self.route.takes_stream {
+            (self.text, self.charge) = Default::default();
+        }
         Ok(Some(framed(&message)))
     }
 
@@ -72,9 +84,12 @@ where
         if self.found.is_some() {
             return;
         }
-        if self.overrun > 0 || self.text.len() + data.len() > self.text_max {
+        let bytes = self.text.len() + data.len();
+        let is_too_long = self.overrun > 0 || bytes > self.text_max;
+        if is_too_long || !self.budget.resize(&mut self.charge, bytes * WRITE_COPIES) {
             self.overrun += data.len();
-            self.text = BytesMut::new();
+            self.lacks_memory |= !is_too_long;
+            (self.text, self.charge) = Default::default();
         } else {
             self.text.extend_from_slice(data);
         }
@@ -90,6 +105,9 @@ where
                 }
             }
             if self.overrun > 0 && (self.is_read || self.overrun > self.text_max.saturating_mul(OVERRUN_FACTOR)) {
+                if self.lacks_memory {
+                    return Poll::Ready(Err(self.budget.refusal().into()));
+                }
                 let most = self.text_max;
                 return Poll::Ready(Err(Status::resource_exhausted(format!(
                     "braid: the request has more than {most} bytes; send less at once, or raise --max-request-bytes"

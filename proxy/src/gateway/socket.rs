@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use braid_gateway::Route;
+use braid_proto::budget::Budget;
 use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _};
 use http::header::{
@@ -24,11 +25,13 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame as Fragment;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::answers::{Answers, line, text};
+use super::answers::{Answers, Text};
 use super::requests::Requests;
 use super::{call, deadline, failed};
 use crate::port::front::Front;
@@ -44,7 +47,13 @@ pub fn is_wanted(headers: &HeaderMap) -> bool {
 }
 
 /// Opens a websocket for calls of `route`, which `front` handles. It is closed if a message exceeds `text_max` bytes.
-pub fn open(front: Front, route: &'static Route, mut request: Request<Incoming>, text_max: usize) -> Response<Body> {
+pub fn open(
+    front: Front,
+    route: &'static Route,
+    mut request: Request<Incoming>,
+    text_max: usize,
+    budget: Budget,
+) -> Response<Body> {
     let headers = request.headers();
     let key = headers.get(SEC_WEBSOCKET_KEY).filter(|_| request.method() == Method::GET);
     let Some(key) = key.filter(|_| headers.get(SEC_WEBSOCKET_VERSION).is_some_and(|version| version == "13")) else {
@@ -63,9 +72,9 @@ pub fn open(front: Front, route: &'static Route, mut request: Request<Incoming>,
     }
     let upgrade = hyper::upgrade::on(&mut request);
     let (sender, receiver) = mpsc::channel(1);
-    let requests = Requests::new(ClientMessages(receiver), route, text_max).answered_at_once();
+    let requests = Requests::new(ClientMessages(receiver), route, text_max, budget.clone()).answered_at_once();
     let call = call(route, request.headers(), axum::body::Body::new(requests));
-    front.go_on(|front| converse(front, route, call, sender, upgrade, text_max));
+    front.go_on(|front| converse(front, route, call, sender, upgrade, text_max, budget));
     response
 }
 
@@ -84,6 +93,7 @@ async fn converse(
     say: mpsc::Sender<Bytes>,
     upgrade: OnUpgrade,
     text_max: usize,
+    budget: Budget,
 ) {
     let Ok(stream) = upgrade.await else { return };
     let config = WebSocketConfig::default().max_message_size(Some(text_max)).max_frame_size(Some(text_max));
@@ -102,13 +112,16 @@ async fn converse(
         }
     };
     let deadline = deadline(call.headers());
-    let mut answers = Answers::new(front.grpc(call), deadline);
+    let mut answers = Answers::new(front.grpc(call), deadline, budget.clone());
     let answer = async {
         while let Some(answer) = std::future::poll_fn(|context| answers.poll_next(context)).await {
-            let mut json = if route.gives_stream { line(route, answer) } else { text(route, answer) };
-            json.truncate(json.trim_ascii_end().len());
-            if to.send(Message::text(&*String::from_utf8_lossy(&json))).await.is_err() {
-                return;
+            let (mut text, mut kind) = (Text::new(route, answer, budget.clone()), Data::Text);
+            while let Some(part) = text.next() {
+                let fragment = Fragment::message(part, OpCode::Data(kind), text.is_over());
+                if to.send(Message::Frame(fragment)).await.is_err() {
+                    return;
+                }
+                kind = Data::Continue;
             }
         }
         _ = to.close().await;

@@ -15,6 +15,7 @@
 use std::sync::Arc;
 
 use braid_proto::alarm::UNFINISHED_RESTORE;
+use braid_proto::budget;
 use braid_proto::check;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
@@ -72,9 +73,14 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, patience: Patienc
     if shared.in_flight.count() >= shared.config.beside_from
         && let Some(answer) = shared.regions.ask_beside(&span, &request, patience)
         && let Ok(answer) = timeout_at(patience.deadline, answer).await
-        && let Some(region_response::Result::Range(answer)) = answer.result
     {
-        return Ok(answer);
+        match answer.result {
+            Some(region_response::Result::Range(answer)) => return Ok(answer),
+            Some(region_response::Result::Error(error)) if budget::is_refusal(&error.clone().into()) => {
+                return Err(error.into());
+            }
+            _ => {}
+        }
     }
     match ask_one(shared, &span, request, At::default(), patience).await {
         Ok(answer) => Ok(answer),

@@ -13,6 +13,7 @@
 
 use std::sync::Arc;
 
+use braid_proto::budget;
 use braid_proto::check;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -37,6 +38,8 @@ use braid_store_client::retry;
 const FIRST_CHUNK: i64 = 10;
 /// Maximum number of keys in a chunk.
 const CHUNK_MAX: i64 = 100_000;
+/// A chunk for which there is no memory is read again with this many times fewer keys.
+const SHRINK: i64 = 64;
 
 type Messages = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 
@@ -148,13 +151,21 @@ impl Walk {
 
     /// The next keys, without header, `more` and `count`.
     async fn fetch(&mut self) -> Result<RangeResponse, Status> {
-        let wanted = self.chunk.min(self.left);
-        let patience = Patience::within(self.shared.config.request_timeout);
+        let mut wanted = self.chunk.min(self.left);
         let mut kvs = Vec::new();
         // A chunk can span several regions. It is complete before it is sent, so it can still be read again if a compaction overtakes it.
         while (kvs.len() as i64) < wanted && !self.span.is_empty() {
             let request = RangeRequest { limit: wanted - kvs.len() as i64, ..self.request.clone() };
-            kvs.append(&mut next_keys(&self.shared, request, &mut self.span, patience).await?);
+            let patience = Patience::within(self.shared.config.request_timeout);
+            match next_keys(&self.shared, request, &mut self.span, patience).await {
+                Ok(mut next) => kvs.append(&mut next),
+                // These keys may be much larger than those before.
+                Err(status) if budget::is_refusal(&status) && wanted > 1 => {
+                    wanted = (wanted / SHRINK).max(1);
+                    self.chunk = wanted;
+                }
+                Err(status) => return Err(status),
+            }
         }
         forget_leases(&self.request, &mut kvs);
         if kvs.is_empty() {
@@ -175,7 +186,7 @@ impl Walk {
     fn adapt(&mut self, bytes: usize) {
         let target = self.shared.config.max_request_bytes;
         if bytes > target {
-            self.chunk = (self.chunk / 2).max(1);
+            self.chunk = (self.chunk / bytes.div_ceil(target.max(1)) as i64).max(1);
         } else if bytes < target / 2 {
             self.chunk = (self.chunk * 2).min(CHUNK_MAX);
         }

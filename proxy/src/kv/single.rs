@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use braid_proto::budget::Budget;
 use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse,
@@ -22,13 +23,14 @@ use prost::Message;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
-use tower::{BoxError, Service as _};
+use tower::BoxError;
 
 use super::KvService;
 use super::txn::nested_too_deeply;
+use crate::port::paid;
 
 /// The prefix of a gRPC message: a flag for compression, and its length.
-pub(super) const PREFIX_BYTES: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// The header that says that the message may be compressed.
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
@@ -108,7 +110,7 @@ where
     let (head, _) = request.into_parts();
     let asked = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
     Ok(match Q::ask(asked, &kv).await {
-        Ok(answer) => http_response(answer),
+        Ok(answer) => http_response(answer, kv.shared.budget()),
         Err(status) => status.into_http(),
     })
 }
@@ -176,7 +178,8 @@ where
     B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<BoxError> + Send + 'static,
 {
-    super::server(kv, bytes_max).call(request.map(|rest| axum::body::Body::new(Again { read, rest }))).await
+    let (shared, request) = (Arc::clone(&kv.shared), request.map(|rest| Again { read, rest }));
+    paid::call(super::server(kv, bytes_max), request, &shared).await
 }
 
 /// A body that starts with what was already read.
@@ -208,17 +211,15 @@ where
     }
 }
 
-fn http_response<A: Message>(answer: Response<A>) -> http::Response<Body> {
+fn http_response<A: Message>(answer: Response<A>, budget: &Budget) -> http::Response<Body> {
     let (metadata, message, extensions) = answer.into_parts();
     let length = message.encoded_len();
-    let Ok(prefix) = u32::try_from(length) else {
-        return Status::resource_exhausted("braid: the response exceeds 4 GiB; request less").into_http();
-    };
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
-    bytes.put_u32(prefix);
+    // Large responses are not in the message.
+    bytes.put_u32(length as u32);
     message.encode_raw(&mut bytes);
-    let mut response = http::Response::new(Body::new(ResponseBody(Part::Message(bytes.freeze()))));
+    let mut response = http::Response::new(Body::new(ResponseBody(Part::Message(budget.count(bytes.freeze())))));
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     *response.extensions_mut() = extensions;

@@ -17,6 +17,7 @@ use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
+use super::collected::Collected;
 use crate::kv::range::{next_keys, overtaken};
 use crate::shared::Shared;
 use crate::store_response::unexpected;
@@ -26,20 +27,23 @@ use crate::user_range::user_range;
 const FANOUT: usize = 16;
 /// Keys per read, if a region has too many to list.
 const CHUNK: i64 = 10_000;
+/// What a key takes besides its name, which is in memory twice when the response is encoded.
+const KEY_BYTES: usize = 128;
 
 /// The etcd keys attached to lease `id`, in order. All of them are in `ranges`.
 ///
 /// # Errors
-/// A region does not respond in time.
+/// A region does not respond in time, or there is no memory for the keys.
 pub async fn of_lease(
     shared: &Shared,
     id: i64,
     ranges: Vec<LeaseRange>,
     patience: Patience,
 ) -> Result<Vec<Bytes>, Status> {
+    let paid = &Collected::default();
     let asked: Vec<_> = ranges
         .into_iter()
-        .map(|range| keys_in(shared, id, KeyRange { start: range.start, end: range.end }, patience))
+        .map(|range| keys_in(shared, paid, id, KeyRange { start: range.start, end: range.end }, patience))
         .collect();
     let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     let mut keys: Vec<Bytes> = found.into_iter().flatten().collect();
@@ -48,18 +52,31 @@ pub async fn of_lease(
 }
 
 /// The keys in all regions that overlap `span`.
-fn keys_in(shared: &Shared, id: i64, span: KeyRange, patience: Patience) -> BoxFuture<'_, Result<Vec<Bytes>, Status>> {
+fn keys_in<'a>(
+    shared: &'a Shared,
+    paid: &'a Collected,
+    id: i64,
+    span: KeyRange,
+    patience: Patience,
+) -> BoxFuture<'a, Result<Vec<Bytes>, Status>> {
     Box::pin(async move {
         let pieces = shared.regions.pieces(&span, patience).await?;
-        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| keys_of_piece(shared, id, piece, patience)).collect();
+        let asked: Vec<_> =
+            pieces.into_iter().map(|(_, piece)| keys_of_piece(shared, paid, id, piece, patience)).collect();
         let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
     })
 }
 
 /// The keys of `piece`, which was a single region when it was looked up.
-async fn keys_of_piece(shared: &Shared, id: i64, piece: KeyRange, patience: Patience) -> Result<Vec<Bytes>, Status> {
-    match list(shared, id, &piece, patience).await {
+async fn keys_of_piece(
+    shared: &Shared,
+    paid: &Collected,
+    id: i64,
+    piece: KeyRange,
+    patience: Patience,
+) -> Result<Vec<Bytes>, Status> {
+    match list(shared, paid, id, &piece, patience).await {
         Ok(region_response::Result::AttachedKeys(answer)) if answer.keys.is_empty() && answer.count > 0 => {
             let mut attempt = 0;
             loop {
@@ -78,13 +95,14 @@ async fn keys_of_piece(shared: &Shared, id: i64, piece: KeyRange, patience: Pati
         }
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => keys_in(shared, id, piece, patience).await,
+        Err(NoAnswer::Spread | NoAnswer::TooLarge) => keys_in(shared, paid, id, piece, patience).await,
     }
 }
 
 /// The response of the region of `piece`, with the keys of all its pages.
 async fn list(
     shared: &Shared,
+    paid: &Collected,
     id: i64,
     piece: &KeyRange,
     patience: Patience,
@@ -97,6 +115,7 @@ async fn list(
             region_response::Result::AttachedKeys(page) if page.is_page => page,
             other => return Ok(other),
         };
+        paid.add(shared, page.keys.iter().map(|key| 2 * key.len() + KEY_BYTES).sum()).map_err(NoAnswer::Failed)?;
         keys.append(&mut page.keys);
         if !page.more {
             return Ok(region_response::Result::AttachedKeys(AttachedKeysResponse { keys, ..page }));

@@ -11,16 +11,19 @@ use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
 use super::anchor;
+use super::collected::Collected;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 
 /// Regions that are asked in parallel.
 const FANOUT: usize = 16;
+/// What a lease takes on its way into the response.
+const LEASE_BYTES: usize = 96;
 
 /// Handles a LeaseLeases.
 ///
 /// # Errors
-/// A region does not respond in time.
+/// A region does not respond in time, or there is no memory for the list.
 pub async fn list(shared: &Shared, patience: Patience) -> Result<LeaseLeasesResponse, Status> {
     // Taken first: if this fails, this proxy is cut off, and no region should be blamed.
     let bound = bound::take(&shared.numbers, patience).await?;
@@ -41,8 +44,10 @@ pub fn list_in(
         let pieces = shared.regions.pieces(&span, patience).await?;
         let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(shared, piece, patience)).collect();
         let answers = futures::stream::iter(asked).buffer_unordered(FANOUT);
+        let paid = &Collected::default();
         answers
             .try_fold(Vec::new(), |mut all, next| async move {
+                paid.add(shared, next.iter().map(|answer| answer.leases.len() * LEASE_BYTES).sum())?;
                 all.extend(next);
                 Ok(all)
             })

@@ -53,7 +53,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MessageCounter<B> {
 
 /// Finds the prefixes of messages in a stream of bytes.
 #[derive(Default)]
-struct Prefixes {
+pub struct Prefixes {
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of `prefix` that have been read.
     read: usize,
@@ -62,8 +62,14 @@ struct Prefixes {
 }
 
 impl Prefixes {
+    /// The length of the current message, if some of it is still to come.
+    pub fn incomplete(&self) -> Option<usize> {
+        let [_, length @ ..] = self.prefix;
+        (self.left > 0).then_some(u32::from_be_bytes(length) as usize)
+    }
+
     /// The number of prefixes that are complete with `data`, the next part of the stream.
-    fn count(&mut self, mut data: &[u8]) -> u64 {
+    pub fn count(&mut self, mut data: &[u8]) -> u64 {
         let mut count = 0;
         loop {
             let skipped = self.left.min(data.len());

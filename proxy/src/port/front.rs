@@ -25,7 +25,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::{Code, Status};
-use tower::{BoxError, Service};
+use tower::BoxError;
 
 use crate::config::door::allow;
 use crate::console;
@@ -37,6 +37,7 @@ use crate::metrics::call_metrics::{self, CallMetrics};
 use crate::metrics::message_counter::MessageCounter;
 use crate::paths::{self, Pages, Port};
 use crate::port::guard::{self, is_grpc, is_of_a_page};
+use crate::port::paid;
 use crate::requests::{ClientMeter, Recording};
 use crate::shared::Shared;
 
@@ -202,7 +203,7 @@ impl Front {
         }
         let reader = config.door.reader(pages, request.headers());
         let is_json = config.door.gateway && matches!(pages, Pages::Own | Pages::Allowed);
-        let receive_bytes_max = config.receive_bytes_max();
+        let (receive_bytes_max, budget) = (config.receive_bytes_max(), self.shared.budget().clone());
         // Browsers present the client's certificate for any page that sends a request. So such requests need a token.
         let front = if is_of_a_page(request.headers()) { self.without_caller() } else { self };
         let mut answer = if request.method() == Method::OPTIONS {
@@ -210,7 +211,7 @@ impl Front {
         } else if is_grpc(request.headers()) {
             front.grpc(request).await?
         } else if is_json {
-            gateway::answer(front, request, receive_bytes_max).await
+            gateway::answer(front, request, receive_bytes_max, budget).await
         } else {
             front.dispatch(request).await?
         };
@@ -234,14 +235,13 @@ impl Front {
                 "Put" => Box::pin(single::answer::<PutRequest, B>(kv, request, bytes_max)),
                 "Txn" => Box::pin(single::answer::<TxnRequest, B>(kv, request, bytes_max)),
                 "DeleteRange" => Box::pin(single::answer::<DeleteRangeRequest, B>(kv, request, bytes_max)),
-                _ => kv::server(kv, bytes_max).call(request.map(axum::body::Body::new)),
+                _ => paid::call(kv::server(kv, bytes_max), request, &self.shared),
             };
         }
         if request.uri().path().starts_with(LEASE) {
-            return self.lease.clone().call(request.map(axum::body::Body::new));
+            return paid::call(self.lease.clone(), request, &self.shared);
         }
-        let answer = self.rest.clone().call(request.map(axum::body::Body::new));
-        Box::pin(async move { answer.await.map(|response| response.map(Body::new)) })
+        paid::call(self.rest.clone(), request, &self.shared)
     }
 }
 

@@ -37,6 +37,8 @@ pub use crate::port::poll_budget::CANCELLED_MAX;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// Bytes of all requests of a connection that a client may send before they are read.
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// Bytes of one response that the connection takes before the socket has. They cannot be taken back from a client that does not read.
+const SEND_BUFFER_BYTES: usize = 32 << 10;
 /// Maximum size of a request's headers. Tokens and tracing headers may be long.
 const HEADERS_BYTES_MAX: u32 = 1 << 20;
 /// Number of keepalive probes within the time that a client has to respond.
@@ -122,6 +124,7 @@ fn builder(executor: ConnectionExecutor, terms: Terms) -> Builder<ConnectionExec
         .timer(TokioTimer::new())
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_concurrent_streams(terms.streams_max)
         .max_header_list_size(HEADERS_BYTES_MAX)
         .max_pending_accept_reset_streams(CANCELLED_MAX)

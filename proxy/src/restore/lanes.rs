@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
+use braid_proto::budget::WRITE_COPIES;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::RestoredTxn;
 use bytes::Bytes;
@@ -66,9 +67,9 @@ struct Lane {
 }
 
 impl Lanes {
-    /// Whether more can be added.
-    pub fn has_room(&self) -> bool {
-        self.held.is_empty() && self.bytes < BYTES_MAX
+    /// Whether more can be added, in a process whose budget has this size. Loads take as much memory as writes, and get half.
+    pub fn has_room(&self, budget: usize) -> bool {
+        self.held.is_empty() && self.bytes < BYTES_MAX.min(budget / WRITE_COPIES / 2)
     }
 
     /// Adds a load for the region with this `range`.

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::budget::{self, Budget, Tab};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::response_op::Response as Done;
 use braid_proto::etcd::etcdserverpb::{
@@ -157,7 +158,7 @@ async fn without_locks(
     }
     let bound = bound::take(&shared.numbers, patience).await?;
     let state = look(shared, plan, bound, patience).await?;
-    if let Evaluation::Read(answer) = evaluate(request, &state, bound, Leases::default())? {
+    if let Evaluation::Read(answer) = evaluate(shared.budget(), request, &state, bound, Leases::default())? {
         if plan.writes() {
             shared.write_streak.note(false);
         }
@@ -195,10 +196,10 @@ async fn with_locks(
             return Err(failed);
         }
     };
-    let mut outcome = evaluate_all(request, plan, state, bound, known).await;
+    let mut outcome = evaluate_all(shared.budget(), request, plan, state, bound, known).await;
     if let Ok(Evaluation::TooMuch) = outcome {
         outcome = match under(shared, parts, &mut taken, true, patience).await {
-            Ok(all) => evaluate_all(request, plan, all, bound, known).await,
+            Ok(all) => evaluate_all(shared.budget(), request, plan, all, bound, known).await,
             Err(failed) => Err(failed),
         };
     }
@@ -248,7 +249,10 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
         state.add(look, answer.kvs);
     }
     let bound = Bound { revision: heard, compacted: 0 };
-    matches!(evaluate(request, &state, bound, Leases::default()), Ok(Evaluation::Write(..) | Evaluation::Unattached))
+    matches!(
+        evaluate(shared.budget(), request, &state, bound, Leases::default()),
+        Ok(Evaluation::Write(..) | Evaluation::Unattached)
+    )
 }
 
 /// Reads at the bound what decides the outcome of the transaction. Large ranges that it may delete are left out: if it deletes one, it
@@ -385,8 +389,14 @@ async fn unchanged(
     }
 }
 
-/// The error for a transaction that was committed, but whose ranges could not be read: the outcome is unknown to the client.
+/// The error for a transaction that was committed, but whose ranges could not be read. Its code leaves the outcome open.
 pub fn untold(revision: i64, why: &Status) -> Status {
+    if budget::is_refusal(why) {
+        return Status::unknown(format!(
+            "braid: the transaction has happened at revision {revision}, but there is not enough memory for its ranges. Read \
+             them with a limit, in pages or with RangeStream"
+        ));
+    }
     tracing::debug!(revision, %why, "the ranges of a transaction cannot be read after it");
     error::TIMEOUT.into()
 }
@@ -436,6 +446,7 @@ fn shares(taken: &[GrantedLock], changes: Vec<Change>) -> Result<Vec<Share>, Fai
 /// Evaluates `request` on the data under its locks. If that may take long, it runs on another thread, because this one serves other
 /// requests.
 async fn evaluate_all(
+    budget: &Budget,
     request: &Request,
     plan: &Plan,
     state: Fetched,
@@ -443,15 +454,22 @@ async fn evaluate_all(
     known: &KnownLeases,
 ) -> Result<Evaluation, Failed> {
     if plan.looks.len() + state.keys() <= EVALUATED_HERE_MAX {
-        return evaluate(request, &state, bound, known.leases());
+        return evaluate(budget, request, &state, bound, known.leases());
     }
-    let (request, known) = (request.clone(), known.clone());
-    let evaluated = world::off_thread(move || evaluate(&request, &state, bound, known.leases())).await;
+    let (budget, request, known) = (budget.clone(), request.clone(), known.clone());
+    let evaluated = world::off_thread(move || evaluate(&budget, &request, &state, bound, known.leases())).await;
     evaluated
         .unwrap_or_else(|why| Err(Status::internal(format!("braid: a transaction was not evaluated: {why}")).into()))
 }
 
-fn evaluate(request: &Request, state: &Fetched, bound: Bound, leases: Leases<'_>) -> Result<Evaluation, Failed> {
+fn evaluate(
+    budget: &Budget,
+    request: &Request,
+    state: &Fetched,
+    bound: Bound,
+    leases: Leases<'_>,
+) -> Result<Evaluation, Failed> {
+    let tab = Tab::new(budget);
     let context = Context {
         heard: bound.revision,
         heard_is_fresh: true,
@@ -461,9 +479,15 @@ fn evaluate(request: &Request, state: &Fetched, bound: Bound, leases: Leases<'_>
         looks_max: LOOKS_MAX,
         leases,
         leaves_ranges: true,
+        tab: Some(&tab),
     };
     let overlay = Overlay::default();
-    match eval::evaluate(request, &View { overlay: &overlay, base: state }, &context) {
+    let mut evaluated = eval::evaluate(request, &View { overlay: &overlay, base: state }, &context);
+    if let Ok(Evaluated::Read { response, .. } | Evaluated::Write { response, .. }) = &mut evaluated {
+        tab.settle().attach_to_result(response);
+    }
+    match evaluated {
+        Ok(Evaluated::TooLarge) if tab.lacked().is_some() => Err(budget.refusal().into()),
         Ok(Evaluated::Read { response, .. }) => Ok(Evaluation::Read(response)),
         Ok(Evaluated::Write { changes, response, .. }) => Ok(Evaluation::Write(changes, response)),
         Ok(Evaluated::Fail { error, .. }) => Err(error.into()),

@@ -25,11 +25,14 @@ struct Read {
     ranges: KeySet,
     /// All their live keys.
     live: BTreeMap<Bytes, Record>,
+    /// The keys as they were read, which carry the charges for the records.
+    paid: Vec<Bytes>,
 }
 
 impl Read {
     fn add(&mut self, span: &KeyRange, kvs: Vec<KeyValue>) {
         self.ranges.insert(span.clone());
+        self.paid.extend(kvs.iter().map(|kv| kv.key.clone()));
         self.live.extend(kvs.into_iter().map(|kv| (user_key(&kv.key), record(kv))));
     }
 

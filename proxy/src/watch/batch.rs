@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 
+use braid_proto::budget::Budget;
 use braid_proto::etcd::mvccpb::Event;
 use braid_proto::etcd::mvccpb::event::EventType;
 use bytes::{Bytes, BytesMut};
@@ -14,6 +15,8 @@ use prost::encoding;
 
 /// Field number of `WatchResponse.events`.
 const EVENTS: u32 = 11;
+/// The usual encoded size of a key besides its name and value.
+const FIELDS_BYTES: usize = 32;
 
 /// Which events a watch receives, and whether they include previous values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -111,20 +114,32 @@ impl Batch {
         shown.ends[from..].partition_point(|(end, _)| *end <= limit).max(1)
     }
 
-    fn shown(&self, view: View) -> &Shown {
+    /// Encodes the events for `view`, unless that has happened. They are counted in `budget` until no response has a part of them.
+    pub fn prepare(&self, view: View, budget: &Budget) {
         self.views[view.index()].get_or_init(|| {
-            let mut bytes = BytesMut::new();
-            let mut count = 0;
-            let mut ends = Vec::with_capacity(self.moments.len());
-            for moment in &self.moments {
-                for event in moment.events.iter().filter(|event| view.shows(event)) {
-                    encode(event, view, &mut bytes);
-                    count += 1;
-                }
-                ends.push((bytes.len(), count));
+            let Shown { bytes, ends } = self.show(view);
+            Shown { bytes: budget.count(bytes), ends }
+        });
+    }
+
+    fn shown(&self, view: View) -> &Shown {
+        self.views[view.index()].get_or_init(|| self.show(view))
+    }
+
+    fn show(&self, view: View) -> Shown {
+        let events = self.moments.iter().flat_map(|moment| &moment.events).filter(|event| view.shows(event));
+        let kvs = events.flat_map(|event| event.kv.iter().chain(event.prev_kv.iter().filter(|_| view.prev_kv)));
+        let mut bytes = BytesMut::with_capacity(kvs.map(|kv| kv.key.len() + kv.value.len() + FIELDS_BYTES).sum());
+        let mut count = 0;
+        let mut ends = Vec::with_capacity(self.moments.len());
+        for moment in &self.moments {
+            for event in moment.events.iter().filter(|event| view.shows(event)) {
+                encode(event, view, &mut bytes);
+                count += 1;
             }
-            Shown { bytes: bytes.freeze(), ends }
-        })
+            ends.push((bytes.len(), count));
+        }
+        Shown { bytes: bytes.freeze(), ends }
     }
 }
 

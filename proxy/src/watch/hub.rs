@@ -16,6 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_placement_client::Numbers;
+use braid_proto::budget::Charge;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Nudge, Unfollow, WatchFeed, WatchOrder, watch_news, watch_order};
@@ -65,6 +66,8 @@ pub struct Hub {
 
 struct State {
     merge: Merge,
+    /// For the events in it.
+    charge: Charge,
     /// This hub's part of the gauges.
     reported: Counts,
     /// Whether a task is delivering delayed events.
@@ -116,6 +119,7 @@ impl Hub {
         let (errands, line) = mpsc::unbounded_channel();
         let state = State {
             merge: Merge::new(limits),
+            charge: Charge::default(),
             reported: Counts::default(),
             hands_over: false,
             links: FxHashMap::default(),
@@ -226,6 +230,7 @@ impl Hub {
         if state.merge.hands_over() && !mem::replace(&mut state.hands_over, true) {
             self.hand_over();
         }
+        self.regions.budget().resize_anyway(&mut state.charge, state.merge.bytes());
         let counts = state.merge.counts();
         self.gauges.change(mem::replace(&mut state.reported, counts), counts);
     }

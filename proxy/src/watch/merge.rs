@@ -40,6 +40,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::budget::Budget;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Follow, Refusal, RegionEpoch, RegionEvents, StoreFrontier};
@@ -61,6 +62,8 @@ pub struct Limits {
     pub group_bytes: usize,
     /// Waiting bytes in all groups.
     pub total_bytes: usize,
+    /// The memory of waiting events in all groups, even if each has a single revision. So it is also the size of the largest one.
+    pub memory_bytes: usize,
     /// Events that a group stores for members that are behind.
     pub backlog_events: usize,
     /// The same in bytes.
@@ -76,13 +79,22 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
+        Self::within(Budget::default().limit())
+    }
+}
+
+impl Limits {
+    /// Those of a process whose budget has this size.
+    pub fn within(budget: usize) -> Self {
         Self {
             group_events: 200_000,
-            group_bytes: 64 << 20,
-            total_bytes: 256 << 20,
+            group_bytes: (budget / 4).min(64 << 20),
+            total_bytes: budget / 4,
+            // A revision has to fit twice while it is encoded, and into one message.
+            memory_bytes: (budget / 8 * 3).min(3 << 30),
             backlog_events: 4_096,
-            backlog_bytes: 4 << 20,
-            backlogs_bytes: 128 << 20,
+            backlog_bytes: (budget / 8).min(4 << 20),
+            backlogs_bytes: budget / 8,
             recent: 1_000,
             at_once: 64,
         }
@@ -282,6 +294,11 @@ impl Merge {
             waiting_events: self.totals.waiting_events,
             refollows: self.refollows,
         }
+    }
+
+    /// The memory of the events that it holds.
+    pub fn bytes(&self) -> usize {
+        self.totals.waiting_memory() + self.totals.backlogs_bytes
     }
 
     /// Adds a subscription. `newest` is the newest revision that this process has heard of.
@@ -562,6 +579,7 @@ impl Merge {
             let subs = || txn.events.iter().map(|event| event.sub);
             self.held.push((name, txn.revision, subs().min().unwrap_or(0)..=subs().max().unwrap_or(0)));
             self.shed(name);
+            self.shed_groups();
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! The gRPC side is hand-written instead of generated, because its responses contain events that are already encoded.
 
+mod body;
 mod leader;
 mod meters;
 pub mod stream;
@@ -14,6 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use braid_proto::budget::Budget;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, WatchRequest};
 use braid_proto::pb::ClientBound;
@@ -21,6 +23,7 @@ use braid_store_client::bound::Bound;
 use braid_tls::CommonName;
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::Empty;
 use http::{HeaderMap, Request, Response};
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -31,14 +34,15 @@ use tonic::{Status, Streaming};
 use tower::Service;
 
 use super::Source;
-use super::session::Limits;
-use super::wire::{Frame, WatchCodec};
+use super::session::{Limits, Memory};
+use super::wire::WatchCodec;
 use crate::auth::viewer::Viewer;
 use crate::auth::{Credentials, RightsAge};
 use crate::capabilities::GZIP;
 use crate::config::ProxyConfig;
 use crate::in_flight::{InFlight, too_many};
 use crate::shared::Shared;
+use body::{Responses, Streams};
 use stream::{Gauges, WatchStream};
 
 /// The only method.
@@ -47,6 +51,8 @@ const PATH: &str = "/etcdserverpb.Watch/Watch";
 const RESPONSES_MAX: usize = 128;
 /// Maximum bytes of events waiting for a client. Beyond it, nothing more is accepted.
 const BYTES_MAX: usize = 4 << 20;
+/// What an idle watch takes in proxy and store. All watches may take as much as the budget, besides it.
+const WATCH_BYTES: usize = 1_400;
 
 /// What streams need to know about the cluster.
 pub trait Outside: Send + Sync + 'static {
@@ -108,21 +114,27 @@ struct Parts {
     stopped: watch::Receiver<bool>,
     names: Arc<AtomicU64>,
     gauges: Gauges,
+    memory: Memory,
+    streams: Arc<Streams>,
 }
 
 impl WatchService {
-    /// A service with events from `source`. Each stream counts in `resting` while it exists, and ends when `stopped` becomes true.
+    /// A service with events from `source`. Each stream counts in `resting` while it exists, and ends when `stopped` becomes true. Must
+    /// be called inside a tokio runtime.
     pub fn new(
         source: Arc<dyn Source>,
         outside: Arc<dyn Outside>,
         settings: Settings,
         resting: Arc<InFlight>,
+        budget: Budget,
         stopped: watch::Receiver<bool>,
     ) -> Self {
         let names = Arc::new(AtomicU64::new(1));
         let gauges = Gauges::default();
         meters::show();
-        Self(Arc::new(Parts { source, outside, settings, resting, stopped, names, gauges }))
+        let streams = Streams::start(budget.clone());
+        let memory = Memory { watches: InFlight::new(budget.limit() / WATCH_BYTES), budget };
+        Self(Arc::new(Parts { source, outside, settings, resting, stopped, names, gauges, memory, streams }))
     }
 
     /// The service of the proxy with this `shared`. Must be called inside a tokio runtime.
@@ -130,7 +142,14 @@ impl WatchService {
         let outside = Arc::new(Proxy(Arc::clone(shared)));
         let (starts, stop) = (Arc::clone(&shared.watch_starts), stopped.clone());
         tokio::spawn(async move { starts.run(stop).await });
-        Self::new(source, outside, Settings::of(&shared.config), Arc::clone(&shared.resting), stopped)
+        Self::new(
+            source,
+            outside,
+            Settings::of(&shared.config),
+            Arc::clone(&shared.resting),
+            shared.budget().clone(),
+            stopped,
+        )
     }
 
     async fn open(self, request: tonic::Request<Streaming<WatchRequest>>) -> Result<WatchStream, Status> {
@@ -176,22 +195,31 @@ where
             let receive_bytes_max = service.0.settings.receive_bytes_max;
             let grpc = Grpc::new(WatchCodec).accept_compressed(GZIP);
             let mut grpc = grpc.apply_max_message_size_config(Some(receive_bytes_max), None);
-            Ok(grpc.streaming(Method(service), request).await)
+            let mut response = grpc.streaming(Method(service), request).await;
+            if let Some(responses) = response.extensions_mut().remove::<Responses>() {
+                *response.body_mut() = Body::new(responses);
+            }
+            Ok(response)
         })
     }
 }
 
-/// The method in the form that tonic calls.
+/// The method in the form that tonic calls. It returns no messages, and the real ones as an extension.
 struct Method(WatchService);
 
 impl StreamingService<WatchRequest> for Method {
-    type Response = Frame;
-    type ResponseStream = WatchStream;
-    type Future = BoxFuture<'static, Result<tonic::Response<WatchStream>, Status>>;
+    type Response = Infallible;
+    type ResponseStream = Empty<Result<Infallible, Status>>;
+    type Future = BoxFuture<'static, Result<tonic::Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: tonic::Request<Streaming<WatchRequest>>) -> Self::Future {
         let service = self.0.clone();
-        Box::pin(async move { service.open(request).await.map(tonic::Response::new) })
+        Box::pin(async move {
+            let (streams, mut response) =
+                (Arc::clone(&service.0.streams), tonic::Response::new(futures::stream::empty()));
+            response.extensions_mut().insert(streams.add(service.open(request).await?));
+            Ok(response)
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //!  in                                        out
 //!  message   from the client                 next_response   for the client, in order
-//!  bound     from the sequencer              take_orders     Bound, Subscribe, Unsubscribe, Resume, Reach
+//!  bound     from the sequencer              take_orders     Bound, Subscribe, Unsubscribe, Resume, Reach, Pause
 //!  news, history_begins   from the source
 //!  reached   the progress of subscriptions
 //!  notices_due   the timer of progress_notify
@@ -19,6 +19,7 @@
 //! 5. Each revision has its own response, unless the watch is behind: while it receives history, or when many revisions are waiting for it,
 //!    several share one, as in etcd. The header of a response with history has the newest revision.
 //! 6. A watch whose events did not fit is resumed when the client has read enough, the longest waiting first.
+//! 7. While memory is short, little may wait for the client. A watch for whose events there is none is resumed after a pause.
 
 mod outbox;
 mod progress;
@@ -29,20 +30,25 @@ use std::collections::{HashMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use braid_insight::load::Usage;
-use braid_proto::error;
+use braid_proto::budget::Budget;
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use braid_proto::key::KeyRange;
+use braid_proto::pb::ClientBound;
+use braid_proto::{error, limits_reached};
 use braid_store_client::bound::Bound;
+use braid_store_client::retry;
 use rustc_hash::FxHashMap;
 
 use super::batch::{Batch, View};
 use super::wire::Response;
 use super::{SubscriptionId, Wanted};
 use crate::auth::viewer::Viewer;
+use crate::in_flight::{InFlight, Ticket};
 use outbox::{Delivery, Outbox, PILE, REVISIONS_MAX};
 use progress::{Progress, Report};
 
@@ -52,6 +58,14 @@ const NO_WATCH: i64 = -1;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 /// The reason for refusing a watch whose id is in use.
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+/// The reason for refusing a watch beyond the number that the memory allows.
+const TOO_MANY: &str = "braid: not enough memory for another watch: end those that are no longer needed, watch prefixes \
+                        instead of keys, or give the server more memory";
+/// The reason for ending a watch whose next revision cannot be held.
+const TOO_LARGE: &str = "braid: not enough memory for the events of the next revision: list the keys in pages and watch from \
+                         there, watch without prev_kv, or give the server more memory";
+/// The first and the longest pause before watches that have found no memory are resumed.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// The store's revision is never lower.
 const FIRST_REVISION: i64 = 1;
 /// Maximum number of requests waiting for bounds. Beyond it, the client's stream is not read.
@@ -66,6 +80,15 @@ pub struct Limits {
     pub bytes_max: usize,
     /// Responses of at least this size are fragmented for clients that accept that.
     pub fragment_bytes: usize,
+}
+
+/// What all streams of a proxy share.
+#[derive(Clone, Debug)]
+pub struct Memory {
+    /// Counts their events.
+    pub budget: Budget,
+    /// Counts their watches.
+    pub watches: Arc<InFlight>,
 }
 
 /// The purpose of a [`Order::Reach`].
@@ -98,6 +121,8 @@ pub enum Order {
     /// Wait until the subscriptions have reached the revision, but no longer than the purpose allows. The result is passed to
     /// [`Session::reached`].
     Reach(Purpose, i64, Vec<SubscriptionId>),
+    /// Call [`Session::paused`] after this time.
+    Pause(Duration),
 }
 
 /// A watch. Kept small, because a proxy has a hundred thousand of them.
@@ -119,6 +144,7 @@ struct Watch {
     stalled: bool,
     /// The watched range; kept only while its start may be in the future.
     ahead: Option<Box<KeyRange>>,
+    _ticket: Option<Ticket>,
 }
 
 /// Everything that is waiting for one bound.
@@ -158,6 +184,12 @@ pub struct Session {
     orders: Vec<Order>,
     /// `None` if the client may see everything.
     sight: Option<Sight>,
+    /// `None` if nothing is counted.
+    memory: Option<Memory>,
+    /// Whether an [`Order::Pause`] is under way.
+    is_pausing: bool,
+    /// How many there were since events were last accepted.
+    pauses: u32,
 }
 
 /// What a client may see.
@@ -189,7 +221,15 @@ impl Session {
             usage: Usage::default(),
             orders: Vec::new(),
             sight: None,
+            memory: None,
+            is_pausing: false,
+            pauses: 0,
         }
+    }
+
+    /// Counts what the stream holds.
+    pub fn within(self, memory: Memory) -> Self {
+        Self { memory: Some(memory), ..self }
     }
 
     /// Restricts the stream to what the client may see.
@@ -272,6 +312,10 @@ impl Session {
     pub fn news(&mut self, subscription: SubscriptionId, batch: &Batch, from: usize) -> usize {
         self.judge();
         let Some(watch) = self.watches.get_mut(&subscription) else { return batch.len() };
+        if let Some(Memory { budget, .. }) = &self.memory {
+            self.outbox.is_tight = budget.is_tight();
+            batch.prepare(watch.view, budget);
+        }
         let mut at = from;
         while at < batch.len() {
             let revision = batch.revision(at);
@@ -292,6 +336,12 @@ impl Session {
                 self.stall(subscription);
                 return at;
             }
+            let bytes = self.outbox.bytes() + events.bytes.len();
+            if events.events > 0 && self.memory.as_ref().is_some_and(|memory| !memory.budget.allows(bytes)) {
+                self.lacks_memory(subscription, false);
+                return at;
+            }
+            self.pauses = 0;
             watch.done = last;
             watch.ahead = None;
             watch.idle = false;
@@ -328,6 +378,30 @@ impl Session {
             self.compacted(subscription, begin);
         }
         true
+    }
+
+    /// There is no memory for the next revision of a watch. Unless that is so `for_good`, the watch is resumed after a pause.
+    pub fn lacks_memory(&mut self, subscription: SubscriptionId, for_good: bool) {
+        if for_good {
+            limits_reached::reached(ClientBound::Memory);
+            return self.end_for(subscription, TOO_LARGE);
+        }
+        self.stall(subscription);
+        if !mem::replace(&mut self.is_pausing, true) {
+            self.orders.push(Order::Pause(retry::doubled(self.pauses, PAUSES.0, PAUSES.1)));
+            self.pauses += 1;
+        }
+    }
+
+    /// The time of an [`Order::Pause`] is over.
+    pub fn paused(&mut self) {
+        self.is_pausing = false;
+        self.resume();
+    }
+
+    /// Whether there are orders to take.
+    pub fn has_orders(&self) -> bool {
+        !self.orders.is_empty()
     }
 
     /// There is no room for a watch's events. The next ones it receives are history.
@@ -445,6 +519,11 @@ impl Session {
             Ok(id) => id,
             Err(reason) => return self.refuse(reason, bound.revision),
         };
+        let ticket = self.memory.as_ref().map(|memory| memory.watches.begin());
+        if let Some(None) = ticket {
+            limits_reached::reached(ClientBound::Memory);
+            return self.refuse(TOO_MANY, bound.revision);
+        }
         let from_now = request.start_revision == 0;
         let next = bound.revision + 1;
         let start = if from_now { next } else { request.start_revision.min(next) };
@@ -470,6 +549,7 @@ impl Session {
             idle: true,
             stalled: false,
             ahead: (request.start_revision > next).then(|| Box::new(range.clone())),
+            _ticket: ticket.flatten(),
         };
         self.subscribe(watch, Wanted { range, start, prev_kv: request.prev_kv });
     }

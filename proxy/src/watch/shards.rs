@@ -45,7 +45,7 @@ impl Shards {
         numbers: &Arc<Numbers>,
         cluster_id: ClusterId,
     ) -> Arc<Self> {
-        let (count, whole) = (count.max(1), Limits::default());
+        let (count, whole) = (count.max(1), Limits::within(regions.budget().limit()));
         let limits = Limits {
             total_bytes: (whole.total_bytes / count).max(whole.group_bytes),
             backlogs_bytes: (whole.backlogs_bytes / count).max(whole.backlog_bytes),
@@ -142,6 +142,10 @@ impl Receiver for Resident {
 
     fn end(&self, id: SubscriptionId, begin: i64) -> bool {
         self.receiver.end(id, begin)
+    }
+
+    fn lacks_memory(&self, id: SubscriptionId, for_good: bool) -> bool {
+        self.receiver.lacks_memory(id, for_good)
     }
 }
 

@@ -1,18 +1,17 @@
-//! Encodes responses of the Watch RPC.
+//! The messages of the Watch RPC.
 //!
-//! Events are already encoded ([`super::batch`]). A [`Response`] consists of a few numbers and references to these bytes, which
-//! [`WatchCodec`] combines.
+//! Events are already encoded ([`super::batch`]). A [`Response`] consists of a few numbers and references to these bytes.
+
+use std::convert::Infallible;
 
 use braid_proto::etcd::etcdserverpb::{ResponseHeader, WatchRequest, WatchResponse};
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Initial size of a stream's buffers. Small, because many streams are idle for hours.
+/// Initial size of a stream's buffer for requests. Small, because many streams are idle for hours.
 const BUFFER_BYTES: usize = 256;
-/// Responses are combined into one HTTP/2 frame up to this size.
-const YIELD_BYTES: usize = 32 << 10;
 /// Maximum size of a response without its events.
 pub const FRAME_BYTES: usize = 80;
 
@@ -82,12 +81,12 @@ pub struct Frame {
     pub together: usize,
 }
 
-/// Decodes requests and encodes responses.
+/// Decodes requests. The service writes its responses itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatchCodec;
 
 impl Codec for WatchCodec {
-    type Encode = Frame;
+    type Encode = Infallible;
     type Decode = WatchRequest;
     type Encoder = Self;
     type Decoder = Self;
@@ -102,22 +101,15 @@ impl Codec for WatchCodec {
 }
 
 impl Encoder for WatchCodec {
-    type Item = Frame;
+    type Item = Infallible;
     type Error = Status;
 
-    fn encode(&mut self, frame: Frame, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let head = frame.response.head(frame.header);
-        let bytes = head.encoded_len() + frame.response.events_len();
-        to.reserve(bytes.max(frame.together.min(YIELD_BYTES)));
-        let encoded = head.encode(to);
-        encoded.map_err(|error| Status::internal(format!("braid: cannot encode a watch response: {error}")))?;
-        to.put_slice(&frame.response.events);
-        frame.response.more.iter().for_each(|events| to.put_slice(events));
-        Ok(())
+    fn encode(&mut self, never: Infallible, _: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        match never {}
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
+        BufferSettings::new(0, 0)
     }
 }
 
@@ -131,6 +123,6 @@ impl Decoder for WatchCodec {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
+        BufferSettings::new(BUFFER_BYTES, 0)
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_placement_client::{Numbers, NumbersConfig, PlacementClient};
+use braid_proto::budget::{Budget, Charge};
 use braid_proto::error;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::admin_server::{Admin, AdminServer};
@@ -41,6 +42,7 @@ pub struct Cluster {
     pub world: Arc<World>,
     pub placement: Arc<FakePlacement>,
     pub proxy: Proxy,
+    pub budget: Budget,
     pub address: SocketAddr,
     pub serving: JoinHandle<()>,
     placement_process: Process,
@@ -111,16 +113,22 @@ impl Cluster {
         configure(&mut config);
         let regions = RegionClient::connect(CLUSTER, Arc::clone(&client));
         local.iter().for_each(|id| regions.add_local(StoreId(*id), world.store(*id)));
+        let budget = regions.budget().clone();
         let proxy = Proxy::start(config, client, Arc::clone(&numbers), regions);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
         let serving = tokio::spawn(proxy.serve(std::future::ready(Arrivals::at(listener, None)), GRACE));
-        Self { world, placement, proxy, address, serving, placement_process, _feeds: None, numbers }
+        Self { world, placement, proxy, budget, address, serving, placement_process, _feeds: None, numbers }
     }
 
     pub async fn channel(&self) -> Channel {
         let endpoint = Channel::from_shared(format!("http://{}", self.address)).expect("an address");
         endpoint.connect().await.expect("the proxy listens")
+    }
+
+    /// Takes all of the budget that large requests may use, but for `bytes`.
+    pub fn leave_memory(&self, bytes: usize) -> Charge {
+        self.budget.take_anyway(self.budget.limit() / 8 * 7 - bytes)
     }
 
     pub async fn client(&self) -> Client {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::budget::is_refusal;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
@@ -485,8 +486,8 @@ async fn too_many_requests_are_refused_and_the_bound_frees_itself() {
 
 #[tokio::test]
 async fn large_writes_in_progress_are_limited_by_their_size() {
-    let configure = |config: &mut ProxyConfig| config.max_in_flight_bytes = 100_000;
-    let cluster = Cluster::start(World::new(&[]), &[1, 2, 3], Default::default(), configure).await;
+    let cluster = Cluster::local(&[]).await;
+    let _others = cluster.leave_memory(1 << 20);
     let mut client = cluster.client().await;
     client.put("k", "0").await.expect("served");
     cluster.world.script(1, Script::Hang);
@@ -497,10 +498,10 @@ async fn large_writes_in_progress_are_limited_by_their_size() {
         tokio::spawn(async move { client.put("k", &large).await })
     };
     cluster.world.reached(before, 1).await;
-    fails_as(client.put("k", &large).await, error::TOO_MANY_REQUESTS);
+    assert!(is_refusal(&client.put("k", &large).await.expect_err("no room")));
     cluster.world.grant(1, 60);
     let campaign = CampaignRequest { name: "e".into(), lease: 1, value: large.clone().into() };
-    fails_as(ElectionClient::new(cluster.channel().await).campaign(campaign).await, error::TOO_MANY_REQUESTS);
+    assert!(is_refusal(&ElectionClient::new(cluster.channel().await).campaign(campaign).await.expect_err("no room")));
     client.put("k", "1").await.expect("a small one");
     hanging.abort();
     while cluster.proxy.in_flight() > 0 {

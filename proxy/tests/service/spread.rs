@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use braid_proto::budget::is_refusal;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op, response_op,
@@ -9,7 +10,6 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{Busy, LockResponse, Unknown, region_response};
-use braid_proxy::ProxyConfig;
 use braid_store_client::retry::CONNECTION_LOST;
 use tokio::sync::oneshot;
 use tonic::Code;
@@ -17,7 +17,7 @@ use tonic::Code;
 use crate::client::{fails, fails_as, keys, mod_is, put_op, range, range_op, revision};
 use crate::clock;
 use crate::cluster::Cluster;
-use crate::world::{Script, World};
+use crate::world::Script;
 
 fn conflict() -> Script {
     Script::Answer(region_response::Result::Lock(LockResponse { conflict: true, ..LockResponse::default() }))
@@ -68,10 +68,11 @@ async fn a_transaction_counts_as_in_progress_until_it_ends_even_without_its_clie
 
 #[tokio::test]
 async fn a_large_transaction_takes_its_room_until_it_ends_even_without_its_client() {
-    let configure = |config: &mut ProxyConfig| config.max_in_flight_bytes = 30_000;
-    let cluster = Cluster::start(World::new(&["m"]), &[1, 2, 3], Default::default(), configure).await;
+    let cluster = Cluster::local(&["m"]).await;
+    // Its call and its task each take 800 KB.
+    let _others = cluster.leave_memory(2 << 20);
     let mut client = cluster.client().await;
-    let large = "x".repeat(20_000);
+    let large = "x".repeat(200_000);
     let spread = || TxnRequest { success: vec![put_op("a", &large), put_op("x", "1")], ..Default::default() };
     let (release, held) = oneshot::channel();
     cluster.world.script(1, Script::Hold(held));
@@ -85,7 +86,7 @@ async fn a_large_transaction_takes_its_room_until_it_ends_even_without_its_clien
     while cluster.proxy.in_flight() > 1 {
         tokio::task::yield_now().await;
     }
-    fails_as(client.txn(spread()).await, error::TOO_MANY_REQUESTS);
+    assert!(is_refusal(&client.txn(spread()).await.expect_err("no room")));
     release.send(()).expect("it goes on");
     while cluster.proxy.in_flight() > 0 {
         tokio::task::yield_now().await;

@@ -18,6 +18,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_placement_client::{Detours, PlacementClient};
+use braid_proto::budget::Budget;
 use braid_proto::elections::reach;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
@@ -110,16 +111,26 @@ struct Attempts<'a> {
 }
 
 impl RegionClient {
-    /// The regions of `cluster_id`, found through `placement`, with two streams to each store.
+    /// The regions of `cluster_id`, found through `placement`, with two streams to each store and the default budget.
     pub fn connect(cluster_id: ClusterId, placement: Arc<PlacementClient>) -> Arc<Self> {
-        Self::with_streams(cluster_id, placement, 2)
+        Self::with_streams(cluster_id, placement, 2, Budget::default())
     }
 
-    /// The same with another number of streams.
-    pub fn with_streams(cluster_id: ClusterId, placement: Arc<PlacementClient>, streams: usize) -> Arc<Self> {
-        let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours()), streams));
+    /// The same with another number of streams, and the budget of the process.
+    pub fn with_streams(
+        cluster_id: ClusterId,
+        placement: Arc<PlacementClient>,
+        streams: usize,
+        budget: Budget,
+    ) -> Arc<Self> {
+        let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours()), streams, budget));
         let router = Router::new(placement, Arc::clone(&stores));
         Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled: Semaphore::new(STALLED_MAX) })
+    }
+
+    /// The memory for requests. It is kept here because the proxy and the stores of a process share this client.
+    pub fn budget(&self) -> &Budget {
+        &self.stores.budget
     }
 
     /// From now on, `store` is called directly, because it runs in this process.

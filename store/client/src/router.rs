@@ -215,7 +215,7 @@ mod tests {
     async fn a_region_that_a_store_sends_ends_the_wait_for_placement() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let placement = Arc::new(PlacementClient::new(vec![silent.local_addr().unwrap().to_string()]));
-        let router = Router::new(placement, Arc::new(Stores::new(ClusterId(1), Arc::default(), 1)));
+        let router = Router::new(placement, Arc::new(Stores::new(ClusterId(1), Arc::default(), 1, Default::default())));
         let mut finding = Box::pin(router.find(b"key", Instant::now() + Duration::from_secs(60)));
         assert!(finding.as_mut().now_or_never().is_none());
         router.learn(vec![Region { id: 7, epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }), ..Region::default() }]);

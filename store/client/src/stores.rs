@@ -11,8 +11,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use braid_placement_client::Detours;
+use braid_proto::budget::Budget;
 use braid_proto::id::{ClusterId, StoreId};
-use braid_proto::pb::{NotLeader, Refusal, RegionRequest, RegionResponse, Store, Unknown, refusal, region_response};
+use braid_proto::pb::{
+    EtcdError, NotLeader, Refusal, RegionRequest, RegionResponse, Store, Unknown, refusal, region_response,
+};
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_world::batch;
 use futures::FutureExt as _;
@@ -31,6 +34,8 @@ pub struct Stores {
     streams: usize,
     /// The ways around broken links.
     pub detours: Arc<Detours>,
+    /// Pays for the answers of stores in other processes.
+    pub budget: Budget,
     local: RwLock<HashMap<StoreId, Arc<dyn RegionService>>>,
     remote: RwLock<HashMap<StoreId, Arc<Remote>>>,
     /// The addresses of the stores in this process, as reported by placement.
@@ -39,11 +44,12 @@ pub struct Stores {
 
 impl Stores {
     /// Starts without stores. Those of this process are added, the others are learned from placement.
-    pub fn new(cluster_id: ClusterId, detours: Arc<Detours>, streams: usize) -> Self {
+    pub fn new(cluster_id: ClusterId, detours: Arc<Detours>, streams: usize, budget: Budget) -> Self {
         Self {
             cluster_id,
             streams,
             detours,
+            budget,
             local: RwLock::default(),
             remote: RwLock::default(),
             local_addresses: RwLock::default(),
@@ -130,7 +136,14 @@ impl Stores {
         for store in news {
             if is_news(&remotes, store) {
                 let id = StoreId(store.id);
-                let remote = Arc::new(Remote::new(self.cluster_id, id, &store.peer_addr, &self.detours, self.streams));
+                let remote = Arc::new(Remote::new(
+                    self.cluster_id,
+                    id,
+                    &store.peer_addr,
+                    &self.detours,
+                    self.streams,
+                    &self.budget,
+                ));
                 tracing::debug!(store = %id, address = store.peer_addr, "learned where a store is");
                 remotes.insert(id, remote);
             }
@@ -201,6 +214,10 @@ fn not_sent() -> RegionResponse {
 /// The request was sent, and its answer will not arrive.
 fn lost() -> RegionResponse {
     refusal_of(refusal::Reason::Unknown(Unknown { why: CONNECTION_LOST.to_owned() }))
+}
+
+fn error_of(error: EtcdError) -> RegionResponse {
+    RegionResponse { result: Some(region_response::Result::Error(error)), phases: None }
 }
 
 fn refusal_of(reason: refusal::Reason) -> RegionResponse {

@@ -17,6 +17,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use braid_proto::budget::Tab;
 use braid_proto::error::EtcdStatus;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest, request_op::Request as Op};
 use braid_proto::key::KeyRange;
@@ -166,6 +167,8 @@ pub struct Context<'a> {
     /// Ranges that can be read [apart](is_apart) from the transaction are only checked, and get a response that contains just a header. The
     /// caller reads them. Nothing that a transaction does depends on them.
     pub leaves_ranges: bool,
+    /// Pays for the keys that the response returns, and for the values that are replaced. If it finds no room, the request is too large.
+    pub tab: Option<&'a Tab<'a>>,
 }
 
 /// What is known about leases. A put with a lease that is in neither list has to wait.
@@ -188,6 +191,7 @@ impl Default for Context<'_> {
             looks_max: usize::MAX,
             leases: Leases::default(),
             leaves_ranges: false,
+            tab: None,
         }
     }
 }

@@ -41,6 +41,7 @@
 
 use std::sync::Arc;
 
+use braid_proto::budget::Budget;
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{self, Peer, Refusal, Region, RegionEpoch, refusal};
@@ -138,6 +139,8 @@ struct Lasting<R> {
     is_gone: fn(&R) -> bool,
     /// See [`Pipeline::with_unparked`].
     on_unparked: fn(&mut R, WaitTimes),
+    /// See [`Pipeline::with_budget`].
+    budget: Budget,
     /// See [`WaitTimes`].
     numbers_ms: u64,
     entries_ms: u64,
@@ -183,6 +186,7 @@ impl<R, W> Pipeline<R, W> {
             entries: Entries::new(),
             is_gone: |_| false,
             on_unparked: |_, _| {},
+            budget: Budget::default(),
             numbers_ms: 0,
             entries_ms: 0,
             is_held: false,
@@ -201,6 +205,12 @@ impl<R, W> Pipeline<R, W> {
     /// Sets `on_unparked`, which is called when a request that has waited for a lock is evaluated again.
     pub fn with_unparked(mut self, on_unparked: fn(&mut R, WaitTimes)) -> Self {
         self.lasting.on_unparked = on_unparked;
+        self
+    }
+
+    /// Sets the budget that pays for what evaluations read.
+    pub fn with_budget(mut self, budget: Budget) -> Self {
+        self.lasting.budget = budget;
         self
     }
 

@@ -1,12 +1,13 @@
 //! What requests can see of a region. This is the only way to its content from outside the engine.
 //!
-//! A look checks two things for its request. One is whether the data still belongs to the requested region: this is checked after taking a
-//! snapshot, because what was true before may not be true in the snapshot. The other is how much work the read may do on the current
-//! thread.
+//! A look checks three things for its request. One is whether the data still belongs to the requested region: this is checked after taking a
+//! snapshot, because what was true before may not be true in the snapshot. Another is how much work the read may do on the current
+//! thread. The last is whether there is memory for what it collects.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
 
+use braid_proto::budget::{Tab, kv_bytes};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
@@ -50,16 +51,22 @@ pub fn quick_looks() -> usize {
 pub struct Look<'a> {
     data: &'a RegionData,
     still: Still<'a>,
+    tab: Option<&'a Tab<'a>>,
 }
 
 impl RegionData {
     /// A look at the content. `still` returns whether that is still the content of the requested region.
     pub fn look<'a>(&'a self, still: Still<'a>) -> Look<'a> {
-        Look { data: self, still }
+        Look { data: self, still, tab: None }
     }
 }
 
 impl Look<'_> {
+    /// The same look, but `tab` pays for the keys of its answer, which then carry the charge. A read that finds no room is too much.
+    pub fn paying<'a>(&'a self, tab: &'a Tab<'a>) -> Look<'a> {
+        Look { data: self.data, still: self.still, tab: Some(tab) }
+    }
+
     /// A snapshot of this moment, for reads that must agree with each other.
     ///
     /// # Errors
@@ -85,17 +92,31 @@ impl Look<'_> {
         effort: Effort<'_>,
     ) -> Result<RangeResponse, Unread> {
         if request.range_end.is_empty() {
-            return self.key(request, &range.start, revision, gone);
+            let answer = self.key(request, &range.start, revision, gone)?;
+            return self.paid(answer);
         }
         let counting = self.counting()?;
         let within = Within::new(&counting, effort, revision, counting.counts_soon(revision));
         let answer = match gone {
-            [] => eval::read(&within, request, range, revision)?,
-            _ => eval::read(&Without { base: &within, gone: &Gone::new(gone.to_vec()) }, request, range, revision)?,
+            [] => eval::read(&within, request, range, revision, self.tab)?,
+            _ => {
+                let without = Without { base: &within, gone: &Gone::new(gone.to_vec()) };
+                eval::read(&without, request, range, revision, self.tab)?
+            }
         };
         within.end()?;
+        let answer = self.paid(answer)?;
         sabotage!(C2, return Ok(answer));
         if counting.is_compacted(revision) { Err(Unread::Compacted) } else { Ok(answer) }
+    }
+
+    fn paid(&self, mut answer: RangeResponse) -> Result<RangeResponse, Unread> {
+        let Some(tab) = self.tab else { return Ok(answer) };
+        if !tab.set(answer.kvs.iter().map(kv_bytes).sum()) {
+            return Err(Unread::TooMuch);
+        }
+        tab.settle().attach_to_keys(&mut answer.kvs);
+        Ok(answer)
     }
 
     fn key(
@@ -136,7 +157,7 @@ impl Look<'_> {
     ) -> Result<region_response::Result, Unread> {
         let base = AsOf { counting: self.counting()?, revision };
         let within = Within::new(&base, effort, revision, base.counting.counts_soon(revision));
-        let context = Context { heard: revision, heard_is_fresh: true, compacted, ..Context::default() };
+        let context = Context { heard: revision, heard_is_fresh: true, compacted, tab: self.tab, ..Context::default() };
         let without = Without { base: &within, gone };
         let view =
             View { overlay: &Overlay::default(), base: if gone.ranges().is_empty() { &within } else { &without } };
@@ -149,8 +170,12 @@ impl Look<'_> {
             Evaluated::Read { mut response, .. } => {
                 let nothing = |seq| unreachable!("nothing is in flight, but the answer refers to {seq}");
                 eval::fill(&mut response, &nothing, None, revision);
+                if let Some(tab) = self.tab {
+                    tab.settle().attach_to_result(&mut response);
+                }
                 Ok(response)
             }
+            Evaluated::TooLarge => Err(Unread::TooMuch),
             Evaluated::Fail { error, .. } => Ok(region_response::Result::Error(error)),
             other => unreachable!("{request:?} changes nothing, but its evaluation returned {other:?}"),
         }

@@ -1,21 +1,26 @@
 //! Long reads. They do not run on the thread that serves connections, they end when nobody waits for them any more, and their callers get
 //! an answer in time. Only some of them run at the same time, because other work needs threads too, such as heartbeats and the reads of
 //! watches that catch up.
+//!
+//! Every read pays for what it collects ([`braid_proto::budget`]). One that finds no room gives back what it has, waits briefly, and starts
+//! again. So reads that fit one at a time do not all fail halfway.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use braid_proto::budget::Tab;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
-use braid_proto::pb::RegionResponse;
+use braid_proto::pb::{RegionResponse, region_response};
 use braid_rows::Hindrance;
 use braid_store_client::deadline::{in_time_for, request_timeout};
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::timed_out;
 use braid_world::world;
+use futures::FutureExt as _;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cold;
 use crate::engine::{Effort, Look, Unread};
@@ -32,7 +37,7 @@ static PLACES: Semaphore = Semaphore::const_new(384);
 /// may, or would have to wait for the disk.
 ///
 /// # Errors
-/// See [`RegionPeer::look`].
+/// See [`RegionPeer::look`]. Also: there is no memory for the answer.
 pub async fn at_length<T: Send + 'static>(
     region: &Arc<RegionPeer>,
     asked: RequestScope<'_>,
@@ -40,12 +45,13 @@ pub async fn at_length<T: Send + 'static>(
     read: impl Fn(&Look<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
     let _wait = trace::wait(Phase::Read);
-    let quick =
-        region.look(asked, |look| match cold::without_waiting(region, || read(look, asked.keys, Effort::Quick)) {
+    let quick = region.look(asked, |look| {
+        match cold::without_waiting(region, || read(&look.paying(&tab(region)), asked.keys, Effort::Quick)) {
             Ok(found) => found.map(Some),
             Err(Hindrance::Files) => Ok(None),
             Err(Hindrance::Deletes) => Err(Unread::TooMuch),
-        });
+        }
+    });
     let is_cold = match quick {
         Ok(Some(found)) => return Ok(found),
         Ok(None) => true,
@@ -68,7 +74,8 @@ async fn elsewhere<T: Send + 'static>(
     if is_cold {
         let (begun, keys) = (Instant::now(), keys.clone());
         let quickly = move |region: &RegionPeer| {
-            (region.look(RequestScope { epoch, keys: &keys }, |look| read(look, &keys, Effort::Quick)), read)
+            let asked = RequestScope { epoch, keys: &keys };
+            (region.look(asked, |look| read(&look.paying(&tab(region)), &keys, Effort::Quick)), read)
         };
         match cold::from_disk(&region, waits, quickly).await? {
             (Err(Unanswered::TooMuch), unfinished) => {
@@ -77,13 +84,40 @@ async fn elsewhere<T: Send + 'static>(
             (done, _) => return done,
         }
     }
-    let asker = Asker::default();
-    let waits_on = asker.waits_on();
-    let slowly = move || {
-        let asked = RequestScope { epoch, keys: &keys };
-        region.look(asked, |look| read(look, &keys, Effort::While(&waits_on)))
-    };
-    in_time(waits, slowly).await?
+    let (asker, budget, deadline) = (Asker::default(), region.shared().cluster.budget(), Instant::now() + waits);
+    let (mut turn, mut waits_until) = (None, None);
+    loop {
+        let (region, keys, waits_on) = (Arc::clone(&region), keys.clone(), asker.waits_on());
+        let slowly = move || {
+            let (asked, tab) = (RequestScope { epoch, keys: &keys }, tab(&region));
+            let found = region.look(asked, |look| read(&look.paying(&tab), &keys, Effort::While(&waits_on)));
+            (found, tab.lacked(), read)
+        };
+        let (found, lacked, again) = in_time(deadline.saturating_duration_since(Instant::now()), slowly).await?;
+        let (Err(Unanswered::TooMuch), Some(bytes)) = (&found, lacked) else { return found };
+        read = again;
+        let now = Instant::now();
+        // Half of the time is left for reading. The wait may be in vain, because other parts of the same request hold the memory.
+        let until =
+            *waits_until.get_or_insert(now + request_timeout().min(deadline.saturating_duration_since(now) / 2));
+        let room = async {
+            // Nobody waits for room with the turn: the room may be held by a request whose last part needs the turn.
+            while turn.is_none() || budget.wait(bytes).now_or_never().is_none() {
+                turn = None;
+                budget.wait(bytes).await;
+                turn = Some(budget.turn().await);
+            }
+        };
+        let _wait = trace::wait(Phase::Throttle);
+        if now >= until || !budget.may_fit(bytes) || timeout_at(until, room).await.is_err() {
+            let result = Some(region_response::Result::Error(budget.refusal()));
+            return Err(RegionResponse { result, phases: None }.into());
+        }
+    }
+}
+
+fn tab(region: &RegionPeer) -> Tab<'_> {
+    Tab::new(region.shared().cluster.budget())
 }
 
 /// Runs `read` on another thread, for a caller who waits for this long.
@@ -145,8 +179,6 @@ impl Drop for Asker {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
-
-    use braid_proto::pb::region_response;
 
     use super::*;
 

@@ -6,13 +6,18 @@
 
 use std::sync::Arc;
 
-use braid_proto::pb::{RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse};
+use braid_proto::budget::{Budget, UNCOUNTED_BYTES, WRITE_COPIES};
+use braid_proto::pb::{
+    RegionRequest, RegionResponse, RequestFrame, ResponseFrame, TaggedRequest, TaggedResponse, region_request,
+    region_response,
+};
 use braid_proto::room::{Full, RESERVE, Reserve, Room};
-use braid_proto::service::RegionService;
+use braid_proto::service::{BoxFuture, RegionService};
 use braid_store_core::pipeline::busy;
 use braid_world::{batch, world};
 use futures::stream::Stream;
 use futures::{FutureExt as _, StreamExt as _};
+use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
@@ -37,6 +42,7 @@ enum News {
 /// Serves a connection until it ends. `first`, if there is one, came before `frames`.
 pub async fn serve(
     local: Arc<dyn RegionService>,
+    budget: Budget,
     first: Option<RequestFrame>,
     frames: impl Stream<Item = Result<RequestFrame, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
@@ -44,7 +50,7 @@ pub async fn serve(
     let reader = outgoing.clone();
     tokio::select! {
         biased;
-        () = answer(local, first, frames, outgoing) => {}
+        () = answer(local, budget, first, frames, outgoing) => {}
         // Nobody reads the answers any more. Requests that still wait for a lock must not get it.
         () = reader.closed() => {}
     }
@@ -52,6 +58,7 @@ pub async fn serve(
 
 async fn answer(
     local: Arc<dyn RegionService>,
+    budget: Budget,
     first: Option<RequestFrame>,
     frames: impl Stream<Item = Result<RequestFrame, Status>> + Unpin,
     outgoing: mpsc::Sender<Result<ResponseFrame, Status>>,
@@ -90,8 +97,8 @@ async fn answer(
                         let request = request.unwrap_or_default();
                         let timeout_ms = request.timeout_ms;
                         let answer = match reserve.admit(&request, in_progress.len()) {
-                            Ok(None) => local.call(request),
-                            Ok(Some(place)) => local.call(request).inspect(move |_| drop(place)).boxed(),
+                            Ok(None) => call(&*local, &budget, request),
+                            Ok(Some(place)) => call(&*local, &budget, request).inspect(move |_| drop(place)).boxed(),
                             Err(Full) => ready(refusal(busy("too many requests of this connection are in progress"))),
                         };
                         in_progress.push(id, timeout_ms, now, answer);
@@ -103,6 +110,22 @@ async fn answer(
     }
     drop(sender);
     _ = writer.await;
+}
+
+/// Starts a request. A client's write is paid for here, because its proxy has paid in another process.
+fn call(local: &dyn RegionService, budget: &Budget, request: RegionRequest) -> BoxFuture<RegionResponse> {
+    let bytes = match &request.op {
+        Some(region_request::Op::Put(put)) => put.key.len() + put.value.len(),
+        Some(region_request::Op::Txn(txn)) => txn.encoded_len(),
+        _ => 0,
+    };
+    if bytes * WRITE_COPIES < UNCOUNTED_BYTES {
+        return local.call(request);
+    }
+    match budget.take_for_write(bytes) {
+        Ok(charge) => local.call(request).inspect(move |_| drop(charge)).boxed(),
+        Err(refused) => ready(RegionResponse { result: Some(region_response::Result::Error(refused)), phases: None }),
+    }
 }
 
 async fn write(

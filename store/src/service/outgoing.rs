@@ -75,7 +75,7 @@ impl Outgoing {
         if more {
             self.large.push_back((id, pieces));
         }
-        Some(TaggedResponse { id, response: None, piece, more })
+        Some(TaggedResponse { id, response: None, piece: piece.bytes, more, keys: piece.keys })
     }
 }
 

@@ -234,7 +234,7 @@ mod tests {
         let store = TestStore::open(2);
         let region = store.regions.get(RegionId(1)).expect("just created");
         // It follows all keys, of which the region has the first half.
-        let follow = Follow::of_nowhere(&Feed::new(1), 7);
+        let follow = Follow::of_nowhere(&Feed::new(1, Default::default()), 7);
         let moment = region.data().moment(&follow.range).expect("readable");
         let mut cursor = (0, u32::MAX);
         assert!(matches!(
@@ -250,7 +250,7 @@ mod tests {
     async fn nothing_is_promised_about_data_that_a_raft_snapshot_has_replaced() {
         let store = TestStore::open(1);
         let region = store.regions.get(RegionId(1)).expect("just created");
-        let follow = Follow::of_nowhere(&Feed::new(1), 7);
+        let follow = Follow::of_nowhere(&Feed::new(1, Default::default()), 7);
         let moment = region.data().moment(&follow.range).expect("readable");
         let next = store.regions.open(region.data().database(), region.handle().clone());
         let mut cursor = (0, u32::MAX);
@@ -265,7 +265,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_while_the_past_is_read_ends_the_follow_with_a_refusal() {
-        let feed = Feed::new(1);
+        let feed = Feed::new(1, Default::default());
         let follow = Follow::of_nowhere(&feed, 7);
         page_by_page(&follow, false, (), |()| panic!("a page that cannot be read")).await;
         assert!(follow.is_gone());
@@ -277,7 +277,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn one_that_is_up_to_date_or_nearly_waits_for_none_that_is_far_behind() {
-        let (store, feed) = (TestStore::open(1), Feed::new(1));
+        let (store, feed) = (TestStore::open(1), Feed::new(1, Default::default()));
         let region = store.regions.get(RegionId(1)).expect("just created");
         let after = |revision: i64| {
             let mut follow = Follow::of_nowhere(&feed, revision as u64);
@@ -325,7 +325,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_with_a_long_past_lets_others_have_their_turn() {
-        let feed = Feed::new(1);
+        let feed = Feed::new(1, Default::default());
         // More than can read at the same time, and none of them ever finishes.
         let long: Vec<_> = (1..=9).map(|id| Follow::of_nowhere(&feed, id)).collect();
         let read = long.iter().cloned().map(|follow| {

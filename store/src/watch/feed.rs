@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use braid_proto::budget::{Budget, Charge, SMALL_BYTES};
 use braid_proto::id::{RegionId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Joined, Left, Refusal, RegionEvents, StoreFrontier, WatchNews, watch_news};
@@ -24,11 +25,12 @@ use super::ranges::Ranges;
 use crate::engine::page_changes;
 use crate::region::RegionPeer;
 
-/// Bytes of events that can wait for one proxy. Beyond that, or beyond [`news_max`], the affected follows end. Everything else in the queue
-/// is limited by the follows: one `Joined` and one `Left` for each, and one frontier after each batch that was taken.
+/// Bytes of events that can wait for one proxy, unless a quarter of the budget is less. Beyond that, or beyond [`news_max`], the affected
+/// follows end. Everything else in the queue is limited by the follows: one `Joined` and one `Left` for each, and one frontier after each
+/// batch that was taken.
 const BYTES_MAX: usize = 64 << 20;
-/// Catching up may only use this part of the queue. The rest is for new events.
-const PAST_BYTES_MAX: usize = BYTES_MAX / 4;
+/// The queue is counted in the budget in steps of this size.
+const COUNTED_STEP: usize = 64 << 10;
 /// The size of one message.
 const BATCH_NEWS: usize = 1_024;
 const BATCH_BYTES: usize = 1 << 20;
@@ -59,6 +61,7 @@ pub struct Feed {
     /// The same for follows that are nearly up to date, so that they wait for no others.
     pub short_catch_ups: Semaphore,
     queue: Mutex<Queue>,
+    budget: Budget,
     filled: Notify,
     room: Notify,
     /// Frontiers that it is waiting for.
@@ -71,6 +74,7 @@ struct Queue {
     /// How many of them can be taken. The others wait for a frontier.
     ready: usize,
     bytes: usize,
+    charge: Charge,
     closed: bool,
     last_frontier: LastFrontier,
 }
@@ -137,13 +141,14 @@ pub struct Full;
 
 impl Feed {
     /// A feed without follows.
-    pub fn new(id: u64) -> Arc<Self> {
+    pub fn new(id: u64, budget: Budget) -> Arc<Self> {
         Arc::new(Self {
             id,
             follows: Mutex::default(),
             catch_ups: Semaphore::new(CATCH_UPS),
             short_catch_ups: Semaphore::new(CATCH_UPS),
             queue: Mutex::default(),
+            budget,
             filled: Notify::new(),
             room: Notify::new(),
             dues: Dues::default(),
@@ -163,7 +168,7 @@ impl Feed {
         let bytes = events.encoded_len();
         let mut queue = self.queue.lock();
         queue.last_frontier.check(to, events.revision);
-        let full = queue.news.len() >= news_max() || (queue.bytes > 0 && queue.bytes + bytes > BYTES_MAX);
+        let full = queue.news.len() >= news_max() || (queue.bytes > 0 && queue.bytes + bytes > self.bytes_max());
         if full && !queue.closed {
             return Err(Full);
         }
@@ -171,6 +176,7 @@ impl Feed {
         if !queue.closed {
             self.dues.sent(events.revision);
             queue.push(watch_news::News::Events(events), bytes);
+            queue.count(&self.budget);
         }
         Ok(())
     }
@@ -186,7 +192,7 @@ impl Feed {
                 if queue.closed {
                     return false;
                 }
-                if queue.bytes <= PAST_BYTES_MAX && queue.news.len() <= past_news_max() {
+                if queue.bytes <= self.past_bytes_max() && queue.news.len() <= past_news_max() {
                     return true;
                 }
             }
@@ -256,6 +262,7 @@ impl Feed {
                     batch.push(news);
                 }
                 if !batch.is_empty() {
+                    queue.count(&self.budget);
                     self.room.notify_waiters();
                     return Some(batch);
                 }
@@ -313,6 +320,15 @@ impl Feed {
         }
     }
 
+    fn bytes_max(&self) -> usize {
+        BYTES_MAX.min(self.budget.limit() / 4)
+    }
+
+    /// Catching up may only use this part of the queue. The rest is for new events.
+    fn past_bytes_max(&self) -> usize {
+        if self.budget.is_tight() { SMALL_BYTES } else { self.bytes_max() / 4 }
+    }
+
     fn push_small(&self, news: watch_news::News) {
         let mut queue = self.queue.lock();
         if !queue.closed {
@@ -347,6 +363,10 @@ impl Queue {
     fn push(&mut self, news: watch_news::News, bytes: usize) {
         self.news.push_back((WatchNews { news: Some(news) }, bytes));
         self.bytes += bytes;
+    }
+
+    fn count(&mut self, budget: &Budget) {
+        budget.resize_anyway(&mut self.charge, self.bytes / COUNTED_STEP * COUNTED_STEP);
     }
 }
 

@@ -328,7 +328,7 @@ mod tests {
             assert!(begun.elapsed() < LIMIT, "it does not lead");
             sleep(Duration::from_millis(20)).await;
         }
-        region.live().lock().add(Follow::of_nowhere(&Feed::new(1), 7));
+        region.live().lock().add(Follow::of_nowhere(&Feed::new(1, Default::default()), 7));
         let epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
         let left = Region { end: user_key(b"m"), epoch, ..(*region.handle().region()).clone() };
         std::thread::scope(|scope| {
@@ -354,7 +354,7 @@ mod tests {
         let first = store.regions.get(RegionId(1)).expect("just created");
         let open = || store.regions.open(first.data().database(), first.handle().clone());
         let region = open();
-        let follow = Follow::of_nowhere(&Feed::new(1), 7);
+        let follow = Follow::of_nowhere(&Feed::new(1, Default::default()), 7);
         region.live().lock().add(Arc::clone(&follow));
         region.on_follower(Term(2), None);
         drop(region);

@@ -61,7 +61,7 @@ fn every_change_arrives_once_and_those_of_a_key_in_order() {
                 0 => _ = real.insert(key(random.below(KEYS))),
                 1 => _ = real.remove(&key(random.below(KEYS))),
                 2 => known.clone_from(&real),
-                3 | 4 if revision < 200 && lanes.has_room() => {
+                3 | 4 if revision < 200 && lanes.has_room(usize::MAX) => {
                     let mut load = Load::default();
                     for _ in 0..=random.below(5) {
                         revision += 1;
@@ -89,7 +89,7 @@ fn every_change_arrives_once_and_those_of_a_key_in_order() {
             side_by_side = side_by_side.max(under_way.len());
         }
         assert_eq!(sent, arrived, "seed {seed}");
-        assert!(lanes.has_room() && lanes.lanes.is_empty() && lanes.bytes == 0, "seed {seed}");
+        assert!(lanes.has_room(usize::MAX) && lanes.lanes.is_empty() && lanes.bytes == 0, "seed {seed}");
         assert!(side_by_side > 1, "seed {seed}");
     }
 }
@@ -103,13 +103,13 @@ fn no_more_is_taken_than_there_is_room_for() {
         Load { txns: vec![RestoredTxn { revision: 1, changes: vec![change] }], ..Load::default() }
     };
     lanes.add(&KeyRange::default(), large());
-    assert!(lanes.has_room());
+    assert!(lanes.has_room(usize::MAX));
     lanes.add(&KeyRange::default(), large());
-    assert!(!lanes.has_room());
+    assert!(!lanes.has_room(usize::MAX));
     let Next { lane, .. } = lanes.next().expect("one may go");
     assert!(lanes.next().is_none(), "the other one waits for it");
     lanes.done(lane);
-    assert!(lanes.has_room() && lanes.next().is_some());
+    assert!(lanes.has_room(usize::MAX) && lanes.next().is_some());
 }
 
 #[test]

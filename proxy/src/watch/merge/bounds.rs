@@ -5,11 +5,14 @@
 //!    events above the cut are dropped too, and it pauses when it has reached the cut.
 //! 3. A paused piece is followed again, from the cut, when the others have reached it.
 //!
-//! At least one revision stays in each group, however large it is.
+//! At least one revision stays in each group. If that is still too much, all groups but the largest are given up, and their members ask again
+//! later. Watches end if a revision is too large by itself.
 //!
 //! What all groups store for members that are behind is limited as well.
 
-use super::group::Group;
+use braid_proto::budget::KEY_BYTES;
+
+use super::group::{Group, Member};
 use super::tiling::{Piece, Place};
 use super::{Effect, Limits, Merge, Trouble, leave};
 
@@ -22,6 +25,17 @@ pub(super) struct Totals {
     pub backlogs_bytes: usize,
     /// Too many events wait, and no group can drop more. This many bytes must wait before that is checked again.
     patience: usize,
+}
+
+impl Totals {
+    pub fn waiting_memory(&self) -> usize {
+        memory(self.waiting_bytes, self.waiting_events)
+    }
+}
+
+/// The memory of waiting events, with what sorts them.
+fn memory(bytes: usize, events: usize) -> usize {
+    bytes + events * KEY_BYTES
 }
 
 impl Merge {
@@ -87,6 +101,42 @@ impl Merge {
         let is_still_over = self.totals.waiting_bytes > self.limits.total_bytes;
         self.totals.patience =
             if is_still_over { self.totals.waiting_bytes + self.totals.waiting_bytes / 4 } else { 0 };
+    }
+
+    /// Gives up groups if what they cannot drop takes too much memory.
+    pub(super) fn shed_groups(&mut self) {
+        let most = self.limits.memory_bytes;
+        if self.totals.waiting_memory() <= most {
+            return;
+        }
+        let size = |group: &Group| memory(group.waiting_bytes, group.waiting_events);
+        let mut goes_on = None;
+        for name in self.largest(size) {
+            self.hand_over_at_once(name);
+            self.drop_half(name);
+            if self.totals.waiting_memory() <= most / 4 * 3 {
+                break;
+            }
+            let is_too_large = self.groups.get(&name).is_some_and(|group| size(group) > most);
+            if is_too_large || *goes_on.get_or_insert(name) != name {
+                self.give_up_group(name, is_too_large);
+            }
+        }
+    }
+
+    fn give_up_group(&mut self, name: u64, for_good: bool) {
+        let Some(group) = self.groups.get_mut(&name) else { return };
+        let (range, prev_kv, delivered) = (group.range.clone(), group.prev_kv, group.frontier);
+        let leaves = |member: &mut Member| member.receiver.lacks_memory(member.id, for_good);
+        for mut member in group.members.extract_if(.., leaves).collect::<Vec<_>>() {
+            if !member.behind {
+                member.next = member.next.max(delivered + 1);
+            }
+            let waits = self.take_waits(name, member.id);
+            self.park(range.clone(), prev_kv, member, waits, None);
+        }
+        self.account(name, Group::trim_backlog);
+        self.remove_if_empty(name);
     }
 
     /// Frees space if all groups together store too much for members that are behind: the groups that store the most park them.

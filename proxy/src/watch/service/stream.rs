@@ -124,6 +124,7 @@ struct State {
 enum Done {
     Bound(u64, Bound),
     Reached(Purpose, i64, Vec<SubscriptionId>),
+    Paused,
 }
 
 impl Inner {
@@ -168,7 +169,8 @@ impl Receiver for Inner {
         let taken = self.change(&mut state, |session| session.news(id, batch, from));
         let usage = state.session.take_usage();
         state.load.count(id, usage);
-        let waker = state.waker.take_if(|_| taken > from);
+        let has_orders = state.session.has_orders();
+        let waker = state.waker.take_if(|_| taken > from || has_orders);
         drop(state);
         waker.into_iter().for_each(Waker::wake);
         taken
@@ -185,6 +187,15 @@ impl Receiver for Inner {
         waker.into_iter().for_each(Waker::wake);
         taken
     }
+
+    fn lacks_memory(&self, id: SubscriptionId, for_good: bool) -> bool {
+        let mut state = self.state.lock();
+        state.session.lacks_memory(id, for_good);
+        let waker = state.waker.take();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+        true
+    }
 }
 
 impl WatchStream {
@@ -198,7 +209,9 @@ impl WatchStream {
         let rights = viewer.as_ref().map(|viewer| changes(viewer.changes()).boxed());
         let viewer = viewer.map(Arc::new);
         let load = WatchLoad::new(viewer.clone());
-        let session = Session::new(parts.settings.limits, Arc::clone(&parts.names)).for_viewer(viewer);
+        let session = Session::new(parts.settings.limits, Arc::clone(&parts.names))
+            .for_viewer(viewer)
+            .within(parts.memory.clone());
         let state = State { session, load, waker: None, queued_bytes: 0 };
         parts.gauges.streams.increment(1.0);
         let progress_interval = jittered(parts.settings.progress_interval);
@@ -224,6 +237,11 @@ impl WatchStream {
         }
     }
 
+    /// Bytes of the events that wait for the client.
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.inner.with(|session| session.queued_bytes()) + self.taken.iter().map(Response::events_len).sum::<usize>()
+    }
+
     fn next_frame(&mut self) -> Option<Frame> {
         let response = self.taken.pop_front()?;
         self.timer.begin(&response);
@@ -246,6 +264,7 @@ impl WatchStream {
             self.inner.with(|session| match done {
                 Done::Bound(question, bound) => session.bound(question, bound),
                 Done::Reached(purpose, revision, reached) => session.reached(purpose, revision, &reached),
+                Done::Paused => session.paused(),
             });
         }
         while self.notices.poll_unpin(context).is_ready() {
@@ -319,6 +338,7 @@ impl WatchStream {
                     self.source.unsubscribe(id);
                 }
                 Order::Resume(id) => self.source.resume(id),
+                Order::Pause(time) => self.work.push(tokio::time::sleep(time).map(|()| Done::Paused).boxed()),
                 Order::Reach(purpose, revision, ids) => {
                     self.work.push(reach(Arc::clone(&self.source), purpose, revision, ids).boxed());
                 }

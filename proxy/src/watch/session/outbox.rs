@@ -19,6 +19,8 @@ pub const REVISIONS_MAX: u32 = 1000;
 pub const PILE: usize = 8;
 /// Beyond this size, a response accepts no more revisions.
 const JOINED_BYTES_MAX: usize = 256 << 10;
+/// Bytes of events that may wait while memory is short.
+const TIGHT_BYTES_MAX: usize = 32 << 10;
 
 /// Events of one or more revisions for one watch.
 pub struct Delivery {
@@ -49,6 +51,8 @@ struct Queued {
 /// The responses to be sent.
 pub struct Outbox {
     limits: Limits,
+    /// Whether memory is short.
+    pub is_tight: bool,
     queue: VecDeque<Queued>,
     /// Responses that wait behind a report.
     behind: VecDeque<Queued>,
@@ -63,12 +67,20 @@ pub struct Outbox {
 impl Outbox {
     /// An empty outbox.
     pub fn new(limits: Limits) -> Self {
-        Self { limits, queue: VecDeque::new(), behind: VecDeque::new(), hold: None, bytes: 0, newest: 0 }
+        Self {
+            limits,
+            is_tight: false,
+            queue: VecDeque::new(),
+            behind: VecDeque::new(),
+            hold: None,
+            bytes: 0,
+            newest: 0,
+        }
     }
 
     /// How many more responses a source may add.
     pub fn room(&self) -> usize {
-        if self.bytes >= self.limits.bytes_max {
+        if self.bytes >= self.bytes_max() {
             return 0;
         }
         self.limits.responses_max.saturating_sub(self.queue.len() + self.behind.len())
@@ -81,7 +93,7 @@ impl Outbox {
 
     /// Whether enough has been sent for a source to offer again what did not fit.
     pub fn has_drained(&self) -> bool {
-        self.bytes <= self.limits.bytes_max / 2 && self.room() >= self.limits.responses_max / 2
+        self.bytes <= self.bytes_max() / 2 && self.room() >= self.limits.responses_max / 2
     }
 
     /// Adds a progress notification. Call this only while nothing is held. Later reports must not have a lower revision.
@@ -156,6 +168,10 @@ impl Outbox {
         let response = self.queue.pop_front()?.response;
         self.bytes -= response.events_len();
         Some(response)
+    }
+
+    fn bytes_max(&self) -> usize {
+        if self.is_tight { self.limits.bytes_max.min(TIGHT_BYTES_MAX) } else { self.limits.bytes_max }
     }
 }
 

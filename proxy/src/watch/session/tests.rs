@@ -108,6 +108,7 @@ impl Script {
             }
             Order::Unsubscribe(id) => format!("unsubscribe {}", id.0),
             Order::Resume(id) => format!("resume {}", id.0),
+            Order::Pause(time) => format!("pause {time:?}"),
             Order::Reach(purpose, revision, ids) => {
                 format!("reach {purpose:?} @{revision} {:?}", ids.iter().map(|id| id.0).collect::<Vec<_>>())
             }

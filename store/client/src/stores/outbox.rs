@@ -12,6 +12,9 @@
 //! A large answer arrives in pieces, which are kept until the last one is here. If its caller no longer waits, the store is told not to
 //! send the rest. The store is also told of callers that leave before any answer, so that it does not work for nobody.
 //!
+//! Answers are paid for as they arrive ([`braid_proto::budget`]). A client's read that finds no room ends with the refusal. It cannot wait,
+//! because it would hold up all others on the connection.
+//!
 //! While the store owes answers, it is monitored ([`super::pulse`]). If it falls silent, waiting requests are refused, and so are new ones
 //! until it sends something again. Callers whose requests were already sent are notified, and get a receiver for the answer, in case it
 //! still comes.
@@ -21,8 +24,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use braid_proto::pb::{Busy, RegionRequest, RegionResponse, TaggedRequest, TaggedResponse, TooLarge, refusal};
+use braid_proto::budget::{Budget, Charge, KEY_BYTES, result_bytes};
+use braid_proto::pb::region_request::Op;
+use braid_proto::pb::{
+    Busy, EtcdError, RegionRequest, RegionResponse, TaggedRequest, TaggedResponse, TooLarge, refusal,
+};
 use braid_proto::room::{Full, Place, Reserve};
+use braid_proto::span::txn_writes;
 use braid_world::batch;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,7 +39,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::pulse::{Finding, Pulse};
-use super::{lost, not_sent, refusal_of};
+use super::{error_of, lost, not_sent, refusal_of};
 use crate::trouble::Trouble;
 
 /// The most requests in one frame.
@@ -48,10 +56,13 @@ pub enum Answer {
     /// The whole answer.
     Whole(RegionResponse),
     /// A large answer, which arrives in pieces ([`braid_proto::pieces::join`]). All of them arrive here, once the last one has come.
-    Pieces(oneshot::Receiver<Vec<Bytes>>),
+    Pieces(oneshot::Receiver<Received>),
     /// There is no answer yet, and the store has fallen silent. If it still answers, the answer arrives here.
     Late(oneshot::Receiver<Answer>),
 }
+
+/// All pieces of an answer, or the refusal if there is no memory for them.
+pub type Received = Result<Vec<Bytes>, EtcdError>;
 
 /// Where an answer goes.
 type Reply = oneshot::Sender<Answer>;
@@ -69,17 +80,42 @@ pub struct Next {
 
 /// A request that was sent, and is not completely answered.
 enum SentRequest {
-    Asked(Reply),
+    Asked(Reply, IfNoRoom),
     /// The pieces of a large answer so far, and where they go.
-    Coming(Vec<Bytes>, oneshot::Sender<Vec<Bytes>>),
+    Coming(Vec<Bytes>, oneshot::Sender<Received>, IfNoRoom),
     /// No caller waits for the answer: it has left, or this is a question for a sign of life.
     Unawaited,
+}
+
+/// What becomes of an answer for which there is no memory.
+#[derive(Clone, Copy)]
+enum IfNoRoom {
+    Refuse,
+    /// It is small, or its request may have changed something.
+    Keep,
+}
+
+impl IfNoRoom {
+    fn of(request: &RegionRequest) -> Self {
+        match &request.op {
+            Some(Op::Read(_)) => Self::Refuse,
+            Some(Op::Txn(txn)) if !txn_writes(txn) => Self::Refuse,
+            _ => Self::Keep,
+        }
+    }
+
+    fn pay(self, budget: &Budget, bytes: usize) -> Result<Charge, EtcdError> {
+        match self {
+            Self::Refuse => budget.take(bytes),
+            Self::Keep => Ok(budget.take_anyway(bytes)),
+        }
+    }
 }
 
 impl SentRequest {
     /// If no answer has started to arrive, returns the caller's reply channel and a receiver. The answer will go to that receiver instead.
     fn put_off(&mut self) -> Option<(Reply, oneshot::Receiver<Answer>)> {
-        let Self::Asked(reply) = self else { return None };
+        let Self::Asked(reply, _) = self else { return None };
         let (later, answer) = oneshot::channel();
         Some((std::mem::replace(reply, later), answer))
     }
@@ -91,6 +127,7 @@ pub struct Outbox {
     state: Mutex<State>,
     /// How long the store has answered nothing, on any connection.
     trouble: Arc<Trouble>,
+    budget: Budget,
 }
 
 #[derive(Default)]
@@ -137,8 +174,8 @@ enum Gate {
 
 impl Outbox {
     /// The outbox of one of the connections to a store, which share `trouble`.
-    pub fn new(trouble: Arc<Trouble>) -> Self {
-        Self { state: Mutex::default(), trouble }
+    pub fn new(trouble: Arc<Trouble>, budget: Budget) -> Self {
+        Self { state: Mutex::default(), trouble, budget }
     }
 
     /// Queues a request. Its answer arrives at the receiver. If that is dropped before the request is sent, it is not sent.
@@ -228,7 +265,7 @@ impl Outbox {
         let mut state = self.state.lock();
         let State { sent, abandoned, writer, .. } = &mut *state;
         for (id, request) in sent {
-            if matches!(request, SentRequest::Asked(reply) if reply.is_closed()) {
+            if matches!(request, SentRequest::Asked(reply, _) if reply.is_closed()) {
                 *request = SentRequest::Unawaited;
                 abandoned.push(*id);
             }
@@ -295,7 +332,7 @@ impl Outbox {
         if state.gate == Gate::Silent {
             state.gate = Gate::Open;
         }
-        let answers: Vec<_> = responses.into_iter().filter_map(|tagged| state.take_in(tagged)).collect();
+        let answers: Vec<_> = responses.into_iter().filter_map(|tagged| state.take_in(tagged, &self.budget)).collect();
         let writer = if state.unwanted.is_empty() { None } else { state.writer.take() };
         let drainer = if state.sent.is_empty() { state.drainer.take() } else { None };
         drop(state);
@@ -346,7 +383,7 @@ impl Outbox {
         waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
         for sent in sent.into_values() {
             // Callers that wait for more pieces notice that their channel is closed.
-            if let SentRequest::Asked(reply) = sent {
+            if let SentRequest::Asked(reply, _) = sent {
                 _ = reply.send(Answer::Whole(lost()));
             }
         }
@@ -395,7 +432,7 @@ impl State {
             }
             bytes += size;
             self.last_id += 1;
-            self.sent.insert(self.last_id, SentRequest::Asked(reply));
+            self.sent.insert(self.last_id, SentRequest::Asked(reply, IfNoRoom::of(&request)));
             self.places.extend(place.map(|place| (self.last_id, place)));
             requests.push(TaggedRequest { id: self.last_id, request: Some(request) });
         }
@@ -403,32 +440,49 @@ impl State {
     }
 
     /// Processes an answer or a piece of one. Returns what to send to the caller.
-    fn take_in(&mut self, tagged: TaggedResponse) -> Option<(Reply, Answer)> {
-        let TaggedResponse { id, response, piece, more } = tagged;
+    fn take_in(&mut self, tagged: TaggedResponse, budget: &Budget) -> Option<(Reply, Answer)> {
+        let TaggedResponse { id, response, piece, more, keys } = tagged;
         let sent = self.sent.remove(&id);
         let place = self.places.remove(&id);
         if piece.is_empty() {
-            let Some(SentRequest::Asked(reply)) = sent else { return None };
-            return Some((reply, Answer::Whole(response.unwrap_or_default())));
+            let Some(SentRequest::Asked(reply, if_no_room)) = sent else { return None };
+            let mut response = response.unwrap_or_default();
+            if let Some(result) = &mut response.result {
+                match if_no_room.pay(budget, result_bytes(result)) {
+                    Ok(mut charge) => charge.attach_to_result(result),
+                    Err(refused) => response = error_of(refused),
+                }
+            }
+            return Some((reply, Answer::Whole(response)));
         }
-        let (mut pieces, whole, answered) = match sent {
-            Some(SentRequest::Coming(pieces, whole)) if !whole.is_closed() => (pieces, whole, None),
-            Some(SentRequest::Asked(reply)) if !reply.is_closed() => {
+        let (mut pieces, whole, if_no_room, answered) = match sent {
+            Some(SentRequest::Coming(pieces, whole, if_no_room)) if !whole.is_closed() => {
+                (pieces, whole, if_no_room, None)
+            }
+            Some(SentRequest::Asked(reply, if_no_room)) if !reply.is_closed() => {
                 let (whole, rest) = oneshot::channel();
-                (Vec::new(), whole, Some((reply, Answer::Pieces(rest))))
+                (Vec::new(), whole, if_no_room, Some((reply, Answer::Pieces(rest))))
             }
             _ => {
                 self.unwanted.extend(more.then_some(id));
                 return None;
             }
         };
-        pieces.push(piece);
+        // Decoded keys and values are slices of their piece, so they keep its charge.
+        match if_no_room.pay(budget, piece.len() + keys as usize * KEY_BYTES) {
+            Ok(charge) => pieces.push(charge.attach(piece)),
+            Err(refused) => {
+                self.unwanted.extend(more.then_some(id));
+                _ = whole.send(Err(refused));
+                return answered;
+            }
+        }
         if more {
-            self.sent.insert(id, SentRequest::Coming(pieces, whole));
+            self.sent.insert(id, SentRequest::Coming(pieces, whole, if_no_room));
             self.places.extend(place.map(|place| (id, place)));
         } else {
             // The caller may have stopped waiting, which is fine.
-            _ = whole.send(pieces);
+            _ = whole.send(Ok(pieces));
         }
         answered
     }

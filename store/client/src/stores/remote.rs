@@ -20,6 +20,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use braid_placement_client::Detours;
+use braid_proto::budget::Budget;
 use braid_proto::elections::reach;
 use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::pb::region_request::Op;
@@ -37,7 +38,7 @@ use tonic::Streaming;
 use super::connection::{self, Down, Pause};
 use super::outbox::{Answer, Next, Outbox};
 use super::pulse::{Finding, LOOK};
-use super::{lost, refusal_of};
+use super::{error_of, lost, refusal_of};
 use crate::retry;
 use crate::trouble::Trouble;
 
@@ -81,10 +82,11 @@ impl Remote {
         address: &str,
         detours: &Arc<Detours>,
         streams: usize,
+        budget: &Budget,
     ) -> Self {
         let trouble = Arc::new(Trouble::default());
         let connection = |_| {
-            let (outbox, detours) = (Outbox::new(Arc::clone(&trouble)), Arc::clone(detours));
+            let (outbox, detours) = (Outbox::new(Arc::clone(&trouble), budget.clone()), Arc::clone(detours));
             let shared = Arc::new(Shared { cluster_id, store_id, address: address.to_owned(), outbox, detours });
             Connection { shared, started: AtomicBool::new(false), alive: watch::channel(()).0 }
         };
@@ -173,7 +175,11 @@ pub async fn whole(mut answer: Result<Answer, RecvError>) -> RegionResponse {
             Err(_) => return lost(),
         }
     };
-    let Ok(pieces) = pieces else { return lost() };
+    let pieces = match pieces {
+        Ok(Ok(pieces)) => pieces,
+        Ok(Err(refused)) => return error_of(refused),
+        Err(_) => return lost(),
+    };
     // This would hold up the connection or the caller's thread for too long.
     let why = match world::off_thread(|| pieces::join(pieces)).await {
         Ok(Ok(answer)) => return answer,
@@ -348,7 +354,7 @@ mod tests {
 
     #[test]
     fn requests_use_all_connections_until_one_finds_the_store_silent() {
-        let remote = Remote::new(ClusterId(1), StoreId(1), "", &Arc::default(), 2);
+        let remote = Remote::new(ClusterId(1), StoreId(1), "", &Arc::default(), 2, &Budget::default());
         let of_region = |region_id| remote.choose(&RegionRequest { region_id, ..RegionRequest::default() });
         assert_eq!([1, 2, 1, 2].map(of_region), [1, 0, 1, 0]);
         let read =

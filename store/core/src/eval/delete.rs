@@ -6,7 +6,7 @@ use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
 use braid_proto::key::{KeyRange, user_key};
 use bytes::Bytes;
 
-use super::run::{ON, Run, Stop, key_value};
+use super::run::{ON, Run, Stop};
 use crate::view::{Found, Visit};
 
 /// Deletes a key or a range, in key order.
@@ -18,7 +18,7 @@ pub fn delete(run: &mut Run<'_>, request: &DeleteRangeRequest) -> Result<DeleteR
     let mut response = DeleteRangeResponse { deleted: found.len() as i64, ..DeleteRangeResponse::default() };
     for (key, found) in found {
         if request.prev_kv {
-            response.prev_kvs.push(key_value(&key, &found.record));
+            response.prev_kvs.push(run.returned(&key, &found.record)?);
         }
         run.change(key, Some(found), None)?;
     }

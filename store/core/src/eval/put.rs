@@ -4,7 +4,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse};
 use braid_proto::key::user_key;
 
-use super::run::{Run, Stop, key_value};
+use super::run::{Run, Stop};
 use super::{fail, lease_check};
 use crate::placeholder::OWN;
 use crate::record::Record;
@@ -48,7 +48,7 @@ pub fn put(run: &mut Run<'_>, request: &PutRequest) -> Result<PutResponse, Stop>
             _ => request.value.clone(),
         },
     };
-    let prev_kv = previous.filter(|_| request.prev_kv).map(|previous| key_value(&key, previous));
+    let prev_kv = previous.filter(|_| request.prev_kv).map(|previous| run.returned(&key, previous)).transpose()?;
     run.change(key, found, Some(next))?;
     Ok(PutResponse { header: Some(run.header()), prev_kv })
 }

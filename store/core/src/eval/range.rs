@@ -4,7 +4,9 @@
 //! applies rule O5 to filters and sort orders that use revisions which are not known yet.
 
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
+use braid_proto::budget::{Tab, kv_bytes};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
@@ -19,7 +21,7 @@ use crate::placeholder::{Unknown, compare_unknown, unknown};
 use crate::view::{BaseView, Damaged, Visit};
 
 /// Reads `request` in `range` at `revision`. Everything in the range up to that revision must be applied. The caller adds the header. The
-/// revision that the request itself names is ignored.
+/// revision that the request itself names is ignored. If `tab` finds no room for the keys, the response is worthless.
 ///
 /// # Errors
 /// The data under `base` cannot be read.
@@ -28,9 +30,10 @@ pub fn read(
     request: &RangeRequest,
     range: &KeyRange,
     revision: i64,
+    tab: Option<&Tab<'_>>,
 ) -> Result<RangeResponse, Damaged> {
     let (kvs, count) =
-        collect(request, base, range, &mut |part, visit| base.scan_at(part, revision, visit), &mut || {
+        collect(request, base, range, tab, &mut |part, visit| base.scan_at(part, revision, visit), &mut || {
             base.count_at(range, revision)
         })?;
     Ok(finish(request, kvs, count))
@@ -72,6 +75,7 @@ pub fn range(run: &mut Run<'_>, request: &RangeRequest) -> Result<RangeResponse,
         1.. => at(run, request)?,
         _ => now(run, request)?,
     };
+    run.pay(0)?;
     response.header = Some(run.header());
     Ok(response)
 }
@@ -86,7 +90,7 @@ fn at(run: &Run<'_>, request: &RangeRequest) -> Result<RangeResponse, Stop> {
     if let Some(seq) = run.view.overlay.touches_at(&range, request.revision) {
         return Err(Stop::Wait(WaitFor::Applied(seq)));
     }
-    let answer = read(run.view.base, request, &range, request.revision)?;
+    let answer = read(run.view.base, request, &range, request.revision, run.context.tab)?;
     // Compaction may have overtaken the read (rule C2).
     if request.revision < run.view.base.boundary() { Err(fail(error::COMPACTED)) } else { Ok(answer) }
 }
@@ -98,11 +102,18 @@ fn now(run: &Run<'_>, request: &RangeRequest) -> Result<RangeResponse, Stop> {
         let found = run.find(&key)?;
         let count = i64::from(found.is_some());
         let kvs = found.filter(|_| fetch(request) != Fetch::Nothing).map(|found| key_value(&key, &found.record));
-        return shape(run, request, kvs.into_iter().collect(), count);
+        let response = shape(run, request, kvs.into_iter().collect(), count)?;
+        return run.pay(response.kvs.iter().map(kv_bytes).sum()).map(|()| response);
     }
     let range = KeyRange::user(&request.key, &request.range_end);
-    let (kvs, count) =
-        collect(request, run.view.base, &range, &mut |part, visit| run.scan(part, visit), &mut || run.count(&range))?;
+    let (kvs, count) = collect(
+        request,
+        run.view.base,
+        &range,
+        run.context.tab,
+        &mut |part, visit| run.scan(part, visit),
+        &mut || run.count(&range),
+    )?;
     shape(run, request, kvs, count)
 }
 
@@ -115,31 +126,40 @@ fn collect<E>(
     request: &RangeRequest,
     base: &dyn BaseView,
     range: &KeyRange,
+    tab: Option<&Tab<'_>>,
     scan: Scan<'_, E>,
     count: &mut dyn FnMut() -> Result<u64, E>,
 ) -> Result<(Vec<KeyValue>, i64), E> {
     if request.count_only {
         return Ok((Vec::new(), count()? as i64));
     }
+    let before = tab.map_or(0, Tab::owed);
+    let holds = |bytes| tab.is_none_or(|tab| tab.set(before + bytes));
     // Rows are only read forwards, so the last keys are looked for in ever longer tails.
     if request.limit > 0 && request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Descend {
         let mut keys = request.limit as u64 + 1;
         while let Some(tail) = base.tail(range, keys) {
-            let (kvs, _) = sift(request, &tail, scan)?;
+            let (kvs, _) = sift(request, &tail, scan, &holds)?;
             if kvs.iter().filter(|kv| !is_unknown(kv)).count() as i64 > request.limit {
                 return Ok((kvs, count()? as i64));
             }
             keys = keys.max(BUCKET_KEYS_MAX).saturating_mul(4);
         }
     }
-    match sift(request, range, scan)? {
+    match sift(request, range, scan, &holds)? {
         (kvs, Some(seen)) => Ok((kvs, seen)),
         (kvs, None) => Ok((kvs, count()? as i64)),
     }
 }
 
-/// The keys of `range` that can be in the response, and the number of all its keys if all were read.
-fn sift<E>(request: &RangeRequest, range: &KeyRange, scan: Scan<'_, E>) -> Result<(Vec<KeyValue>, Option<i64>), E> {
+/// The keys of `range` that can be in the response, and the number of all its keys if all were read. It ends early if `holds`
+/// finds no room for those that it has.
+fn sift<E>(
+    request: &RangeRequest,
+    range: &KeyRange,
+    scan: Scan<'_, E>,
+    holds: &dyn Fn(usize) -> bool,
+) -> Result<(Vec<KeyValue>, Option<i64>), E> {
     let (mut sieve, mut unsure, mut seen, mut flow) = (Sieve::new(request), Vec::new(), 0, ON);
     let may_drop = fetch(request) == Fetch::All;
     scan(range, &mut |key, record| {
@@ -148,6 +168,9 @@ fn sift<E>(request: &RangeRequest, range: &KeyRange, scan: Scan<'_, E>) -> Resul
             // Only `shape` can tell whether it passes, and where it belongs.
             kv if may_drop && is_unknown(&kv) => unsure.push(kv),
             kv => flow = sieve.push(kv),
+        }
+        if !holds(sieve.bytes()) {
+            flow = ControlFlow::Break(());
         }
         flow
     })?;

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use braid_proto::budget::kv_bytes;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
@@ -32,6 +33,9 @@ const ROW_BYTES_MAX: usize = 4 << 10;
 /// The maximum size of the rows that one evaluation sends along, in bytes. They do not count towards the size limit of a transaction,
 /// because that must not depend on what is in memory.
 pub const ROWS_BYTES_MAX: usize = 256 << 10;
+
+/// How many times a replaced value is in memory while its change is applied: as read, and in the batch that moves it to the history.
+const REPLACED_COPIES: usize = 2;
 
 /// Why an evaluation stops early.
 pub enum Stop {
@@ -169,6 +173,7 @@ impl<'a> Run<'a> {
     /// Changes `key` from `previous`, its current state, to `next`. `None`: the key does not exist.
     pub fn change(&mut self, key: Bytes, previous: Option<Found>, next: Option<Record>) -> Result<(), Stop> {
         let supersedes = previous.as_ref().map_or(0, |previous| previous.record.mod_revision);
+        self.pay(previous.as_ref().map_or(0, |previous| REPLACED_COPIES * previous.record.value.len()))?;
         let superseded = previous.map(|previous| self.row_to_send(previous.row)).unwrap_or_default();
         let change = match &next {
             Some(record) => Change {
@@ -187,6 +192,17 @@ impl<'a> Run<'a> {
         self.changes.push(change);
         self.own.insert(key, next.map(Found::from));
         Ok(())
+    }
+
+    /// `record` as a key of the response, which is paid for.
+    pub fn returned(&self, key: &Bytes, record: &Record) -> Result<KeyValue, Stop> {
+        let kv = key_value(key, record);
+        self.pay(kv_bytes(&kv)).map(|()| kv)
+    }
+
+    /// Pays for `bytes` more. Fails also if a scan has found no room.
+    pub fn pay(&self, bytes: usize) -> Result<(), Stop> {
+        if self.context.tab.is_none_or(|tab| tab.add(bytes)) { Ok(()) } else { Err(Stop::TooLarge) }
     }
 
     /// Returns `row`, or nothing if it is too large to be sent along.

@@ -2,6 +2,7 @@
 //!
 //! This file handles requests of clients. `multi` and `leases` handle the work for transactions over several regions and for leases.
 
+use braid_proto::budget::{Charge, Tab};
 use braid_proto::error::{CORRUPT, EtcdStatus};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Refusal, region_response};
@@ -85,7 +86,9 @@ impl<R, W> Evaluator<'_, R, W> {
                 return Ok(());
             }
         }
+        let tab = Tab::new(&self.lasting.budget);
         let context = Context {
+            tab: Some(&tab),
             leases: Leases { attached: Some(self.reign.attached.known()), missing: &head.missing },
             heard: self.heard,
             heard_is_fresh: head.is_bounded,
@@ -95,12 +98,19 @@ impl<R, W> Evaluator<'_, R, W> {
             ..Context::default()
         };
         let evaluated = eval::evaluate(request, &self.view(), &context);
+        let (lacked, charge) = (tab.lacked(), tab.settle());
         let evaluated = self.readable(&mut head.to, evaluated)?;
-        self.evaluated(head, evaluated);
+        match lacked {
+            Some(_) => self.reply(head.to, region_response::Result::Error(self.lasting.budget.refusal())),
+            None => self.evaluated(head, evaluated, charge),
+        }
         Ok(())
     }
 
-    fn evaluated(&mut self, head: Queued<R>, evaluated: Evaluated) {
+    fn evaluated(&mut self, head: Queued<R>, mut evaluated: Evaluated, mut charge: Charge) {
+        if let Evaluated::Read { response, .. } | Evaluated::Write { response, .. } = &mut evaluated {
+            charge.attach_to_result(response);
+        }
         match evaluated {
             Evaluated::Wait(WaitFor::Lease(lease)) => self.ask_for_lease(head, lease),
             Evaluated::Wait(WaitFor::Number(seq)) => self.block(head, Awaited::Number(seq)),
@@ -115,7 +125,7 @@ impl<R, W> Evaluator<'_, R, W> {
                 let seq = self.lasting.next_seq();
                 self.reign.overlay.push(seq, self.heard, &changes);
                 let item = Item::new(head.to, response, seq);
-                self.reign.push(Item { numbering: Numbering::Own, changes, rests_on, ..item });
+                self.reign.push(Item { numbering: Numbering::Own, changes, rests_on, _charge: charge, ..item });
             }
         }
     }

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use braid_proto::budget::Charge;
 use braid_proto::pb::{Change, LeaseRow, LoadedRows, LockRow, TxnEffect, region_response};
 use prost::Message;
 
@@ -64,6 +65,8 @@ pub struct Item<R> {
     pub applied_seq: u64,
     /// The size of what it writes in bytes. Set when it is pushed.
     pub bytes: usize,
+    /// For the values that it replaces. It limits how many of them one entry has to move.
+    pub _charge: Charge,
 }
 
 impl<R> Item<R> {
@@ -84,6 +87,7 @@ impl<R> Item<R> {
             rests_on: None,
             applied_seq: 0,
             bytes: 0,
+            _charge: Charge::default(),
         }
     }
 

@@ -150,7 +150,7 @@ fn the_last_keys_are_found_through_them_at_any_revision() {
         let limit = 1 + random.below(500) as i64;
         let last =
             RangeRequest { range_end: "any".into(), sort_order: 2, limit, max_mod_revision, ..Default::default() };
-        let expected = braid_store_core::eval::read(&data, &last, &range, revision).expect("readable");
+        let expected = braid_store_core::eval::read(&data, &last, &range, revision, None).expect("readable");
         assert_eq!(data.look(&|| true).range(&last, &range, revision, &[], ALL), Ok(expected));
     }
 }

@@ -74,7 +74,7 @@ impl RegionStore for Port {
         let mut frames = request.into_inner();
         let first = frames.message().await?;
         let (answers, outgoing) = mpsc::channel(FRAMES_READY);
-        tokio::spawn(super::serve(Arc::clone(&self.0), first, frames, answers));
+        tokio::spawn(super::serve(Arc::clone(&self.0), Budget::default(), first, frames, answers));
         Ok(Response::new(ReceiverStream::new(outgoing).boxed()))
     }
 
@@ -131,7 +131,7 @@ fn count(answer: RegionResponse) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_answer_comes_and_small_ones_pass_it() {
-    let remote = Arc::new(Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1));
+    let remote = Arc::new(Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default()));
     assert_eq!(count(remote.call(values(0)).await), 0, "there is a connection");
     let (large, small) = (remote.call(values(200)), AtomicUsize::new(0));
     let passing = async {
@@ -151,7 +151,7 @@ async fn a_large_answer_comes_and_small_ones_pass_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
-    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1);
+    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default());
     for _ in 0..20 {
         // The small request follows the large one. Once it is answered, nobody waits for the large answer.
         let large = remote.call(values(100));
@@ -168,7 +168,14 @@ async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_ends_at_the_store_when_its_caller_leaves() {
     let (sender, mut begun) = mpsc::unbounded_channel();
-    let remote = Remote::new(ClusterId(1), StoreId(1), &port_of(Arc::new(Blocked(sender))).await, &Arc::default(), 1);
+    let remote = Remote::new(
+        ClusterId(1),
+        StoreId(1),
+        &port_of(Arc::new(Blocked(sender))).await,
+        &Arc::default(),
+        1,
+        &Budget::default(),
+    );
     let request = || RegionRequest { timeout_ms: u32::MAX, ..values(1) };
     let (_stays, leaves) = (remote.call(request()), remote.call(request()));
     let (mut kept, left) = (begun.recv().await.expect("the first"), begun.recv().await.expect("the second"));
@@ -188,7 +195,7 @@ fn too_deep() -> RegionRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves() {
-    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1);
+    let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default());
     let answer = timeout(LIMIT, remote.call(too_deep())).await.expect("the connection ends");
     assert!(matches!(answer.result, Some(region_response::Result::Refusal(_))), "{answer:?}");
     let served = async {
@@ -227,7 +234,7 @@ async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
     let tagged = (1..).zip(regions).map(|(id, region)| TaggedRequest { id, request: Some(values(region)) });
     let frame = RequestFrame { requests: tagged.collect(), ..RequestFrame::default() };
     let (answers, mut outgoing) = mpsc::channel(FRAMES_READY);
-    tokio::spawn(serve(Arc::new(Blocked(begun)), Some(frame), futures::stream::pending(), answers));
+    tokio::spawn(serve(Arc::new(Blocked(begun)), Budget::default(), Some(frame), futures::stream::pending(), answers));
     let refused = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
     assert_eq!((requests.len(), refused.responses[0].id), (taken + 1, taken as u64 + 2));
 }

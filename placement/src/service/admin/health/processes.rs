@@ -102,6 +102,10 @@ fn turned_away(who: &str, bound: ClientBound, found: &mut Findings) {
         ClientBound::Handshakes => found.error(format!(
             "{who} turns clients away that start a TLS connection, because too many do so at once: its log has their addresses"
         )),
+        ClientBound::Memory => found.warning(format!(
+            "{who} refuses large requests, because they need more memory than it has for requests: let clients read in pages and \
+             send fewer large writes at once, or give it more memory"
+        )),
         ClientBound::RequestsOfOne => {
             found.warning(format!("a client of {who} is refused requests, because it has too many in progress: {log}"));
         }

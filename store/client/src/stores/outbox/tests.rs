@@ -92,7 +92,7 @@ fn pieces_are_kept_until_the_last_and_refused_when_nobody_waits() {
     assert!(whole.try_recv().is_err() && wakes.0.load(Ordering::Relaxed) == 0);
     drop(unwanted);
     outbox.answer(vec![piece(&sent[1], "two", true), piece(&sent[0], "two", false)]);
-    assert_eq!(whole.try_recv(), Ok(vec!["one".into(), "two".into()]));
+    assert_eq!(whole.try_recv(), Ok(Ok(vec!["one".into(), "two".into()])));
     assert_eq!(wakes.0.load(Ordering::Relaxed), 1, "the store is to be told");
     let next = Next { unwanted: vec![sent[1].id], ..Next::default() };
     assert_eq!(outbox.poll_frame(0, &mut context), Poll::Ready(Some(next)));

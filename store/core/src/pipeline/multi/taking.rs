@@ -11,6 +11,7 @@
 use std::cell::LazyCell;
 use std::ops::ControlFlow;
 
+use braid_proto::budget::{Charge, kv_bytes};
 use braid_proto::etcd::etcdserverpb::TxnRequest;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{
@@ -229,9 +230,12 @@ impl<R, W> Evaluator<'_, R, W> {
         let looks = Looks::new(eval::looks_at_once());
         for read in &request.reads {
             if bytes <= LOCK_READ_BYTES_MAX || read.count_only {
-                let found = look_at(&view, read, &looks)?;
+                let mut found = look_at(&view, read, &looks)?;
                 bytes += found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 32).sum::<usize>();
-                if bytes <= LOCK_READ_BYTES_MAX || read.count_only {
+                let (mut charge, memory) = (Charge::default(), found.kvs.iter().map(kv_bytes).sum());
+                let is_paid = self.lasting.budget.resize(&mut charge, memory);
+                if (bytes <= LOCK_READ_BYTES_MAX && (is_paid || !read.may_be_left)) || read.count_only {
+                    charge.attach_to_keys(&mut found.kvs);
                     data.push(found);
                     continue;
                 }

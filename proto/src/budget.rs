@@ -1,0 +1,374 @@
+//! The memory that all requests of a process may hold together, in its proxy and in its stores.
+//!
+//! Code that collects or receives something takes a [`Charge`] first, and is refused if there is no room. A charge can be
+//! [attached](Charge::attach) to the bytes that it pays for. It then lasts as long as they do, whoever has them by then: a response is
+//! counted from the store's read until the socket has taken it, and nothing in between has to know.
+//!
+//! | What a request holds | It is refused beyond |
+//! |---|---|
+//! | Less than [`UNCOUNTED_BYTES`] | Never. The number of requests is limited instead |
+//! | Up to [`SMALL_BYTES`] | The whole budget |
+//! | More | Seven eighths, so that small requests go on |
+//!
+//! What cannot be refused any more, such as the response to a write, is [counted anyway](Budget::take_anyway). Others are then refused
+//! sooner.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::sleep;
+use tonic::{Code, Status};
+
+use crate::etcd::etcdserverpb::TxnResponse;
+use crate::etcd::etcdserverpb::response_op::Response as Done;
+use crate::etcd::mvccpb::KeyValue;
+use crate::limits_reached;
+use crate::pb::{ClientBound, EtcdError, region_response};
+
+/// Less than this is not counted: a request in progress takes about as much by itself.
+pub const UNCOUNTED_BYTES: usize = 4 << 10;
+/// A request that holds up to this much may use the part of the budget that larger ones leave free.
+pub const SMALL_BYTES: usize = 256 << 10;
+/// What a key in a response takes besides its name and value: its fields, its allocations, and the room of a list that grows.
+pub const KEY_BYTES: usize = 256;
+/// How many times a write is in memory at once: as received, in its raft entry, in the log's batch, and in the write buffer.
+pub const WRITE_COPIES: usize = 4;
+/// A [`Tab`] pays in steps of this size, because all threads share the budget's counter.
+const STEP_BYTES: usize = 16 << 10;
+/// Keys share a charge until they have this size. So a response that is sent gives its memory back part by part.
+const GROUP_BYTES: usize = 64 << 10;
+/// The time between two looks of a request that waits. Waking it would make every release more expensive.
+const LOOK: Duration = Duration::from_millis(10);
+/// How every refusal begins.
+const NO_MEMORY: &str = "braid: not enough memory for this request";
+
+/// See the module documentation. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Budget(Arc<Account>);
+
+#[derive(Debug)]
+struct Account {
+    limit: usize,
+    held: AtomicUsize,
+    /// See [`Budget::turn`].
+    turn: Mutex<()>,
+}
+
+/// Memory that is counted until this is dropped.
+#[derive(Debug, Default)]
+pub struct Charge {
+    /// `None` until it has counted something.
+    budget: Option<Budget>,
+    bytes: usize,
+}
+
+/// Pays for what one evaluation collects, while it grows.
+#[derive(Debug)]
+pub struct Tab<'a> {
+    budget: &'a Budget,
+    owed: Cell<usize>,
+    charge: RefCell<Charge>,
+    lacked: Cell<Option<usize>>,
+}
+
+impl Default for Budget {
+    /// That of a process with 4 GiB.
+    fn default() -> Self {
+        Self::new(1 << 30)
+    }
+}
+
+impl Budget {
+    /// A budget of `limit` bytes.
+    pub fn new(limit: usize) -> Self {
+        Self(Arc::new(Account { limit, held: AtomicUsize::new(0), turn: Mutex::new(()) }))
+    }
+
+    /// Its size.
+    pub fn limit(&self) -> usize {
+        self.0.limit
+    }
+
+    /// What is counted now. It can exceed the limit.
+    pub fn held(&self) -> usize {
+        self.0.held.load(Ordering::Relaxed)
+    }
+
+    /// Whether more than half is held. Queues that only serve speed stay short then.
+    pub fn is_tight(&self) -> bool {
+        self.held() > self.limit() / 2
+    }
+
+    /// Whether a request may go on to hold `bytes` that are counted already.
+    pub fn allows(&self, bytes: usize) -> bool {
+        bytes < UNCOUNTED_BYTES || self.held() <= self.ceiling(bytes)
+    }
+
+    /// Takes `bytes` for a request.
+    ///
+    /// # Errors
+    /// The [refusal](Self::refusal), if there is no room.
+    pub fn take(&self, bytes: usize) -> Result<Charge, EtcdError> {
+        let mut charge = Charge::default();
+        if self.resize(&mut charge, bytes) { Ok(charge) } else { Err(self.refusal()) }
+    }
+
+    /// The same for a write whose request has `bytes`.
+    ///
+    /// # Errors
+    /// Those of [`Self::take`].
+    pub fn take_for_write(&self, bytes: usize) -> Result<Charge, EtcdError> {
+        self.take(bytes.saturating_mul(WRITE_COPIES))
+    }
+
+    /// Counts `bytes`, also if there is no room.
+    pub fn take_anyway(&self, bytes: usize) -> Charge {
+        let mut charge = Charge::default();
+        self.resize_anyway(&mut charge, bytes);
+        charge
+    }
+
+    /// Counts `data` as long as any part of it exists, also if there is no room.
+    pub fn count(&self, data: Bytes) -> Bytes {
+        self.take_anyway(data.len()).attach(data)
+    }
+
+    /// Makes `charge`, which is new or of this budget, one of `bytes`. Returns false, and changes nothing, if there is no room.
+    #[must_use]
+    pub fn resize(&self, charge: &mut Charge, bytes: usize) -> bool {
+        self.resize_below(self.ceiling(bytes), charge, bytes)
+    }
+
+    /// The same, also if there is no room.
+    pub fn resize_anyway(&self, charge: &mut Charge, bytes: usize) {
+        self.resize_below(usize::MAX, charge, bytes);
+    }
+
+    /// Whether it is worth waiting for a request that has found no room for its first `bytes`.
+    pub fn may_fit(&self, bytes: usize) -> bool {
+        bytes <= self.ceiling(bytes) / 8 * 7
+    }
+
+    /// The turn to [wait](Self::wait) and try again. Requests that have found no room do that one after the other: together, each would get a
+    /// part of what it needs.
+    pub async fn turn(&self) -> MutexGuard<'_, ()> {
+        self.0.turn.lock().await
+    }
+
+    /// Waits until a request that has found no room for its first `bytes` would get twice as far, or could have nearly all.
+    pub async fn wait(&self, bytes: usize) {
+        let ceiling = self.ceiling(bytes);
+        let wanted = bytes.saturating_mul(2).min(ceiling / 16 * 15);
+        while self.held() > ceiling - wanted {
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Counts a refusal, and returns the error for the client. etcd's clients repeat a request only after UNAVAILABLE.
+    pub fn refusal(&self) -> EtcdError {
+        limits_reached::reached(ClientBound::Memory);
+        let message = format!(
+            "{NO_MEMORY}: all requests of a server may hold {} MiB together. Read with a limit, in pages or with RangeStream; \
+             send fewer large requests at once; or give the server more memory",
+            self.limit() >> 20
+        );
+        EtcdError { code: Code::ResourceExhausted as i32, message }
+    }
+
+    /// How much all may hold if a request of this size is to get its part.
+    fn ceiling(&self, bytes: usize) -> usize {
+        if bytes <= SMALL_BYTES { self.limit() } else { self.limit() / 8 * 7 }
+    }
+
+    fn resize_below(&self, ceiling: usize, charge: &mut Charge, bytes: usize) -> bool {
+        let bytes = if bytes < UNCOUNTED_BYTES { 0 } else { bytes };
+        if bytes < charge.bytes {
+            self.0.held.fetch_sub(charge.bytes - bytes, Ordering::Relaxed);
+        } else if bytes > charge.bytes {
+            let add = |held: usize| held.checked_add(bytes - charge.bytes).filter(|held| *held <= ceiling);
+            if self.0.held.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
+                return false;
+            }
+            charge.budget.get_or_insert_with(|| self.clone());
+        }
+        charge.bytes = bytes;
+        true
+    }
+}
+
+impl Charge {
+    /// Returns the same bytes. The charge lasts as long as any part of them.
+    pub fn attach(self, data: Bytes) -> Bytes {
+        if self.bytes == 0 { data } else { Bytes::from_owner(Paid { data, _charge: self }) }
+    }
+
+    /// Attaches to `kvs` as much of the charge as they [take](kv_bytes).
+    pub fn attach_to_keys(&mut self, kvs: &mut [KeyValue]) {
+        let mut next = 0;
+        while self.bytes > 0 && next < kvs.len() {
+            let (first, mut bytes) = (next, 0);
+            while bytes < GROUP_BYTES && next < kvs.len() {
+                bytes += kv_bytes(&kvs[next]);
+                next += 1;
+            }
+            let part = Self { budget: self.budget.clone(), bytes: bytes.min(self.bytes) };
+            self.bytes -= part.bytes;
+            // A limit cuts off the last keys.
+            kvs[first].key = part.attach(std::mem::take(&mut kvs[first].key));
+        }
+    }
+
+    /// The same for all keys in `result`.
+    pub fn attach_to_result(&mut self, result: &mut region_response::Result) {
+        if self.bytes > 0 {
+            visit_keys(result, &mut |kvs| self.attach_to_keys(kvs));
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        if let Some(budget) = &self.budget {
+            budget.0.held.fetch_sub(self.bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+impl<'a> Tab<'a> {
+    /// An empty one.
+    pub fn new(budget: &'a Budget) -> Self {
+        Self { budget, owed: Cell::new(0), charge: RefCell::default(), lacked: Cell::new(None) }
+    }
+
+    /// What the evaluation holds.
+    pub fn owed(&self) -> usize {
+        self.owed.get()
+    }
+
+    /// The evaluation holds `bytes` now. Returns false if there is no room for them, or was none earlier.
+    #[must_use]
+    pub fn set(&self, bytes: usize) -> bool {
+        self.owed.set(bytes);
+        if bytes >= UNCOUNTED_BYTES
+            && self.lacked().is_none()
+            && !self.budget.resize(&mut self.charge.borrow_mut(), bytes.next_multiple_of(STEP_BYTES))
+        {
+            self.lacked.set(Some(bytes));
+        }
+        self.lacked().is_none()
+    }
+
+    /// The same for `bytes` more.
+    #[must_use]
+    pub fn add(&self, bytes: usize) -> bool {
+        self.set(self.owed() + bytes)
+    }
+
+    /// What the evaluation held when it found no room, if that has happened.
+    pub fn lacked(&self) -> Option<usize> {
+        self.lacked.get()
+    }
+
+    /// Takes out what was paid.
+    pub fn settle(&self) -> Charge {
+        self.charge.take()
+    }
+}
+
+/// Whether `status` is a [`Budget::refusal`], of this process or another.
+pub fn is_refusal(status: &Status) -> bool {
+    status.code() == Code::ResourceExhausted && status.message().starts_with(NO_MEMORY)
+}
+
+/// The memory that `kv` takes in a response.
+pub fn kv_bytes(kv: &KeyValue) -> usize {
+    kv.key.len() + kv.value.len() + KEY_BYTES
+}
+
+/// The memory that the keys in `result` take.
+pub fn result_bytes(result: &mut region_response::Result) -> usize {
+    let mut bytes = 0;
+    visit_keys(result, &mut |kvs| bytes += kvs.iter().map(kv_bytes).sum::<usize>());
+    bytes
+}
+
+struct Paid {
+    data: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for Paid {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+fn visit_keys(result: &mut region_response::Result, visit: &mut dyn FnMut(&mut [KeyValue])) {
+    use region_response::Result as Answer;
+    match result {
+        Answer::Range(range) => visit(&mut range.kvs),
+        Answer::Put(put) => visit(put.prev_kv.as_mut_slice()),
+        Answer::DeleteRange(delete) => visit(&mut delete.prev_kvs),
+        Answer::Txn(txn) => visit_txn(txn, visit),
+        Answer::Lock(lock) => lock.data.iter_mut().for_each(|data| visit(&mut data.kvs)),
+        Answer::Together(all) => {
+            all.responses.iter_mut().flat_map(|one| &mut one.result).for_each(|one| visit_keys(one, visit));
+        }
+        _ => {}
+    }
+}
+
+fn visit_txn(txn: &mut TxnResponse, visit: &mut dyn FnMut(&mut [KeyValue])) {
+    for done in txn.responses.iter_mut().flat_map(|op| &mut op.response) {
+        match done {
+            Done::ResponseRange(range) => visit(&mut range.kvs),
+            Done::ResponsePut(put) => visit(put.prev_kv.as_mut_slice()),
+            Done::ResponseDeleteRange(delete) => visit(&mut delete.prev_kvs),
+            Done::ResponseTxn(nested) => visit_txn(nested, visit),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn large_requests_leave_room_for_small_ones_and_tiny_ones_need_none() {
+        let budget = Budget::new(8 * MIB);
+        let take = |bytes| Some(Charge::default()).and_then(|mut it| budget.resize(&mut it, bytes).then_some(it));
+        assert!(take(7 * MIB + 1).is_none());
+        let large = take(7 * MIB).expect("it is alone");
+        assert!(take(SMALL_BYTES + 1).is_none());
+        let small: Vec<Charge> = std::iter::from_fn(|| take(SMALL_BYTES)).collect();
+        assert_eq!((small.len(), budget.held()), (4, 8 * MIB));
+        assert!(take(UNCOUNTED_BYTES).is_none() && take(UNCOUNTED_BYTES - 1).is_some());
+        let response = budget.count(vec![0; MIB].into()).slice(..1);
+        drop((large, small));
+        assert_eq!(budget.held(), MIB);
+        drop(response);
+        assert_eq!(budget.held(), 0);
+    }
+
+    #[test]
+    fn keys_are_counted_until_they_are_dropped() {
+        let budget = Budget::new(8 * MIB);
+        let kv = KeyValue { key: "k".into(), value: vec![0; 4_096 - 1 - KEY_BYTES].into(), ..KeyValue::default() };
+        let (tab, mut kvs) = (Tab::new(&budget), vec![kv.clone(); 256]);
+        assert!(kvs.iter().all(|kv| tab.add(kv_bytes(kv))));
+        tab.settle().attach_to_keys(&mut kvs);
+        assert!(kvs.iter().all(|paid| *paid == kv));
+        assert_eq!(budget.held(), MIB);
+        kvs.truncate(64);
+        assert_eq!(budget.held(), MIB / 4);
+        assert!(!tab.set(7 * MIB) && !tab.set(0), "a tab that has found no room stays so");
+        drop(kvs);
+        assert_eq!((tab.lacked(), budget.held()), (Some(7 * MIB), 0));
+    }
+}

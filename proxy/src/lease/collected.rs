@@ -1,0 +1,23 @@
+//! Pays for a list that one request collects from several regions at once.
+
+use braid_proto::budget::Charge;
+use parking_lot::Mutex;
+use tonic::Status;
+
+use crate::shared::Shared;
+
+/// The size of the list so far, and the charge for it.
+#[derive(Default)]
+pub struct Collected(Mutex<(usize, Charge)>);
+
+impl Collected {
+    /// Pays for `more` bytes.
+    ///
+    /// # Errors
+    /// There is no room.
+    pub fn add(&self, shared: &Shared, more: usize) -> Result<(), Status> {
+        let (bytes, charge) = &mut *self.0.lock();
+        *bytes += more;
+        if shared.budget().resize(charge, *bytes) { Ok(()) } else { Err(shared.budget().refusal().into()) }
+    }
+}

@@ -1,0 +1,115 @@
+//! Pays for the messages of calls that tonic serves: for a request while it arrives, and for a response until the socket has taken it.
+//!
+//! A request is paid for when its length is known, as if it were a write. If there is no room, it is refused. It cannot wait: what its client
+//! has sent would wait in the connection, uncounted, and block the other calls there.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use braid_proto::budget::{Budget, Charge};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use hyper::body::{Body, Frame, SizeHint};
+use tonic::Status;
+use tower::{BoxError, Service};
+
+use crate::metrics::message_counter::Prefixes;
+use crate::shared::Shared;
+
+/// A restore limits its parts itself, and could not go on after a refusal.
+const RESTORE: &str = "/braid.Restoration/";
+
+/// Has `service` handle `request`.
+pub fn call<S, B, A>(
+    mut service: S,
+    request: Request<B>,
+    shared: &Shared,
+) -> BoxFuture<'static, Result<Response<tonic::body::Body>, Infallible>>
+where
+    S: Service<Request<axum::body::Body>, Response = Response<A>, Error = Infallible, Future: Send + 'static>,
+    B: Body<Data = Bytes> + Unpin + Send + 'static,
+    B::Error: Into<BoxError>,
+    A: Body<Data = Bytes> + Unpin + Send + 'static,
+    A::Error: Into<BoxError>,
+{
+    let bytes_max = if request.uri().path().starts_with(RESTORE) { 0 } else { shared.config.receive_bytes_max() };
+    let budget = shared.budget().clone();
+    let receiving = |body| {
+        let (budget, prefixes) = (budget.clone(), Prefixes::default());
+        axum::body::Body::new(Receiving { body, budget, bytes_max, prefixes, paid: None })
+    };
+    let answer = service.call(request.map(receiving));
+    Box::pin(async move { Ok(answer.await?.map(|body| tonic::body::Body::new(Sending { body, budget }))) })
+}
+
+/// The body of a request.
+struct Receiving<B> {
+    body: B,
+    budget: Budget,
+    /// No message costs more than one of this size. Longer ones get another error.
+    bytes_max: usize,
+    prefixes: Prefixes,
+    /// For the message that has begun to arrive. One that is refused is read to its end and dropped, because HTTP/2 closes a connection
+    /// after many frames for calls that have ended.
+    paid: Option<Result<Charge, Status>>,
+}
+
+impl<B> Body for Receiving<B>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<BoxError>,
+{
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let me = self.get_mut();
+        loop {
+            let frame = ready!(Pin::new(&mut me.body).poll_frame(context)).map(|frame| frame.map_err(Into::into));
+            let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+            let begins = data.is_some_and(|data| me.prefixes.count(data) > 0);
+            let incomplete = data.and(me.prefixes.incomplete());
+            if (begins || incomplete.is_none())
+                && let Some(Err(refused)) = me.paid.take()
+            {
+                return Poll::Ready(Some(Err(refused.into())));
+            }
+            if let Some(length) = incomplete.filter(|_| begins) {
+                me.paid = Some(me.budget.take_for_write(length.min(me.bytes_max)).map_err(Status::from));
+            }
+            if !matches!(me.paid, Some(Err(_))) {
+                return Poll::Ready(frame);
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+/// The body of a response.
+struct Sending<A> {
+    body: A,
+    budget: Budget,
+}
+
+impl<A: Body<Data = Bytes> + Unpin> Body for Sending<A> {
+    type Data = Bytes;
+    type Error = A::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, A::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(|data| self.budget.count(data)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

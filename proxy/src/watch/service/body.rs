@@ -1,0 +1,164 @@
+//! Writes the responses of watch streams in small chunks, and ends streams that are not read while memory is short.
+//!
+//! tonic would copy each response as a whole, and keep a buffer of that size: one large value would take its size again for every client.
+//! Here all clients share the encoded events, and each has a copy of a chunk or two.
+//!
+//! A client that does not read keeps its events for as long as it likes, unless others need the memory. Then its stream ends with
+//! UNAVAILABLE, after which etcd's clients watch again from their last revision.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use braid_proto::budget::{Budget, UNCOUNTED_BYTES};
+use braid_proto::limits_reached;
+use braid_proto::pb::ClientBound;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures::StreamExt as _;
+use http::HeaderMap;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tonic::Status;
+
+use super::stream::WatchStream;
+use crate::watch::wire::{FRAME_BYTES, Frame};
+
+/// Responses are combined into a chunk, or divided into several, of this size.
+const CHUNK_BYTES: usize = 32 << 10;
+/// The time between two looks at the streams while memory is short.
+const LOOK: Duration = Duration::from_secs(1);
+/// After so many looks without reading anything, a client loses its stream.
+const LOOKS_MAX: u32 = 4;
+/// The error for that client.
+const UNREAD: &str = "braid: this watch stream was not read, and the server needs the memory of its events; watch again from \
+                      the last revision that you have received";
+
+/// All streams of a service.
+#[derive(Default)]
+pub struct Streams(Mutex<Vec<Weak<Mutex<State>>>>);
+
+/// The body of one stream.
+#[derive(Clone)]
+pub struct Responses(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// `None` once it has ended.
+    stream: Option<Box<WatchStream>>,
+    /// The events of the current response that are not written yet.
+    rest: VecDeque<Bytes>,
+    /// Why it has ended, until the client is told.
+    end: Option<Status>,
+    /// Set from the time when the connection takes a chunk until it asks for the next: how many looks have found it so.
+    unread_looks: Option<u32>,
+}
+
+impl Streams {
+    /// Starts without streams, and looks after them as long as the result exists.
+    pub fn start(budget: Budget) -> Arc<Self> {
+        let streams = Arc::<Self>::default();
+        let weak = Arc::downgrade(&streams);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(LOOK).await;
+                let Some(streams) = weak.upgrade() else { return };
+                if budget.is_tight() {
+                    streams.end_unread(&budget);
+                }
+            }
+        });
+        streams
+    }
+
+    /// Adds `stream`, and returns its body.
+    pub fn add(&self, stream: WatchStream) -> Responses {
+        let state = Arc::new(Mutex::new(State { stream: Some(Box::new(stream)), ..State::default() }));
+        let mut all = self.0.lock();
+        if all.len() == all.capacity() {
+            all.retain(|state| state.strong_count() > 0);
+            let live = all.len();
+            all.reserve(live);
+        }
+        all.push(Arc::downgrade(&state));
+        Responses(state)
+    }
+
+    fn end_unread(&self, budget: &Budget) {
+        let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        for state in all {
+            let mut state = state.lock();
+            state.unread_looks = state.unread_looks.map(|looks| looks.saturating_add(1));
+            if state.unread_looks >= Some(LOOKS_MAX) && state.bytes() >= UNCOUNTED_BYTES && budget.is_tight() {
+                limits_reached::reached(ClientBound::Memory);
+                *state = State { end: Some(Status::unavailable(UNREAD)), ..State::default() };
+            }
+        }
+    }
+}
+
+impl hyper::body::Body for Responses {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<hyper::body::Frame<Bytes>, Status>>> {
+        let mut state = self.0.lock();
+        let chunk = state.next_chunk(context);
+        state.unread_looks = (!chunk.is_empty()).then_some(0);
+        if !chunk.is_empty() {
+            return Poll::Ready(Some(Ok(hyper::body::Frame::data(chunk))));
+        }
+        if state.stream.is_some() {
+            return Poll::Pending;
+        }
+        Poll::Ready(state.end.take().map(|status| {
+            let mut trailers = HeaderMap::new();
+            status.add_header(&mut trailers).map(|()| hyper::body::Frame::trailers(trailers))
+        }))
+    }
+}
+
+impl State {
+    /// What can be sent now. Empty if there is nothing.
+    fn next_chunk(&mut self, context: &mut Context<'_>) -> Bytes {
+        let mut chunk = BytesMut::with_capacity(if self.rest.is_empty() { 0 } else { CHUNK_BYTES });
+        while chunk.len() < CHUNK_BYTES {
+            if let Some(events) = self.rest.front_mut() {
+                let length = events.len().min(CHUNK_BYTES - chunk.len());
+                chunk.extend_from_slice(&events[..length]);
+                events.advance(length);
+                if events.is_empty() {
+                    self.rest.pop_front();
+                }
+                continue;
+            }
+            let Some(Poll::Ready(next)) = self.stream.as_mut().map(|stream| stream.poll_next_unpin(context)) else {
+                break;
+            };
+            match next.unwrap_or_else(|| Err(Status::ok(""))) {
+                Ok(frame) => self.begin(frame, &mut chunk),
+                Err(status) => (self.stream, self.end) = (None, Some(status)),
+            }
+        }
+        chunk.freeze()
+    }
+
+    /// Writes a response up to its events.
+    fn begin(&mut self, Frame { header, response, together }: Frame, chunk: &mut BytesMut) {
+        let head = response.head(header);
+        chunk.reserve(together.min(CHUNK_BYTES + FRAME_BYTES - chunk.len()));
+        chunk.put_u8(0);
+        // The size of a revision is limited.
+        chunk.put_u32((head.encoded_len() + response.events_len()) as u32);
+        head.encode_raw(chunk);
+        self.rest.extend([response.events].into_iter().chain(response.more).filter(|events| !events.is_empty()));
+    }
+
+    fn bytes(&self) -> usize {
+        self.rest.iter().map(Bytes::len).sum::<usize>() + self.stream.as_ref().map_or(0, |stream| stream.queued_bytes())
+    }
+}

@@ -1,0 +1,234 @@
+//! The budget for requests on real processes: what would hold more is refused, and the ways out that the refusal names work.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use braid_loadtest::client::range;
+use braid_proto::budget::is_refusal;
+use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
+use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
+use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use braid_proto::etcd::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse, watch_request,
+};
+use futures::future::join_all;
+use futures::stream::{self, StreamExt as _};
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::harness::{Cluster, free_url, http_get, texts, wait_for};
+
+/// The smallest budget. Large requests can have 14 MiB of it.
+const BUDGET: [&str; 2] = ["--request-memory-bytes", "16MiB"];
+/// 20 MiB in all.
+const KEYS: usize = 80;
+const VALUE_BYTES: usize = 256 << 10;
+const HELD: &str = "braid_request_memory_bytes ";
+const REFUSED: &str = "braid_clients_turned_away_total{bound=\"memory\"}";
+
+fn key(number: usize) -> String {
+    format!("k{number:02}")
+}
+
+/// The first `count` keys.
+fn first(count: usize) -> RangeRequest {
+    range(key(0), key(count))
+}
+
+fn put(key: String, bytes: usize) -> PutRequest {
+    PutRequest { key: key.into(), value: vec![7; bytes].into(), ..PutRequest::default() }
+}
+
+fn txn(ops: impl IntoIterator<Item = Op>) -> TxnRequest {
+    TxnRequest { success: ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect(), ..TxnRequest::default() }
+}
+
+/// A connection of its own, on which little is sent that is not read.
+async fn channel(url: &str) -> Channel {
+    let endpoint = Channel::from_shared(url.to_owned()).expect("a URL").initial_stream_window_size(256 << 10);
+    endpoint.connect().await.expect("it listens")
+}
+
+async fn client(url: &str) -> KvClient<Channel> {
+    KvClient::new(channel(url).await).max_decoding_message_size(usize::MAX)
+}
+
+/// Puts all keys, and returns the revision of the first.
+async fn fill(kv: &mut KvClient<Channel>) -> i64 {
+    let mut revisions = Vec::new();
+    for number in 0..KEYS {
+        let answer = kv.put(put(key(number), VALUE_BYTES)).await.expect("acknowledged").into_inner();
+        revisions.push(answer.header.expect("a header").revision);
+    }
+    revisions[0]
+}
+
+fn metric(url: &str, name: &str) -> Option<f64> {
+    let (_, page) = http_get(url, "/metrics").ok()?;
+    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}
+
+fn wait_until_nothing_is_held(url: &str) {
+    wait_for("all memory to be given back", || metric(url, HELD).filter(|held| *held == 0.0));
+}
+
+#[track_caller]
+fn refused<T>(answer: Result<T, Status>) {
+    let Err(status) = answer else { panic!("it was served") };
+    assert!(is_refusal(&status) && status.message().contains("RangeStream"), "{status}");
+}
+
+/// Posts JSON, and does not read the answer.
+fn post(url: &str, path: &str, body: &serde_json::Value) -> TcpStream {
+    let (mut socket, body) =
+        (TcpStream::connect(url.trim_start_matches("http://")).expect("it listens"), body.to_string());
+    write!(socket, "POST {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()).expect("sent");
+    socket
+}
+
+async fn watch(url: &str, start_revision: i64, prev_kv: bool) -> Streaming<WatchResponse> {
+    let create =
+        WatchCreateRequest { key: "k".into(), range_end: "l".into(), start_revision, prev_kv, ..Default::default() };
+    let request = WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
+    let mut client = WatchClient::new(channel(url).await).max_decoding_message_size(usize::MAX);
+    let mut responses =
+        client.watch(stream::iter([request]).chain(stream::pending())).await.expect("opened").into_inner();
+    assert!(responses.message().await.expect("created").is_some_and(|response| response.created));
+    responses
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_that_collects_too_much_is_refused_and_changes_nothing() {
+    let cluster = Cluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
+    let url = &cluster.endpoints[0];
+    let mut kv = client(url).await;
+    fill(&mut kv).await;
+
+    let by_value = |limit| RangeRequest {
+        sort_target: SortTarget::Value.into(),
+        sort_order: SortOrder::Descend.into(),
+        limit,
+        ..first(KEYS)
+    };
+    let gets = || (0..KEYS).map(|number| Op::RequestRange(range(key(number), "")));
+    refused(kv.range(first(KEYS)).await);
+    refused(kv.range(RangeRequest { serializable: true, ..first(KEYS) }).await);
+    refused(kv.range(by_value(70)).await);
+    refused(kv.txn(txn([Op::RequestRange(first(40)), Op::RequestRange(first(40))])).await);
+    refused(kv.txn(txn(gets())).await);
+    refused(kv.txn(txn(gets().chain([Op::RequestPut(put(key(KEYS), 1))]))).await);
+    refused(kv.txn(txn((0..KEYS).map(|number| Op::RequestPut(put(key(number), 1))))).await);
+    refused(kv.delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true }).await);
+    assert_eq!(metric(url, REFUSED), Some(8.0), "none was repeated");
+    let done = kv.txn(txn([Op::RequestPut(put("other".to_owned(), 1)), Op::RequestRange(first(KEYS))])).await;
+    let done = done.map(drop).expect_err("its range is too large");
+    assert!(done.code() == Code::Unknown && done.message().contains("has happened at revision"), "{done}");
+
+    assert_eq!(kv.range(by_value(3)).await.expect("it holds twice its limit").into_inner().kvs.len(), 3);
+    assert_eq!(kv.range(first(52)).await.expect("13 MiB fit").into_inner().kvs.len(), 52);
+    let (mut chunks, mut sizes) = (kv.range_stream(range("k", "l")).await.expect("begun").into_inner(), Vec::new());
+    while let Some(chunk) = chunks.message().await.expect("served") {
+        sizes.extend(chunk.range_response.expect("a part").kvs.iter().map(|kv| kv.value.len()));
+    }
+    assert_eq!(sizes, [VALUE_BYTES; KEYS]);
+    kv.put(put(key(0), 1)).await.expect("no lock is left");
+
+    let mut leases = LeaseClient::new(channel(url).await);
+    let lease = leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 0 }).await.expect("granted").into_inner().id;
+    for number in 0..32 {
+        kv.put(PutRequest { lease, ..put(format!("l{number}{}", "x".repeat(VALUE_BYTES)), 0) })
+            .await
+            .expect("attached");
+    }
+    refused(leases.lease_time_to_live(LeaseTimeToLiveRequest { id: lease, keys: true }).await);
+    wait_until_nothing_is_held(url);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proxy_refuses_parts_of_a_range_that_each_fit_into_their_store() {
+    let cuts = ["--initial-split-keys", "k20,k40,k60"];
+    let (mut cluster, url) = (Cluster::empty(), free_url());
+    let peer = free_url();
+    cluster.server("n1", &peer, &format!("n1={peer}"), &cuts);
+    let proxy = ["proxy", "--name", "proxy", "--placement-endpoints", &peer, "--listen-client-urls", &url];
+    cluster.spawn("proxy", texts(&[&proxy[..], &BUDGET].concat()));
+    cluster.endpoints.push(url.clone());
+    cluster.wait_healthy();
+    let mut kv = client(&url).await;
+    fill(&mut kv).await;
+    refused(kv.range(first(KEYS)).await);
+    refused(kv.txn(txn((0..KEYS).map(|number| Op::RequestRange(range(key(number), ""))))).await);
+    wait_until_nothing_is_held(&url);
+    assert_eq!(kv.range(first(52)).await.expect("13 MiB fit").into_inner().kvs.len(), 52);
+    wait_until_nothing_is_held(&url);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_response_that_is_not_read_stays_counted_and_small_requests_go_on() {
+    let cluster = Cluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
+    let url = &cluster.endpoints[0];
+    let mut kv = client(url).await;
+    fill(&mut kv).await;
+    let asked = serde_json::json!({ "key": STANDARD.encode(key(0)), "range_end": STANDARD.encode(key(54)) });
+    let mut unread = post(url, "/v3/kv/txn", &serde_json::json!({ "success": [{ "request_range": asked }] }));
+    // Its beginning, so that the store has read all of it.
+    unread.read_exact(&mut [0; 8]).expect("an answer");
+
+    refused(kv.range(first(8)).await);
+    refused(kv.put(put("large".to_owned(), 1 << 20)).await);
+    let mut answer = String::new();
+    let large = serde_json::json!({ "key": STANDARD.encode("large"), "value": STANDARD.encode(vec![7; 1 << 20]) });
+    post(url, "/v3/kv/put", &large).read_to_string(&mut answer).expect("an answer");
+    assert!(answer.contains(" 429 ") && answer.contains("not enough memory"), "{answer}");
+    kv.put(put("small".to_owned(), 20_000)).await.expect("acknowledged");
+    assert_eq!(kv.range(range("large", "z")).await.expect("served").into_inner().count, 1);
+
+    answer.clear();
+    unread.read_to_string(&mut answer).expect("the rest");
+    let answer: serde_json::Value =
+        serde_json::from_str(answer.split_once("\r\n\r\n").expect("a body").1).expect("JSON");
+    assert_eq!(answer["responses"][0]["response_range"]["kvs"].as_array().map(Vec::len), Some(54));
+    wait_until_nothing_is_held(url);
+    kv.put(put("large".to_owned(), 1 << 20)).await.expect("there is room again");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_that_are_not_read_give_their_memory_to_others() {
+    let cluster = Cluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
+    let url = &cluster.endpoints[0];
+    let mut kv = client(url).await;
+    let start = fill(&mut kv).await;
+    let unread = join_all((0..24).map(|later| watch(url, start + later, false))).await;
+    wait_for("a stream to be ended", || metric(url, REFUSED));
+
+    let (mut read, mut revisions) = (watch(url, start, false).await, Vec::new());
+    while revisions.len() < KEYS {
+        let events = read.message().await.expect("served").expect("it goes on").events;
+        revisions.extend(events.iter().map(|event| event.kv.as_ref().expect("a key").mod_revision));
+    }
+    assert!(revisions[0] == start && revisions.is_sorted_by(|a, b| a < b), "{revisions:?}");
+    let ends = unread.into_iter().map(|responses| responses.filter_map(async |response| response.err()).boxed());
+    let end = stream::select_all(ends).next().await.expect("one has ended");
+    assert!(matches!(end.code(), Code::Unavailable | Code::Internal), "etcd's clients watch again: {end}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revision_that_is_too_large_ends_only_the_watches_that_need_all_of_it() {
+    let cluster = Cluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
+    let url = &cluster.endpoints[0];
+    let mut kv = client(url).await;
+    fill(&mut kv).await;
+    let (live, mut keys) = (watch(url, 0, true).await, watch(url, 0, false).await);
+    let deleted = kv.delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false }).await;
+    let revision = deleted.expect("acknowledged").into_inner().header.expect("a header").revision;
+    for mut responses in [live, watch(url, revision, true).await] {
+        let end = responses.message().await.expect("served").expect("a response");
+        assert!(end.canceled && end.cancel_reason.contains("without prev_kv"), "{:?}", end.cancel_reason);
+    }
+    assert_eq!(keys.message().await.expect("served").expect("a response").events.len(), KEYS);
+}
