@@ -1,21 +1,25 @@
-//! Which of the limits in `proxy/src/in_flight.rs`, `proto/tls/src/handshake_limit.rs` and [`crate::budget`] have recently turned clients
-//! away. Heartbeats report that to placement, and `braid admin health` shows it.
+//! Which limits have recently turned clients away. Heartbeats report that to placement, and `braid admin health` shows it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::pb::ClientBound;
 use braid_world::world;
+use tonic::Status;
+
+use crate::error::TOO_MANY_REQUESTS;
+use crate::pb::ClientBound;
 
 /// How long it is reported that a limit was reached.
 const NEWS_MS: u64 = 60_000;
 /// All limits, in the order of their numbers.
-const ALL: [ClientBound; 6] = [
+const ALL: [ClientBound; 8] = [
     ClientBound::Requests,
     ClientBound::RequestsOfOne,
     ClientBound::Resting,
     ClientBound::RestingOfOne,
     ClientBound::Handshakes,
     ClientBound::Memory,
+    ClientBound::Time,
+    ClientBound::TimeAtStore,
 ];
 
 /// When each limit last turned a client away, in milliseconds since 1970; 0: never.
@@ -26,6 +30,19 @@ pub fn reached(bound: ClientBound) -> bool {
     metrics::counter!("braid_clients_turned_away_total", "bound" => bound.as_str_name().to_lowercase()).increment(1);
     let now = world::unix_ms();
     !is_news(REACHED[bound as usize].swap(now, Ordering::Relaxed), now)
+}
+
+/// Records that `bound`, a limit for all clients together, has turned one away. The first time in a minute is logged.
+pub fn turned_away(bound: ClientBound) {
+    if reached(bound) {
+        tracing::warn!(bound = bound.as_str_name(), "turning clients away: they send more than can be served");
+    }
+}
+
+/// The same, and returns the error for the client.
+pub fn too_many(bound: ClientBound) -> Status {
+    turned_away(bound);
+    TOO_MANY_REQUESTS.into()
 }
 
 /// The limits that have turned clients away in the last minute.

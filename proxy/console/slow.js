@@ -21,7 +21,7 @@ const PHASES = {
   lock_us: "locks and earlier writes",
   network_us: "network",
   number_us: "revision number",
-  throttle_us: "throttled by compaction",
+  throttle_us: "waiting for its turn",
   retry_us: "finding the leader",
   store_us: "other time in the store",
   proxy_us: "other time in the proxy",

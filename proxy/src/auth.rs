@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use braid_auth::{Access, Book, Keys, Needs};
 use braid_proto::error::{self, EtcdStatus};
+use braid_store_client::admission::caller;
 use braid_store_client::bound;
 use braid_store_client::deadline::Patience;
 use braid_tls::CommonName;
@@ -81,11 +82,11 @@ pub struct Shown<'r> {
 impl<'r> Shown<'r> {
     /// From the token in a request's metadata, or otherwise from the name in the client's certificate.
     pub fn by<T>(request: &'r Request<T>) -> Self {
-        Self::new(request.metadata(), request.extensions().get())
+        Self::new(request.metadata().as_ref(), request.extensions().get())
     }
 
-    fn new(metadata: &'r MetadataMap, common_name: Option<&'r CommonName>) -> Self {
-        let text = |name| AsRef::<HeaderMap>::as_ref(metadata).get(name).and_then(|value| value.to_str().ok());
+    fn new(headers: &'r HeaderMap, common_name: Option<&'r CommonName>) -> Self {
+        let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let token = text(&TOKEN).or_else(|| text(&AUTHORIZATION));
         let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token));
         Self { token, common_name: common_name.map(|name| &name.0) }
@@ -107,7 +108,7 @@ impl Credentials {
 
     /// The same for a request that was taken apart.
     pub fn new(metadata: &MetadataMap, common_name: Option<&CommonName>) -> Self {
-        Shown::new(metadata, common_name).into()
+        Shown::new(metadata.as_ref(), common_name).into()
     }
 
     fn shown(&self) -> Shown<'_> {
@@ -208,6 +209,12 @@ impl Auth {
             Err(Refused::NewKey) => None,
             name => Some(self.named(name.map(Some))),
         }
+    }
+
+    /// The user of a call, as far as this proxy can tell at once. It decides about the call's turn, not about its rights.
+    pub(crate) fn known_user(&self, headers: &HeaderMap, common_name: Option<&CommonName>) -> Option<Arc<str>> {
+        let is_on = self.gate.load(Ordering::Acquire) == ON;
+        is_on.then(|| self.name_in(&self.state.read(), Shown::new(headers, common_name)).ok()).flatten()
     }
 
     /// Checks a password against the users that this proxy knows. Returns the revision of their book.
@@ -417,6 +424,7 @@ impl Caller {
     pub(crate) fn note_user(&self) {
         if let Some(known) = &self.0 {
             crate::requests::note::user(&known.name);
+            caller::note_user(&known.name);
         }
     }
 

@@ -6,8 +6,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use braid_proto::limits_reached;
+pub use braid_proto::limits_reached::too_many;
 use braid_proto::pb::ClientBound;
-use braid_proto::{error, limits_reached};
+use braid_store_client::admission::Flow;
+use braid_world::world;
 use tonic::Status;
 
 use crate::config::ProxyConfig;
@@ -42,6 +45,16 @@ impl InFlight {
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
+
+    /// Whether half of the limit is used.
+    pub fn is_half_full(&self) -> bool {
+        self.count() > self.max / 2
+    }
+
+    /// Whether the rest should be left to clients that have few requests.
+    pub fn is_nearly_full(&self) -> bool {
+        self.count() > self.max - self.max / 4
+    }
 }
 
 impl Drop for Ticket {
@@ -57,13 +70,21 @@ pub struct Client {
     resting: Arc<InFlight>,
     /// Its address, for the log.
     from: String,
+    /// Its requests without a user.
+    pub flow: Flow,
 }
 
 impl Client {
     /// A client at `from`, without requests.
     pub fn new(config: &ProxyConfig, from: String) -> Arc<Self> {
         let requests = InFlight::new(config.max_in_flight_of_client);
-        Arc::new(Self { requests, resting: InFlight::new(config.max_resting_of_client), from })
+        let flow = Flow::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::draw());
+        Arc::new(Self { requests, resting: InFlight::new(config.max_resting_of_client), from, flow })
+    }
+
+    /// Whether it has half of the requests that it may have.
+    pub fn is_half_full(&self) -> bool {
+        self.requests.is_half_full()
     }
 
     /// Starts a call. `rests` says whether it is mostly idle.
@@ -91,17 +112,6 @@ impl Client {
         }
         Status::resource_exhausted(why)
     }
-}
-
-/// The error when all clients together have reached a limit.
-pub fn too_many(bound: ClientBound) -> Status {
-    if limits_reached::reached(bound) {
-        tracing::warn!(
-            bound = bound.as_str_name(),
-            "turning clients away: the limit for all clients together is reached"
-        );
-    }
-    error::TOO_MANY_REQUESTS.into()
 }
 
 #[cfg(test)]

@@ -42,6 +42,7 @@ use crate::kv::KvService;
 use crate::lease::LeaseService;
 use crate::metrics::call_metrics::CallMetrics;
 use crate::metrics::meters;
+use crate::port::admission;
 use crate::port::front::Front;
 use crate::port::serve::arrivals::Arrivals;
 use crate::port::serve::{converse, serve};
@@ -93,6 +94,7 @@ impl Proxy {
             auth: Auth::new(&config.auth),
             presence,
             requests: Requests::new(&config),
+            admission: admission::new(),
             in_flight: InFlight::new(config.max_in_flight),
             resting: InFlight::new(config.max_resting),
             watch_starts: WatchStarts::new(Arc::clone(&numbers), Arc::clone(&seen)),

@@ -24,6 +24,7 @@ use crate::in_flight::InFlight;
 use crate::presence::Presence;
 use crate::requests::Requests;
 use braid_store_client::RegionClient;
+use braid_store_client::admission::Admission;
 use braid_store_client::bound::{self, unheard};
 use braid_store_client::deadline::Patience;
 use braid_store_client::locks::LockTerms;
@@ -60,6 +61,8 @@ pub struct Shared {
     pub auth: Arc<Auth>,
     /// Slow calls, and the sources of load.
     pub(crate) requests: Arc<Requests>,
+    /// Decides which calls begin under load.
+    pub admission: Arc<Admission>,
     /// Requests in progress.
     pub in_flight: Arc<InFlight>,
     /// Idle streams and waits.

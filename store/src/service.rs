@@ -353,7 +353,7 @@ pub struct RegionStoreService {
     cluster_id: ClusterId,
     store_id: StoreId,
     regions: Arc<Regions>,
-    local: Arc<LocalRegions>,
+    local: Arc<dyn RegionService>,
     orders: Arc<orders::Orders>,
 }
 
@@ -367,6 +367,11 @@ impl RegionStoreService {
         orders: Arc<orders::Orders>,
     ) -> Self {
         Self { cluster_id, store_id, regions, local, orders }
+    }
+
+    /// The same, but requests go through `local`, which passes them on to the store's regions.
+    pub fn through(self, local: Arc<dyn RegionService>) -> Self {
+        Self { local, ..self }
     }
 
     fn check(&self, frame: &RequestFrame) -> Result<(), Status> {
@@ -397,7 +402,7 @@ impl RegionStore for RegionStoreService {
             self.check(frame)?;
         }
         let (answers, outgoing) = mpsc::channel(connection::FRAMES_READY);
-        let local = Arc::clone(&self.local) as Arc<dyn RegionService>;
+        let local = Arc::clone(&self.local);
         let budget = self.regions.shared().cluster.budget().clone();
         tokio::spawn(connection::serve(local, budget, first, frames, answers));
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))

@@ -1,11 +1,11 @@
-//! A server is frozen: its machine keeps its connections and takes what is sent to it. Whoever writes elsewhere waits for it no
-//! longer than for one that was killed: until its regions are led by others.
+//! A server is frozen: its machine keeps its connections and takes what is sent to it. New writes are served as soon as others lead its
+//! regions. One that it has taken waits until its connection ends, because the server may go on and execute it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use braid_proto::error::TIMEOUT_LEADER_FAIL;
+use braid_proto::error::{TIMEOUT, TIMEOUT_CONNECTION_LOST};
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -47,7 +47,7 @@ async fn all_go_on(writers: &[Arc<Wrote>]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_server_holds_up_writers_until_others_lead() {
+async fn a_frozen_server_costs_a_writer_only_the_put_on_its_way() {
     let mut cluster = Cluster::servers(&["--initial-regions", "8"]);
     wait_whole(&cluster, 8);
     let metrics = ["n1", "n2", "n3"].map(|name| cluster.metrics_of(name));
@@ -65,9 +65,11 @@ async fn a_frozen_server_holds_up_writers_until_others_lead() {
 
     cluster.processes[frozen].pause().expect("it can be paused");
     all_go_on(&writers).await;
-    // Its connections stand. Who had waited for them to break would have been told that they have.
-    let errors: Vec<String> = writers.iter().flat_map(|wrote| wrote.errors.lock().clone()).collect();
-    assert!(errors.iter().all(|error| error == TIMEOUT_LEADER_FAIL.message), "{errors:?}");
+    for wrote in &writers {
+        let errors = wrote.errors.lock();
+        let is_unknown = |error: &String| [TIMEOUT_CONNECTION_LOST.message, TIMEOUT.message].contains(&error.as_str());
+        assert!(errors.len() <= 1 && errors.iter().all(is_unknown), "only the put on its way fails: {errors:?}");
+    }
     cluster.processes[frozen].resume().expect("it can go on");
     cluster.wait_healthy();
     all_go_on(&writers).await;

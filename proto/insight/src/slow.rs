@@ -22,7 +22,7 @@ pub enum Phase {
     Replicas,
     /// Reading keys.
     Read,
-    /// Flow control.
+    /// Admission, or flow control.
     Throttle,
     /// Another server, and the way there.
     Network,

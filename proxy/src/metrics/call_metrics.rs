@@ -75,6 +75,20 @@ const USUAL_METHODS: [&str; 2] = ["MemberList", "Status"];
 /// Calls that are idle most of the time, waiting for events.
 const RESTING: [&str; 5] = ["Watch", "LeaseKeepAlive", "Observe", "Lock", "Campaign"];
 
+/// Calls that wait for their turn under load. Those that keep leases alive, give up locks, or ask what is wrong do not.
+const QUEUED: [&str; 10] = [
+    "Range",
+    "RangeStream",
+    "Put",
+    "DeleteRange",
+    "Txn",
+    "Watch",
+    "LeaseGrant",
+    "LeaseRevoke",
+    "LeaseTimeToLive",
+    "LeaseLeases",
+];
+
 /// Methods of the services on the client port.
 const METHODS: [(&str, &[&str]); 9] = [
     ("etcdserverpb.KV", &["Range", "RangeStream", "Put", "DeleteRange", "Txn", "Compact"]),
@@ -165,6 +179,8 @@ struct Method {
     series: Option<CallKind>,
     /// See [`Call::rests`].
     rests: bool,
+    /// See [`Call::is_queued`].
+    is_queued: bool,
     /// See [`Call::is_load`].
     is_load: bool,
     /// By whether the call writes, and whether it succeeded.
@@ -264,6 +280,11 @@ impl Call {
         self.all.methods[self.method].sent().clone()
     }
 
+    /// Whether it waits for its turn under load.
+    pub fn is_queued(&self) -> bool {
+        self.all.methods[self.method].is_queued
+    }
+
     /// Whether it is idle most of the time.
     pub fn rests(&self) -> bool {
         self.all.methods[self.method].rests
@@ -353,6 +374,7 @@ impl Method {
             kind,
             series,
             rests,
+            is_queued: QUEUED.contains(&name),
             is_load,
             requests,
             started,

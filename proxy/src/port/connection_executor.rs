@@ -3,12 +3,16 @@
 //! If each request had a task, every step would wake it separately on any free thread, the runtime would wake further threads to share the
 //! tasks, and the responses would reach the connection one at a time. In a single task, everything that has become ready since the last
 //! poll continues in one poll, and the responses are sent together. The threads share the connections among themselves instead.
+//!
+//! The same threads carry raft's messages, the sequencer's answers and keep-alives. So connections that always have more to do take turns,
+//! and between two such turns everything else runs. Otherwise each step of those would wait for all busy connections.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use braid_world::batch;
 use futures::stream::FuturesUnordered;
@@ -16,10 +20,14 @@ use futures::task::AtomicWaker;
 use futures::{FutureExt as _, StreamExt as _};
 use hyper::rt::Executor;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::task::coop::unconstrained;
+use tokio::time::Instant;
 
 /// In one poll, a connection and its requests alternate at most this many times if they keep waking each other.
 const ROUNDS_MAX: usize = 4;
+/// A poll that has lasted this long begins no further round.
+const POLL_TIME_MAX: Duration = Duration::from_millis(2);
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -39,16 +47,17 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionExecutor
 }
 
 impl ConnectionExecutor {
-    /// Runs `connection` together with its requests, which end when it does.
-    pub async fn run<T>(self, connection: impl Future<Output = T>) -> T {
+    /// Runs `connection` together with its requests, which end when it does. `turns` has a permit for each thread, and is shared by all
+    /// connections.
+    pub async fn run<T>(self, turns: &Semaphore, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
         let mut works = FuturesUnordered::new();
         let wake_flags = Arc::new(WakeFlags::default());
         let [works_waker, connection_waker] = [WORKS, CONNECTION]
             .map(|whose| Waker::from(Arc::new(FlagWaker { wake_flags: Arc::clone(&wake_flags), whose })));
-        let turn = |outer: &mut Context<'_>| {
+        let mut turn = |outer: &mut Context<'_>| {
             wake_flags.begin(outer.waker());
-            let mut fresh = false;
+            let (begun, mut fresh) = (Instant::now(), false);
             for _ in 0..ROUNDS_MAX {
                 if wake_flags.was_raised(WORKS) || fresh {
                     let context = &mut Context::from_waker(&works_waker);
@@ -57,22 +66,30 @@ impl ConnectionExecutor {
                 if wake_flags.was_raised(CONNECTION)
                     && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_waker))
                 {
-                    return Poll::Ready(ended);
+                    return Poll::Ready(Some(ended));
                 }
-                let mut begun = self.0.lock();
-                fresh = !begun.is_empty();
-                works.extend(begun.drain(..));
-                drop(begun);
+                let mut spawned = self.0.lock();
+                fresh = !spawned.is_empty();
+                works.extend(spawned.drain(..));
+                drop(spawned);
                 if !fresh && wake_flags.end() {
                     return Poll::Pending;
                 }
+                if begun.elapsed() >= POLL_TIME_MAX {
+                    break;
+                }
             }
-            // Other tasks have waited long enough.
             wake_flags.raise(WORKS);
-            wake_flags.give_way(outer.waker());
-            Poll::Pending
+            Poll::Ready(None)
         };
-        let ended = std::future::poll_fn(turn).await;
+        let ended = loop {
+            if let Some(ended) = std::future::poll_fn(&mut turn).await {
+                break ended;
+            }
+            let _turn = turns.acquire().await;
+            // The runtime runs its other tasks and checks the sockets first.
+            tokio::task::yield_now().await;
+        };
         // Drops futures that were spawned in the last poll. They may hold references to this queue, and would keep it alive.
         let left = std::mem::take(&mut *self.0.lock());
         drop(left);
@@ -80,7 +97,7 @@ impl ConnectionExecutor {
     }
 }
 
-/// The task is being polled.
+/// The task is being polled, or waits for its turn.
 const RUNS: u8 = 1;
 /// Some of the requests can continue.
 const WORKS: u8 = 2;
@@ -122,12 +139,6 @@ impl WakeFlags {
     fn end(&self) -> bool {
         self.state.compare_exchange(RUNS, 0, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
-
-    /// Ends the poll and requests another one.
-    fn give_way(&self, task: &Waker) {
-        self.state.fetch_and(!RUNS, Ordering::SeqCst);
-        task.wake_by_ref();
-    }
 }
 
 /// A waker for the requests or for the connection.
@@ -154,6 +165,8 @@ mod tests {
 
     use super::*;
 
+    static TURNS: Semaphore = Semaphore::const_new(1);
+
     #[tokio::test]
     async fn work_goes_on_beside_the_connection_and_ends_with_it() {
         let executor = ConnectionExecutor::default();
@@ -175,7 +188,7 @@ mod tests {
             heard.sort_unstable();
             heard
         };
-        assert_eq!(executor.clone().run(connection).await, [0, 1, 2]);
+        assert_eq!(executor.clone().run(&TURNS, connection).await, [0, 1, 2]);
         assert!(ended.await.is_err(), "dropped with the connection");
     }
 
@@ -203,10 +216,33 @@ mod tests {
                     receiver.recv().await.expect("said");
                 }
             };
-            let run = executor.run(connection);
+            let run = executor.run(&TURNS, connection);
             tokio::time::timeout(std::time::Duration::from_secs(30), run).await.expect("no call is lost");
             answers.join().expect("ended");
         }
+    }
+
+    #[tokio::test]
+    async fn busy_connections_take_turns_and_other_tasks_run_in_between() {
+        let polls = Arc::new(AtomicUsize::new(0));
+        for _ in 0..50 {
+            let polls = Arc::clone(&polls);
+            let busy = std::future::poll_fn(move |context| {
+                polls.fetch_add(1, Ordering::Relaxed);
+                context.waker().wake_by_ref();
+                Poll::<()>::Pending
+            });
+            tokio::spawn(async move { ConnectionExecutor::default().run(&TURNS, busy).await });
+        }
+        while polls.load(Ordering::Relaxed) < 100 * ROUNDS_MAX {
+            tokio::task::yield_now().await;
+        }
+        let before = polls.load(Ordering::Relaxed);
+        for _ in 0..10 {
+            tokio::spawn(async {}).await.expect("no panic");
+        }
+        let between = polls.load(Ordering::Relaxed) - before;
+        assert!(between <= 20 * ROUNDS_MAX, "{between} polls of busy connections during ten steps of another task");
     }
 
     #[tokio::test]
@@ -218,7 +254,7 @@ mod tests {
             executor.execute(async move { sender.send(7).expect("heard") });
             receiver.await.expect("said")
         };
-        assert_eq!(executor.clone().run(connection).await, 7);
+        assert_eq!(executor.clone().run(&TURNS, connection).await, 7);
     }
 
     /// More requests than the runtime's budget allows in one poll, each of which needs all the others.
@@ -240,7 +276,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let run = executor.clone().run(connection);
+        let run = executor.clone().run(&TURNS, connection);
         tokio::time::timeout(std::time::Duration::from_secs(60), run).await.expect("all have met");
     }
 }

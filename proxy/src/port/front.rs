@@ -1,4 +1,4 @@
-//! Every request on the client port passes through here: limits on requests in progress, routing to its service, metrics.
+//! Every request on the client port passes through here: limits on requests in progress, [`admission`], routing to its service, metrics.
 //!
 //! KV and Lease calls, which are nearly all, go directly to their service; all others go through one router. If a message is too large to
 //! be received, the error has gRPC's usual code and text, which differ from tonic's.
@@ -17,12 +17,17 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use braid_proto::pb::ClientBound;
+use braid_store_client::admission::caller::{self, Caller};
+use braid_store_client::admission::{Outcome, Slot};
 use braid_tls::CommonName;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Version};
 use hyper::body::{Frame, Incoming, SizeHint};
+use metrics::Counter;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::BoxError;
@@ -36,8 +41,10 @@ use crate::lease::LeaseService;
 use crate::metrics::call_metrics::{self, CallMetrics};
 use crate::metrics::message_counter::MessageCounter;
 use crate::paths::{self, Pages, Port};
+use crate::port::admission::{self, Decision, Origin};
 use crate::port::guard::{self, is_grpc, is_of_a_page};
 use crate::port::paid;
+use crate::port::poll_budget::PollBudget;
 use crate::requests::{ClientMeter, Recording};
 use crate::shared::Shared;
 
@@ -51,11 +58,10 @@ const LEASE: &str = "/etcdserverpb.Lease/";
 /// The client port's service. Cheap to clone.
 #[derive(Clone)]
 pub struct Front {
-    kv: Arc<KvService>,
-    lease: LeaseServer<LeaseService>,
-    rest: Router,
-    shared: Arc<Shared>,
+    services: Arc<Services>,
     call_metrics: Arc<CallMetrics>,
+    /// See [`super::connection_executor`].
+    turns: Arc<Semaphore>,
     /// The client's requests in progress. This and all further fields are about one connection.
     client: Arc<Client>,
     /// `None` if calls are not recorded.
@@ -64,8 +70,17 @@ pub struct Front {
     caller: Option<CommonName>,
     /// Whether the connection has TLS.
     is_secure: bool,
+    budget: PollBudget,
     /// What follows HTTP on the connection.
     next: Next,
+}
+
+/// Where calls go.
+struct Services {
+    kv: Arc<KvService>,
+    lease: LeaseServer<LeaseService>,
+    rest: Router,
+    shared: Arc<Shared>,
 }
 
 /// What to do with a connection after HTTP has ended on it: serve a websocket.
@@ -84,14 +99,23 @@ impl Next {
 
 /// A response in progress.
 type PendingResponse = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+/// The wait for a call's turn; `None` if it has not come in time.
+type PendingTurn = BoxFuture<'static, Option<(Slot, PendingResponse)>>;
 
 impl Front {
     /// Sends KV calls to `kv`, Lease calls to `lease`, and everything else to `rest`, within the limits.
     pub fn new(kv: Arc<KvService>, lease: LeaseServer<LeaseService>, rest: Router, shared: Arc<Shared>) -> Self {
         let client = Client::new(&shared.config, String::new());
         let call_metrics = Arc::new(CallMetrics::new().with_series(shared.config.record_requests));
-        let next = Next::default();
-        Self { kv, lease, rest, shared, call_metrics, client, meter: None, caller: None, is_secure: false, next }
+        let turns = Arc::new(Semaphore::new(Handle::current().metrics().num_workers()));
+        let (services, budget, next) =
+            (Arc::new(Services { kv, lease, rest, shared }), Default::default(), Next::default());
+        Self { services, call_metrics, turns, client, meter: None, caller: None, is_secure: false, budget, next }
+    }
+
+    /// The turns of busy connections.
+    pub fn turns(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.turns)
     }
 
     /// The metrics of the calls of all connections.
@@ -101,20 +125,20 @@ impl Front {
 
     /// A copy for a new connection from `from`.
     pub fn for_client(&self, from: String) -> Self {
-        let meter = self.shared.requests.meter(&from);
-        Self { client: Client::new(&self.shared.config, from), meter, ..self.clone() }
+        let meter = self.services.shared.requests.meter(&from);
+        Self { client: Client::new(&self.services.shared.config, from), meter, ..self.clone() }
     }
 
     /// A copy for a connection with TLS. `caller` is the name in the client's certificate, and is ignored unless certificates identify
     /// users.
     pub fn called(self, caller: Option<CommonName>) -> Self {
-        let caller = caller.filter(|_| self.shared.config.auth.by_certificate);
+        let caller = caller.filter(|_| self.services.shared.config.auth.by_certificate);
         Self { caller, is_secure: true, ..self }
     }
 
-    /// A copy for a connection that continues with `next`.
-    pub fn before(self, next: Next) -> Self {
-        Self { next, ..self }
+    /// A copy for a connection that reads within `budget`, and continues with `next`.
+    pub(super) fn on(self, budget: &PollBudget, next: Next) -> Self {
+        Self { budget: budget.clone(), next, ..self }
     }
 
     /// Runs `work` after HTTP has ended on the connection.
@@ -129,50 +153,41 @@ impl Front {
         Self { caller: None, ..self }
     }
 
-    /// Fails immediately if placement has no leader, because then there are no revision numbers.
-    fn with_leader(&self, answer: PendingResponse) -> PendingResponse {
-        if self.shared.presence.status().leader() != 0 {
-            return answer;
-        }
-        let shared = Arc::clone(&self.shared);
-        Box::pin(async move {
-            match shared.presence.has_leader().await {
-                true => answer.await,
-                false => refused(error::NO_LEADER).await,
-            }
-        })
-    }
-
     /// Handles a gRPC call.
-    pub fn grpc<B>(&self, request: Request<B>) -> FrontFuture
+    pub fn grpc<B>(&self, mut request: Request<B>) -> FrontFuture
     where
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
         B::Error: Into<BoxError> + Send + 'static,
     {
-        let counted = self.call_metrics.start(request.uri().path());
-        let wants_leader = !counted.streams() && request.headers().get(&WANTS_LEADER).is_some_and(|it| it == "true");
-        let (place, answer) = match self.place(&counted) {
-            Ok(place) if wants_leader => (Some(place), self.with_leader(self.dispatch(request))),
-            Ok(place) => (Some(place), self.count_messages(&counted, request)),
-            Err(status) => (None, refused(status)),
+        let (shared, counted) = (&self.services.shared, self.call_metrics.start(request.uri().path()));
+        let place = match self.place(&counted) {
+            Ok(place) => place,
+            Err(status) => return FrontFuture::refusing(counted, request, status.into_http()),
         };
-        let slow = self.shared.config.slow_call;
-        let recording = self.meter.as_ref().map(|meter| Recording::begin(meter, &counted)).unwrap_or_default();
-        FrontFuture { call: Some(Call { counted, place, slow }), recording, answer }
-    }
-
-    /// Dispatches a call, and counts the client's messages if they are a stream.
-    fn count_messages<B>(&self, call: &call_metrics::Call, request: Request<B>) -> PendingResponse
-    where
-        B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
-        B::Error: Into<BoxError> + Send + 'static,
-    {
-        match call.received() {
-            Some(counter) => {
-                self.dispatch(request.map(|body| axum::body::Body::new(MessageCounter::new(body, counter))))
-            }
-            None => self.dispatch(request),
+        let origin = Origin { client: &self.client, budget: &self.budget, name: self.caller.as_ref() };
+        let decision =
+            counted.is_queued().then(|| admission::decide(shared, origin, request.headers(), counted.begun()));
+        if let Some(caller) = &self.caller {
+            request.extensions_mut().insert(caller.clone());
         }
+        let (received, is_unary) = (counted.received(), !counted.streams());
+        let caller = decision.is_some().then(|| Caller::new(self.client.flow));
+        let (slot, stage) = match decision {
+            None => (None, Stage::Answer(self.services.call(request, received, is_unary))),
+            Some(Decision::Begin(slot)) => (Some(slot), Stage::Answer(self.services.call(request, received, is_unary))),
+            Some(Decision::Wait(wait)) => {
+                let services = Arc::clone(&self.services);
+                let turn = async move {
+                    let (slot, request) = wait.turn(&services.shared, request, is_unary).await?;
+                    Some((slot, services.call(request, received, is_unary)))
+                };
+                (None, Stage::Turn(Box::pin(turn)))
+            }
+            Some(Decision::Refuse) => return FrontFuture::refusing(counted, request, admission::refusal()),
+        };
+        let recording = self.meter.as_ref().map(|meter| Recording::begin(meter, &counted)).unwrap_or_default();
+        let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call });
+        FrontFuture { call, recording, work: Work { stage, slot, caller } }
     }
 
     /// Checks the limits for a call. The limit per client is checked before the common one.
@@ -180,8 +195,8 @@ impl Front {
         let of_client = self.client.begin(call.rests())?;
         // A stream is counted among the idle ones when it starts. Until then, it counts as a request.
         let (all, bound) = match call.rests() && !call.streams() {
-            true => (&self.shared.resting, ClientBound::Resting),
-            false => (&self.shared.in_flight, ClientBound::Requests),
+            true => (&self.services.shared.resting, ClientBound::Resting),
+            false => (&self.services.shared.in_flight, ClientBound::Requests),
         };
         let of_all = all.begin().ok_or_else(|| too_many(bound))?;
         Ok(Place { of_client, _of_all: of_all })
@@ -189,7 +204,7 @@ impl Front {
 
     /// Handles requests over HTTP/1, and those that are not gRPC calls.
     async fn http(self, mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        let config = &self.shared.config;
+        let config = &self.services.shared.config;
         if !self.is_secure
             && let Some(refusal) = config.door.refusal(&request)
         {
@@ -203,7 +218,7 @@ impl Front {
         }
         let reader = config.door.reader(pages, request.headers());
         let is_json = config.door.gateway && matches!(pages, Pages::Own | Pages::Allowed);
-        let (receive_bytes_max, budget) = (config.receive_bytes_max(), self.shared.budget().clone());
+        let (receive_bytes_max, budget) = (config.receive_bytes_max(), self.services.shared.budget().clone());
         // Browsers present the client's certificate for any page that sends a request. So such requests need a token.
         let front = if is_of_a_page(request.headers()) { self.without_caller() } else { self };
         let mut answer = if request.method() == Method::OPTIONS {
@@ -213,21 +228,46 @@ impl Front {
         } else if is_json {
             gateway::answer(front, request, receive_bytes_max, budget).await
         } else {
-            front.dispatch(request).await?
+            front.services.dispatch(request).await?
         };
         allow(reader, answer.headers_mut());
         Ok(answer)
     }
+}
 
-    /// Passes a request on. Except for the most frequent calls, its body is boxed, because services are compiled for each type of body.
-    fn dispatch<B>(&self, mut request: Request<B>) -> PendingResponse
+impl Services {
+    /// Begins a gRPC call. `received` counts the client's messages, if they are a stream.
+    fn call<B>(&self, request: Request<B>, received: Option<Counter>, is_unary: bool) -> PendingResponse
     where
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
         B::Error: Into<BoxError> + Send + 'static,
     {
-        if let Some(caller) = &self.caller {
-            request.extensions_mut().insert(caller.clone());
+        let wants_leader = is_unary && request.headers().get(&WANTS_LEADER).is_some_and(|it| it == "true");
+        let answer = match received {
+            Some(counter) => {
+                self.dispatch(request.map(|body| axum::body::Body::new(MessageCounter::new(body, counter))))
+            }
+            None => self.dispatch(request),
+        };
+        if !wants_leader || self.shared.presence.status().leader() != 0 {
+            return answer;
         }
+        // Without a leader of placement there are no revision numbers.
+        let shared = Arc::clone(&self.shared);
+        Box::pin(async move {
+            match shared.presence.has_leader().await {
+                true => answer.await,
+                false => Ok(Status::from(error::NO_LEADER).into_http()),
+            }
+        })
+    }
+
+    /// Passes a request on. Except for the most frequent calls, its body is boxed, because services are compiled for each type of body.
+    fn dispatch<B>(&self, request: Request<B>) -> PendingResponse
+    where
+        B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
+        B::Error: Into<BoxError> + Send + 'static,
+    {
         if let Some(method) = request.uri().path().strip_prefix(KV) {
             let (kv, bytes_max) = (Arc::clone(&self.kv), self.shared.config.receive_bytes_max());
             return match method {
@@ -252,22 +292,14 @@ impl hyper::service::Service<Request<Incoming>> for Front {
 
     fn call(&self, request: Request<Incoming>) -> FrontFuture {
         if let Some(refusal) = guard::refusal(Port::Clients, &request) {
-            let to_console = console::redirect_from_root(&request).filter(|_| self.shared.config.door.gateway);
+            let to_console = console::redirect_from_root(&request).filter(|_| self.services.shared.config.door.gateway);
             let answer = to_console.map_or(refusal, |redirect| redirect.map(Body::new));
-            return FrontFuture {
-                call: None,
-                recording: Recording::default(),
-                answer: Box::pin(std::future::ready(Ok(answer))),
-            };
+            return FrontFuture::plain(None, Box::pin(std::future::ready(Ok(answer))));
         }
         // Without TLS, the host of every request over HTTP/1 is checked.
         match is_grpc(request.headers()) && request.version() == Version::HTTP_2 {
             true => self.grpc(request),
-            false => FrontFuture {
-                call: None,
-                recording: Recording::default(),
-                answer: Box::pin(self.clone().http(request)),
-            },
+            false => FrontFuture::plain(None, Box::pin(self.clone().http(request))),
         }
     }
 }
@@ -284,7 +316,20 @@ pub struct FrontFuture {
     /// `None` for plain HTTP.
     call: Option<Call>,
     recording: Recording,
-    answer: PendingResponse,
+    work: Work,
+}
+
+/// A call until its response begins.
+struct Work {
+    stage: Stage,
+    /// For a stream, kept until its first message.
+    slot: Option<Slot>,
+    caller: Option<Caller>,
+}
+
+enum Stage {
+    Turn(PendingTurn),
+    Answer(PendingResponse),
 }
 
 struct Call {
@@ -294,25 +339,73 @@ struct Call {
     slow: Option<Duration>,
 }
 
+impl FrontFuture {
+    /// A response that is not recorded.
+    fn plain(call: Option<Call>, answer: PendingResponse) -> Self {
+        Self {
+            call,
+            recording: Recording::default(),
+            work: Work { stage: Stage::Answer(answer), slot: None, caller: None },
+        }
+    }
+
+    /// Refuses `request` with `response`.
+    fn refusing<B>(counted: call_metrics::Call, request: Request<B>, response: Response<Body>) -> Self
+    where
+        B: hyper::body::Body + Unpin + Send + 'static,
+    {
+        let message = counted.received().is_none().then(|| request.into_body());
+        let answer = async move {
+            if let Some(message) = message {
+                admission::discard(message).await;
+            }
+            Ok(response)
+        };
+        Self::plain(Some(Call { counted, place: None, slow: None }), Box::pin(answer))
+    }
+}
+
+impl Work {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<Response<Body>, Infallible>> {
+        let answer = loop {
+            match &mut self.stage {
+                Stage::Answer(answer) => break answer,
+                Stage::Turn(turn) => match ready!(turn.as_mut().poll(context)) {
+                    Some((slot, answer)) => (self.slot, self.stage) = (Some(slot), Stage::Answer(answer)),
+                    None => return Poll::Ready(Ok(admission::refusal())),
+                },
+            }
+        };
+        let answer = caller::enter(&mut self.caller, || answer.as_mut().poll(context));
+        if let Some(slot) = self.slot.take_if(|_| self.caller.is_some_and(Caller::is_stalled)) {
+            slot.end(Outcome::Withdrawn);
+        }
+        answer
+    }
+}
+
 impl Future for FrontFuture {
     type Output = Result<Response<Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { recording, answer, .. } = &mut *self;
-        let mut answer = large::written(ready!(recording.enter(|| answer.as_mut().poll(context)))?);
+        let Self { recording, work, .. } = &mut *self;
+        let mut answer = large::written(ready!(recording.enter(|| work.poll(context)))?);
         let Some(Call { counted, place, slow }) = self.call.take() else { return Poll::Ready(Ok(answer)) };
         if let Some(limit) = slow.filter(|_| !counted.streams()) {
             tell_if_slow(counted.name(), counted.took(), limit);
         }
         let code = end(answer.headers_mut());
         self.recording.end(&counted, code.unwrap_or(Code::Ok));
+        if let Some(slot) = self.work.slot.take_if(|_| code.is_some() || !counted.streams()) {
+            slot.end(admission::outcome(code.unwrap_or(Code::Ok)));
+        }
         match code {
             Some(code) => counted.end(code),
             None if counted.streams() => {
                 let (ticket, sent) = (place.map(|place| place.of_client), counted.sent());
                 answer = answer.map(|body| {
                     let body = MessageCounter::new(body, sent);
-                    Body::new(Streaming { body, counted: Some(counted), _ticket: ticket })
+                    Body::new(Streaming { body, counted: Some(counted), slot: self.work.slot.take(), _ticket: ticket })
                 });
             }
             // A unary call that has begun its response has succeeded.
@@ -325,9 +418,9 @@ impl Future for FrontFuture {
 impl Drop for FrontFuture {
     /// Records a call that its client has given up. These are often the slowest.
     fn drop(&mut self) {
-        let Self { call: Some(call), recording, answer } = self else { return };
+        let Self { call: Some(call), recording, work } = self else { return };
         // Dropping the work ends its waits.
-        recording.enter(|| *answer = Box::pin(std::future::pending()));
+        recording.enter(|| work.stage = Stage::Answer(Box::pin(std::future::pending())));
         recording.end(&call.counted, Code::Cancelled);
     }
 }
@@ -336,6 +429,7 @@ impl Drop for FrontFuture {
 struct Streaming {
     body: MessageCounter<Body>,
     counted: Option<call_metrics::Call>,
+    slot: Option<Slot>,
     _ticket: Option<Ticket>,
 }
 
@@ -352,6 +446,9 @@ impl hyper::body::Body for Streaming {
             Some(Ok(frame)) => frame.trailers_ref().map(|trailers| code_of(trailers).unwrap_or(Code::Unknown)),
             Some(Err(_)) | None => Some(Code::Unknown),
         };
+        if let Some(slot) = self.slot.take() {
+            slot.end(admission::outcome(code.unwrap_or(Code::Ok)));
+        }
         if let Some((code, counted)) = code.and_then(|code| Some((code, self.counted.take()?))) {
             counted.end(code);
         }
@@ -375,11 +472,6 @@ fn tell_if_slow((service, method): (&str, &str), took: Duration, limit: Duration
 
 fn code_of(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
-}
-
-fn refused(why: impl Into<Status>) -> PendingResponse {
-    let response = why.into().into_http();
-    Box::pin(std::future::ready(Ok(response)))
 }
 
 /// The code of a call that ends without a response; `None` if a response begins. If a message was too large, changes the error to gRPC's

@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Bytes per poll: some 2,600 keep-alives.
 const POLL_BYTES: usize = 64 << 10;
@@ -23,16 +25,42 @@ const CANCELLED_BYTES: usize = 9 + 3 + 9 + 4;
 /// ahead.
 pub const CANCELLED_MAX: usize = 2 * POLL_BYTES / CANCELLED_BYTES;
 
-/// Number of bytes that a connection has read in the current poll.
+/// How far a connection is with reading.
 #[derive(Clone, Debug, Default)]
-pub struct PollBudget(Arc<AtomicUsize>);
+pub struct PollBudget(Arc<Reading>);
+
+#[derive(Debug, Default)]
+struct Reading {
+    /// Bytes in the current poll.
+    bytes: AtomicUsize,
+    /// See [`PollBudget::behind_since`].
+    behind: watch::Sender<Option<Instant>>,
+}
 
 impl PollBudget {
+    /// Since when the connection has had more to read after each poll. What it reads now has arrived since then.
+    pub fn behind_since(&self) -> Option<Instant> {
+        *self.0.behind.borrow()
+    }
+
+    /// Returns when the connection has read everything that has arrived.
+    pub async fn caught_up(&self) {
+        let since = self.behind_since();
+        // The sender is in `self`.
+        _ = self.0.behind.subscribe().wait_for(|now| now.is_none() || *now != since).await;
+    }
+
+    fn set_behind(&self, is_behind: bool) {
+        if self.behind_since().is_some() != is_behind {
+            self.0.behind.send_replace(is_behind.then(Instant::now));
+        }
+    }
+
     /// Runs `connection`. Each poll may read about `POLL_BYTES`.
     pub async fn run<T>(self, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
         poll_fn(|context| {
-            self.0.store(0, Ordering::Relaxed);
+            self.0.bytes.store(0, Ordering::Relaxed);
             connection.as_mut().poll(context)
         })
         .await
@@ -55,13 +83,17 @@ impl<S> ReadLimited<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for ReadLimited<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.budget.0.load(Ordering::Relaxed) >= POLL_BYTES {
+        if self.budget.0.bytes.load(Ordering::Relaxed) >= POLL_BYTES {
+            self.budget.set_behind(true);
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
         let before = into.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, into);
-        self.budget.0.fetch_add(into.filled().len() - before, Ordering::Relaxed);
+        self.budget.0.bytes.fetch_add(into.filled().len() - before, Ordering::Relaxed);
+        if read.is_pending() {
+            self.budget.set_behind(false);
+        }
         read
     }
 }

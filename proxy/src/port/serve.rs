@@ -146,9 +146,9 @@ pub async fn converse(
     let (executor, budget) = (ConnectionExecutor::default(), PollBudget::default());
     let builder = builder(executor.clone(), terms);
     let stream = WriteBuffer::new(ReadLimited::new(MendAuthority::new(ByteCounter::new(stream)), budget.clone()));
-    let next = Next::default();
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front.before(next.clone()));
-    if let Err(error) = executor.run(budget.clone().run(watcher.watch(connection))).await {
+    let (next, turns) = (Next::default(), front.turns());
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front.on(&budget, next.clone()));
+    if let Err(error) = executor.run(&turns, budget.clone().run(watcher.watch(connection))).await {
         tracing::debug!(%error, "a connection failed");
     }
     budget.run(next.run()).await;

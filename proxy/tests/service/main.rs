@@ -14,6 +14,7 @@ mod hashes;
 mod keep_alives;
 mod kv;
 mod leases;
+mod overload;
 mod process;
 mod ranges;
 mod recipes;

@@ -13,6 +13,7 @@ use braid_proto::pb::{ReadRequest, region_request};
 use braid_proto::range::{Fetch, fetch};
 use braid_world::batch;
 use tokio::time::Instant;
+use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::metadata::MetadataMap;
 
 /// A request is answered this long before its caller's own timeout, so that the caller gets the reason instead of its own "deadline
@@ -28,6 +29,9 @@ const PAGE_KEYS_MAX: i64 = 100_000;
 const LOST_AFTER: Duration = Duration::from_secs(5);
 /// See [`Patience::cut_off`].
 const LOOKED_FOR: Duration = Duration::from_millis(500);
+
+/// The header with the time for which a client waits.
+static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The time limit of a request. As in etcd, it is 5 s plus two election timeouts.
 pub fn request_timeout() -> Duration {
@@ -204,8 +208,19 @@ fn millis(time: Duration) -> u32 {
 
 /// The time within which the client needs its answer, if it has a deadline. At most 49 days, which timers and messages can hold.
 fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
-    let timeout = grpc_timeout(metadata.get("grpc-timeout")?.to_str().ok()?)?;
-    Some(in_time_for(timeout).min(Duration::from_millis(u32::MAX.into())))
+    Some(in_time_for(timeout_of(metadata.as_ref())?).min(Duration::from_millis(u32::MAX.into())))
+}
+
+/// For how long the client of a call with these headers waits, if it has a deadline.
+pub fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+    grpc_timeout(headers.get(&TIMEOUT)?.to_str().ok()?)
+}
+
+/// Changes that time. One of more than a day does not fit into the header as milliseconds, and stays as it is.
+pub fn set_timeout(headers: &mut HeaderMap, timeout: Duration) {
+    if let Some(text) = Some(format!("{}m", timeout.as_millis())).filter(|text| grpc_timeout(text).is_some()) {
+        headers.insert(TIMEOUT.clone(), text.try_into().expect("digits and a letter"));
+    }
 }
 
 /// Parses gRPC's timeout header: up to eight digits and a unit. `None` if it is malformed; gRPC says to ignore it then.

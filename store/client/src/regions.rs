@@ -2,10 +2,11 @@
 //!
 //! 1. Find the region of the request's first key. If the request needs other regions, too, return [`NoAnswer::Spread`].
 //! 2. Ask the store that is believed to lead. If none is known, ask one replica after the other. A store that could not be reached is
-//!    skipped for one round, even if other replicas name it as the leader.
+//!    skipped for one round, even if other replicas name it as the leader. Only a few requests look for a leader; the others wait until
+//!    one has answered. A client's request also waits for its [turn at the store](crate::admission).
 //! 3. An answer ends the request. After a refusal, [`crate::retry`] decides what to do. If a store falls silent, requests that may be
-//!    repeated are sent to another one at once, while the answer of the silent store still counts. Other requests wait until another store
-//!    leads the region. They fail then, because nobody can tell whether they were executed.
+//!    repeated are sent to another one at once, while the answer of the silent store still counts. Writes wait for their answer, the end
+//!    of their connection, or their deadline.
 //! 4. A region's route records for how long the region has not answered anyone ([`crate::trouble`]). After a while, requests that need
 //!    several regions give up, and name the one that is lost. So do requests that could go to another region as well, such as grants of
 //!    leases with random ids.
@@ -24,17 +25,19 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
+use braid_proto::limits_reached::too_many;
 use braid_proto::pb::{
-    FrontierRequest, NotLeader, Peer, Refusal, Region, RegionNotFound, RegionRequest, RegionResponse, Store, refusal,
-    region_request, region_response,
+    ClientBound, FrontierRequest, NotLeader, Peer, Refusal, Region, RegionNotFound, RegionRequest, RegionResponse,
+    Store, refusal, region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_world::batch;
+use braid_world::{batch, world};
 use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
+use crate::admission::{Outcome, caller};
 use crate::bound::no_leader;
 use crate::deadline::Patience;
 use crate::lost::lost;
@@ -45,8 +48,10 @@ use crate::router::{NoRoute, Router};
 use crate::stores::{Answering, Stores};
 use crate::trace::{self, Phase};
 
+mod admit;
 mod overdue;
 mod silent;
+use admit::{StoreAdmissions, Work};
 use silent::{InHand, Question};
 
 /// Time limit for placement to say where a region is.
@@ -60,6 +65,8 @@ const STALLED_MAX: usize = 32_768;
 const SILENT: Duration = Duration::from_millis(500);
 /// How long a request tries a region that others have found to be lost.
 const TRIED: Duration = Duration::from_millis(200);
+/// The longest pause of a request while others look for the leader. It is drawn at random, so that one is always about to go on.
+const STANDBY_MS_MAX: u64 = 320;
 
 /// The way to the regions of a cluster: sends a request to its region, wherever that is.
 pub struct RegionClient {
@@ -69,6 +76,7 @@ pub struct RegionClient {
     stores: Arc<Stores>,
     /// Limits the requests that wait for regions that do not answer.
     stalled: Semaphore,
+    admissions: StoreAdmissions,
 }
 
 /// A request to one region.
@@ -125,7 +133,8 @@ impl RegionClient {
     ) -> Arc<Self> {
         let stores = Arc::new(Stores::new(cluster_id, Arc::clone(placement.detours()), streams, budget));
         let router = Router::new(placement, Arc::clone(&stores));
-        Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled: Semaphore::new(STALLED_MAX) })
+        let (stalled, admissions) = (Semaphore::new(STALLED_MAX), StoreAdmissions::default());
+        Arc::new_cyclic(|me| Self { me: Weak::clone(me), router, stores, stalled, admissions })
     }
 
     /// The memory for requests. It is kept here because the proxy and the stores of a process share this client.
@@ -155,6 +164,7 @@ impl RegionClient {
         let mut patience = patience.for_next_step();
         let mut attempts = Attempts::default();
         let Rule { kind, any_replica } = rule(ask.op);
+        let queued_as = caller::take_flow().zip(Work::of(ask.op, kind));
         loop {
             let route = match self.router.known(ask.anchor) {
                 Some(route) => route,
@@ -163,14 +173,30 @@ impl RegionClient {
             if !(ask.within)(&route.range) {
                 return Err(NoAnswer::Spread);
             }
+            let tried = if any_replica || attempts.hurried { Some(0) } else { route.trouble.may_try(batch::now()) };
+            let Some(tried) = tried else {
+                Box::pin(self.stand_by(&route, &mut attempts, patience)).await?;
+                continue;
+            };
+            attempts.turns = attempts.turns.max(tried);
             let store = self.choose(&route, &attempts, any_replica);
+            let mut slot = None;
+            if let Some(queued_as) = queued_as {
+                let entered = self.admissions.enter(&route, store, queued_as, patience.deadline).await;
+                let Some(entered) = entered.map_err(NoAnswer::Failed)? else { continue };
+                slot = Some(entered);
+            }
             let begun = batch::now();
             let question = Question { key: ask.anchor, op: ask.op, kind };
-            let refusal = match self.attempt(&route, store, question, &mut attempts.in_hand, patience).await {
+            let answer = self.attempt(&route, store, question, &mut attempts.in_hand, patience).await;
+            if let Some(slot) = slot {
+                slot.end(outcome(&answer));
+            }
+            let refusal = match answer {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,
                 Ok((from, answer)) => {
                     if !any_replica {
-                        leader_has_answered(&route, from);
+                        route.answered(from);
                     }
                     return Ok(answer);
                 }
@@ -226,6 +252,30 @@ impl RegionClient {
                 }
             }
         }
+    }
+
+    /// Waits while other requests look for the region's leader.
+    async fn stand_by<'a>(
+        &'a self,
+        route: &Route,
+        attempts: &mut Attempts<'a>,
+        patience: Patience,
+    ) -> Result<(), NoAnswer> {
+        let _wait = trace::wait(Phase::Retry);
+        let now = Instant::now();
+        attempts.refused.get_or_insert(now);
+        if let Some(lasts) = route.trouble.lasts(now).filter(|lasts| attempts.gives_up(*lasts, patience)) {
+            return Err(NoAnswer::Failed(lost(route, lasts)));
+        }
+        if patience.is_leader_overdue() {
+            return Err(NoAnswer::Failed(no_leader(patience).into()));
+        }
+        attempts.stall(&self.stalled)?;
+        // What they find is newer than what this request knows.
+        attempts.shunned = None;
+        let pause = Duration::from_millis(1 + world::draw() % STANDBY_MS_MAX);
+        route.wait(pause.min(patience.leader_deadline() - now)).await;
+        Ok(())
     }
 
     /// Has the replica in this process serve a linearizable range over `span`, if its region's leader is in another process and answers.
@@ -496,19 +546,22 @@ fn result_of(answer: Option<RegionResponse>) -> Result<region_response::Result, 
     Ok(answer.result.unwrap_or_else(|| region_response::Result::Refusal(Refusal::default())))
 }
 
-/// Notes that the region answers, and that `from` leads it.
-fn leader_has_answered(route: &Route, from: StoreId) {
-    route.trouble.answered();
-    if route.leader() != Some(from) {
-        route.follow(from);
+/// What the end of an attempt says about the load of its store.
+fn outcome(answer: &Result<(StoreId, region_response::Result), NoAnswer>) -> Outcome {
+    match answer {
+        Ok((_, region_response::Result::Refusal(_))) => Outcome::Withdrawn,
+        Ok(_) => Outcome::Served,
+        Err(_) => Outcome::Unanswered,
     }
 }
 
 impl<'a> Attempts<'a> {
     /// Takes one of the `places` for requests that wait for a leader, unless it has one.
     fn stall(&mut self, places: &'a Semaphore) -> Result<(), NoAnswer> {
+        caller::stall();
         if self.stalled.is_none() {
-            self.stalled = Some(places.try_acquire().map_err(|_| NoAnswer::Failed(error::TOO_MANY_REQUESTS.into()))?);
+            let full = |_| NoAnswer::Failed(too_many(ClientBound::Requests));
+            self.stalled = Some(places.try_acquire().map_err(full)?);
         }
         Ok(())
     }
@@ -521,7 +574,7 @@ impl<'a> Attempts<'a> {
         if any_replica {
             return Some(now - since);
         }
-        route.trouble.unanswered(now);
+        route.trouble.refused(now);
         route.trouble.lasts(now)
     }
 
@@ -643,21 +696,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_that_wait_for_a_leader_do_not_wake_each_other_by_hearsay() {
+    async fn requests_that_wait_for_a_leader_look_for_it_together() {
         let regions =
             RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()])));
         let asked = add_leaderless(&regions);
-        let op = region_request::Op::Frontier(FrontierRequest::default());
+        let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
         // One after the other, so that some ask while others wait.
         let ask = async |number| {
             tokio::time::sleep(Duration::from_millis(number)).await;
             let ask = Ask { anchor: b"k", within: |_: &_| true, op: &op };
             regions.ask(ask, Patience::within(Duration::from_secs(2))).await
         };
-        let answers = join_all((0..50).map(ask)).await;
+        let answers = join_all((0..300).map(|number| ask(number % 50))).await;
         assert!(answers.iter().all(Result::is_err), "nobody leads");
-        // Alone, each of them would ask some ten times. When a doubt ends, they are woken once more.
-        assert!(asked.load(Ordering::Relaxed) < 50 * 30, "{asked:?}");
+        // Alone, each of them would ask some ten times.
+        assert!(asked.load(Ordering::Relaxed) < 150, "{asked:?}");
     }
 
     fn peer(store_id: u64, learner: bool) -> Peer {

@@ -96,9 +96,25 @@ impl Route {
         _ = self.leader.compare_exchange(store.0, 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Waits until the route or its leader changes, at most for `pause`.
+    /// `leader` has answered as the leader. Wakes the requests that wait for one.
+    pub fn answered(&self, leader: StoreId) {
+        let was_in_trouble = self.trouble.any();
+        self.trouble.answered();
+        if self.leader() != Some(leader) {
+            self.follow(leader);
+        } else if was_in_trouble {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Waits until the route or its leader changes.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// The same, at most for `pause`.
     pub async fn wait(&self, pause: Duration) {
-        _ = tokio::time::timeout(pause, self.changed.notified()).await;
+        _ = tokio::time::timeout(pause, self.changed()).await;
     }
 
     fn newness(&self) -> (u64, u64) {

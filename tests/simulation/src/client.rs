@@ -32,6 +32,7 @@ mod channel;
 mod compactor;
 mod copier;
 mod filler;
+mod flooder;
 mod leaders;
 mod lease_holder;
 mod lister;
@@ -44,6 +45,7 @@ mod watch_probe;
 mod witness;
 
 pub(super) use channel::{Channel, connect_to};
+pub use flooder::Flood;
 
 /// How long a client waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -43,6 +43,7 @@ pub mod setup;
 mod shrink;
 pub mod situations;
 mod slow_disk;
+mod speed;
 mod truth;
 mod work;
 

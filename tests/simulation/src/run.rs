@@ -198,6 +198,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             clock: setup.drift.then(|| machine::rate(setup.seed, number)),
             slow_disk: setup.slow_disks.iter().find(|(slow, _)| *slow == number).map(|(_, write)| *write),
             disk_bytes: setup.disks.get(number as usize - 1).copied(),
+            speed: setup.flood.map(|flood| flood.rate),
             bug: setup.bug,
             ..Machine::default()
         })
@@ -244,6 +245,11 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     let clients = FuturesUnordered::<LocalBoxFuture<'static, Outcome>>::new();
     if !setup.disks.is_empty() {
         clients.push(Box::pin(book.clone().fill_disks(setup.clone())));
+        start(computers, clients);
+        return book;
+    }
+    if let Some(flood) = setup.flood {
+        clients.push(Box::pin(book.clone().flood(seed, flood)));
         start(computers, clients);
         return book;
     }

@@ -44,7 +44,7 @@ use tower::{ServiceExt, service_fn};
 use crate::computers::Outcome;
 use crate::net::{self, Address, Incoming};
 use crate::planted::{self, Bug};
-use crate::{files, machine, slow_disk, work};
+use crate::{files, machine, slow_disk, speed, work};
 
 /// Where placement's members listen.
 pub const PLACEMENT_PORT: u16 = 2380;
@@ -80,6 +80,8 @@ pub struct Machine {
     pub slow_disk: Option<Duration>,
     /// The size of its disk, if that can fill up.
     pub disk_bytes: Option<u64>,
+    /// How many requests its store serves in a second, if that is limited.
+    pub speed: Option<u32>,
     /// Its planted bug.
     pub bug: Option<Bug>,
     /// Its flags give its member another address than at first.
@@ -336,7 +338,9 @@ impl Machine {
         at_member: &OnceLock<Routes>,
     ) -> Leaves {
         *self.leases.lock() = Some(Box::new(store.leases()));
-        let mut local = store.local();
+        let real = store.local();
+        let mut local = self.speed.map_or(Arc::clone(&real), |rate| speed::limit(real, rate));
+        let service = store.service().through(Arc::clone(&local));
         if let Some(bug) = self.bug {
             local = Arc::new(planted::Regions { real: local, bug, known: Arc::default() });
         }
@@ -348,7 +352,7 @@ impl Machine {
         fabric.registry.register(Domain::Store, store.store_id().0, inbound);
         let routes = fabric
             .routes()
-            .add_service(RegionStoreServer::new(store.service()))
+            .add_service(RegionStoreServer::new(service))
             .add_service(RegionWatchServer::new(store.watch_service()));
         if self.has_one_port && self.has_member() {
             at_member.set(routes).expect("a process has one store");

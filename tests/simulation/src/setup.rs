@@ -6,12 +6,13 @@ use std::time::Duration;
 use braid_judges::Random;
 
 use crate::ambush::Change;
+use crate::client::Flood;
 use crate::faults::{ALWAYS, Away, Handicap, Kind, Outage};
 use crate::machine::Cpu;
 use crate::net::{Address, Late};
 use crate::planted::Bug;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
-use crate::situations::{handicapped, long_outage, long_work, small_disks};
+use crate::situations::{flooded, handicapped, long_outage, long_work, small_disks};
 
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
@@ -99,6 +100,8 @@ pub struct Setup {
     pub slow_disks: Vec<(Address, Duration)>,
     /// The sizes of the servers' disks, which the only client fills. Empty: they never fill up.
     pub disks: Vec<u64>,
+    /// The stores have a finite speed, and the only clients are a flood and a light one.
+    pub flood: Option<Flood>,
     /// Whether there are two more processes: one with only a store, and one with only a proxy.
     pub separate: bool,
     /// Whether the last server then has only its placement member.
@@ -176,6 +179,7 @@ impl Setup {
             interrupts: false,
             slow_disks: Vec::new(),
             disks: Vec::new(),
+            flood: None,
             separate: false,
             bare: false,
             file_crashes: false,
@@ -232,6 +236,8 @@ impl Setup {
             *self = long_work(self.clone());
         } else if random.below(40) == 0 {
             *self = small_disks(self.clone());
+        } else if random.below(30) == 0 {
+            *self = flooded(self.clone());
         }
     }
 
@@ -261,7 +267,8 @@ impl Setup {
         let calm = Self { servers: 3, faults: None, orders: None, leases: false, compactions: None, ..calm };
         let calm = Self { outage: None, threads: Duration::ZERO, small: false, lists: false, rights: false, ..calm };
         let calm = Self { races: false, relays: false, late: None, favourite: None, rest: Duration::ZERO, ..calm };
-        let calm = Self { ambush: None, handicap: None, bulk: false, disks: Vec::new(), cpu: None, ..calm };
+        let calm =
+            Self { ambush: None, handicap: None, bulk: false, disks: Vec::new(), cpu: None, flood: None, ..calm };
         let calm = Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
         Self { bug: Some(bug), ..if bug.needs_outage() { long_outage(calm) } else { calm } }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use braid_judges::Random;
 
 use crate::Setup;
+use crate::client::Flood;
 use crate::faults::{Away, Handicap, Kind, Outage};
 use crate::machine::Cpu;
 use crate::net::Late;
@@ -44,7 +45,7 @@ fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
     let calm = Setup { lists: false, small: false, threads: Duration::ZERO, late: None, favourite: None, ..calm };
     let calm = Setup { slow_disks: Vec::new(), separate: false, file_crashes: false, ambush: None, ..calm };
-    let calm = Setup { handicap: None, bulk: false, disks: Vec::new(), ..calm };
+    let calm = Setup { handicap: None, bulk: false, disks: Vec::new(), flood: None, ..calm };
     Setup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
 }
 
@@ -73,6 +74,16 @@ pub fn saturated(setup: Setup) -> Setup {
     let quiet = Setup { clients: 2, watchers: 1, races: false, relays: false, leases: false, ..busy(setup) };
     let steady = Setup { orders: None, compactions: None, copies: false, minute: MINUTE, ..quiet };
     Setup { servers: 3 + steady.seed % 2, cpu, requests: 100, rest: Duration::from_millis(400), ..steady }
+}
+
+/// Stores of finite speed get more puts than they can serve. Nothing else is wrong.
+pub fn flooded(setup: Setup) -> Setup {
+    let mut random = Random::new(setup.seed, 25_000);
+    let (rate, times) = [(200, 2), (100, 4), (100, 10)][random.below(3) as usize];
+    let flood = Some(Flood { rate, times, timeout: Duration::from_secs([1, 5][random.below(2) as usize]) });
+    let calm =
+        Setup { orders: None, threads: Duration::ZERO, small: false, copies: false, minute: MINUTE, ..busy(setup) };
+    Setup { flood, latency: Duration::from_millis(3), cpu: None, ..calm }
 }
 
 /// Raft has no room for a second entry.

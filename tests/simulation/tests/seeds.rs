@@ -8,7 +8,8 @@ use braid_simulation::planted::{Bug, found};
 use braid_simulation::seen::Seen;
 use braid_simulation::server::FREE_BYTES_MIN;
 use braid_simulation::situations::{
-    crashed_founders, handicapped, long_outage, long_work, moved_server, no_folders, restarts, saturated, small_disks,
+    crashed_founders, flooded, handicapped, long_outage, long_work, moved_server, no_folders, restarts, saturated,
+    small_disks,
 };
 use braid_simulation::{Setup, apart, run};
 
@@ -178,6 +179,17 @@ fn leaders_gather_while_there_is_cpu_to_spare_and_spread_when_there_is_none() {
     ] {
         assert!(logged.concat().contains(text), "no seed came to: {text}");
     }
+}
+
+#[test]
+fn a_flood_leaves_most_of_the_goodput_and_a_light_client_alone() {
+    let seeds: Vec<u64> = (1..=seeds::count(2, 12)).collect();
+    apart::each(&seeds, |seed| {
+        let seen = Seen::listen();
+        let report = run(flooded(Setup::of(seed)));
+        assert!(report.is_well(), "{report}");
+        assert!(seen.has("turning clients away: they send more than can be served"));
+    });
 }
 
 #[test]

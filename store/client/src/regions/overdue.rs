@@ -1,8 +1,8 @@
-//! Handles stores that are alive, but do not finish a request (rule V2).
+//! Handles stores that do not finish a request (rule V2).
 //!
 //! Such a store may be working, or wait for a lock. But its disk may also hang, and then it never learns that it was replaced. So while an
 //! answer is overdue, the region's other replicas are asked whether they lead, once for all requests. If one does, the route changes, and
-//! requests that still wait continue as if the store had [fallen silent](super::silent).
+//! requests that can be made again continue as if the store had [fallen silent](super::silent).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,11 +17,14 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::silent::Question;
-use super::{RegionClient, leader_has_answered};
+use super::{NoAnswer, RegionClient};
+use crate::admission::caller;
 use crate::deadline::Patience;
+use crate::lost::lost;
 use crate::operation::rule;
+use crate::retry::Kind;
 use crate::route::Route;
-use crate::stores::{Answering, Word};
+use crate::stores::Word;
 
 /// An answer is overdue after this time. No other store can have been elected much sooner.
 pub(super) const OVERDUE: Duration = Duration::from_secs(1);
@@ -29,35 +32,54 @@ pub(super) const OVERDUE: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
 impl RegionClient {
-    /// Waits on for an overdue answer of `store`.
+    /// Waits on for an answer of `store` after `word`. Returns [`Word::Silence`] only for a request that can be made again elsewhere: one
+    /// that may be repeated, a part of a restore, or one for a lock, whose transaction has other locks and can start again.
+    ///
+    /// # Errors
+    /// The request is for a lock, and its region is lost.
     pub(super) async fn await_overdue(
         &self,
-        mut answering: Answering,
+        mut word: Word,
         question: Question<'_>,
         store: StoreId,
-        deadline: Instant,
-    ) -> Word {
-        // The replica in this process was not chosen for leading.
-        if rule(question.op).any_replica && self.stores.is_local(store) {
-            return answering.word(deadline).await;
-        }
-        let begun = Instant::now();
+        patience: Patience,
+    ) -> Result<Word, NoAnswer> {
+        let (is_read, is_lock) = (question.kind == Kind::Read, matches!(question.op, region_request::Op::Lock(_)));
+        let can_leave = is_read || is_lock || matches!(question.op, region_request::Op::Restore(_));
+        let (begun, mut was_replaced) = (Instant::now(), false);
         loop {
-            let leader = self.router.known(question.key).and_then(|route| route.leader());
-            let is_replaced = leader.is_some_and(|leader| leader != store);
-            if !is_replaced {
+            let answering = match word {
+                Word::Silence(rest) if !is_read => {
+                    caller::stall();
+                    rest
+                }
+                Word::Overdue(rest) if was_replaced && can_leave => return Ok(Word::Silence(rest)),
+                Word::Overdue(rest) => rest,
+                word => return Ok(word),
+            };
+            // The replica in this process was not chosen for leading.
+            if rule(question.op).any_replica && self.stores.is_local(store) {
+                return Ok(answering.word(patience.deadline).await);
+            }
+            let (route, now) = (self.router.known(question.key), Instant::now());
+            was_replaced = route.as_ref().and_then(|route| route.leader()).is_some_and(|leader| leader != store);
+            if was_replaced {
+                caller::stall();
+            } else {
                 self.doubt_leader(question.key, store);
             }
-            // A leader that was replaced gets this time, too: after a handover, its answer is on its way.
-            let until = deadline.min(Instant::now() + reach(PAUSE_MIN) + begun.elapsed() / 8);
-            answering = match answering.word(until).await {
-                Word::Overdue(rest) if until < deadline => rest,
-                word => return word,
-            };
-            // A store that was replaced during a revocation waits for its end at the new leader, and answers then.
-            if is_replaced && !matches!(question.op, region_request::Op::RevokeLease(_)) {
-                return Word::Silence(answering);
+            if patience.is_over() {
+                return Ok(Word::Overdue(answering));
             }
+            if let Some(route) = route.filter(|_| is_lock && !was_replaced && self.stores.is_silent(store)) {
+                route.trouble.unanswered(now);
+                let is_lost = |lasts: &Duration| patience.lost_after.is_some_and(|after| *lasts >= after);
+                if let Some(lasts) = route.trouble.lasts(now).filter(is_lost) {
+                    return Err(NoAnswer::Failed(lost(&route, lasts)));
+                }
+            }
+            // A leader that was replaced gets this time, too: after a handover, its answer is on its way.
+            word = answering.word(patience.deadline.min(now + reach(PAUSE_MIN) + (now - begun) / 8)).await;
         }
     }
 
@@ -83,7 +105,7 @@ impl RegionClient {
         let patience = Patience::within(reach(OVERDUE));
         let reason = match self.ask_replica(route, store, &op, patience).await {
             Ok(region_response::Result::Refusal(refusal)) => refusal.reason,
-            Ok(_) => return leader_has_answered(route, store),
+            Ok(_) => return route.answered(store),
             Err(_) => return,
         };
         let has_moved = match reason {

@@ -1,33 +1,29 @@
 //! Handles stores that fall silent before they have answered a request: they are frozen, cut off, or far too busy.
 //!
 //! A request that may be repeated is sent to another store at once, and the first answer counts: if the silent store is only busy, it has
-//! already done most of the work. For a write, nobody knows whether it was executed, or will be when the store continues. So it waits until
-//! another store leads the region. Before that, nobody can tell that there will be no answer in time. A request for a lock also ends when
-//! the region counts as lost: its transaction has other locks, and can start again.
+//! already done most of the work. A write cannot be sent elsewhere, and only its store can tell what has become of it. So it waits, as in
+//! etcd, and asks nobody.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use braid_proto::elections::reach;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{FrontierRequest, RegionResponse, Unknown, refusal, region_request, region_response};
+use braid_proto::pb::{RegionResponse, Unknown, refusal, region_request, region_response};
 use braid_world::batch;
 use futures::future::{BoxFuture, Either, select};
 use tokio::time::sleep;
 
 use super::overdue::OVERDUE;
-use super::{Ask, NoAnswer, RegionClient, refusal_for, result_of, unknown_store};
+use super::{NoAnswer, RegionClient, refusal_for, result_of, unknown_store};
 use crate::deadline::Patience;
-use crate::lost;
 use crate::retry::Kind;
 use crate::route::Route;
-use crate::stores::{Answering, Word};
+use crate::stores::Word;
 use crate::trace::{self, Phase};
 
-/// Pause between checks whether another store leads, or the silent one has recovered.
+/// Pause between checks whether another store leads.
 const LOOK: Duration = Duration::from_millis(100);
-/// A store that speaks again was only busy. If another one leads by then, it gets this time to learn what has become of its writes.
-const CATCHING_UP: Duration = Duration::from_secs(2);
 
 /// A request to a region.
 #[derive(Clone, Copy)]
@@ -110,68 +106,14 @@ impl RegionClient {
         in_hand: &mut Option<InHand>,
         patience: Patience,
     ) -> Result<region_response::Result, NoAnswer> {
-        let word = match word {
-            Word::Overdue(rest) => self.await_overdue(rest, question, store, patience.deadline).await,
-            word => word,
-        };
-        match word {
+        match self.await_overdue(word, question, store, patience).await? {
             Word::Answer(answer) => result_of(Some(answer)),
-            Word::Silence(rest) if question.kind == Kind::Read => {
+            Word::Silence(rest) => {
                 *in_hand = Some(InHand { store, answer: Box::pin(rest.by(patience.deadline)) });
                 Ok(silence())
             }
-            Word::Silence(rest) => self.outlast(rest, question, store, patience).await,
             Word::Overdue(_) => result_of(None),
         }
-    }
-
-    /// `silent` has fallen silent before it has answered a write. Waits for the answer until another store leads the region.
-    async fn outlast(
-        &self,
-        answering: Answering,
-        question: Question<'_>,
-        silent: StoreId,
-        patience: Patience,
-    ) -> Result<region_response::Result, NoAnswer> {
-        let was_silent = self.stores.is_silent(silent);
-        let given_up = async {
-            let ended = self.succession(question, silent, patience).await;
-            if ended.is_ok() && was_silent && !self.stores.is_silent(silent) {
-                sleep(reach(CATCHING_UP)).await;
-            }
-            ended
-        };
-        tokio::select! {
-            biased;
-            answer = answering.by(patience.deadline) => result_of(answer),
-            ended = given_up => ended.map(|()| silence()),
-        }
-    }
-
-    /// Returns when a store other than `silent` has answered as the leader of the region.
-    fn succession<'a>(
-        &'a self,
-        question: Question<'a>,
-        silent: StoreId,
-        patience: Patience,
-    ) -> BoxFuture<'a, Result<(), NoAnswer>> {
-        let (key, is_lock) = (question.key, matches!(question.op, region_request::Op::Lock(_)));
-        let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        Box::pin(async move {
-            loop {
-                let ask = Ask { anchor: key, within: |_: &_| true, op: &op };
-                let led = match self.ask(ask, patience).await {
-                    Err(NoAnswer::Failed(why)) if is_lock && lost::is(&why) => return Err(NoAnswer::Failed(why)),
-                    answer => answer.is_ok(),
-                };
-                let leader = self.router.known(key).and_then(|route| route.leader());
-                if led && leader.is_some_and(|leader| leader != silent) {
-                    return Ok(());
-                }
-                // The silent store has recovered and still leads, so its answer is on its way.
-                sleep(LOOK).await;
-            }
-        })
     }
 }
 

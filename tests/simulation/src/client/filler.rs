@@ -79,7 +79,7 @@ impl Book {
     }
 
     /// Repeats a request until it succeeds, and returns its revision.
-    async fn insist(&self, random: &mut Random, request: Request) -> i64 {
+    pub(super) async fn insist(&self, random: &mut Random, request: Request) -> i64 {
         loop {
             let answer = timeout(PATIENCE, call(self.connect(random), request.clone())).await;
             if let Some(revision) = answer.ok().and_then(|answer| answer.revision()) {

@@ -106,6 +106,14 @@ fn turned_away(who: &str, bound: ClientBound, found: &mut Findings) {
             "{who} refuses large requests, because they need more memory than it has for requests: let clients read in pages and \
              send fewer large writes at once, or give it more memory"
         )),
+        ClientBound::Time => found.warning(format!(
+            "{who} refuses requests that it cannot answer in time, from the clients that send most: `braid admin load` \
+             names them; slow them down, or add stores or proxies"
+        )),
+        ClientBound::TimeAtStore => found.warning(format!(
+            "{who} refuses requests that one of the stores cannot answer in time: `braid admin top` shows which is busy, \
+             and `braid admin load` with what; slow those clients down, or add stores"
+        )),
         ClientBound::RequestsOfOne => {
             found.warning(format!("a client of {who} is refused requests, because it has too many in progress: {log}"));
         }

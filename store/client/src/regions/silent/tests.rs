@@ -4,27 +4,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use braid_placement_client::PlacementClient;
-use braid_proto::error::TIMEOUT_LEADER_FAIL;
+use braid_proto::error::{TIMEOUT, TIMEOUT_CONNECTION_LOST};
 use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::region_store_server::{RegionStore, RegionStoreServer};
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, FrontierResponse,
-    LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Region, RegionEpoch, RegionRequest,
-    RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse, Store, TaggedRequest,
-    TaggedResponse, TransferLeaderRequest, TransferLeaderResponse,
+    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, FrontierRequest,
+    FrontierResponse, LockRequest, MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Region, RegionEpoch,
+    RegionRequest, RegionResponse, RequestFrame, ResponseFrame, SplitRegionRequest, SplitRegionResponse, Store,
+    TaggedRequest, TaggedResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use braid_proto::service::{BoxFuture, RegionService};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::*;
+use crate::lost;
+use crate::regions::Ask;
 
 /// Far longer than anything here takes.
 const LONG: Duration = Duration::from_secs(30);
@@ -161,7 +162,7 @@ async fn ask(regions: &RegionClient, op: region_request::Op) -> Result<region_re
 }
 
 #[tokio::test]
-async fn requests_leave_a_frozen_leader_and_a_write_on_its_way_waits_for_the_next_one() {
+async fn requests_leave_a_frozen_leader_and_a_write_on_its_way_ends_with_its_connection() {
     let (regions, heir) = led_by(&Frozen::default()).await;
     let put = || region_request::Op::Put(PutRequest::default());
     let frontier = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
@@ -173,11 +174,13 @@ async fn requests_leave_a_frozen_leader_and_a_write_on_its_way_waits_for_the_nex
     assert!(!write.is_finished() && !read.is_finished(), "the frozen store may continue, and no other leads");
 
     heir.leads.store(true, Ordering::SeqCst);
+    assert!(matches!(read.await.expect("no panic"), Ok(region_response::Result::Frontier(_))));
+    assert!(!write.is_finished(), "only its store can tell what has become of it");
+    regions.learn_stores(&[Store { id: FROZEN.0, peer_addr: "127.0.0.1:1".to_owned(), ..Store::default() }]);
     match (&mut write).await.expect("no panic") {
-        Err(NoAnswer::Failed(status)) => assert_eq!(status.message(), TIMEOUT_LEADER_FAIL.message),
+        Err(NoAnswer::Failed(status)) => assert_eq!(status.message(), TIMEOUT_CONNECTION_LOST.message),
         other => panic!("{other:?}"),
     }
-    assert!(matches!(read.await.expect("no panic"), Ok(region_response::Result::Frontier(_))));
     assert_eq!(heir.puts.load(Ordering::SeqCst), 0, "a write that may have been done is not done again");
     assert!(matches!(ask(&regions, put()).await, Ok(region_response::Result::Put(_))));
 }
@@ -225,12 +228,12 @@ impl RegionService for Hanging {
 async fn requests_leave_a_leader_that_is_alive_and_finishes_nothing() {
     let put = region_request::Op::Put(PutRequest::default());
     // A client may also give up before its answer counts as overdue.
-    for (limit, error) in [(LONG, TIMEOUT_LEADER_FAIL), (OVERDUE / 10, braid_proto::error::TIMEOUT)] {
+    for limit in [LONG, OVERDUE / 10] {
         let (regions, heir) = led_by(&Frozen::default()).await;
         regions.add_local(FROZEN, Arc::new(Hanging));
         heir.leads.store(true, Ordering::SeqCst);
         let first = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &put }, Patience::within(limit)).await;
-        assert!(matches!(&first, Err(NoAnswer::Failed(status)) if status.message() == error.message), "{first:?}");
+        assert!(matches!(&first, Err(NoAnswer::Failed(status)) if status.message() == TIMEOUT.message), "{first:?}");
         heir.asked_more_than(0).await;
         assert!(matches!(ask(&regions, put.clone()).await, Ok(region_response::Result::Put(_))));
         assert_eq!(heir.puts.load(Ordering::SeqCst), 1, "the first put is not repeated");
@@ -269,30 +272,22 @@ async fn a_long_revocation_outlasts_a_transfer() {
 }
 
 #[tokio::test]
-async fn a_write_waits_for_a_former_leader_that_speaks_again() {
+async fn writes_wait_for_a_former_leader_and_ask_nobody() {
     let busy = Frozen::default();
     let (regions, heir) = led_by(&busy).await;
-    let route = regions.router.known(b"k").expect("known");
-    let (put, patience) = (region_request::Op::Put(PutRequest::default()), Patience::within(LONG));
-    let send = |store| regions.send(&route, store, &put, patience).expect("an address");
-    // It is refused if connecting takes long.
-    let first = loop {
-        if let Word::Silence(rest) = send(FROZEN).word(patience.deadline).await {
-            break rest;
+    let put = region_request::Op::Put(PutRequest::default());
+    let mut writes = pin!(futures::future::select_all((0..500).map(|_| Box::pin(ask(&regions, put.clone())))));
+    let moves = async {
+        heir.asked_more_than(0).await;
+        heir.leads.store(true, Ordering::SeqCst);
+        while regions.router.known(b"k").and_then(|route| route.leader()) != Some(HEIR) {
+            sleep(LOOK).await;
         }
-        assert!(Instant::now() < patience.deadline, "the store falls silent");
-        sleep(LOOK).await;
+        // Nothing tells that a write has not given up. Each checks the route twice in this time.
+        sleep(OVERDUE / 2).await;
+        busy.goes_on.notify_one();
     };
-    regions.add_local(StoreId(3), Arc::new(Hanging));
-    let question = Question { key: b"k", op: &put, kind: Kind::Write };
-    let mut write = pin!(regions.outlast(send(StoreId(3)), question, FROZEN, patience));
-    assert!(futures::FutureExt::now_or_never(write.as_mut()).is_none());
-    busy.goes_on.notify_one();
-    assert!(first.by(patience.deadline).await.is_some());
-
-    tokio::time::pause();
-    heir.leads.store(true, Ordering::SeqCst);
-    route.follow(HEIR);
-    assert!(tokio::time::timeout(CATCHING_UP / 2, write.as_mut()).await.is_err());
-    assert_eq!(write.await.expect("given up before the deadline"), silence());
+    let ((first, ..), ()) = tokio::join!(&mut writes, moves);
+    assert!(first.is_ok(), "{first:?}");
+    assert!(heir.asked.load(Ordering::SeqCst) < 100, "{:?}", heir.asked);
 }

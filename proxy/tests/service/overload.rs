@@ -1,0 +1,85 @@
+//! Tests what clients see when they send more than the stores answer.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use braid_proto::error;
+use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
+use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use braid_proto::key::lease_key;
+use futures::future::join_all;
+use tonic::Code;
+
+use crate::client::{Client, range};
+use crate::clock;
+use crate::cluster::Cluster;
+use crate::world::{Script, World};
+
+/// More than a proxy begins at once.
+const FLOOD: usize = 1_000;
+
+/// A cluster whose first store takes so long for each of its next requests, and a client of it.
+async fn slow(takes: Duration) -> (Cluster, Client) {
+    let cluster = Cluster::local(&[]).await;
+    let mut client = cluster.client().await;
+    client.put("first", "0").await.expect("served");
+    (0..FLOOD).for_each(|_| cluster.world.script(1, Script::Slow(takes)));
+    (cluster, client)
+}
+
+#[tokio::test]
+async fn puts_whose_turn_comes_too_late_are_refused_and_reach_no_store() {
+    clock::ignore_stalls();
+    let (cluster, mut client) = slow(Duration::from_millis(400)).await;
+    let before = cluster.world.reached_so_far();
+    client.timeout = Duration::from_secs(1);
+    let put = |number| {
+        let mut client = client.clone();
+        async move { client.put(&format!("k{number}"), "v").await.map(drop) }
+    };
+    let answers = join_all((0..3 * FLOOD).map(put)).await;
+    let is_refused = |status: &tonic::Status| {
+        (status.code(), status.message()) == (Code::ResourceExhausted, error::TOO_MANY_REQUESTS.message)
+    };
+    let refused: Vec<_> = (0..3 * FLOOD).filter(|number| answers[*number].as_ref().is_err_and(is_refused)).collect();
+    assert!(!refused.is_empty() && answers.iter().any(Result::is_ok));
+    assert!(cluster.world.reached_so_far() - before <= 3 * FLOOD - refused.len());
+    for number in refused {
+        assert_eq!(cluster.world.oracle(&range(&format!("k{number}"), "")).count, 0);
+    }
+}
+
+#[tokio::test]
+async fn large_puts_that_wait_do_not_use_up_the_window_of_their_connection() {
+    let (_cluster, client) = slow(Duration::from_millis(100)).await;
+    let put = |number: usize| {
+        let mut client = client.clone();
+        async move { client.put(&format!("k{number}"), &"v".repeat(if number < 900 { 1 } else { 100_000 })).await }
+    };
+    for answer in join_all((0..FLOOD).map(put)).await {
+        answer.expect("served");
+    }
+}
+
+#[tokio::test]
+async fn a_store_that_answers_nothing_keeps_out_neither_other_keys_nor_keep_alives() {
+    let world = World::cut([lease_key(1), braid_proto::key::user_key(b"a"), braid_proto::key::user_key(b"m")]);
+    let cluster = Cluster::start(world, &[1, 2, 3], HashMap::new(), |_| {}).await;
+    let channel = cluster.channel().await;
+    let mut client = Client::new(channel.clone());
+    cluster.world.grant(7, 60);
+    client.put("b", "0").await.expect("served");
+    // It leads the keys from "m" on.
+    cluster.world.freeze(1);
+    let put = |mut client: Client| async move { client.put("x", "1").await };
+    let flood = tokio::spawn(join_all((0..FLOOD).map(|_| put(client.clone()))));
+    while cluster.proxy.in_flight() < FLOOD {
+        tokio::task::yield_now().await;
+    }
+    let renewals = futures::stream::iter([LeaseKeepAliveRequest { id: 7 }]);
+    let mut renewed = LeaseClient::new(channel).lease_keep_alive(renewals).await.expect("opened").into_inner();
+    assert_eq!(renewed.message().await.expect("answered").expect("a message").ttl, 60);
+    client.put("b", "1").await.expect("served");
+    assert!(!flood.is_finished());
+    flood.abort();
+}

@@ -1,0 +1,265 @@
+//! How many requests may be in progress. Pure: the caller provides the time.
+//!
+//! The limit is the number of requests that were served within the last *horizon*, plus a few spare ones. While requests take less than
+//! the horizon, it stays ahead of any load. At full load it is one horizon's worth of work, so that is how long requests take (Little's
+//! law). Nothing has to know what a request costs, or how many proxies there are.
+//!
+//! Slow requests are not always a sign of load:
+//!
+//! | They are slow because | How that shows | What follows |
+//! |---|---|---|
+//! | the disk or the distance takes its time | they are slow also when they are few | the horizon grows beyond that time |
+//! | some wait for a lock, or read for long | much later ones are served | those that were passed no longer count |
+//! | all of them wait for something | none is served | a growing number of others may try |
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The spare slots, and so the burst that begins at once. They are cut while requests take more than two horizons, or fail.
+const SPARE_MAX: usize = 256;
+const SPARE_MIN: usize = 4;
+/// So few requests are taken not to delay each other. The limit gets below this if they take more than two horizons.
+const FEW: usize = 3 * SPARE_MIN;
+/// A request is passed when one is served that began this many horizons later. With fewer, a flood of slow requests would get past the limit
+/// whenever quick ones run beside it.
+const PASSED_HORIZONS: u32 = 3;
+/// What was learned from slow requests is forgotten after this many horizons without any.
+const IDLE_HORIZONS: u32 = 8;
+/// Requests that begin or end within this time are counted together.
+const GRAIN: Duration = Duration::from_millis(4);
+
+/// How a request has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// It got its answer.
+    Served,
+    /// Its time was up, or its caller has left.
+    Unanswered,
+    /// It was refused or waits elsewhere, which says nothing about the load here.
+    Withdrawn,
+}
+
+/// A request in progress.
+#[derive(Clone, Copy, Debug)]
+pub struct Admitted {
+    at: Instant,
+    deadline: Instant,
+    /// Its key in [`Limit::counted`].
+    grain: Instant,
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub struct Limit {
+    target: Duration,
+    horizon: Duration,
+    /// How long requests take when they are few; `None` before the first one.
+    base: Option<Duration>,
+    spare: usize,
+    /// The requests in progress that were not passed, by their beginning.
+    counted: Tally,
+    /// The requests that were served within the horizon, by their end.
+    served: Tally,
+    /// When a request was last served, or began while none was in progress.
+    progressed: Instant,
+    /// How many probes the last check allowed. `None` if a request has run out of time since one was served: the stores may be busy with
+    /// work that nobody waits for, and probes would add to that.
+    probes: Option<usize>,
+    /// How long requests took in the last period.
+    took: Duration,
+    /// Requests served each second while others wait; `None` until they have waited for a whole period.
+    rate: Option<f64>,
+    period: Period,
+}
+
+/// The requests that have ended since `begun`. A period lasts for the target, or as long as its requests take.
+#[derive(Debug)]
+struct Period {
+    begun: Instant,
+    ended: u32,
+    served: u32,
+    took: Duration,
+    /// The sum of the times that they had left when they began.
+    allowed: Duration,
+    counted_max: usize,
+    /// Whether requests have waited all the time, and others were served all the time.
+    is_saturated: bool,
+}
+
+/// Counts events by their time.
+#[derive(Debug, Default)]
+struct Tally {
+    /// In order of time. No count is 0.
+    grains: VecDeque<(Instant, usize)>,
+    sum: usize,
+}
+
+impl Limit {
+    /// A limit that keeps requests at about `target`.
+    pub fn new(target: Duration, now: Instant) -> Self {
+        Self {
+            target,
+            horizon: target,
+            base: None,
+            spare: SPARE_MAX,
+            counted: Tally::default(),
+            served: Tally::default(),
+            progressed: now,
+            probes: Some(0),
+            took: Duration::ZERO,
+            rate: None,
+            period: Period::new(now, 0),
+        }
+    }
+
+    /// Whether another request may begin.
+    pub fn has_room(&mut self, now: Instant) -> bool {
+        self.served.forget(self.horizon, now);
+        self.counted.sum < self.spare + self.served.sum
+    }
+
+    /// A request begins.
+    pub fn begin(&mut self, now: Instant, deadline: Instant) -> Admitted {
+        if self.counted.sum == 0 {
+            if now - self.progressed > self.horizon * IDLE_HORIZONS {
+                (self.spare, self.took) = (SPARE_MAX, Duration::ZERO);
+            }
+            self.progressed = now;
+        }
+        let grain = self.counted.add(now);
+        self.period.counted_max = self.period.counted_max.max(self.counted.sum);
+        Admitted { at: now, deadline, grain }
+    }
+
+    /// A request has ended.
+    pub fn end(&mut self, request: Admitted, outcome: Outcome, now: Instant) {
+        let (took, passed_after) = (now - request.at, self.horizon * PASSED_HORIZONS);
+        let was_counted = self.counted.remove(request.grain);
+        match outcome {
+            Outcome::Served => {
+                self.counted.forget(passed_after, request.at);
+                // Otherwise a queue that is answered all at once would be filled again, however long it is.
+                if took <= self.horizon * 2 {
+                    self.served.add(now);
+                }
+                self.period.served += 1;
+                self.period.is_saturated &= now - self.progressed <= self.horizon * 2;
+                (self.progressed, self.probes) = (now, Some(0));
+            }
+            Outcome::Unanswered if took > self.horizon => self.probes = None,
+            Outcome::Unanswered | Outcome::Withdrawn => return,
+        }
+        self.period.ended += 1;
+        self.period.took += if was_counted { took } else { took.min(passed_after) };
+        self.period.allowed += request.deadline - request.at;
+        let lasted = now - self.period.begun;
+        if lasted >= self.target && lasted >= self.period.took / self.period.ended {
+            self.learn(now);
+        }
+    }
+
+    /// No request waits, so the rate at which requests are served is not the highest possible one.
+    pub fn note_empty_queue(&mut self) {
+        (self.rate, self.period.is_saturated) = (None, false);
+    }
+
+    /// How many requests may begin beyond the limit. Call this at regular intervals while requests wait.
+    pub fn probes(&mut self, now: Instant) -> usize {
+        if now - self.progressed <= self.horizon.max(self.took) * 2 {
+            return 0;
+        }
+        match &mut self.probes {
+            Some(probes) => *probes += 1,
+            None => self.progressed = now,
+        }
+        self.probes.unwrap_or(1)
+    }
+
+    /// How long it takes until so many waiting requests have begun, if that is known.
+    pub fn wait(&self, requests: usize) -> Option<Duration> {
+        self.rate.map(|rate| Duration::from_secs_f64(requests as f64 / rate))
+    }
+
+    /// The latest time at which a request that arrives `now` is worth beginning.
+    pub fn last_start(&self, now: Instant, deadline: Instant) -> Instant {
+        let left = deadline - now;
+        let reserve = (self.took * 2).clamp(left / 2, left / 8 * 7);
+        now + left - reserve.min(self.horizon * PASSED_HORIZONS)
+    }
+
+    fn learn(&mut self, now: Instant) {
+        let period = std::mem::replace(&mut self.period, Period::new(now, self.counted.sum));
+        let took = period.took / period.ended;
+        if period.served > 0 {
+            self.took = took;
+            self.base = match self.base {
+                _ if period.counted_max <= FEW => Some(took),
+                base => base.map(|base| base.min(took)),
+            };
+        }
+        // Clients with short deadlines need shorter queues. The factor for the base is well below 2: otherwise proxies would take each
+        // other's load for the base in turn, and their horizons would grow without end.
+        let wanted = self.target.min(period.allowed / period.ended / PASSED_HORIZONS).max(2 * GRAIN);
+        self.horizon = wanted.max(self.base.unwrap_or_default() * 5 / 4);
+        let served_share = f64::from(period.served) / f64::from(period.ended);
+        if took > self.horizon * 2 || served_share < 0.5 {
+            let used = self.spare.min(period.counted_max) as f64;
+            self.spare = ((used * served_share * self.horizon.div_duration_f64(took).min(1.0)) as usize).max(SPARE_MIN);
+        } else if took < self.horizon {
+            // Near full load, doubling would overshoot.
+            let more = if period.is_saturated && took > self.horizon / 4 { 1 } else { self.spare };
+            self.spare = (self.spare + more).min(SPARE_MAX);
+        }
+        if period.is_saturated && period.served > 0 {
+            let rate = f64::from(period.served) / (now - period.begun).as_secs_f64();
+            self.rate = Some(self.rate.map_or(rate, |before| (2.0 * before + rate) / 3.0));
+        }
+    }
+}
+
+impl Period {
+    fn new(begun: Instant, counted_max: usize) -> Self {
+        let (took, allowed) = (Duration::ZERO, Duration::ZERO);
+        Self { begun, ended: 0, served: 0, took, allowed, counted_max, is_saturated: true }
+    }
+}
+
+impl Tally {
+    /// Counts an event, and returns its key.
+    fn add(&mut self, now: Instant) -> Instant {
+        self.sum += 1;
+        match self.grains.back_mut() {
+            Some((grain, count)) if now < *grain + GRAIN => {
+                *count += 1;
+                *grain
+            }
+            _ => {
+                self.grains.push_back((now, 1));
+                now
+            }
+        }
+    }
+
+    /// Takes an event back. Returns false if it is forgotten.
+    fn remove(&mut self, grain: Instant) -> bool {
+        let Ok(at) = self.grains.binary_search_by_key(&grain, |(grain, _)| *grain) else { return false };
+        self.sum -= 1;
+        self.grains[at].1 -= 1;
+        if self.grains[at].1 == 0 {
+            self.grains.remove(at);
+        }
+        true
+    }
+
+    /// Forgets the events that were older than `age` at `then`.
+    fn forget(&mut self, age: Duration, then: Instant) {
+        while let Some(&(grain, count)) = self.grains.front()
+            && grain + age < then
+        {
+            self.sum -= count;
+            self.grains.pop_front();
+        }
+    }
+}

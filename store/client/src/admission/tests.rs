@@ -1,0 +1,170 @@
+//! Clients and a server in paused time.
+
+use futures::future::join_all;
+
+use super::*;
+
+const TARGET: Duration = Duration::from_millis(150);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Works on one request after the other, also for callers that have left.
+struct Server {
+    admission: Arc<Admission>,
+    cost: Duration,
+    /// Added to each request, without delaying others.
+    distance: Duration,
+    free_at: Mutex<Instant>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    Served(Duration),
+    Refused(Duration),
+    TimedOut,
+}
+
+impl Server {
+    fn new(rate: u32, distance: Duration) -> Arc<Self> {
+        let free_at = Mutex::new(Instant::now());
+        Arc::new(Self { admission: Admission::new(TARGET), cost: SECOND / rate, distance, free_at })
+    }
+
+    async fn work(&self) {
+        let done = {
+            let mut free_at = self.free_at.lock();
+            *free_at = Instant::now().max(*free_at) + self.cost;
+            *free_at
+        };
+        tokio::time::sleep_until(done + self.distance).await;
+    }
+
+    async fn call_with(&self, connection: u64, timeout: Duration, work: impl Future<Output = ()>) -> End {
+        let (now, flow) = (Instant::now(), Flow::new("host", connection));
+        let slot = match self.admission.try_enter(now, now + timeout) {
+            Some(slot) => Some(slot),
+            None => match self.admission.queue(flow, now, now + timeout, false) {
+                Some(waiting) => waiting.turn().await,
+                None => None,
+            },
+        };
+        let Some(slot) = slot else { return End::Refused(now.elapsed()) };
+        if timeout_at(now + timeout, work).await.is_err() {
+            return End::TimedOut;
+        }
+        slot.end(Outcome::Served);
+        End::Served(now.elapsed())
+    }
+
+    async fn call(self: Arc<Self>, connection: u64, timeout: Duration) -> End {
+        self.call_with(connection, timeout, self.work()).await
+    }
+}
+
+/// Begins `rate` calls each second, and returns the ends of those of the second half.
+async fn offer<F>(rate: u32, seconds: u32, call: impl Fn(u64) -> F) -> Vec<End>
+where
+    F: Future<Output = End> + Send + 'static,
+{
+    let (begun, mut calls) = (Instant::now(), Vec::new());
+    for number in 0..rate * seconds {
+        let due = begun + SECOND * number / rate;
+        if due > Instant::now() {
+            tokio::time::sleep_until(due).await;
+        }
+        calls.push(tokio::spawn(call(number.into())));
+    }
+    let ends = join_all(calls).await.into_iter().map(|end| end.expect("no panic"));
+    ends.skip((rate * seconds / 2) as usize).collect()
+}
+
+fn served(ends: &[End]) -> Vec<Duration> {
+    ends.iter().filter_map(|end| if let End::Served(took) = end { Some(*took) } else { None }).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_is_served_at_full_speed_and_the_rest_refused_at_once_while_a_light_client_loses_nothing() {
+    for (rate, times, timeout) in [(300, 2, SECOND), (200, 4, 3 * SECOND), (100, 10, SECOND / 2), (50, 4, 2 * SECOND)] {
+        let server = Server::new(rate, Duration::from_millis(2));
+        let flood = offer(rate * times, 20, |number| Arc::clone(&server).call(number % 4, timeout));
+        let (flood, light) = tokio::join!(flood, offer(2, 20, |_| Arc::clone(&server).call(9, SECOND)));
+        let count = |is: fn(&End) -> bool| flood.iter().filter(|end| is(end)).count();
+        let case = format!("{times} times {rate} within {timeout:?}");
+        assert!(served(&flood).len() >= rate as usize * 9, "{case}: {} served", served(&flood).len());
+        assert_eq!(count(|end| *end == End::TimedOut), 0, "{case}");
+        let late = count(|end| matches!(end, End::Refused(after) if !after.is_zero()));
+        assert!(late < flood.len() / 20, "{case}: {late} were refused only after a wait");
+        assert_eq!(served(&light).into_iter().filter(|took| *took < SECOND / 2).count(), 20, "{case}: {light:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn quick_requests_beside_a_flood_of_slow_ones_do_not_let_it_in() {
+    let server = Server::new(200, Duration::ZERO);
+    let quick = |_| {
+        let server = Arc::clone(&server);
+        async move { server.call_with(9, SECOND, sleep(TICK)).await }
+    };
+    let (flood, _) = tokio::join!(offer(800, 20, |_| Arc::clone(&server).call(1, SECOND)), offer(20, 20, quick));
+    assert!(served(&flood).len() >= 1_800 && !flood.contains(&End::TimedOut), "{} served", served(&flood).len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn bursts_and_closed_loops_that_can_be_served_in_time_are() {
+    let server = Server::new(2_000, Duration::from_millis(2));
+    let burst = (0..8_000).map(|_| tokio::spawn(Arc::clone(&server).call(1, 5 * SECOND)));
+    let ends: Vec<_> = join_all(burst).await.into_iter().flatten().collect();
+    assert_eq!(served(&ends).len(), 8_000);
+
+    let client = async |server: Arc<Server>, number: u64| {
+        for _ in 0..4 {
+            let end = Arc::clone(&server).call(number % 7, 7 * SECOND).await;
+            assert!(matches!(end, End::Served(_)), "{end:?}");
+        }
+    };
+    let clients = (0..5_000).map(|number| tokio::spawn(client(Arc::clone(&server), number)));
+    assert!(join_all(clients).await.iter().all(Result::is_ok));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_are_slow_for_no_load_are_not_limited() {
+    let server = Server::new(100_000, SECOND);
+    let ends = offer(300, 60, |_| Arc::clone(&server).call(1, 7 * SECOND)).await;
+    assert_eq!(served(&ends).into_iter().filter(|took| *took < SECOND + TARGET).count(), ends.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_are_stuck_do_not_keep_others_out() {
+    let server = Server::new(100_000, Duration::from_millis(2));
+    let stuck = |connection| {
+        let server = Arc::clone(&server);
+        tokio::spawn(async move { server.call_with(connection, 60 * SECOND, std::future::pending()).await })
+    };
+    let _stuck: Vec<_> = (0..1_000).map(stuck).collect();
+    sleep(TICK).await;
+    assert!(matches!(Arc::clone(&server).call(0, 7 * SECOND).await, End::Served(took) if took < SECOND));
+
+    let mixed = |number: u64| {
+        let is_stuck = number.is_multiple_of(5);
+        if is_stuck {
+            drop(stuck(0))
+        };
+        Arc::clone(&server).call(0, SECOND)
+    };
+    let ends = offer(1_000, 4, mixed).await;
+    assert_eq!(served(&ends).len(), ends.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_leaves_at_its_turn_gives_its_slot_back() {
+    let (admission, now) = (Admission::new(TARGET), Instant::now());
+    let enter = || admission.try_enter(now, now + SECOND);
+    let mut slots: Vec<_> = std::iter::from_fn(enter).collect();
+    let queue = |connection, is_crowded| admission.queue(Flow::new("host", connection), now, now + SECOND, is_crowded);
+    let waiting: Vec<_> = (0..9).map(|_| queue(1, false)).collect();
+    assert!(queue(1, true).is_none() && queue(2, true).is_some(), "the last places are for those who have few");
+    assert_eq!(admission.waiting(), 9);
+    slots.pop();
+    assert!(admission.waiting() == 8 && enter().is_none());
+    drop(waiting);
+    assert!(admission.waiting() == 0 && enter().is_some());
+}
