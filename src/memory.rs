@@ -3,13 +3,22 @@
 #[cfg(target_os = "linux")]
 pub mod huge_pages;
 
+use std::path::Path;
 use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
 
 /// Interval of returning free memory.
 const GIVE_BACK: Duration = Duration::from_secs(5);
 /// RocksDB's blocks from this size on are returned to the kernel as soon as they are freed. This is glibc's default, in bytes.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const RETURNED_AT_ONCE: libc::c_int = 128 << 10;
+/// With less memory than this, what the allocators keep for reuse would take the room that requests are promised.
+const SMALL_BYTES: u64 = 1 << 30;
+/// How long mimalloc keeps free pages then, in milliseconds. Its default is a second, in which reads can free their budget many times.
+const PURGE_DELAY_MS: libc::c_long = 10;
+/// mimalloc's number for that option, which its crate does not name.
+const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 /// The file that says which processes get huge pages.
 #[cfg(target_os = "linux")]
 const SWITCH: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
@@ -51,13 +60,51 @@ pub fn return_large_blocks() {
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub fn return_large_blocks() {}
 
+/// Call this before there are threads. If the process has little memory, the allocators keep less of it, which costs some CPU.
+#[allow(unsafe_code, reason = "the allocators have no other way to be told")]
+pub fn keep_little_if_small() {
+    if braid_world::machine::memory(Path::new("/")).is_none_or(|bytes| bytes >= SMALL_BYTES) {
+        return;
+    }
+    // SAFETY: there is only one thread, and the call touches no memory of ours.
+    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
+    // Long reads fill the block cache from many threads. With an arena for each, what one frees is of no use to the others.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    // SAFETY: the same.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+    }
+}
+
 /// Returns free memory to the kernel after a burst. The allocator does so by itself only while the process keeps allocating, and after a
 /// burst a store may be idle for hours.
 pub async fn give_back() {
     let mut turns = tokio::time::interval(GIVE_BACK);
+    let (mut used, mut trimmed_at) = (cpu_time(), Duration::ZERO);
     loop {
         turns.tick().await;
         collect();
+        let before = std::mem::replace(&mut used, cpu_time());
+        // Trimming locks RocksDB's allocator for a moment, and a busy process would soon need the pages again.
+        if used - before < GIVE_BACK / 10 && used - trimmed_at > GIVE_BACK / 5 {
+            trimmed_at = used;
+            braid_world::world::off_thread(trim);
+        }
+    }
+}
+
+/// The CPU time that the process has used.
+fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
+}
+
+/// By itself, glibc returns only what is free at the end of an arena.
+fn trim() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    #[allow(unsafe_code, reason = "the C library has no other way to be asked")]
+    // SAFETY: the call touches no memory of ours, and any thread may make it.
+    unsafe {
+        libc::malloc_trim(0);
     }
 }
 
