@@ -157,6 +157,11 @@ impl Proxy {
         self.shared.in_flight.count() + self.shared.resting.count()
     }
 
+    /// Number of requests that wait for their turn.
+    pub fn queued(&self) -> usize {
+        self.shared.admission.waiting()
+    }
+
     /// Stops the heartbeat and everything that [`Proxy::serve`] has started. Wait for that to return.
     pub fn stop(&self) {
         self.stop.send_replace(true);

@@ -131,7 +131,7 @@ impl Restoration for RestoreService {
 
     async fn restore(&self, request: Request<Streaming<RestorePart>>) -> Result<Response<RestoreDone>, Status> {
         self.shared.root(&request).await?;
-        let restored = self.receive(request.into_inner()).await?;
+        let restored = Box::pin(self.receive(request.into_inner())).await?;
         // Placement hears at once that it is done.
         self.shared.presence.news().await;
         Ok(Response::new(restored))

@@ -144,7 +144,7 @@ async fn attempts(
     let mut attempt = 0;
     loop {
         let result = match request {
-            Request::DeleteRange(delete) => wipe::delete(shared, delete, attempt > 0, patience).await,
+            Request::DeleteRange(delete) => Box::pin(wipe::delete(shared, delete, attempt > 0, patience)).await,
             other => alone_or_locked(shared, other, attempt > 0, patience).await,
         };
         match result {

@@ -68,7 +68,7 @@ pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, patience: 
     }
     let mut attempt = 0;
     let (first, walk) = loop {
-        match Walk::begin(&shared, &request, patience.renewed()).await {
+        match Box::pin(Walk::begin(&shared, &request, patience.renewed())).await {
             Err(status) if overtaken(&status, request.revision) && !patience.renewed().is_over() => {
                 tokio::time::sleep(retry::pause(attempt)).await;
                 attempt += 1;

@@ -9,6 +9,7 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -170,7 +171,8 @@ impl Front {
         if let Some(caller) = &self.caller {
             request.extensions_mut().insert(caller.clone());
         }
-        let (received, is_unary) = (counted.received(), !counted.streams());
+        let received = counted.received().map(|counter| (counter, Arc::<AtomicBool>::default()));
+        let (has_asked, is_unary) = (received.as_ref().map(|(_, has_asked)| Arc::clone(has_asked)), !counted.streams());
         let caller = decision.is_some().then(|| Caller::new(self.client.flow));
         let (slot, stage) = match decision {
             None => (None, Stage::Answer(self.services.call(request, received, is_unary))),
@@ -186,7 +188,7 @@ impl Front {
             Some(Decision::Refuse) => return FrontFuture::refusing(counted, request, admission::refusal()),
         };
         let recording = self.meter.as_ref().map(|meter| Recording::begin(meter, &counted)).unwrap_or_default();
-        let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call });
+        let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call, has_asked });
         FrontFuture { call, recording, work: Work { stage, slot, caller } }
     }
 
@@ -236,16 +238,22 @@ impl Front {
 }
 
 impl Services {
-    /// Begins a gRPC call. `received` counts the client's messages, if they are a stream.
-    fn call<B>(&self, request: Request<B>, received: Option<Counter>, is_unary: bool) -> PendingResponse
+    /// Begins a gRPC call. If the client's messages are a stream, `received` counts them, and notes the first.
+    fn call<B>(
+        &self,
+        request: Request<B>,
+        received: Option<(Counter, Arc<AtomicBool>)>,
+        is_unary: bool,
+    ) -> PendingResponse
     where
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
         B::Error: Into<BoxError> + Send + 'static,
     {
         let wants_leader = is_unary && request.headers().get(&WANTS_LEADER).is_some_and(|it| it == "true");
         let answer = match received {
-            Some(counter) => {
-                self.dispatch(request.map(|body| axum::body::Body::new(MessageCounter::new(body, counter))))
+            Some((counter, has_asked)) => {
+                let counted = |body| axum::body::Body::new(MessageCounter::new(body, counter).noting(has_asked));
+                self.dispatch(request.map(counted))
             }
             None => self.dispatch(request),
         };
@@ -337,6 +345,8 @@ struct Call {
     place: Option<Place>,
     /// Calls that take longer are logged. The time of streaming the responses does not count.
     slow: Option<Duration>,
+    /// If the client's messages are a stream: whether one has arrived.
+    has_asked: Option<Arc<AtomicBool>>,
 }
 
 impl FrontFuture {
@@ -361,7 +371,7 @@ impl FrontFuture {
             }
             Ok(response)
         };
-        Self::plain(Some(Call { counted, place: None, slow: None }), Box::pin(answer))
+        Self::plain(Some(Call { counted, place: None, slow: None, has_asked: None }), Box::pin(answer))
     }
 }
 
@@ -390,7 +400,7 @@ impl Future for FrontFuture {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { recording, work, .. } = &mut *self;
         let mut answer = large::written(ready!(recording.enter(|| work.poll(context)))?);
-        let Some(Call { counted, place, slow }) = self.call.take() else { return Poll::Ready(Ok(answer)) };
+        let Some(Call { counted, place, slow, has_asked }) = self.call.take() else { return Poll::Ready(Ok(answer)) };
         if let Some(limit) = slow.filter(|_| !counted.streams()) {
             tell_if_slow(counted.name(), counted.took(), limit);
         }
@@ -405,7 +415,13 @@ impl Future for FrontFuture {
                 let (ticket, sent) = (place.map(|place| place.of_client), counted.sent());
                 answer = answer.map(|body| {
                     let body = MessageCounter::new(body, sent);
-                    Body::new(Streaming { body, counted: Some(counted), slot: self.work.slot.take(), _ticket: ticket })
+                    Body::new(Streaming {
+                        body,
+                        counted: Some(counted),
+                        slot: self.work.slot.take(),
+                        has_asked,
+                        _ticket: ticket,
+                    })
                 });
             }
             // A unary call that has begun its response has succeeded.
@@ -430,6 +446,7 @@ struct Streaming {
     body: MessageCounter<Body>,
     counted: Option<call_metrics::Call>,
     slot: Option<Slot>,
+    has_asked: Option<Arc<AtomicBool>>,
     _ticket: Option<Ticket>,
 }
 
@@ -441,7 +458,15 @@ impl hyper::body::Body for Streaming {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+            // A stream on which nothing was asked is no load.
+            let is_idle =
+                self.slot.is_some() && self.has_asked.as_ref().is_some_and(|has| !has.load(Ordering::Relaxed));
+            if let Some(slot) = self.slot.take_if(|_| is_idle) {
+                slot.end(Outcome::Withdrawn);
+            }
+            return Poll::Pending;
+        };
         let code = match &frame {
             Some(Ok(frame)) => frame.trailers_ref().map(|trailers| code_of(trailers).unwrap_or(Code::Unknown)),
             Some(Err(_)) | None => Some(Code::Unknown),

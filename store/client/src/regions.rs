@@ -37,7 +37,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::admission::{Outcome, caller};
+use crate::admission::{Outcome, Slot, caller};
 use crate::bound::no_leader;
 use crate::deadline::Patience;
 use crate::lost::lost;
@@ -99,6 +99,9 @@ pub enum NoAnswer {
     /// The error for the client.
     Failed(Status),
 }
+
+/// The answer to one attempt, and the store that has sent it.
+type AttemptAnswer = Result<(StoreId, region_response::Result), NoAnswer>;
 
 /// The attempts of one request so far.
 #[derive(Default)]
@@ -188,11 +191,8 @@ impl RegionClient {
             }
             let begun = batch::now();
             let question = Question { key: ask.anchor, op: ask.op, kind };
-            let answer = self.attempt(&route, store, question, &mut attempts.in_hand, patience).await;
-            if let Some(slot) = slot {
-                slot.end(outcome(&answer));
-            }
-            let refusal = match answer {
+            let in_hand = &mut attempts.in_hand;
+            let refusal = match end_slot(self.attempt(&route, store, question, in_hand, patience).await, slot) {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,
                 Ok((from, answer)) => {
                     if !any_replica {
@@ -546,13 +546,16 @@ fn result_of(answer: Option<RegionResponse>) -> Result<region_response::Result, 
     Ok(answer.result.unwrap_or_else(|| region_response::Result::Refusal(Refusal::default())))
 }
 
-/// What the end of an attempt says about the load of its store.
-fn outcome(answer: &Result<(StoreId, region_response::Result), NoAnswer>) -> Outcome {
-    match answer {
-        Ok((_, region_response::Result::Refusal(_))) => Outcome::Withdrawn,
-        Ok(_) => Outcome::Served,
-        Err(_) => Outcome::Unanswered,
+/// Gives the slot of an attempt back, and passes its answer on. As a variable, the answer would enlarge the future of every request.
+fn end_slot(answer: AttemptAnswer, slot: Option<Slot>) -> AttemptAnswer {
+    if let Some(slot) = slot {
+        slot.end(match &answer {
+            Ok((_, region_response::Result::Refusal(_))) => Outcome::Withdrawn,
+            Ok(_) => Outcome::Served,
+            Err(_) => Outcome::Unanswered,
+        });
     }
+    answer
 }
 
 impl<'a> Attempts<'a> {

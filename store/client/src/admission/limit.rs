@@ -20,8 +20,12 @@ use tokio::time::Instant;
 /// The spare slots, and so the burst that begins at once. They are cut while requests take more than two horizons, or fail.
 const SPARE_MAX: usize = 256;
 const SPARE_MIN: usize = 4;
+/// The spare slots as long as no more were used. The next burst may consist of heavy requests, and arrive at every proxy.
+const SPARE_IDLE: usize = 32;
 /// So few requests are taken not to delay each other. The limit gets below this if they take more than two horizons.
 const FEW: usize = 3 * SPARE_MIN;
+/// So many periods in a row have to show that few requests are slow. For a moment, the load of other proxies looks the same.
+const EVIDENCE_PERIODS: u32 = 5;
 /// A request is passed when one is served that began this many horizons later. With fewer, a flood of slow requests would get past the limit
 /// whenever quick ones run beside it.
 const PASSED_HORIZONS: u32 = 3;
@@ -55,8 +59,10 @@ pub struct Admitted {
 pub struct Limit {
     target: Duration,
     horizon: Duration,
-    /// How long requests take when they are few; `None` before the first one.
-    base: Option<Duration>,
+    /// How long requests take when they are few.
+    base: Duration,
+    /// For how many periods in a row they have been few, and the shortest time in these.
+    evidence: Option<(u32, Duration)>,
     spare: usize,
     /// The requests in progress that were not passed, by their beginning.
     counted: Tally,
@@ -102,8 +108,9 @@ impl Limit {
         Self {
             target,
             horizon: target,
-            base: None,
-            spare: SPARE_MAX,
+            base: Duration::ZERO,
+            evidence: None,
+            spare: SPARE_IDLE,
             counted: Tally::default(),
             served: Tally::default(),
             progressed: now,
@@ -124,7 +131,7 @@ impl Limit {
     pub fn begin(&mut self, now: Instant, deadline: Instant) -> Admitted {
         if self.counted.sum == 0 {
             if now - self.progressed > self.horizon * IDLE_HORIZONS {
-                (self.spare, self.took) = (SPARE_MAX, Duration::ZERO);
+                (self.spare, self.took) = (SPARE_IDLE, Duration::ZERO);
             }
             self.progressed = now;
         }
@@ -185,7 +192,7 @@ impl Limit {
     /// The latest time at which a request that arrives `now` is worth beginning.
     pub fn last_start(&self, now: Instant, deadline: Instant) -> Instant {
         let left = deadline - now;
-        let reserve = (self.took * 2).clamp(left / 2, left / 8 * 7);
+        let reserve = (self.took * 2).max(left / 2).min(left - left / 8);
         now + left - reserve.min(self.horizon * PASSED_HORIZONS)
     }
 
@@ -194,15 +201,20 @@ impl Limit {
         let took = period.took / period.ended;
         if period.served > 0 {
             self.took = took;
-            self.base = match self.base {
-                _ if period.counted_max <= FEW => Some(took),
-                base => base.map(|base| base.min(took)),
-            };
+            // In between, the limit is doing its work, and the time is that of the queue.
+            let is_unlimited = period.counted_max < self.spare;
+            let is_in_vain = self.spare == SPARE_MIN && took > self.horizon * 2 && period.served == period.ended;
+            let is_evidence = period.counted_max <= FEW && (is_unlimited || is_in_vain);
+            let (count, least) = self.evidence.unwrap_or((0, took));
+            self.evidence = is_evidence.then_some((count + 1, least.min(took)));
+            let confirmed = self.evidence.take_if(|(count, _)| *count == EVIDENCE_PERIODS);
+            self.base = confirmed.map_or(self.base.min(took), |(_, least)| least);
         }
         // Clients with short deadlines need shorter queues. The factor for the base is well below 2: otherwise proxies would take each
         // other's load for the base in turn, and their horizons would grow without end.
-        let wanted = self.target.min(period.allowed / period.ended / PASSED_HORIZONS).max(2 * GRAIN);
-        self.horizon = wanted.max(self.base.unwrap_or_default() * 5 / 4);
+        let allowed = period.allowed / period.ended;
+        let wanted = self.target.min(allowed / PASSED_HORIZONS).max(2 * GRAIN);
+        self.horizon = wanted.max((self.base * 5 / 4).min(allowed * 3 / 5));
         let served_share = f64::from(period.served) / f64::from(period.ended);
         if took > self.horizon * 2 || served_share < 0.5 {
             let used = self.spare.min(period.counted_max) as f64;
@@ -210,7 +222,7 @@ impl Limit {
         } else if took < self.horizon {
             // Near full load, doubling would overshoot.
             let more = if period.is_saturated && took > self.horizon / 4 { 1 } else { self.spare };
-            self.spare = (self.spare + more).min(SPARE_MAX);
+            self.spare = (self.spare + more).min((2 * period.counted_max).clamp(SPARE_IDLE, SPARE_MAX));
         }
         if period.is_saturated && period.served > 0 {
             let rate = f64::from(period.served) / (now - period.begun).as_secs_f64();

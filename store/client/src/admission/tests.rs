@@ -13,7 +13,7 @@ struct Server {
     cost: Duration,
     /// Added to each request, without delaying others.
     distance: Duration,
-    free_at: Mutex<Instant>,
+    free_at: Arc<Mutex<Instant>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ enum End {
 
 impl Server {
     fn new(rate: u32, distance: Duration) -> Arc<Self> {
-        let free_at = Mutex::new(Instant::now());
+        let free_at = Arc::new(Mutex::new(Instant::now()));
         Arc::new(Self { admission: Admission::new(TARGET), cost: SECOND / rate, distance, free_at })
     }
 
@@ -98,6 +98,16 @@ async fn a_flood_is_served_at_full_speed_and_the_rest_refused_at_once_while_a_li
 }
 
 #[tokio::test(start_paused = true)]
+async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
+    let server = Server::new(100, Duration::from_millis(5));
+    let proxy =
+        |()| Arc::new(Server { admission: Admission::new(TARGET), free_at: Arc::clone(&server.free_at), ..*server });
+    let proxies = [(); 3].map(proxy);
+    let ends = offer(400, 20, |number| Arc::clone(&proxies[number as usize % 3]).call(1, SECOND)).await;
+    assert!(served(&ends).len() > 900 && !ends.contains(&End::TimedOut), "{} served", served(&ends).len());
+}
+
+#[tokio::test(start_paused = true)]
 async fn quick_requests_beside_a_flood_of_slow_ones_do_not_let_it_in() {
     let server = Server::new(200, Duration::ZERO);
     let quick = |_| {
@@ -162,6 +172,7 @@ async fn a_request_that_leaves_at_its_turn_gives_its_slot_back() {
     let queue = |connection, is_crowded| admission.queue(Flow::new("host", connection), now, now + SECOND, is_crowded);
     let waiting: Vec<_> = (0..9).map(|_| queue(1, false)).collect();
     assert!(queue(1, true).is_none() && queue(2, true).is_some(), "the last places are for those who have few");
+    drop(admission.queue(Flow::new("host", 3), now, now + Duration::from_nanos(5), false));
     assert_eq!(admission.waiting(), 9);
     slots.pop();
     assert!(admission.waiting() == 8 && enter().is_none());
