@@ -138,8 +138,12 @@ impl Recipes {
     /// Waits until `prefix` has no keys that were created before `own`.
     async fn wait_for_turn(&self, prefix: &Bytes, own: i64, by: &By) -> Result<(), Status> {
         loop {
-            let request =
-                RangeRequest { sort_order: SortOrder::Descend as i32, max_create_revision: own - 1, ..first(prefix) };
+            let request = RangeRequest {
+                sort_order: SortOrder::Descend as i32,
+                max_create_revision: own - 1,
+                keys_only: true,
+                ..first(prefix)
+            };
             let answer = self.range(request, by).await?;
             let Some(before) = answer.kvs.into_iter().next() else { return Ok(()) };
             let seen = answer.header.unwrap_or_default().revision;

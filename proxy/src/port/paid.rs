@@ -1,17 +1,20 @@
 //! Pays for the messages of calls that tonic serves: for a request while it arrives, and for a response until the socket has taken it.
 //!
 //! A request is paid for when its length is known, as if it were a write. If there is no room, it is refused. It cannot wait: what its client
-//! has sent would wait in the connection, uncounted, and block the other calls there.
+//! has sent would wait in the connection, uncounted, and block the other calls there. A message that stops arriving ends its
+//! call, and gives its memory back.
 
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use braid_proto::budget::{Budget, Charge};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::{Body, Frame, SizeHint};
+use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tower::{BoxError, Service};
 
@@ -35,10 +38,10 @@ where
     A::Error: Into<BoxError>,
 {
     let bytes_max = if request.uri().path().starts_with(RESTORE) { 0 } else { shared.config.receive_bytes_max() };
-    let budget = shared.budget().clone();
+    let (budget, timeout) = (shared.budget().clone(), shared.config.request_timeout);
     let receiving = |body| {
         let (budget, prefixes) = (budget.clone(), Prefixes::default());
-        axum::body::Body::new(Receiving { body, budget, bytes_max, prefixes, paid: None })
+        axum::body::Body::new(Receiving { body, budget, bytes_max, prefixes, paid: None, timeout, stall: None })
     };
     let answer = service.call(request.map(receiving));
     Box::pin(async move { Ok(answer.await?.map(|body| tonic::body::Body::new(Sending { body, budget }))) })
@@ -54,6 +57,9 @@ struct Receiving<B> {
     /// For the message that has begun to arrive. One that is refused is read to its end and dropped, because HTTP/2 closes a connection
     /// after many frames for calls that have ended.
     paid: Option<Result<Charge, Status>>,
+    /// How long such a message may pause, and the end of the current pause.
+    timeout: Duration,
+    stall: Option<Pin<Box<Sleep>>>,
 }
 
 impl<B> Body for Receiving<B>
@@ -67,7 +73,18 @@ where
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let me = self.get_mut();
         loop {
-            let frame = ready!(Pin::new(&mut me.body).poll_frame(context)).map(|frame| frame.map_err(Into::into));
+            let Poll::Ready(frame) = Pin::new(&mut me.body).poll_frame(context) else {
+                if me.paid.is_none() {
+                    return Poll::Pending;
+                }
+                ready!(me.stall.get_or_insert_with(|| Box::pin(sleep(me.timeout))).as_mut().poll(context));
+                let why =
+                    format!("braid: the rest of a request has not arrived for {:?}; it has not happened", me.timeout);
+                me.paid = None;
+                return Poll::Ready(Some(Err(Status::deadline_exceeded(why).into())));
+            };
+            me.stall = None;
+            let frame = frame.map(|frame| frame.map_err(Into::into));
             let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
             let begins = data.is_some_and(|data| me.prefixes.count(data) > 0);
             let incomplete = data.and(me.prefixes.incomplete());

@@ -16,7 +16,7 @@ use braid_proto::key::prefix_end;
 use braid_proto::pb::ClientBound;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::follow::Follow;
 use super::place::Place;
@@ -106,8 +106,10 @@ async fn campaign(recipes: &Arc<Recipes>, request: CampaignRequest, by: &By) -> 
     if !place.is_first {
         let withdrawal = place.withdrawal();
         let waited = place.wait_for_turn(by).await;
-        // After an error, the candidate may call again and keep its place.
-        withdrawal.keep();
+        // After an error, the candidate may call again and keep its place. But a refusal says that nothing has happened.
+        if !waited.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted) {
+            withdrawal.keep();
+        }
         waited?.ok_or_else(|| Status::unknown("election: session is expired"))?;
     }
     let leader = LeaderKey { name, key: place.key, rev: place.created, lease: place.lease };

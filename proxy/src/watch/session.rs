@@ -33,7 +33,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_insight::load::Usage;
-use braid_proto::budget::Budget;
+use braid_proto::budget::{Budget, Charge, UNCOUNTED_BYTES};
 use braid_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -145,6 +145,8 @@ struct Watch {
     /// The watched range; kept only while its start may be in the future.
     ahead: Option<Box<KeyRange>>,
     _ticket: Option<Ticket>,
+    /// For long keys.
+    _charge: Option<Box<Charge>>,
 }
 
 /// Everything that is waiting for one bound.
@@ -524,6 +526,11 @@ impl Session {
             limits_reached::reached(ClientBound::Memory);
             return self.refuse(TOO_MANY, bound.revision);
         }
+        // The range is kept here and at its source.
+        let bytes = 2 * (range.start.len() + range.end.len());
+        let Ok(charge) = self.memory.as_ref().map(|memory| memory.budget.take(bytes)).transpose() else {
+            return self.refuse(TOO_MANY, bound.revision);
+        };
         let from_now = request.start_revision == 0;
         let next = bound.revision + 1;
         let start = if from_now { next } else { request.start_revision.min(next) };
@@ -550,6 +557,7 @@ impl Session {
             stalled: false,
             ahead: (request.start_revision > next).then(|| Box::new(range.clone())),
             _ticket: ticket.flatten(),
+            _charge: charge.filter(|_| bytes >= UNCOUNTED_BYTES).map(Box::new),
         };
         self.subscribe(watch, Wanted { range, start, prev_kv: request.prev_kv });
     }

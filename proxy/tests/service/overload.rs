@@ -4,11 +4,15 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use braid_proto::error;
-use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
+use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use braid_proto::etcd::etcdserverpb::{LeaseKeepAliveRequest, WatchRequest};
 use braid_proto::key::lease_key;
+use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::join_all;
 use tonic::Code;
+use tower::ServiceExt as _;
 
 use crate::client::{Client, range};
 use crate::clock;
@@ -82,4 +86,35 @@ async fn a_store_that_answers_nothing_keeps_out_neither_other_keys_nor_keep_aliv
     client.put("b", "1").await.expect("served");
     assert!(!flood.is_finished());
     flood.abort();
+}
+
+#[tokio::test]
+async fn watch_streams_on_which_nothing_is_asked_are_no_load() {
+    let cluster = Cluster::watched(&[]).await;
+    let (watches, mut client) = (WatchClient::new(cluster.channel().await), cluster.client().await);
+    let open = |_| {
+        let mut watches = watches.clone();
+        async move { watches.watch(futures::stream::pending::<WatchRequest>()).await.expect("opened") }
+    };
+    let _idle = join_all((0..300).map(open)).await;
+    let mut put = std::pin::pin!(client.put("k", "1"));
+    let mut queued = 0;
+    let served = std::future::poll_fn(|context| {
+        queued = queued.max(cluster.proxy.queued());
+        context.waker().wake_by_ref();
+        put.as_mut().poll(context)
+    });
+    served.await.expect("served");
+    assert_eq!(queued, 0);
+}
+
+#[tokio::test]
+async fn an_upload_that_stalls_ends_and_gives_its_memory_back() {
+    let cluster = Cluster::impatient(Duration::from_millis(300)).await;
+    let prefix = futures::stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(&[0, 0, 16, 0, 0, 10]))]);
+    let body = tonic::body::Body::new(axum::body::Body::from_stream(prefix.chain(futures::stream::pending())));
+    let request = http::Request::post("/etcdserverpb.KV/Put").header("content-type", "application/grpc").body(body);
+    let response = cluster.channel().await.oneshot(request.expect("a request")).await.expect("answered");
+    let status = tonic::Status::from_header_map(response.headers()).expect("an error");
+    assert!(status.message().contains("the rest of a request has not arrived"), "{status}");
 }
