@@ -1,4 +1,5 @@
-//! The default sizes of a store's caches and buffers, and of the budget for requests, from the memory of the machine or of the process's control group.
+//! The default sizes of a store's caches and buffers, and of the budget for requests, from the memory of the machine or of the process's
+//! control group.
 
 use std::path::Path;
 

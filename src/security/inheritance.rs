@@ -219,8 +219,8 @@ impl Inheritance {
     }
 }
 
-/// For each wanted kind: the guard of the first member that has it by a flag, with the names of other such members. Otherwise the one that is held, which may be newer than what
-/// other processes have inherited. Otherwise one of those.
+/// For each wanted kind: the guard of the first member that has it by a flag, with the names of other such members. Otherwise the one that
+/// is held, which may be newer than what other processes have inherited. Otherwise one of those.
 fn choose(wanted: &[GuardKind], held: &[Guard], answers: &[Guards]) -> Vec<Guard> {
     let of_kind = |kind: &GuardKind| {
         let offered = answers.iter().flat_map(|answer| &answer.lists);

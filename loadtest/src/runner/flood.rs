@@ -84,6 +84,7 @@ impl Flood {
             }
             let done = run.start.elapsed();
             if done < began + TICK {
+                // An open loop goes by the clock: waking up for answers would let the servers set its pace.
                 thread::sleep(began + TICK - done);
                 run.tally.rest(done..run.start.elapsed());
             }
