@@ -7,7 +7,8 @@ use bytes::Bytes;
 use super::*;
 use crate::{Config, Kind, Planner, Priority, RegionNews, Step};
 
-const WELL: StorePace = StorePace { sync_ms: 2, late_ms: 0, round_trip_ms: 1, busy_percent: 0, machine_percent: 0 };
+const WELL: StorePace =
+    StorePace { sync_ms: 2, late_ms: 0, round_trip_ms: 1, busy_percent: 0, machine_percent: 0, wait_ms: 0 };
 
 fn disk(sync_ms: u32) -> StorePace {
     StorePace { sync_ms, ..WELL }
