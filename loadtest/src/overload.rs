@@ -7,15 +7,12 @@
 //! Every measurement has a new cluster, so that none inherits the queues or the compactions of another.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use tempfile::TempDir;
-use tokio::task::spawn_blocking;
 
 use crate::cluster::{Binary, Cluster, Setup, System, disk_folder};
 use crate::compare::READY;
@@ -24,7 +21,7 @@ use crate::keys::KeySpace;
 use crate::loader::Loader;
 use crate::metrics::Page;
 use crate::runner::DRAIN;
-use crate::runner::flood::{Counts, Flood, Pace, Request, Tally};
+use crate::runner::flood::{Counts, Flood, Pace, Request, Running, Tally};
 
 pub mod chart;
 mod cores;
@@ -136,13 +133,7 @@ impl Trial {
     /// The figures of a flood with a window of this length, and of the light client beside it.
     fn new(flood: Tally, light: &Tally, window: Duration) -> Self {
         let (counts, rate) = (flood.window.counts, |count: u64| count as f64 / window.as_secs_f64());
-        let mut notes = Vec::new();
-        if !flood.kept_up() {
-            let (busy, late) = (100.0 * flood.busy(), 100 * counts.late / counts.due.max(1));
-            notes.push(format!(
-                "CANNOT KEEP UP: the generator was {busy:.0} % busy, and late for {late} % of the requests"
-            ));
-        }
+        let mut notes = Vec::from_iter(flood.doubt());
         for (whose, tally) in [("requests", &flood), ("puts of the light client", light)] {
             notes.extend(tally.errors.iter().map(|(text, count)| format!("{count} {whose} failed: {text}")));
         }
@@ -226,7 +217,8 @@ impl Bench<'_> {
         };
         let lease = lease::Renewed::grant(&flood.endpoints[0]).await?;
         let before = leaders_seen(&cluster).await?;
-        let (floods, lived) = lease.during(async { tokio::try_join!(on_thread(flood), on_thread(light)) }).await;
+        let floods = async { tokio::try_join!(Running::start(flood).finish(), Running::start(light).finish()) };
+        let (floods, lived) = lease.during(floods).await;
         let (flood, light) = floods?;
         let mut trial = Trial::new(flood, &light, half);
         match lived {
@@ -256,19 +248,6 @@ impl Bench<'_> {
         }
         Ok((home, cluster))
     }
-}
-
-/// Runs a flood on a thread of its own. It stops if the future is dropped.
-async fn on_thread(flood: Flood) -> anyhow::Result<Tally> {
-    struct Stop(Arc<AtomicBool>);
-    impl Drop for Stop {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
-    let stop = Stop(Arc::default());
-    let is_stopped = Arc::clone(&stop.0);
-    spawn_blocking(move || flood.run(&is_stopped)).await?
 }
 
 /// How many leaders the cluster has had. In braid the new leader counts a change, and in etcd every member that sees it.

@@ -1,4 +1,4 @@
-//! The benchmark of growth at a tiny size: its counters exist, and placement accepts its simulated stores.
+//! The benchmark of growth at a tiny size: its counters exist, it follows a store that joins, and placement accepts its simulated stores.
 
 use std::time::Duration;
 
@@ -8,11 +8,14 @@ use braid_loadtest::scale::growth::{Bench, Part, Plan, Row};
 
 use crate::harness::turn;
 
-fn measure(parts: &[Part]) -> Vec<Row> {
+fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
     let plan = Plan {
-        stores: Some(vec![3]),
+        stores: Some(vec![stores]),
         workloads: None,
-        limiter: None,
+        shares: Some(vec![70.0]),
+        store_cpu_percent: Some(0.0),
+        capped_rate: 1.0,
+        bears: Some(50.0),
         placements: 1,
         proxies: 1,
         regions: Some(3),
@@ -25,6 +28,8 @@ fn measure(parts: &[Part]) -> Vec<Row> {
         settled: Duration::ZERO,
         store_flags: Vec::new(),
         seed: 1,
+        logs: None,
+        traces: false,
     };
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     let (_turn, folder, mut rows) = (turn(), tempfile::tempdir().unwrap(), Vec::new());
@@ -36,13 +41,20 @@ fn measure(parts: &[Part]) -> Vec<Row> {
 
 #[test]
 fn puts_show_in_every_count() {
-    for row in measure(&[Part::Spreading, Part::Cost, Part::Watch]) {
+    for row in measure(&[Part::Spreading, Part::Cost, Part::Watch], 3) {
         let usage = &row.measured[0].usage;
         assert!(usage.counts.values().all(|count| *count > 0) && usage.busiest_threads.len() == 3, "{row:?}");
     }
 }
 
 #[test]
+fn puts_are_counted_while_a_store_joins() {
+    let row = measure(&[Part::Joining], 4).remove(0);
+    let puts = row.figures.iter().find(|figure| figure.name.starts_with("puts since")).unwrap();
+    assert!(puts.value > 0.0 && row.rebalanced.replicas.len() == 4, "{row:?}");
+}
+
+#[test]
 fn simulated_stores_report_to_each_new_leader() {
-    assert_eq!(measure(&[Part::Placement])[0].measured.len(), 3);
+    assert_eq!(measure(&[Part::Placement], 3)[0].measured.len(), 3);
 }

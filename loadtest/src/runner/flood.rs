@@ -20,9 +20,11 @@ use crate::client::Address;
 use crate::keys::{Distribution, KeySpace, Picker};
 
 mod request;
+mod running;
 mod tally;
 
 pub use request::Request;
+pub use running::Running;
 use tally::Outcome;
 pub use tally::{Counts, Period, Tally};
 
@@ -67,12 +69,22 @@ const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)
 impl Flood {
     /// Runs it on this thread. No further request is due once `stop` is set.
     pub fn run(&self, stop: &AtomicBool) -> anyhow::Result<Tally> {
+        self.run_telling(stop, drop)
+    }
+
+    /// The same; `tell` receives each second when it has passed.
+    fn run_telling(&self, stop: &AtomicBool, mut tell: impl FnMut(Period)) -> anyhow::Result<Tally> {
         let mut run = Run::new(self)?;
-        let mut end = self.warmup + self.duration;
+        let (mut end, mut told) = (self.warmup + self.duration, 0);
         loop {
             let began = run.start.elapsed();
             if stop.load(Ordering::Relaxed) {
                 end = end.min(began);
+                run.tally.end_window(end);
+            }
+            while told < began.as_secs() {
+                tell(std::mem::take(&mut run.tally.recent));
+                told += 1;
             }
             run.receive();
             let now = run.start.elapsed();

@@ -12,8 +12,8 @@
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::atomic::AtomicU64;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -23,12 +23,12 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
+use super::DRAIN;
 use super::worker::{Measured, PAUSE_AFTER_ERROR, Share, Worker};
-use super::{DRAIN, Plan};
 use crate::client::Address;
 use crate::clock::Clock;
+use crate::workload::Trouble;
 use crate::workload::unary::Unary;
-use crate::workload::{Common, Trouble};
 
 mod hpack;
 pub(crate) mod http2;
@@ -55,19 +55,9 @@ pub(super) fn run(
     // This closes the connections of the preparation.
     drop(runtime);
     match clock {
-        Some(clock) => crew.run(clock, done, &AtomicBool::new(false)),
+        Some(clock) => crew.run(clock, done),
         None => Ok(Measured::default()),
     }
-}
-
-/// Runs a whole plan on this thread, and ends early once `stop` is set. `done` counts the successful operations meanwhile.
-pub(crate) fn run_until(plan: &Plan, done: &AtomicU64, stop: &AtomicBool) -> anyhow::Result<Measured> {
-    let common = Arc::new(Common::new(plan.lease_ttl()));
-    let share = Share { plan, number: 0, threads: 1, connections: plan.layout().0, common: &common };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let crew = Crew::new(share, LocalSet::new().block_on(&runtime, share.prepare())?)?;
-    drop(runtime);
-    crew.run(Clock::from_now(plan.warmup, plan.duration), done, stop)
 }
 
 /// The workers of a thread, and their connections.
@@ -105,14 +95,11 @@ impl Crew {
         Ok(Self { lines, workers: callers, resting: VecDeque::new(), busy, measured: Measured::default() })
     }
 
-    fn run(mut self, mut clock: Clock, done: &AtomicU64, stop: &AtomicBool) -> anyhow::Result<Measured> {
+    fn run(mut self, clock: Clock, done: &AtomicU64) -> anyhow::Result<Measured> {
         let mut ended = Vec::new();
         let mut now = Instant::now();
         (0..self.workers.len()).for_each(|worker| self.next(worker, now, clock));
         while self.busy > 0 && now < clock.end + DRAIN {
-            if stop.load(Ordering::Relaxed) {
-                clock.end = clock.end.min(now);
-            }
             for line in self.wait(clock.end + DRAIN)? {
                 self.lines[line].receive(&mut ended)?;
                 now = Instant::now();
@@ -252,7 +239,7 @@ mod tests {
         let (resting, measured) = (VecDeque::new(), Measured::default());
         let crew = Crew { lines: vec![line], workers: Vec::new(), resting, busy: 1, measured };
         let clock = Clock::from_now(Duration::ZERO, Duration::from_secs(60));
-        let error = crew.run(clock, &AtomicU64::new(0), &AtomicBool::new(false)).unwrap_err().to_string();
+        let error = crew.run(clock, &AtomicU64::new(0)).unwrap_err().to_string();
         assert!(error.contains("closed the connection"), "{error}");
     }
 

@@ -44,7 +44,8 @@ impl Replicas {
         Ok(Self::of(&admin.regions().await?))
     }
 
-    fn of(regions: &[RegionState]) -> Self {
+    /// The state of these regions.
+    pub fn of(regions: &[RegionState]) -> Self {
         let known = regions.iter().filter_map(|state| state.report.as_ref()?.region.as_ref());
         Self(known.map(|region| (region.id, region.peers.iter().map(|peer| peer.store_id).collect())).collect())
     }

@@ -104,15 +104,20 @@ impl Limiter {
         fs::create_dir(&folder)
             .with_context(|| format!("cannot make the control group {}: CPU shares need root", folder.display()))?;
         let group = Group { folder };
+        self.apply(&group)?;
+        group.write("cgroup.procs", &pid.to_string())?;
+        Ok(group)
+    }
+
+    /// Gives a group this share.
+    pub fn apply(&self, group: &Group) -> anyhow::Result<()> {
         match self.version {
             Version::One => {
                 group.write("cpu.cfs_period_us", &self.share.period.to_string())?;
-                group.write("cpu.cfs_quota_us", &self.share.quota.to_string())?;
+                group.write("cpu.cfs_quota_us", &self.share.quota.to_string())
             }
-            Version::Two => group.write("cpu.max", &format!("{} {}", self.share.quota, self.share.period))?,
+            Version::Two => group.write("cpu.max", &format!("{} {}", self.share.quota, self.share.period)),
         }
-        group.write("cgroup.procs", &pid.to_string())?;
-        Ok(group)
     }
 }
 

@@ -37,6 +37,8 @@ pub struct Setup {
     pub store_flags: Vec<String>,
     /// Each store's share of a CPU.
     pub limiter: Option<Limiter>,
+    /// The folder for the processes' logs; none: the cluster's.
+    pub logs: Option<PathBuf>,
 }
 
 /// A running cluster. Its processes are killed when it is dropped; its files stay.
@@ -108,6 +110,13 @@ impl Cluster {
     pub async fn grow_to(&mut self, stores: usize) -> anyhow::Result<()> {
         self.spawn_stores(stores.saturating_sub(self.stores.len()))?;
         self.stores_up().await
+    }
+
+    /// Changes the share of all stores, present and future. The cluster must have been started with one.
+    pub fn limit(&mut self, limiter: Limiter) -> anyhow::Result<()> {
+        self.stores.iter().filter_map(|store| store.group.as_ref()).try_for_each(|group| limiter.apply(group))?;
+        self.setup.limiter = Some(limiter);
+        Ok(())
     }
 
     /// How many stores there are.
@@ -277,7 +286,7 @@ impl Cluster {
             args: std::iter::once(role.to_owned()).chain(flags).chain(more.iter().cloned()).collect(),
             env: Vec::new(),
             env_hidden_prefixes: vec!["BRAID_".into()],
-            log: home.join("log"),
+            log: self.setup.logs.as_ref().unwrap_or(&self.folder).join(format!("{name}.log")),
         })?;
         Ok((process, data_dir))
     }
@@ -306,6 +315,7 @@ mod tests {
             placement_flags: Vec::new(),
             store_flags: Vec::new(),
             limiter: None,
+            logs: None,
         }
     }
 

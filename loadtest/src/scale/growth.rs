@@ -1,7 +1,7 @@
 //! Measures what more stores gain, and what they cost. Each [`Part`] starts clusters of its own, and yields a [`Row`] for each number of
-//! stores: the figures that have goals, and the counts that explain them.
+//! stores and each load: the figures that have goals, and the counts that explain them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::balance::{self, Rebalanced, Replicas};
-use super::cgroup::Limiter;
+use super::cgroup::{Limiter, ROOT};
 use super::cluster::{Cluster, Setup};
 use super::usage::{Meter, Usage};
 use crate::cluster::Binary;
@@ -23,14 +23,22 @@ use crate::report::Report;
 use crate::runner;
 use crate::workload::Workload;
 
+mod cap;
 pub mod chart;
 mod cost;
 mod idle;
+mod joining;
 mod placement;
 mod spreading;
 pub mod table;
+mod trial;
 mod watch;
 
+pub use cap::Cap;
+
+/// A cluster that grows begins with this many stores.
+const FIRST_STORES: usize = 3;
+const CLIENTS_PER_CAPPED_STORE: usize = 128;
 /// Transactions in flight while the keys are written: few, so that limited stores answer each in time.
 const FILLERS: usize = 8;
 /// Regions for each store that are enough for an even balance.
@@ -47,7 +55,11 @@ const QUICK_MOVES: [(&str, &str); 4] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
-    /// Puts per second while a cluster grows by itself: 3,6,12 stores, from one region
+    /// What clients notice while 3 capped stores become 6: at 50,70,120 % of what they bear
+    Joining,
+    /// The same without a cap: at 70 %
+    Uncapped,
+    /// Capacity once the load has spread from one region: 3,6,12 capped stores
     Spreading,
     /// CPU of all roles for an operation: 3,6,12,24 stores with 64 regions each
     Cost,
@@ -66,8 +78,14 @@ pub struct Plan {
     pub stores: Option<Vec<usize>>,
     /// The workloads: puts, gets.
     pub workloads: Option<Vec<Workload>>,
-    /// Each store's share of a CPU while spreading; none: no limit.
-    pub limiter: Option<Limiter>,
+    /// Loads while stores join, in percent of what the first stores bear.
+    pub shares: Option<Vec<f64>>,
+    /// A capped store's percentage of a CPU; 0: no limit; none: the one that gives `capped_rate`.
+    pub store_cpu_percent: Option<f64>,
+    /// Puts per second that three capped stores should bear.
+    pub capped_rate: f64,
+    /// Puts per second that they bear with `store_cpu_percent`; none: it is measured in each round.
+    pub bears: Option<f64>,
     /// Members of placement's group.
     pub placements: usize,
     /// Proxies.
@@ -93,6 +111,10 @@ pub struct Plan {
     pub store_flags: Vec<String>,
     /// Makes keys and values repeatable.
     pub seed: u64,
+    /// Each cluster leaves its logs in a new folder below this one.
+    pub logs: Option<PathBuf>,
+    /// Whether a line is printed every few seconds while stores join.
+    pub traces: bool,
 }
 
 /// The results of one part with one number of stores.
@@ -102,6 +124,10 @@ pub struct Row {
     pub part: Part,
     /// Number of stores.
     pub stores: usize,
+    /// The load while stores joined, in percent of what the first stores bear.
+    pub share_percent: Option<f64>,
+    /// All zero in parts whose clusters do not grow under load.
+    pub cap: Cap,
     /// How the cluster was balanced.
     pub rebalanced: Rebalanced,
     /// What a reader of the figures must know.
@@ -110,7 +136,7 @@ pub struct Row {
     pub measured: Vec<Measured>,
     /// What the summary shows.
     pub figures: Vec<Figure>,
-    /// Spreading: seconds since the new stores were started, and the puts per second just before.
+    /// Seconds since the new stores were started, and the puts per second just before.
     pub timeline: Vec<(f64, f64)>,
 }
 
@@ -131,7 +157,7 @@ pub struct Measured {
 pub struct Figure {
     /// What it is, with its unit.
     pub name: String,
-    /// Its value.
+    /// Its value. The time until something that did not happen is infinite.
     pub value: f64,
     /// What matters is its ratio to the value with the fewest stores.
     pub is_relative: bool,
@@ -149,6 +175,11 @@ pub struct Bench<'a> {
 }
 
 impl Part {
+    /// Whether stores join under load.
+    pub fn grows(self) -> bool {
+        matches!(self, Self::Joining | Self::Uncapped | Self::Spreading)
+    }
+
     fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
@@ -158,11 +189,19 @@ impl Plan {
     /// Checks that these parts can be measured.
     pub fn check(&self, parts: &[Part]) -> anyhow::Result<()> {
         ensure!(!self.duration.is_zero(), "--seconds: must be above 0");
+        let is_positive = |number: &f64| number.is_finite() && *number > 0.0;
+        ensure!(self.shares.iter().flatten().all(is_positive), "--shares: must be above 0, as in 50,70,120");
+        ensure!(self.bears.iter().all(is_positive), "--bears: must be above 0");
+        ensure!(is_positive(&self.capped_rate), "--capped-rate: must be above 0");
         for &part in parts {
             let stores = self.stores(part);
             let most = *stores.last().context("--stores: give at least one number")?;
             ensure!(stores.is_sorted_by(|a, b| a < b), "--stores: the numbers must grow, as in 3,6,9");
             ensure!(stores[0] >= 3, "--stores: there are 3 replicas, so begin with at least 3 stores");
+            ensure!(!self.cells(part).is_empty(), "--stores: {} needs a number above 3, as in 3,6", part.name());
+            if matches!(part, Part::Joining | Part::Spreading) {
+                limiter(self.store_cpu_percent.unwrap_or(100.0))?;
+            }
             let regions = self.regions(part, most);
             ensure!(
                 regions > 0 && (regions <= self.keys.count || part == Part::Placement),
@@ -175,6 +214,7 @@ impl Plan {
 
     fn stores(&self, part: Part) -> Vec<usize> {
         self.stores.clone().unwrap_or_else(|| match part {
+            Part::Joining | Part::Uncapped => vec![6],
             Part::Spreading => vec![3, 6, 12],
             Part::Cost => vec![3, 6, 12, 24],
             Part::Watch => vec![3, 12],
@@ -183,10 +223,22 @@ impl Plan {
         })
     }
 
+    /// The number of stores of each row of a part, with its share if the part has any.
+    fn cells(&self, part: Part) -> Vec<(usize, Option<f64>)> {
+        let stores = self.stores(part).into_iter();
+        let usual: &[f64] = match part {
+            Part::Joining => &[50.0, 70.0, 120.0],
+            Part::Uncapped => &[70.0],
+            _ => return stores.map(|stores| (stores, None)).collect(),
+        };
+        let (grown, shares) = (stores.filter(|&stores| stores > FIRST_STORES), self.shares.as_deref().unwrap_or(usual));
+        grown.flat_map(|stores| shares.iter().map(move |&share| (stores, Some(share)))).collect()
+    }
+
     fn regions(&self, part: Part, stores: usize) -> u64 {
         let stores = stores as u64;
         self.regions.unwrap_or(match part {
-            Part::Spreading => 1,
+            Part::Joining | Part::Uncapped | Part::Spreading => 1,
             Part::Cost => 64 * stores,
             Part::Watch => 4 * stores,
             Part::Idle => 8 * stores,
@@ -203,6 +255,7 @@ impl Plan {
             placement_flags: self.keys.split_flags(regions),
             store_flags: self.store_flags.clone(),
             limiter: None,
+            logs: None,
         }
     }
 
@@ -249,12 +302,20 @@ impl Row {
         Self {
             part,
             stores,
+            share_percent: None,
+            cap: Cap::default(),
             rebalanced,
             notes: Vec::new(),
             measured: Vec::new(),
             figures: Vec::new(),
             timeline: Vec::new(),
         }
+    }
+
+    /// What the rounds of one measurement have in common.
+    fn label(&self) -> String {
+        let load = self.share_percent.map(|share| format!(" at {share} %"));
+        format!("{} stores{}", self.stores, load.unwrap_or_default())
     }
 
     fn add_absolute(&mut self, name: &str, value: f64) {
@@ -295,15 +356,17 @@ impl Measured {
 
 impl Bench<'_> {
     /// Measures the parts; `tell` receives each row as soon as it is complete. A part that fails does not stop the others, but makes this
-    /// fail in the end, as does a measurement with a failed operation.
+    /// fail in the end, as does a failed operation in a closed loop.
     pub async fn run(self, parts: &[Part], tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
         let (mut failed, mut lost) = (Vec::new(), 0_u64);
+        // Chosen once, so that all parts and rounds have the same.
+        let mut percent = self.plan.store_cpu_percent;
         let mut tell = |row: Row| {
             lost += row.measured.iter().map(Measured::lost).sum::<u64>();
             tell(row);
         };
         for &part in parts {
-            if let Err(error) = self.run_part(part, &mut tell).await {
+            if let Err(error) = self.run_part(part, &mut percent, &mut tell).await {
                 eprintln!("{} has failed: {error:#}", part.name());
                 failed.push(part.name());
             }
@@ -313,26 +376,59 @@ impl Bench<'_> {
         Ok(())
     }
 
-    async fn run_part(self, part: Part, tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
-        for stores in self.plan.stores(part) {
-            eprintln!("{}: starting {stores} stores", part.name());
+    async fn run_part(self, part: Part, percent: &mut Option<f64>, tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
+        let cap = match part {
+            Part::Joining | Part::Spreading => {
+                let cap = match percent.zip(self.plan.bears) {
+                    Some((percent, bears)) => Cap { percent, bears },
+                    None => Cap::measure(self, part, *percent).await?,
+                };
+                *percent = Some(cap.percent);
+                cap
+            }
+            Part::Uncapped => Cap::measure(self, part, Some(0.0)).await?,
+            _ => Cap::default(),
+        };
+        for (stores, share_percent) in self.plan.cells(part) {
+            let row = Row { share_percent, cap, ..Row::new(part, stores, Rebalanced::default()) };
+            let label = row.label();
+            eprintln!("{}: starting {label}", part.name());
             let row = match part {
-                // One cluster goes through all the numbers.
-                Part::Spreading => return spreading::run(self, tell).await,
+                Part::Joining | Part::Uncapped => joining::run(self, row).await,
+                Part::Spreading => spreading::run(self, row).await,
                 Part::Cost => cost::run(self, stores).await,
                 Part::Watch => watch::run(self, stores).await,
                 Part::Idle => idle::run(self, stores).await,
                 Part::Placement => placement::run(self, stores).await,
             };
-            tell(row.with_context(|| format!("with {stores} stores"))?);
+            tell(row.with_context(|| format!("with {label}"))?);
         }
         Ok(())
     }
 
     /// Bound in this order, the cluster is dropped before its folder.
-    async fn start(self, setup: &Setup) -> anyhow::Result<(TempDir, Cluster)> {
+    async fn start(self, mut setup: Setup) -> anyhow::Result<(TempDir, Cluster)> {
         let folder = tempfile::tempdir_in(self.folder)?;
-        let cluster = Cluster::start(self.binary, setup, folder.path()).await?;
+        if let Some(all) = &self.plan.logs {
+            let logs = std::fs::create_dir_all(all).and_then(|()| TempDir::with_prefix_in("cluster-", all));
+            let logs = logs.with_context(|| format!("--logs: cannot create a folder in {}", all.display()))?.keep();
+            eprintln!("the logs are in {}", logs.display());
+            setup.logs = Some(logs);
+        }
+        let cluster = Cluster::start(self.binary, &setup, folder.path()).await?;
+        Ok((folder, cluster))
+    }
+
+    /// The first stores with the keys, each with this percentage of a CPU. They start and are filled with a whole CPU, which is quicker,
+    /// and gives them as many threads as a smaller share does.
+    async fn start_capped(self, part: Part, percent: f64) -> anyhow::Result<(TempDir, Cluster)> {
+        let setup = self.plan.setup(FIRST_STORES, self.plan.regions(part, FIRST_STORES));
+        let whole = if percent > 0.0 { limiter(percent.max(100.0))? } else { None };
+        let (folder, mut cluster) = self.start(Setup { limiter: whole, ..setup }).await?;
+        self.plan.fill(&cluster).await?;
+        if let Some(limiter) = limiter(percent)? {
+            cluster.limit(limiter)?;
+        }
         Ok((folder, cluster))
     }
 
@@ -343,7 +439,7 @@ impl Bench<'_> {
         // The first regions are all on three stores. Moving thousands takes minutes, so fewer are moved, and split where they are then.
         let moved = REGIONS_MOVED * stores as u64;
         let pieces = if regions.is_multiple_of(moved) { regions / moved } else { 1 };
-        let (folder, mut cluster) = self.start(&plan.setup(stores, regions / pieces)).await?;
+        let (folder, mut cluster) = self.start(plan.setup(stores, regions / pieces)).await?;
         let mut admin = cluster.admin().await?;
         admin.set(&QUICK_MOVES).await?;
         let (before, counted) = (Replicas::read(&mut admin).await?, admin.balance().await?);
@@ -370,6 +466,11 @@ impl Bench<'_> {
         row.notes.extend((pieces > 1).then(|| format!("then split into {regions} regions")));
         Ok((folder, cluster, row))
     }
+}
+
+/// None for a percentage of 0.
+fn limiter(percent: f64) -> anyhow::Result<Option<Limiter>> {
+    (percent != 0.0).then(|| Limiter::new(Path::new(ROOT), percent)).transpose()
 }
 
 /// The runner has its own runtime for each thread, and blocks.

@@ -163,6 +163,7 @@ pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, mut tell: impl FnM
         placement_flags: plan.data.space.split_flags(plan.regions()),
         store_flags: plan.store_flags.clone(),
         limiter: None,
+        logs: None,
     };
     let mut cluster = Cluster::start(binary, &setup, folder).await?;
     let mut admin = cluster.admin().await?;

@@ -1,6 +1,6 @@
 //! `loadtest run growth`: what more stores gain, and what they cost.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
@@ -9,18 +9,18 @@ use super::started::{Started, seconds};
 use super::threads;
 use crate::command::Output;
 use crate::keys::KeySpace;
-use crate::scale::cgroup::{Limiter, ROOT};
 use crate::scale::growth::{Bench, Part, Plan, Row, chart, table};
 use crate::scale::unless_interrupted;
 use crate::workload::Workload;
 
 /// Shown by `run growth --help`.
-const AFTER: &str = "For spreading, each store runs in a control group of its own (version 1 or 2; this needs root).
+const AFTER: &str = "A capped store runs in a control group of its own (version 1 or 2; this needs root).
 The stores are the bottleneck if they are throttled most of the time and the machine is not busy.
 TCP segments are counted with `ss`.
 
 Examples:
-  loadtest run growth --chart growth.svg
+  loadtest run growth --parts joining,uncapped,spreading --seconds 30 --chart growth.svg
+  loadtest run growth --shares 70 --rounds 1 --store-cpu-percent 3.4 --bears 1100 --balance-seconds 60 --trace
   loadtest run growth --parts cost,watch --stores 3,12 --rounds 3";
 
 /// Flags of `run growth`.
@@ -29,21 +29,36 @@ Examples:
 pub struct Growth {
     #[command(flatten)]
     started: Started,
-    /// Parts to measure [default: all; with --stores or --regions: spreading]
+    /// Parts to measure [default: all; with --shares: joining; else with --stores or --regions: spreading]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     parts: Vec<Part>,
     /// Numbers of stores, measured one after the other [default: see --parts]
     #[arg(long, value_name = "N,..", value_delimiter = ',')]
     stores: Option<Vec<usize>>,
-    /// How often everything is measured; the summary has the medians
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    /// Joining, uncapped: loads, in percent of what three stores bear [default: see --parts]
+    #[arg(long, value_name = "PERCENT,..", value_delimiter = ',')]
+    shares: Option<Vec<f64>>,
+    /// How often everything is measured; the summary has the medians and ranges
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// Draw the puts per second of spreading's last round into this SVG file
+    /// Draw the goodput while stores join into this SVG file, for the first part in which they do
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
-    /// Spreading: share of one CPU for each store; 0: no limit
-    #[arg(long, value_name = "PERCENT", default_value_t = 8.0)]
-    store_cpu_percent: f64,
+    /// Print a line every three seconds while stores join
+    #[arg(long)]
+    trace: bool,
+    /// Keep the servers' logs, in a new folder below this one for each cluster
+    #[arg(long, value_name = "FOLDER")]
+    logs: Option<PathBuf>,
+    /// The cap: share of one CPU for each store; 0: no limit [default: the one that gives --capped-rate]
+    #[arg(long, value_name = "PERCENT")]
+    store_cpu_percent: Option<f64>,
+    /// Choose the cap so that three stores bear about this many puts per second
+    #[arg(long, value_name = "N", default_value_t = 1_100.0, conflicts_with = "store_cpu_percent")]
+    capped_rate: f64,
+    /// Puts per second that three stores bear with --store-cpu-percent [default: measured in each round]
+    #[arg(long, value_name = "N", requires = "store_cpu_percent")]
+    bears: Option<f64>,
     /// Number of regions that each cluster starts with [default: see --parts]
     #[arg(long, value_name = "N")]
     regions: Option<u64>,
@@ -56,22 +71,22 @@ pub struct Growth {
     /// Workloads to measure [default: put for spreading; put,get for cost]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     workloads: Option<Vec<Measure>>,
-    /// Clients for each store, each with one operation in flight [default: 128 for spreading, 64 for cost]
+    /// Clients for each store, each with one operation in flight [default: 64 for cost, else 128]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     clients_per_store: Option<u16>,
     /// Threads of the load generator [default: one for each CPU]
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
-    /// Duration of each measurement
+    /// Duration of each measurement, and of the load before stores join
     #[arg(long, value_name = "S", default_value_t = 10.0)]
     seconds: f64,
     /// Warm-up time before each measurement, under the same load
     #[arg(long, value_name = "S", default_value_t = 2.0)]
     warmup_seconds: f64,
-    /// How long a rebalance may take
+    /// How long a rebalance may take; the load ends at the latest this long after new stores were started
     #[arg(long, value_name = "S", default_value_t = 300.0)]
     balance_seconds: f64,
-    /// Spreading: a cluster has settled when it has been balanced and unchanged for this long
+    /// A cluster under load has settled when it has been balanced and unchanged for this long
     #[arg(long, value_name = "S", default_value_t = 25.0)]
     settled_seconds: f64,
 }
@@ -99,7 +114,7 @@ impl Growth {
         let (binary, folder, plan) = (self.started.binary()?, self.started.folder()?, self.plan()?);
         let (parts, output) = (self.parts(), self.started.output);
         plan.check(&parts)?;
-        ensure!(self.chart.is_none() || parts.contains(&Part::Spreading), "--chart: add spreading to --parts");
+        ensure!(self.chart.is_none() || parts.iter().any(|part| part.grows()), "--chart: add joining to --parts");
         let mut rows: Vec<Row> = Vec::new();
         let mut tell = |row: Row| {
             let text = table::row(&row, rows.last());
@@ -111,8 +126,8 @@ impl Growth {
         };
         let bench = Bench { binary: &binary, plan: &plan, folder: folder.path() };
         let ended = unless_interrupted(bench.run(&parts.repeat(self.rounds.into()), &mut tell)).await;
-        output.print(&rows, |rows| println!("\n{}", table::summary(rows)))?;
-        if let Some((path, svg)) = self.chart.as_ref().zip(chart::svg(&rows, self.store_cpu_percent)) {
+        output.print(&rows, |rows| println!("{}", table::summary(rows)))?;
+        if let Some((path, svg)) = self.chart.as_ref().zip(chart::svg(&rows)) {
             std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
         }
         ended
@@ -121,6 +136,7 @@ impl Growth {
     fn parts(&self) -> Vec<Part> {
         match (self.parts.is_empty(), self.stores.is_some() || self.regions.is_some()) {
             (false, _) => self.parts.clone(),
+            (true, _) if self.shares.is_some() => vec![Part::Joining],
             (true, true) => vec![Part::Spreading],
             (true, false) => Part::value_variants().to_vec(),
         }
@@ -129,10 +145,10 @@ impl Growth {
     fn plan(&self) -> anyhow::Result<Plan> {
         Ok(Plan {
             stores: self.stores.clone(),
-            limiter: match self.store_cpu_percent == 0.0 || !self.parts().contains(&Part::Spreading) {
-                true => None,
-                false => Some(Limiter::new(Path::new(ROOT), self.store_cpu_percent)?),
-            },
+            shares: self.shares.clone(),
+            store_cpu_percent: self.store_cpu_percent,
+            capped_rate: self.capped_rate,
+            bears: self.bears,
             placements: self.started.placements(),
             proxies: self.started.proxies(),
             regions: self.regions,
@@ -146,6 +162,8 @@ impl Growth {
             settled: seconds("--settled-seconds", self.settled_seconds)?,
             store_flags: self.started.store_flags.clone(),
             seed: self.started.seed,
+            logs: self.logs.clone(),
+            traces: self.trace,
         })
     }
 }
@@ -160,7 +178,8 @@ mod tests {
 
     #[test]
     fn sizes_without_parts_are_those_of_spreading() {
-        assert_eq!(parse(&[]).parts().len(), 5);
+        assert_eq!(parse(&[]).parts().len(), 7);
+        assert_eq!(parse(&["--stores=3,6", "--shares=70"]).parts(), [Part::Joining]);
         assert_eq!(parse(&["--stores=3,6"]).parts(), [Part::Spreading]);
         assert_eq!(parse(&["--stores=3,6", "--parts=idle"]).parts(), [Part::Idle]);
     }
@@ -182,8 +201,8 @@ mod tests {
     fn flags_make_a_plan() {
         let plan = plan(&["--store-cpu-percent", "0", "--stores", "3,5", "--placements", "3"]).unwrap();
         assert_eq!(
-            (plan.limiter, plan.stores, plan.placements, plan.clients_per_store),
-            (None, Some(vec![3, 5]), 3, None)
+            (plan.store_cpu_percent, plan.stores, plan.placements, plan.clients_per_store),
+            (Some(0.0), Some(vec![3, 5]), 3, None)
         );
     }
 
@@ -192,6 +211,9 @@ mod tests {
         for (flags, want) in [
             (&["--store-cpu-percent", "0.05"][..], "at least 0.1 %"),
             (&["--store-cpu-percent", "0", "--seconds=-1"], "--seconds"),
+            (&["--shares=70,0"], "--shares"),
+            (&["--store-cpu-percent=3", "--bears=inf"], "--bears"),
+            (&["--parts=uncapped", "--stores=3"], "a number above 3"),
             (&["--parts=cost", "--seconds=0"], "--seconds"),
             (&["--parts=cost", "--stores=6,3"], "must grow"),
             (&["--parts=cost", "--stores=3,3"], "must grow"),

@@ -26,6 +26,8 @@ pub struct Tally {
     pub whole: Period,
     /// Failed requests by code and text, and broken connections with the number of requests that they carried.
     pub errors: BTreeMap<String, u64>,
+    /// Since it was last taken.
+    pub(super) recent: Period,
     counted: Range<Duration>,
     /// How long the generator had nothing to do in the window.
     idle: Duration,
@@ -108,6 +110,19 @@ impl Tally {
         self.window.counts.late <= self.window.counts.due / 100 && self.busy() < 0.95
     }
 
+    /// Says so if the generator has not kept up.
+    pub fn doubt(&self) -> Option<String> {
+        let (busy, late) = (100.0 * self.busy(), 100 * self.window.counts.late / self.window.counts.due.max(1));
+        (!self.kept_up()).then(|| {
+            format!("CANNOT KEEP UP: the generator was {busy:.0} % busy, and late for {late} % of the requests")
+        })
+    }
+
+    /// The flood was stopped at this time.
+    pub(super) fn end_window(&mut self, at: Duration) {
+        self.counted.end = at.clamp(self.counted.start, self.counted.end);
+    }
+
     pub(super) fn offer(&mut self, due: Duration, now: Duration) {
         self.count(due, |counts| {
             counts.due += 1;
@@ -124,6 +139,7 @@ impl Tally {
             Outcome::Served(latency) => {
                 self.count(now, |counts| counts.served += 1);
                 self.whole.latencies.record(latency);
+                self.recent.latencies.record(latency);
                 if self.counted.contains(&now) {
                     self.window.latencies.record(latency);
                 }
@@ -153,6 +169,7 @@ impl Tally {
         }
         add(&mut self.seconds[second]);
         add(&mut self.whole.counts);
+        add(&mut self.recent.counts);
         if self.counted.contains(&at) {
             add(&mut self.window.counts);
         }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Figure, Measured, Part, Row};
+use super::{Measured, Row};
+use crate::compare::median;
 use crate::scale::usage::{COUNTERS, SEGMENTS};
 
 const ROLES: [&str; 3] = ["store", "proxy", "placement"];
@@ -10,7 +11,10 @@ const ROLES: [&str; 3] = ["store", "proxy", "placement"];
 /// The lines of a row, under a heading unless it continues the part of the `previous` one.
 pub fn row(row: &Row, previous: Option<&Row>) -> String {
     let mut lines = Vec::new();
-    if previous.is_none_or(|previous| previous.part != row.part) {
+    if row.measured.is_empty() {
+        lines.push(format!("\n{}: {}", row.part.name(), row.label()));
+        lines.extend(row.figures.iter().map(|figure| format!("{:>14}  {}", number(figure.value), figure.name)));
+    } else if previous.is_none_or(|previous| previous.part != row.part) {
         let names = ["ops/s", "p50 ms", "p99 ms"].into_iter().chain(ROLES).chain(counts());
         lines.push(format!("\n{}: µs of CPU by role, and counts, for one operation", row.part.name()));
         lines.push(line("stores", "load", names.map(str::to_owned)));
@@ -33,29 +37,48 @@ pub fn row(row: &Row, previous: Option<&Row>) -> String {
     lines.join("\n")
 }
 
-/// One line for each figure, with the median of all rounds for each number of stores.
+/// A table in Markdown for each part. A cell has the median of the rounds, and their range if they differ.
 pub fn summary(rows: &[Row]) -> String {
-    let all = || rows.iter().flat_map(|row| row.figures.iter().map(move |figure| (row, figure)));
-    let mut seen: Vec<(Part, &str)> = Vec::new();
-    let mut lines = vec![format!("{:<11}{:<44}{:<14}result", "part", "figure", "stores")];
-    for (Row { part, .. }, Figure { name, is_relative, .. }) in all() {
-        if seen.contains(&(*part, name.as_str())) {
-            continue;
+    let mut lines = Vec::new();
+    for part in distinct(rows.iter().map(|row| row.part)) {
+        let rows: Vec<&Row> = rows.iter().filter(|row| row.part == part).collect();
+        let labels = labels(&rows);
+        lines.push(format!("\n| {} | {} |\n|---|{}", part.name(), labels.join(" | "), "--:|".repeat(labels.len())));
+        let figures = rows.iter().flat_map(|row| &row.figures);
+        for (name, is_relative) in distinct(figures.map(|figure| (&figure.name, figure.is_relative))) {
+            let rounds = |label: &String| -> Vec<f64> {
+                let figures = rows.iter().filter(|row| row.label() == *label).flat_map(|row| &row.figures);
+                figures.filter(|figure| figure.name == *name).map(|figure| figure.value).collect()
+            };
+            let base = is_relative.then(|| median(rounds(&labels[0])));
+            let cells = labels.iter().map(|label| cell(rounds(label), base.filter(|_| *label != labels[0])));
+            lines.push(format!("| {name} | {} |", cells.collect::<Vec<_>>().join(" | ")));
         }
-        seen.push((*part, name.as_str()));
-        let mut rounds: BTreeMap<usize, Vec<f64>> = BTreeMap::new();
-        for (row, figure) in all().filter(|(row, figure)| row.part == *part && figure.name == *name) {
-            rounds.entry(row.stores).or_default().push(figure.value);
-        }
-        let stores = list(rounds.keys().map(usize::to_string));
-        let values: Vec<f64> = rounds.into_values().map(median).collect();
-        let mut result = list(values.iter().copied().map(number));
-        if *is_relative {
-            result = format!("{result} ({} times)", list(values.iter().map(|value| number(value / values[0]))));
-        }
-        lines.push(format!("{:<11}{name:<44}{stores:<14}{result}", part.name()));
     }
     lines.join("\n")
+}
+
+/// The labels of these rows, each once.
+pub(super) fn labels(rows: &[&Row]) -> Vec<String> {
+    distinct(rows.iter().map(|row| row.label()))
+}
+
+/// In the order in which they first occur.
+fn distinct<T: PartialEq>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut seen = Vec::new();
+    for item in items {
+        if !seen.contains(&item) {
+            seen.push(item);
+        }
+    }
+    seen
+}
+
+fn cell(rounds: Vec<f64>, base: Option<f64>) -> String {
+    let [low, high] = [f64::min, f64::max].map(|pick| number(rounds.iter().copied().fold(f64::NAN, pick)));
+    let (range, median) = ((low != high).then(|| format!(" ({low}..{high})")), median(rounds));
+    let times = base.map(|base| format!(", {} times", number(median / base)));
+    format!("{}{}{}", number(median), range.unwrap_or_default(), times.unwrap_or_default())
 }
 
 fn load(stores: &str, measured: &Measured) -> Vec<String> {
@@ -91,7 +114,10 @@ fn list(items: impl Iterator<Item = String>) -> String {
 
 /// With about three digits.
 fn number(value: f64) -> String {
-    let decimals = if value.fract() == 0.0 { 0 } else { usize::from(value < 100.0) + usize::from(value < 10.0) };
+    if !value.is_finite() {
+        return if value.is_nan() { "-" } else { "never" }.to_owned();
+    }
+    let decimals = [100.0, 10.0, 0.1].into_iter().filter(|limit| value < *limit && value.fract() != 0.0).count();
     format!("{value:.decimals$}")
 }
 
@@ -101,27 +127,25 @@ fn span(values: impl Iterator<Item = f64>) -> String {
     format!("{low:.0}..{high:.0}")
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2])
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::scale::balance::Rebalanced;
+    use crate::scale::growth::Part;
 
     #[test]
-    fn the_summary_has_the_medians_of_the_rounds_that_were_finished() {
+    fn the_summary_has_the_medians_and_ranges_of_the_rounds_that_were_finished() {
         let rows = [(3, 100.0), (6, 170.0), (3, 900.0), (6, 190.0), (3, 90.0)].map(|(stores, puts)| {
             let mut row = Row::new(Part::Spreading, stores, Rebalanced::default());
             row.add_relative("puts", puts);
-            row.add_absolute("p99", 12.34);
+            row.add_absolute("seconds", if puts > 500.0 { f64::INFINITY } else { 12.34 });
             row
         });
         assert_eq!(
-            summary(&rows).split_whitespace().skip(4).collect::<Vec<_>>().join(" "),
-            "spreading puts 3, 6 100, 180 (1, 1.80 times) spreading p99 3, 6 12.3, 12.3"
+            summary(&rows),
+            "\n| spreading | 3 stores | 6 stores |\n|---|--:|--:|\n\
+             | puts | 100 (90..900) | 180 (170..190), 1.80 times |\n\
+             | seconds | 12.3 (12.3..never) | 12.3 |"
         );
     }
 }

@@ -1,0 +1,66 @@
+//! What clients notice while stores join: one `trial` at a share of what the first stores bear. A put counts in the second in which it ends.
+
+use super::trial::{self, Trial};
+use super::{Bench, Part, Row};
+use crate::runner::flood::Counts;
+
+/// Goodput is averaged over this many seconds.
+const WINDOW_SECONDS: usize = 10;
+/// Without a cap, the machine is full before any store is near its own limit, so nothing would move.
+const SPREAD_EARLY: [(&str, &str); 1] = [("spread-percent", "10")];
+
+pub(super) async fn run(bench: Bench<'_>, mut row: Row) -> anyhow::Result<Row> {
+    let (_folder, mut cluster) = bench.start_capped(row.part, row.cap.percent).await?;
+    if row.part == Part::Uncapped {
+        cluster.admin().await?.set(&SPREAD_EARLY).await?;
+    }
+    let trial = trial::run(&mut cluster, bench.plan, &mut row).await?;
+    add_figures(&mut row, &trial);
+    Ok(row)
+}
+
+fn add_figures(row: &mut Row, trial: &Trial) {
+    let (before, during) = (&trial.seconds[trial.before.clone()], &trial.seconds[trial.during.start..]);
+    let sum = |seconds: &[Counts], count: fn(&Counts) -> u64| seconds.iter().map(count).sum::<u64>() as f64;
+    let ended = |seconds: &[Counts]| sum(seconds, |counts| counts.served + counts.lost());
+    let percent = |seconds: &[Counts], count: fn(&Counts) -> u64| 100.0 * sum(seconds, count) / ended(seconds).max(1.0);
+    let (end, window) = (trial.during.end, WINDOW_SECONDS.min(trial.during.len()));
+    let windows = (trial.during.start..=end - window).map(|start| trial.goodput(start..start + window));
+    let (goodput, lowest) = (trial.goodput(trial.before.clone()), windows.fold(f64::NAN, f64::min));
+    for (name, value) in [
+        ("puts per second that three stores bear", row.cap.bears.round()),
+        ("before: goodput, puts per second", goodput),
+        ("before: puts that time out, %", percent(before, |counts| counts.timed_out)),
+        ("before: puts that are refused, %", percent(before, |counts| counts.refused)),
+        ("puts since the new stores were started", ended(during)),
+        ("puts that time out, %", percent(during, |counts| counts.timed_out)),
+        ("puts that are refused, %", percent(during, |counts| counts.refused)),
+        ("puts that time out, are refused or fail, %", percent(during, Counts::lost)),
+        ("lowest goodput over 10 s, % of that before", 100.0 * lowest / goodput),
+        ("seconds until a new store relieves an old one", trial.relieved_seconds.round()),
+        ("seconds until balanced", trial.balanced_seconds.round()),
+        ("moves, with splits and transfers", row.rebalanced.operators as f64),
+        ("changes of leader", trial.leader_changes as f64),
+        ("afterwards: goodput, puts per second", trial.goodput(end - window..end)),
+    ] {
+        row.add_absolute(name, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scale::balance::Rebalanced;
+
+    #[test]
+    fn losses_count_apart_until_the_last_put_has_ended_and_goodput_only_while_puts_are_due() {
+        let second = |served, refused, timed_out| Counts { served, refused, timed_out, ..Counts::default() };
+        let (warmup, before, last) = (second(0, 100, 0), second(80, 20, 0), second(0, 0, 100));
+        let phases = [(1, warmup), (2, before), (5, second(20, 20, 0)), (17, second(100, 0, 0)), (1, last)];
+        let seconds = phases.into_iter().flat_map(|(length, counts)| vec![counts; length]).collect();
+        let mut row = Row::new(Part::Joining, 6, Rebalanced::default());
+        add_figures(&mut row, &Trial { seconds, before: 1..3, during: 3..25, ..Trial::default() });
+        let values: Vec<f64> = row.figures.iter().map(|figure| figure.value).collect();
+        assert_eq!((&values[1..9], values[13]), (&[80.0, 0.0, 20.0, 2_000.0, 5.0, 5.0, 10.0, 75.0][..], 100.0));
+    }
+}
