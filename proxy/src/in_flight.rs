@@ -11,9 +11,15 @@ pub use braid_proto::limits_reached::too_many;
 use braid_proto::pb::ClientBound;
 use braid_store_client::admission::Flow;
 use braid_world::world;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::config::ProxyConfig;
+
+mod flood;
+
+use flood::FloodScore;
 
 /// A counter of requests in progress, with a limit.
 #[derive(Debug)]
@@ -72,6 +78,7 @@ pub struct Client {
     from: String,
     /// Its requests without a user.
     pub flow: Flow,
+    score: Mutex<FloodScore>,
 }
 
 impl Client {
@@ -79,12 +86,28 @@ impl Client {
     pub fn new(config: &ProxyConfig, from: String) -> Arc<Self> {
         let requests = InFlight::new(config.max_in_flight_of_client);
         let flow = Flow::new(from.rsplit_once(':').map_or(&from, |(host, _)| host), world::draw());
-        Arc::new(Self { requests, resting: InFlight::new(config.max_resting_of_client), from, flow })
+        let resting = InFlight::new(config.max_resting_of_client);
+        Arc::new(Self { requests, resting, from, flow, score: Mutex::default() })
     }
 
     /// Whether it has half of the requests that it may have.
     pub fn is_half_full(&self) -> bool {
         self.requests.is_half_full()
+    }
+
+    /// Whether it floods.
+    pub fn floods(&self, now: Instant) -> bool {
+        self.score.lock().is_flood(now)
+    }
+
+    /// One of its calls was refused for load.
+    pub fn note_refused(&self, now: Instant) {
+        self.score.lock().note_refused(now);
+    }
+
+    /// One of its calls has got its turn.
+    pub fn note_begun(&self) {
+        self.score.lock().note_begun();
     }
 
     /// Starts a call. `rests` says whether it is mostly idle.
@@ -100,6 +123,9 @@ impl Client {
     }
 
     fn refuses(&self, bound: ClientBound, max: usize) -> Status {
+        if bound == ClientBound::RequestsOfOne {
+            self.note_refused(Instant::now());
+        }
         let has = match bound {
             ClientBound::RestingOfOne => {
                 "watches, keep-alives and waits for locks: end those that are no longer needed"

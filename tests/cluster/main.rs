@@ -39,6 +39,7 @@
 //! - `recover`: a majority is lost for good, and what is left is brought back.
 //! - `reads`: answers of any size at every server; serializable reads that miss nothing, and need no quorum.
 //! - `memory`: requests that would hold more memory than there is are refused, and small ones go on.
+//! - `overload`: a flood is refused, and what was refused has not happened.
 //! - `ready`: machines are replaced one after the other as soon as probes allow it, and members leave.
 //! - `watch`: every event once and in order, while regions fail and move.
 //! - `watch_churn`: watches of all kinds come and go under failures, and each is told exactly what it asked for.
@@ -86,6 +87,7 @@ mod lost_region;
 mod members;
 mod memory;
 mod migrate;
+mod overload;
 mod pairs;
 mod partial_folders;
 mod past;

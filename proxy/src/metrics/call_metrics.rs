@@ -213,6 +213,11 @@ impl CallMetrics {
         self
     }
 
+    /// Whether calls of `path` wait for their turn under load.
+    pub fn is_queued(&self, path: &str) -> bool {
+        self.paths.get(path).is_some_and(|index| self.methods[*index].is_queued)
+    }
+
     /// Counts the start of a call of `path`.
     pub fn start(self: &Arc<Self>, path: &str) -> Call {
         let index = self.paths.get(path).copied().unwrap_or(UNKNOWN);

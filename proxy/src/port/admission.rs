@@ -7,14 +7,14 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use braid_proto::budget::{Budget, Charge, UNCOUNTED_BYTES};
 use braid_proto::elections::reach;
+use braid_proto::limits_reached;
 use braid_proto::pb::ClientBound;
-use braid_proto::{error, limits_reached};
 use braid_store_client::admission::{Admission, Flow, Outcome, Slot, Waiting};
 use braid_store_client::deadline::{in_time_for, set_timeout, timeout_of};
 use braid_store_client::trace::{self, Phase};
@@ -23,8 +23,8 @@ use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use hyper::body::{Body as HttpBody, Frame};
 use tokio::time::{Instant, timeout, timeout_at};
+use tonic::Code;
 use tonic::body::Body;
-use tonic::{Code, Status};
 use tower::BoxError;
 
 use crate::in_flight::Client;
@@ -75,13 +75,28 @@ enum Stage {
     Queued(Waiting),
 }
 
+impl Origin<'_> {
+    fn flow(&self, shared: &Shared, headers: &HeaderMap) -> Flow {
+        let user = shared.auth.known_user(headers, self.name);
+        user.map_or(self.client.flow, |user| self.client.flow.of_user(&user))
+    }
+}
+
+/// The time for a call with these headers.
+fn allowed(shared: &Shared, headers: &HeaderMap) -> Duration {
+    timeout_of(headers).map_or(Duration::MAX, in_time_for).min(shared.config.request_timeout)
+}
+
+/// Whether a call with these headers is refused at sight, although those before it on its connection have not reached the queue yet. Only
+/// connections that flood get here.
+pub fn is_excess(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Instant) -> bool {
+    origin.budget.behind_since().is_some_and(|since| now - since > allowed(shared, headers) / BACKLOG_SHARE)
+        || !shared.admission.is_near(origin.flow(shared, headers), origin.budget.calls())
+}
+
 /// Decides about a call with these headers that is read `now`.
 pub fn decide(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Instant) -> Decision {
-    let allowed = timeout_of(headers).map_or(Duration::MAX, in_time_for).min(shared.config.request_timeout);
-    let flow = || {
-        let user = shared.auth.known_user(headers, origin.name);
-        user.map_or(origin.client.flow, |user| origin.client.flow.of_user(&user))
-    };
+    let (allowed, flow) = (allowed(shared, headers), || origin.flow(shared, headers));
     if let Some(arrived) = origin.budget.behind_since().filter(|since| now - *since > allowed / BACKLOG_SHARE) {
         let deadline = arrived + allowed;
         if deadline <= now {
@@ -153,14 +168,9 @@ impl Wait {
     }
 }
 
-/// The response to a call whose turn comes too late. Under a flood that is most responses, so its headers are made only once.
+/// The response to a call whose turn comes too late.
 pub fn refusal() -> Response<Body> {
-    static HEADERS: LazyLock<HeaderMap> =
-        LazyLock::new(|| Status::from(error::TOO_MANY_REQUESTS).into_http::<Body>().into_parts().0.headers);
-    limits_reached::turned_away(ClientBound::Time);
-    let mut response = Response::new(Body::empty());
-    *response.headers_mut() = HEADERS.clone();
-    response
+    limits_reached::too_many(ClientBound::Time).into_http()
 }
 
 /// Drops the message of a call that is refused. If it arrived after the call has ended, it would be an error of the client, and the

@@ -22,18 +22,8 @@ use bytes::{Buf, BytesMut};
 use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-mod hpack;
+use crate::port::http2::{self, FRAME_HEAD, HEADERS, Head, PAYLOAD_MAX, PREFACE, hpack};
 
-/// The first bytes of an HTTP/2 client.
-const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Size of the header of every frame.
-const FRAME_HEAD: usize = 9;
-/// Maximum payload from clients: HTTP/2's default, which our server does not change.
-const PAYLOAD_MAX: usize = 16_384;
-/// Frame type HEADERS and its flags.
-const HEADERS: u8 = 1;
-const FLAG_PADDED: u8 = 0x8;
-const FLAG_PRIORITY: u8 = 0x20;
 /// Bytes per read while frames are examined.
 const CHUNK: usize = 8192;
 
@@ -99,9 +89,9 @@ impl Mender {
             self.passing -= now;
             return now > 0;
         }
-        let Some(head) = self.pending.first_chunk::<FRAME_HEAD>() else { return false };
-        let whole = FRAME_HEAD + u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-        if head[3] != HEADERS {
+        let Some(head) = Head::read(&self.pending) else { return false };
+        let whole = FRAME_HEAD + head.length;
+        if head.kind != HEADERS {
             self.passing = whole;
             return true;
         }
@@ -141,8 +131,9 @@ impl Mender {
 
 /// Examines a complete HEADERS frame.
 fn judge(frame: &[u8]) -> Verdict {
-    let Some((from, to)) = block(frame) else { return Verdict::Fine };
-    let Some(literal) = hpack::authority(&frame[from..to]) else { return Verdict::Fine };
+    let Some(block) = http2::block(frame) else { return Verdict::Fine };
+    let from = block.start;
+    let Some(literal) = hpack::authority(&frame[block]) else { return Verdict::Fine };
     if literal.value.is_empty() || Authority::try_from(&literal.value[..]).is_ok() {
         return Verdict::Fine;
     }
@@ -160,20 +151,6 @@ fn judge(frame: &[u8]) -> Verdict {
 
 fn is_host(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-')
-}
-
-/// The position of the header block in a HEADERS frame.
-fn block(frame: &[u8]) -> Option<(usize, usize)> {
-    let flags = frame[4];
-    let (mut from, mut to) = (FRAME_HEAD, frame.len());
-    if flags & FLAG_PADDED != 0 {
-        to = to.checked_sub(usize::from(*frame.get(from)?))?;
-        from += 1;
-    }
-    if flags & FLAG_PRIORITY != 0 {
-        from += 5;
-    }
-    (from <= to).then_some((from, to))
 }
 
 /// A connection whose requests are corrected as they arrive.

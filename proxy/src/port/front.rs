@@ -14,10 +14,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use braid_proto::pb::ClientBound;
+use braid_proto::{error, limits_reached};
 use braid_store_client::admission::caller::{self, Caller};
 use braid_store_client::admission::{Outcome, Slot};
 use braid_tls::CommonName;
@@ -29,6 +29,7 @@ use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::BoxError;
@@ -44,8 +45,8 @@ use crate::metrics::message_counter::MessageCounter;
 use crate::paths::{self, Pages, Port};
 use crate::port::admission::{self, Decision, Origin};
 use crate::port::guard::{self, is_grpc, is_of_a_page};
-use crate::port::paid;
 use crate::port::poll_budget::PollBudget;
+use crate::port::{paid, shed};
 use crate::requests::{ClientMeter, Recording};
 use crate::shared::Shared;
 
@@ -165,9 +166,8 @@ impl Front {
             Ok(place) => place,
             Err(status) => return FrontFuture::refusing(counted, request, status.into_http()),
         };
-        let origin = Origin { client: &self.client, budget: &self.budget, name: self.caller.as_ref() };
         let decision =
-            counted.is_queued().then(|| admission::decide(shared, origin, request.headers(), counted.begun()));
+            counted.is_queued().then(|| admission::decide(shared, self.origin(), request.headers(), counted.begun()));
         if let Some(caller) = &self.caller {
             request.extensions_mut().insert(caller.clone());
         }
@@ -176,20 +176,34 @@ impl Front {
         let caller = decision.is_some().then(|| Caller::new(self.client.flow));
         let (slot, stage) = match decision {
             None => (None, Stage::Answer(self.services.call(request, received, is_unary))),
-            Some(Decision::Begin(slot)) => (Some(slot), Stage::Answer(self.services.call(request, received, is_unary))),
+            Some(Decision::Begin(slot)) => {
+                self.client.note_begun();
+                (Some(slot), Stage::Answer(self.services.call(request, received, is_unary)))
+            }
             Some(Decision::Wait(wait)) => {
-                let services = Arc::clone(&self.services);
+                let (services, client) = (Arc::clone(&self.services), Arc::clone(&self.client));
                 let turn = async move {
-                    let (slot, request) = wait.turn(&services.shared, request, is_unary).await?;
+                    let Some((slot, request)) = wait.turn(&services.shared, request, is_unary).await else {
+                        client.note_refused(Instant::now());
+                        return None;
+                    };
+                    client.note_begun();
                     Some((slot, services.call(request, received, is_unary)))
                 };
                 (None, Stage::Turn(Box::pin(turn)))
             }
-            Some(Decision::Refuse) => return FrontFuture::refusing(counted, request, admission::refusal()),
+            Some(Decision::Refuse) => {
+                self.client.note_refused(counted.begun());
+                return FrontFuture::refusing(counted, request, admission::refusal());
+            }
         };
         let recording = self.meter.as_ref().map(|meter| Recording::begin(meter, &counted)).unwrap_or_default();
         let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call, has_asked });
         FrontFuture { call, recording, work: Work { stage, slot, caller } }
+    }
+
+    fn origin(&self) -> Origin<'_> {
+        Origin { client: &self.client, budget: &self.budget, name: self.caller.as_ref() }
     }
 
     /// Checks the limits for a call. The limit per client is checked before the common one.
@@ -293,12 +307,45 @@ impl Services {
     }
 }
 
+impl shed::Judge for Front {
+    fn is_pressed(&self) -> bool {
+        self.client.floods(Instant::now())
+    }
+
+    fn refuses(&self, path: &str, headers: &HeaderMap) -> bool {
+        if !self.call_metrics.is_queued(path) {
+            return false;
+        }
+        let now = Instant::now();
+        if !admission::is_excess(&self.services.shared, self.origin(), headers, now) {
+            self.budget.note_call();
+            return false;
+        }
+        self.client.note_refused(now);
+        limits_reached::turned_away(ClientBound::Time);
+        self.call_metrics.start(path).end(Code::ResourceExhausted);
+        true
+    }
+
+    fn may_rest(&self) -> bool {
+        self.budget.behind_since().is_none() && (self.is_pressed() || self.services.shared.admission.is_saturated())
+    }
+
+    fn note_dropped(&self, bytes: usize) {
+        self.budget.note_dropped(bytes);
+    }
+}
+
 impl hyper::service::Service<Request<Incoming>> for Front {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = FrontFuture;
 
     fn call(&self, request: Request<Incoming>) -> FrontFuture {
+        if request.uri().path() == shed::STAND_IN {
+            let answer = Status::from(error::TOO_MANY_REQUESTS).into_http();
+            return FrontFuture::plain(None, Box::pin(std::future::ready(Ok(answer))));
+        }
         if let Some(refusal) = guard::refusal(Port::Clients, &request) {
             let to_console = console::redirect_from_root(&request).filter(|_| self.services.shared.config.door.gateway);
             let answer = to_console.map_or(refusal, |redirect| redirect.map(Body::new));

@@ -19,6 +19,8 @@ use tokio::time::Instant;
 
 /// Bytes per poll: some 2,600 keep-alives.
 const POLL_BYTES: usize = 64 << 10;
+/// A poll may read this many times as much of calls that are refused at once.
+const DROPPED_FACTOR: usize = 8;
 /// Size of the smallest request with its cancellation: a HEADERS frame with three fields from HTTP/2's table, and a reset.
 const CANCELLED_BYTES: usize = 9 + 3 + 9 + 4;
 /// Maximum number of requests cancelled before they were accepted. That is more than one poll can bring, including what the library reads
@@ -33,6 +35,8 @@ pub struct PollBudget(Arc<Reading>);
 struct Reading {
     /// Bytes in the current poll.
     bytes: AtomicUsize,
+    /// Calls that were read in the current poll.
+    calls: AtomicUsize,
     /// See [`PollBudget::behind_since`].
     behind: watch::Sender<Option<Instant>>,
 }
@@ -50,6 +54,22 @@ impl PollBudget {
         _ = self.0.behind.subscribe().wait_for(|now| now.is_none() || *now != since).await;
     }
 
+    /// The number of calls that were read in this poll. They reach the queue only at its end.
+    pub fn calls(&self) -> usize {
+        self.0.calls.load(Ordering::Relaxed)
+    }
+
+    /// Counts one of them.
+    pub fn note_call(&self) {
+        self.0.calls.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// So many of the bytes of this poll were dropped, which is far less work than processing them.
+    pub fn note_dropped(&self, bytes: usize) {
+        let left = self.0.bytes.load(Ordering::Relaxed).saturating_sub(bytes - bytes / DROPPED_FACTOR);
+        self.0.bytes.store(left, Ordering::Relaxed);
+    }
+
     fn set_behind(&self, is_behind: bool) {
         if self.behind_since().is_some() != is_behind {
             self.0.behind.send_replace(is_behind.then(Instant::now));
@@ -61,6 +81,7 @@ impl PollBudget {
         let mut connection = pin!(connection);
         poll_fn(|context| {
             self.0.bytes.store(0, Ordering::Relaxed);
+            self.0.calls.store(0, Ordering::Relaxed);
             connection.as_mut().poll(context)
         })
         .await

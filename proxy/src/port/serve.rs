@@ -25,6 +25,7 @@ use crate::port::authority::MendAuthority;
 use crate::port::connection_executor::ConnectionExecutor;
 use crate::port::front::{Front, Next};
 use crate::port::poll_budget::{PollBudget, ReadLimited};
+use crate::port::shed::Shedding;
 use crate::port::write_buffer::WriteBuffer;
 use arrivals::{Arrivals, Connection, NewConnection};
 
@@ -145,9 +146,11 @@ pub async fn converse(
 ) {
     let (executor, budget) = (ConnectionExecutor::default(), PollBudget::default());
     let builder = builder(executor.clone(), terms);
-    let stream = WriteBuffer::new(ReadLimited::new(MendAuthority::new(ByteCounter::new(stream)), budget.clone()));
     let (next, turns) = (Next::default(), front.turns());
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front.on(&budget, next.clone()));
+    let front = front.on(&budget, next.clone());
+    let stream = ReadLimited::new(MendAuthority::new(ByteCounter::new(stream)), budget.clone());
+    let stream = WriteBuffer::new(Shedding::new(stream, front.clone().on(&budget, Next::default())));
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), front);
     if let Err(error) = executor.run(&turns, budget.clone().run(watcher.watch(connection))).await {
         tracing::debug!(%error, "a connection failed");
     }

@@ -34,6 +34,9 @@ use queue::{FairQueue, Place};
 const TICK: Duration = Duration::from_millis(10);
 /// The part of its time for waiting that a request may be expected to need. Estimates vary, and a refusal at once is better than a late one.
 const EXPECTED_SHARE_MAX: f64 = 0.85;
+/// While more requests are in progress than the limit allows, one begins for so many that are served. If none did, a light client would
+/// wait until the whole excess is done.
+const SERVED_FOR_ONE: u32 = 8;
 
 /// See the module documentation.
 pub struct Admission {
@@ -43,6 +46,8 @@ pub struct Admission {
 struct State {
     limit: Limit,
     queue: FairQueue<Waiter>,
+    /// Requests that were served while others waited and none began.
+    served: u32,
     /// Whether the task that checks the queue runs.
     is_ticking: bool,
 }
@@ -71,7 +76,12 @@ pub struct Waiting {
 impl Admission {
     /// Admits so many requests that they take about `target`, unless they take longer even when they are few.
     pub fn new(target: Duration) -> Arc<Self> {
-        let state = State { limit: Limit::new(target, Instant::now()), queue: FairQueue::default(), is_ticking: false };
+        let state = State {
+            limit: Limit::new(target, Instant::now()),
+            queue: FairQueue::default(),
+            served: 0,
+            is_ticking: false,
+        };
         Arc::new(Self { state: Mutex::new(state) })
     }
 
@@ -87,7 +97,7 @@ impl Admission {
     pub fn queue(self: &Arc<Self>, flow: Flow, now: Instant, deadline: Instant, is_crowded: bool) -> Option<Waiting> {
         let mut state = self.state.lock();
         let until = state.limit.last_start(now, deadline);
-        let ahead = state.queue.ahead(flow);
+        let ahead = state.queue.ahead(flow, 0);
         let is_late = state.limit.wait(ahead).is_some_and(|wait| wait > (until - now).mul_f64(EXPECTED_SHARE_MAX));
         if is_late || (is_crowded && 2 * ahead > state.queue.len()) {
             return None;
@@ -99,6 +109,18 @@ impl Admission {
             tokio::spawn(tick(Arc::downgrade(self)));
         }
         Some(Waiting { admission: Arc::clone(self), place: Some(place), turn, until })
+    }
+
+    /// Whether a request of `flow` would begin soon, if so many others of that flow are queued before it. Queuing only such requests is
+    /// enough to leave no slot unused.
+    pub fn is_near(&self, flow: Flow, others: usize) -> bool {
+        let state = self.state.lock();
+        state.queue.ahead(flow, others) < state.limit.soon()
+    }
+
+    /// Whether requests have been waiting for so long that their waits can be foreseen.
+    pub fn is_saturated(&self) -> bool {
+        self.state.lock().limit.wait(0).is_some()
     }
 
     /// The number of waiting requests.
@@ -130,7 +152,15 @@ impl State {
     fn end(&mut self, admitted: Admitted, outcome: Outcome) {
         let now = batch::now();
         self.limit.end(admitted, outcome, now);
+        let waiting = self.queue.len();
+        self.served += u32::from(outcome == Outcome::Served);
         self.admit(now, 0);
+        if self.served >= SERVED_FOR_ONE && self.queue.len() == waiting {
+            self.admit(now, 1);
+        }
+        if waiting == 0 || self.queue.len() < waiting {
+            self.served = 0;
+        }
     }
 }
 

@@ -21,6 +21,8 @@ mod targets {
 #[path = "../../../proxy/src/port"]
 mod port {
     pub mod authority;
+    #[allow(dead_code, reason = "the target only mends frames")]
+    pub mod http2;
 }
 
 #[allow(dead_code, reason = "the target only encodes pages")]

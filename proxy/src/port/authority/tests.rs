@@ -11,8 +11,9 @@ use super::*;
 
 /// A frame without priority and padding.
 fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
-    let length = (payload.len() as u32).to_be_bytes();
-    [&length[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
+    let mut frame = Vec::new();
+    http2::put_frame(&mut frame, kind, flags, stream.into(), payload);
+    frame
 }
 
 /// Headers of a GET of `/` with `authority`. They are added to the header table, and not Huffman-coded.
@@ -67,7 +68,7 @@ fn padding_and_priority_are_kept() {
     let mut block = vec![0x82, 0x84, 0x86, 0x41];
     hpack::put_text(&mut block, b"a/b");
     let payload = |block: &[u8]| [&[2, 0, 0, 0, 0, 9][..], block, &[0, 0]].concat();
-    let flags = 0x5 | FLAG_PADDED | FLAG_PRIORITY;
+    let flags = 0x5 | http2::PADDED | http2::PRIORITY;
     let input = frame(HEADERS, flags, 1, &payload(&block));
     let Verdict::Mended(out) = judge(&input) else { panic!("it is bad") };
     let at = block.len() - 2;
@@ -78,7 +79,7 @@ fn padding_and_priority_are_kept() {
 #[test]
 fn damaged_frames_are_left_to_the_server() {
     for payload in [&[][..], &[0x41], &[0x41, 0x85, 0xff], &[0x41, 0x7f, 0xff, 0xff, 0xff, 0xff], &[0xff; 9]] {
-        for flags in [0x5, 0x5 | FLAG_PADDED, 0x5 | FLAG_PRIORITY | FLAG_PADDED] {
+        for flags in [0x5, 0x5 | http2::PADDED, 0x5 | http2::PRIORITY | http2::PADDED] {
             assert!(matches!(judge(&frame(HEADERS, flags, 1, payload)), Verdict::Fine), "{payload:?} {flags}");
         }
     }

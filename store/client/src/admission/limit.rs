@@ -184,6 +184,12 @@ impl Limit {
         self.probes.unwrap_or(1)
     }
 
+    /// About how many requests can begin within half a horizon.
+    pub fn soon(&self) -> usize {
+        let slots = self.spare + self.served.sum;
+        slots.saturating_sub(self.counted.sum) + (slots / 2).max(SPARE_IDLE)
+    }
+
     /// How long it takes until so many waiting requests have begun, if that is known.
     pub fn wait(&self, requests: usize) -> Option<Duration> {
         self.rate.map(|rate| Duration::from_secs_f64(requests as f64 / rate))

@@ -60,11 +60,12 @@ impl<T> FairQueue<T> {
         self.len == 0
     }
 
-    /// About how many requests would begin before a new one of `flow`.
-    pub fn ahead(&self, flow: Flow) -> usize {
-        let Some(client) = self.clients.members.get(&flow.client) else { return self.clients.members.len() };
-        let own = client.members.get(&flow.connection).map_or(0, BTreeMap::len);
-        self.len.min((own + 1) * client.members.len() * self.clients.members.len())
+    /// About how many requests would begin before a new one of `flow`, if so many `others` of that flow are added first.
+    pub fn ahead(&self, flow: Flow, others: usize) -> usize {
+        let client = self.clients.members.get(&flow.client);
+        let own = client.and_then(|client| client.members.get(&flow.connection)).map_or(0, BTreeMap::len);
+        let connections = client.map_or(1, |client| client.members.len());
+        (self.len + others).min((own + others + 1) * connections * self.clients.members.len())
     }
 
     /// Adds a request.
@@ -136,7 +137,8 @@ mod tests {
         for (number, flow) in flows.into_iter().enumerate() {
             (0..100).for_each(|serial| _ = queue.push(flow, (number, serial)));
         }
-        assert_eq!([flows[0], Flow::new("a", 5), Flow::new("c", 6)].map(|flow| queue.ahead(flow)), [400, 6, 3]);
+        assert_eq!([flows[0], Flow::new("a", 5), Flow::new("c", 6)].map(|flow| queue.ahead(flow, 0)), [400, 6, 3]);
+        assert_eq!([flows[0], Flow::new("c", 6)].map(|flow| queue.ahead(flow, 9)), [409, 30]);
         let first: Vec<_> = std::iter::from_fn(|| queue.pop()).take(60).collect();
         for (number, count) in [10, 10, 20, 20].into_iter().enumerate() {
             let serials = first.iter().filter(|(of, _)| *of == number).map(|(_, serial)| *serial);

@@ -1,5 +1,6 @@
-//! The parts of HPACK (RFC 7541) that are needed to find and replace the literal `:authority` of a header block.
+//! Reads header blocks (HPACK, RFC 7541) field by field. Texts are decoded only on request.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 /// Index of `:authority` in HPACK's static table.
@@ -31,39 +32,70 @@ pub struct Literal {
     pub value: Vec<u8>,
 }
 
+/// An instruction in a header block.
+pub enum Field<'a> {
+    /// The header with this index in the tables.
+    Indexed(usize),
+    /// A change of the table's size.
+    Resize,
+    /// A header with its value, which `is_added` to the table or not.
+    Written { name: Name<'a>, value: Text<'a>, is_added: bool },
+}
+
+/// The name of a header whose value is written out.
+pub enum Name<'a> {
+    /// That of the header with this index.
+    Indexed(usize),
+    Written(Text<'a>),
+}
+
+/// A string as it was sent.
+#[derive(Clone, Copy)]
+pub struct Text<'a> {
+    pub is_huffman: bool,
+    pub bytes: &'a [u8],
+    /// Its size in the block, including the length before it.
+    pub size: usize,
+}
+
+impl<'a> Text<'a> {
+    /// `None` if it is coded and not printable ASCII.
+    pub fn read(self) -> Option<Cow<'a, [u8]>> {
+        if self.is_huffman { decode(self.bytes).map(Cow::Owned) } else { Some(Cow::Borrowed(self.bytes)) }
+    }
+}
+
+/// The field that starts `at` this position of a block, and the position after it; `None` if there is none, or it cannot be parsed.
+pub fn field(block: &[u8], at: usize) -> Option<(Field<'_>, usize)> {
+    let is_added = match block.get(at)? {
+        0x80.. => return integer(block, at, 7).map(|(index, end)| (Field::Indexed(index), end)),
+        0x20..0x40 => return integer(block, at, 5).map(|(_, end)| (Field::Resize, end)),
+        0x40..0x80 => true,
+        0x00..0x20 => false,
+    };
+    let (name, at) = match integer(block, at, if is_added { 6 } else { 4 })? {
+        (0, at) => text(block, at).map(|name| (Name::Written(name), at + name.size))?,
+        (index, at) => (Name::Indexed(index), at),
+    };
+    let value = text(block, at)?;
+    Some((Field::Written { name, value, is_added }, at + value.size))
+}
+
 /// The literal `:authority` of a header block; `None` if there is none, or if something before it cannot be parsed.
 pub fn authority(block: &[u8]) -> Option<Literal> {
     let mut at = 0;
-    while at < block.len() {
-        let bits = match block[at] {
-            // A complete header from the tables.
-            0x80.. => {
-                at = integer(block, at, 7)?.1;
-                continue;
-            }
-            // A change of the table's size.
-            0x20..0x40 => {
-                at = integer(block, at, 5)?.1;
-                continue;
-            }
-            0x40..0x80 => 6,
-            0x00..0x20 => 4,
+    loop {
+        let (field, end) = field(block, at)?;
+        at = end;
+        let Field::Written { name, value, .. } = field else { continue };
+        let is_authority = match name {
+            Name::Indexed(index) => index == AUTHORITY,
+            Name::Written(name) => name.read().is_some_and(|name| *name == *AUTHORITY_NAME),
         };
-        let (name, after) = integer(block, at, bits)?;
-        at = after;
-        let mut is_authority = name == AUTHORITY;
-        if name == 0 {
-            let name = text(block, at)?;
-            is_authority = name.read(block).is_some_and(|name| name == AUTHORITY_NAME);
-            at = name.end;
-        }
-        let value = text(block, at)?;
         if is_authority {
-            return Some(Literal { at: at..value.end, value: value.read(block)? });
+            return Some(Literal { at: end - value.size..end, value: value.read()?.into_owned() });
         }
-        at = value.end;
     }
-    None
 }
 
 /// Appends a string without Huffman coding.
@@ -101,25 +133,10 @@ fn integer(block: &[u8], at: usize, bits: u32) -> Option<(usize, usize)> {
     None
 }
 
-/// The position of a string.
-struct Text {
-    huffman: bool,
-    start: usize,
-    end: usize,
-}
-
-impl Text {
-    fn read(&self, block: &[u8]) -> Option<Vec<u8>> {
-        let bytes = &block[self.start..self.end];
-        if self.huffman { decode(bytes) } else { Some(bytes.to_vec()) }
-    }
-}
-
-fn text(block: &[u8], at: usize) -> Option<Text> {
-    let huffman = block.get(at)? & 0x80 != 0;
+fn text(block: &[u8], at: usize) -> Option<Text<'_>> {
+    let is_huffman = block.get(at)? & 0x80 != 0;
     let (length, start) = integer(block, at, 7)?;
-    let end = start.checked_add(length).filter(|end| *end <= block.len())?;
-    Some(Text { huffman, start, end })
+    Some(Text { is_huffman, bytes: block.get(start..start + length)?, size: start + length - at })
 }
 
 /// Decodes Huffman-coded printable ASCII.
@@ -183,7 +200,7 @@ mod tests {
             let mut block = Vec::new();
             put_text(&mut block, &vec![b'x'; length]);
             let read = text(&block, 0).unwrap();
-            assert_eq!((read.huffman, read.end - read.start, read.end), (false, length, block.len()));
+            assert_eq!((read.is_huffman, read.bytes.len(), read.size), (false, length, block.len()));
         }
     }
 

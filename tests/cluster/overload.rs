@@ -1,0 +1,57 @@
+//! A flood from an ordinary client library on a real server: what is refused has not happened, and the connection stays in order.
+
+use std::cell::Cell;
+use std::collections::HashSet;
+use std::future::ready;
+use std::time::Duration;
+
+use braid_loadtest::client::range;
+use braid_proto::error::TOO_MANY_REQUESTS;
+use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
+use futures::stream::{self, StreamExt as _};
+use tonic::{Code, Request};
+
+use crate::harness::{Cluster, PATIENCE};
+
+/// No machine serves this many within their deadline.
+const AT_ONCE: usize = 15_000;
+const DEADLINE: Duration = Duration::from_secs(1);
+/// The flood lasts until this many are refused.
+const REFUSALS: usize = 5_000;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
+    let cluster = Cluster::dev(&["--stores", "1"]);
+    let mut kv = KvClient::connect(cluster.endpoints[0].clone()).await.expect("it listens");
+    let refusals = Cell::new(0);
+    let put = |number: usize| {
+        let (mut kv, refusals, key) = (kv.clone(), &refusals, format!("k{number}"));
+        async move {
+            let mut request = Request::new(PutRequest { key: key.clone().into(), ..PutRequest::default() });
+            // A new value for each call, as from Go's client, so that the table of headers turns over.
+            request.set_timeout(DEADLINE + Duration::from_micros(number as u64 % 1_000));
+            let has_happened = match kv.put(request).await {
+                Ok(_) => true,
+                Err(status) if status.message() == TOO_MANY_REQUESTS.message => false,
+                Err(status) if status.message().contains("imeout") || status.message().contains("timed out") => {
+                    return None;
+                }
+                Err(status) if matches!(status.code(), Code::ResourceExhausted | Code::DeadlineExceeded) => {
+                    return None;
+                }
+                Err(status) => panic!("{key}: {status}"),
+            };
+            refusals.set(refusals.get() + usize::from(!has_happened));
+            Some((key, has_happened))
+        }
+    };
+    let flood = stream::iter(0..).take_while(|_| ready(refusals.get() < REFUSALS)).map(put).buffer_unordered(AT_ONCE);
+    let told: Vec<_> = tokio::time::timeout(PATIENCE, flood.filter_map(ready).collect()).await.expect("it is refused");
+
+    let all = kv.range(RangeRequest { keys_only: true, ..range("k", "l") }).await.expect("served").into_inner();
+    let stored: HashSet<_> = all.kvs.iter().map(|kv| &kv.key[..]).collect();
+    for (key, has_happened) in told {
+        assert_eq!(stored.contains(key.as_bytes()), has_happened, "{key}");
+    }
+}
