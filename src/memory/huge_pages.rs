@@ -18,8 +18,6 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const BUSY: Duration = Duration::from_millis(500);
 /// Intervals for which it counts as busy afterwards. Changing to huge pages copies the heap.
 const LINGER: u32 = 30;
-/// Since Linux 6.1: changes to huge pages at once. Older kernels do so by and by.
-const MADV_COLLAPSE: libc::c_int = 25;
 /// mimalloc's `minimal_purge_size`, in KiB. Returning less than a huge page to the kernel would split it.
 const PURGE_SIZE_MIN: libmimalloc_sys::mi_option_t = 44;
 const _: () = assert!(libmimalloc_sys::_mi_option_last == 47, "look up the number of the option in this mimalloc");
@@ -73,14 +71,12 @@ fn heap_start() -> usize {
 /// A kernel without huge pages refuses, and the process is only slower.
 #[allow(unsafe_code, reason = "neither the kernel nor the allocator has another way to be told")]
 fn set(heap: usize, is_huge: bool) {
-    let (purged_kib, advice): (_, &[_]) =
-        if is_huge { (2_048, &[libc::MADV_HUGEPAGE, MADV_COLLAPSE]) } else { (0, &[libc::MADV_NOHUGEPAGE]) };
+    // The kernel changes pages by and by. All at once would stall the process just when it has become busy.
+    let (purged_kib, advice) = if is_huge { (2_048, libc::MADV_HUGEPAGE) } else { (0, libc::MADV_NOHUGEPAGE) };
     // SAFETY: the option is one word that each purge reads anew, and either value is valid.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_SIZE_MIN, purged_kib) };
-    for &advice in advice {
-        // SAFETY: this advice changes no contents, wherever it points.
-        unsafe { libc::madvise(std::ptr::without_provenance_mut(heap), HEAP_BYTES, advice) };
-    }
+    // SAFETY: this advice changes no contents, wherever it points.
+    unsafe { libc::madvise(std::ptr::without_provenance_mut(heap), HEAP_BYTES, advice) };
 }
 
 #[cfg(test)]
