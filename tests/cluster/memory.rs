@@ -232,3 +232,24 @@ async fn a_revision_that_is_too_large_ends_only_the_watches_that_need_all_of_it(
     }
     assert_eq!(keys.message().await.expect("served").expect("a response").events.len(), KEYS);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_with_long_keys_are_paid_for() {
+    let cluster = Cluster::dev(&[&BUDGET[..], &["--stores", "1"]].concat());
+    let url = &cluster.endpoints[0];
+    let (creates, sent) = futures::channel::mpsc::unbounded();
+    let mut responses = WatchClient::new(channel(url).await).watch(sent).await.expect("opened").into_inner();
+    let mut created = 0;
+    for number in 0..KEYS {
+        let create = WatchCreateRequest { key: vec![number as u8 + 1; VALUE_BYTES].into(), ..Default::default() };
+        let request = WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
+        creates.unbounded_send(request).expect("the stream is open");
+        match responses.message().await.expect("served").expect("a response") {
+            WatchResponse { canceled: false, .. } => created += 1,
+            _ => break,
+        }
+    }
+    assert!((1..KEYS / 2).contains(&created), "{created} were created");
+    drop((creates, responses));
+    wait_until_nothing_is_held(url);
+}
