@@ -20,7 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use braid_planner::plan::missing_folders::Namesakes;
+use braid_planner::namesakes::Namesakes;
 use braid_planner::{
     Answer, Change, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
 };
@@ -39,6 +39,7 @@ mod carry;
 mod hand_over;
 mod meters;
 mod needed;
+pub mod notes;
 pub mod run;
 pub mod spare_ids;
 mod stores;
@@ -53,7 +54,6 @@ const TICK: Duration = Duration::from_secs(1);
 const STORES_PATIENCE: Duration = Duration::from_secs(30);
 /// How many lonely peers of one heartbeat are checked.
 const LONELY_MAX: usize = 1_000;
-const _: () = assert!(braid_planner::COPY_BYTES_PER_SECOND == braid_host::config::SNAPSHOT_BYTES_PER_SECOND);
 
 /// The initial configuration of a member's schedulers.
 #[derive(Clone, Debug)]
@@ -283,7 +283,11 @@ impl Dispatch {
         let heard = |id| !presence.is_awaited(id, now);
         let mut there = state.stores().filter(|record| record.removed.is_none());
         let ids_at_hand = self.planner.ids_wanted() == 0;
-        self.ready |= state.regions_started() && ids_at_hand && there.all(|record| heard(StoreId(record.store.id)));
+        let can_start = state.regions_started() && ids_at_hand;
+        if !self.ready && can_start && there.all(|record| heard(StoreId(record.store.id))) {
+            self.ready = true;
+            self.read_notes();
+        }
     }
 
     fn sync_settings(&mut self, state: &State, defaults: &Settings) {

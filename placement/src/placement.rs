@@ -18,7 +18,7 @@ use braid_proto::pb::members_server::MembersServer;
 use braid_proto::pb::placement_server::PlacementServer;
 use braid_proto::pb::sequencer_server::SequencerServer;
 use braid_proto::pb::users_server::UsersServer;
-use braid_proto::pb::{Domain, Peer, ProxyMember, Region, RegionEpoch, Roll};
+use braid_proto::pb::{Domain, LeaderCause, Peer, ProxyMember, Region, RegionEpoch, Roll};
 use braid_proto::service::NumberService;
 use braid_world::world;
 use bytes::Bytes;
@@ -302,7 +302,12 @@ impl Placement {
             region.peers.iter().filter(|peer| peer.store_id != self.shared.member && !silent.contains(&peer.id));
         for other in others {
             let (sender, receiver) = oneshot::channel();
-            handle.transfer_leader(term, PeerId(other.id), Box::new(move |ended| _ = sender.send(ended)));
+            handle.hand_over(
+                term,
+                PeerId(other.id),
+                LeaderCause::Stopping,
+                Box::new(move |ended| _ = sender.send(ended)),
+            );
             match tokio::time::timeout(HAND_OVER_PATIENCE, receiver).await {
                 Ok(Ok(Ok(()))) => return,
                 ended => tracing::debug!(?ended, peer = other.id, "a member did not take placement's leadership"),

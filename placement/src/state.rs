@@ -47,7 +47,7 @@ pub const IDS_MAX: u64 = 1_000_000;
 /// The administrators' settings for schedulers. This module does not interpret the names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scheduling {
-    /// The names of paused schedulers.
+    /// The names of paused schedulers, and the notes of `dispatch::notes`.
     pub paused: BTreeSet<String>,
     /// Settings that differ from their defaults.
     pub settings: BTreeMap<String, String>,

@@ -226,7 +226,7 @@ pub struct StorageArgs {
     pub raft_log_keep_bytes: u64,
 
     /// Bytes per second that a store writes of replicas from other stores, and that it sends of its own; 0: no limit
-    /// [default: 32MiB, and up to 256MiB while the raft log stays quick]
+    /// [default: what requests leave, up to 256MiB]
     #[arg(
         long,
         value_name = "BYTES",

@@ -244,6 +244,7 @@ impl Heartbeat {
         metrics::gauge!("braid_store_regions").set(f64::from(regions));
         metrics::gauge!("braid_store_leaders").set(leaders as f64);
         metrics::gauge!("braid_store_leases").set(self.shared.busy.leases() as f64);
+        metrics::gauge!("braid_store_request_wait_seconds").set(f64::from(self.host.pace().wait_ms) / 1_000.0);
         let all = self.regions.all();
         let damaged = all.iter().filter(|region| region.is_damaged()).count();
         StoreStats {

@@ -67,6 +67,7 @@ mod sync;
 #[cfg(test)]
 mod test_store;
 mod vitals;
+mod wait;
 mod watch;
 
 pub use aside::export;

@@ -33,9 +33,9 @@ pub use target::absorb;
 /// How long a proposal may take to be applied.
 const PROPOSAL_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Whether this replica is frozen. If it is not, and leads, the answer says what would keep its region from absorbing another one.
+/// Whether this replica is frozen, durably. If it is not, and leads, the answer says what would keep its region from absorbing another one.
 pub fn frozen(region: &RegionPeer) -> RegionResponse {
-    let response = match region.handle().frozen() {
+    let response = match region.handle().frozen_durably() {
         Some(frozen) => FrozenResponse {
             frozen: true,
             target_id: frozen.target.0,

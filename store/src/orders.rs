@@ -11,7 +11,7 @@ use braid_host::{ChangeRefused, Host, PeerChange};
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, CreateRegionsResponse, Region, TransferLeaderRequest,
+    ChangePeersRequest, ChangePeersResponse, CreateRegionsResponse, LeaderCause, Region, TransferLeaderRequest,
     TransferLeaderResponse,
 };
 use braid_store_core::pipeline::{Until, busy, unknown};
@@ -110,25 +110,41 @@ impl Orders {
             let refusal = Some(busy(&region.awaits_transactions()));
             return TransferLeaderResponse { refusal, ..Default::default() };
         }
-        self.transfer(region, request).await
+        self.transfer(region, request, LeaderCause::Ordered).await
     }
 
-    async fn transfer(&self, region: Arc<RegionPeer>, request: TransferLeaderRequest) -> TransferLeaderResponse {
+    async fn transfer(
+        &self,
+        region: Arc<RegionPeer>,
+        request: TransferLeaderRequest,
+        cause: LeaderCause,
+    ) -> TransferLeaderResponse {
         let target = StoreId(request.to_store);
         let current = region.handle().region();
         let Some(to) = current.peer_on(target).filter(|peer| !peer.learner).map(|peer| PeerId(peer.id)) else {
             let failed = format!("{} has no voting peer on store {target}", current.region_id());
             return TransferLeaderResponse { failed, ..Default::default() };
         };
-        if target == self.store_id && region.with(|pipeline, _| pipeline.leading()).is_some() {
+        let leading = region.with(|pipeline, _| pipeline.leading());
+        if target == self.store_id && leading.is_some() {
             return TransferLeaderResponse::default();
+        }
+        // Before the barrier, so that writes go on meanwhile. The barrier refuses an order that is outdated.
+        if let Some(term) = leading.filter(|_| request.epoch == current.epoch) {
+            let (sender, receiver) = oneshot::channel();
+            region.handle().await_heir(term, to, Box::new(move |ended| _ = sender.send(ended)));
+            let late = || Err("the target has not caught up in time; leadership stays where it is".to_owned());
+            let ready = timeout(PATIENCE, receiver).await.ok().and_then(Result::ok).unwrap_or_else(late);
+            if let Some(failed) = ready.err().filter(|_| region.handle().is_leader(term)) {
+                return TransferLeaderResponse { failed, ..Default::default() };
+            }
         }
         let (term, barrier) = match region.barrier(request.epoch, Until::Idle, PATIENCE).await {
             Ok(drained) => drained,
             Err(why) => return TransferLeaderResponse { refusal: Some(why.into_refusal()), ..Default::default() },
         };
         let (sender, receiver) = oneshot::channel();
-        region.handle().transfer_leader(term, to, Box::new(move |ended| _ = sender.send(ended)));
+        region.handle().hand_over(term, to, cause, Box::new(move |ended| _ = sender.send(ended)));
         let failed = match region.outcome(barrier, receiver, PATIENCE).await {
             Some(Ok(())) => String::new(),
             Some(Err(why)) => why,
@@ -156,7 +172,7 @@ impl Orders {
         for target in others {
             let request =
                 TransferLeaderRequest { region_id: current.id, epoch: current.epoch, to_store: target.store_id };
-            let answer = self.transfer(Arc::clone(&region), request).await;
+            let answer = self.transfer(Arc::clone(&region), request, LeaderCause::Stopping).await;
             if answer.refusal.is_none() && answer.failed.is_empty() {
                 return;
             }

@@ -330,6 +330,7 @@ impl RegionPeer {
 
     /// Counts a client's request.
     pub fn touched(&self, op: &region_request::Op) {
+        self.shared.note_request();
         if self.load.request(op, || self.shared.now()) {
             self.has_news();
         }

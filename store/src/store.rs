@@ -172,6 +172,7 @@ impl Store {
         tokio::spawn(renew::missed(Arc::downgrade(&host), Arc::clone(&shared), stopped.clone()));
         let fitness =
             tokio::spawn(fitness::run(Arc::clone(&host), Arc::clone(&shared), Arc::clone(&placement), stopped.clone()));
+        let wait = tokio::spawn(crate::wait::run(Arc::clone(&host), Arc::clone(&shared), stopped.clone()));
         let (refuse, refused) = signal::channel(String::new());
         let heartbeat = Heartbeat {
             refused: refuse,
@@ -196,7 +197,7 @@ impl Store {
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
         let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
-        let mut tasks = vec![heartbeat, ticker, rounds, flow, disk_check, sweep, fitness, counts];
+        let mut tasks = vec![heartbeat, ticker, rounds, flow, disk_check, sweep, fitness, counts, wait];
         if config.snapshot_bytes_per_second.is_none() {
             tasks.push(tokio::spawn(crate::copy_rate::run(Arc::clone(&host), stopped)));
         }
@@ -359,6 +360,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         log_hangs: false.into(),
         reads_stumble: false.into(),
         busy_percent_max: 0_u32.into(),
+        is_asked: false.into(),
         errands: PerStore { publisher, revocations: Arc::default() },
     })
 }

@@ -94,6 +94,7 @@ impl TestStore {
             log_hangs: false.into(),
             reads_stumble: false.into(),
             busy_percent_max: 0_u32.into(),
+            is_asked: false.into(),
             errands: PerStore { publisher, revocations: Arc::default() },
         });
         let region = |id| Region {

@@ -5,6 +5,8 @@
 //! 3. Of those, the stores that are not slow, if there are any: a copy to a slow store may run out of time again and again.
 //! 4. Of those, the partners of as many of the other replicas' stores as possible (`map::Teams`).
 //! 5. Of those, the stores that hold no more than their share, in the order of the ring. If all hold more, the emptiest one.
+//!
+//! The first rule may leave out the store that the second would choose. `check_place` tells drains and repair when to wait for it.
 
 use std::collections::BTreeSet;
 
@@ -74,6 +76,30 @@ pub fn target(map: &RegionMap, config: &Config, region: &RegionView, staying: &[
         .or_else(|_| target_among(map, config, region, staying, map.stores()))
 }
 
+/// Whether `to`, the best store that accepts a replica of `region` now, is as good by labels as all that `may_return`.
+///
+/// # Errors
+/// Which store is a better place, and why it does not take the replica.
+pub fn check_place(
+    map: &RegionMap,
+    config: &Config,
+    region: &RegionView,
+    staying: &[StoreId],
+    to: StoreId,
+    may_return: impl Fn(&StoreView) -> bool,
+) -> Result<(), String> {
+    let (crowding, voters) = (map.crowding_added(staying, to), region.voter_stores());
+    let is_free = |id: &StoreId| !staying.contains(id) && !voters.contains(id);
+    let mut others = map.stores().filter(|store| store.draining.is_none() && may_return(store) && is_free(&store.id));
+    let Some(better) = others.find(|store| map.crowding_added(staying, store.id) < crowding) else { return Ok(()) };
+    let refusal = accepts(better, region.news.bytes, config).err();
+    Err(format!(
+        "the replicas of {} would be closer together with one on {to}, and a better place may come back: {}",
+        region.id(),
+        refusal.unwrap_or_else(|| format!("{} has a learner of it", better.id))
+    ))
+}
+
 fn target_among<'a>(
     map: &RegionMap,
     config: &Config,
@@ -134,12 +160,7 @@ pub fn mean_fill(map: &RegionMap) -> f64 {
     if weight > 0.0 { bytes as f64 / weight } else { 0.0 }
 }
 
-/// The mean of something over the stores in service, per unit of weight.
-pub fn mean(map: &RegionMap, of: impl Fn(&StoreView) -> u64) -> f64 {
-    mean_over(map.in_service(), of)
-}
-
-/// The same over the given stores.
+/// The mean of something over these stores, per unit of weight.
 pub fn mean_over<'a>(stores: impl Iterator<Item = &'a StoreView>, of: impl Fn(&StoreView) -> u64) -> f64 {
     let (sum, weight) = stores.fold((0, 0.0), |(sum, weight), s| (sum + of(s), weight + s.weight));
     if weight > 0.0 { sum as f64 / weight } else { 0.0 }

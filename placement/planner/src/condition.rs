@@ -1,4 +1,6 @@
-//! What the map records about the condition of a store. The modules `slow`, `strain` and `zones` determine it.
+//! What the map records about the condition of the stores. The modules `slow`, `load` and `zones` determine it.
+
+use braid_proto::id::StoreId;
 
 /// What a store is slow at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,14 +34,45 @@ pub struct Strain {
     /// What it can bear, relative to the strongest stores: above 0, at most 1.
     pub strength: f64,
     pub(crate) high_since_ms: Option<u64>,
+    pub(crate) saturated_since_ms: Option<u64>,
     pub(crate) strained_until_ms: u64,
-    /// Since when its strength and its regions have stayed the same.
+    /// Since when its strength has stayed the same, and nothing has moved; 0 before the first tick.
     pub(crate) steady_since_ms: u64,
 }
 
 impl Default for Strain {
     fn default() -> Self {
-        Self { usage: 0.0, lasting: 0.0, strength: 1.0, high_since_ms: None, strained_until_ms: 0, steady_since_ms: 0 }
+        Self {
+            usage: 0.0,
+            lasting: 0.0,
+            strength: 1.0,
+            high_since_ms: None,
+            saturated_since_ms: None,
+            strained_until_ms: 0,
+            steady_since_ms: 0,
+        }
+    }
+}
+
+/// Whether leaders gather, load is spread, or neither. Never both.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Balance {
+    /// The store on which leaders gather.
+    pub gathers_on: Option<StoreId>,
+    /// Until when the load counts as high enough for the leaders of many regions to gather.
+    pub loaded_until_ms: u64,
+    /// Set while load is spread: until when, if the stores stay calm.
+    pub spreads_until_ms: Option<u64>,
+    /// When an operator was last in progress while load was spread.
+    pub moved_ms: u64,
+    /// The mean level of the stores at the last tick.
+    pub mean_work: f64,
+}
+
+impl Balance {
+    /// Whether load is spread.
+    pub fn spreads(&self) -> bool {
+        self.spreads_until_ms.is_some()
     }
 }
 
@@ -50,4 +83,15 @@ pub enum Aversion {
     Zone,
     /// Its leaders are evicted.
     Evicted,
+}
+
+/// What a store does in the move of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// It leads the region, and makes the copy.
+    Sends,
+    /// It gets the copy.
+    Receives,
+    /// It loses a replica that does not lead.
+    Gives,
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use braid_proto::id::StoreId;
 
 use super::map::StoreView;
-use super::plan::missing_folders::Namesakes;
+use super::namesakes::Namesakes;
 
 /// Bytes per mebibyte.
 const MIB: u64 = 1 << 20;

@@ -1,9 +1,13 @@
 //! Drain: moves everything off a store. Leaders go first, so that clients notice one short interruption per region, then replicas.
+//!
+//! A replica does not move closer to the others while a better place may come back: a store that is silent but not given up, or one without
+//! space. The replica is safe where it is, so the drain waits.
 
 use braid_proto::id::StoreId;
 
 use super::map::{RegionMap, StoreView, around};
 use super::plan::Plan;
+use super::replicas::crowds;
 use super::scheduler::{Findings, Pass, Proposal};
 use super::{choose, leaders};
 
@@ -89,6 +93,10 @@ fn move_replicas(pass: &Pass, store: &StoreView, found: &mut Findings) -> bool {
         }
         let staying: Vec<StoreId> = voters.iter().filter(|other| **other != store.id).copied().collect();
         let plan = choose::target(pass.map, pass.config, region, &staying).and_then(|to| {
+            if crowds(pass, region, store.id, to) {
+                let may_return = |other: &StoreView| !pass.config.gives_up(other, pass.now_ms);
+                choose::check_place(pass.map, pass.config, region, &staying, to, may_return)?;
+            }
             let plan = Plan::replace(region, store.id, to, None).ok_or_else(|| format!("{id} is on {to} already"))?;
             pass.ready(plan, format!("{} is being drained", store.id))
         });

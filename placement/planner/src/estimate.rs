@@ -1,35 +1,38 @@
-//! How long moves will take: at the speed of the recent copies, or at the speed with which a store begins if there were none.
+//! How long moves will take, at the speed of the recent copies.
 
 use super::map::REGION_BYTES_MIN;
 use super::{OperatorOutcome, Planner};
 
 /// Copies that ended longer ago say little about the present.
 const RECENT_MS: u64 = 5 * 60_000;
+/// Fewer copies say little about the speed of many that run side by side.
+const COPIES_MIN: usize = 3;
 /// The time for the steps of a move apart from copying, and for the next round of the schedulers.
 const STEPS_MS: u64 = 1_000;
 
 impl Planner {
-    /// Seconds for copying `bytes` of replicas and transferring `leaders`.
-    pub fn seconds_for(&self, bytes: u64, leaders: u64, now_ms: u64) -> u64 {
+    /// Seconds for copying `bytes` of replicas; `None` if too few have been copied lately to know.
+    pub fn seconds_for(&self, bytes: u64, now_ms: u64) -> Option<u64> {
         let recent = self.operators.history().take_while(|ended| now_ms.saturating_sub(ended.at_ms) <= RECENT_MS);
         let copies = recent.filter(|ended| ended.outcome == OperatorOutcome::Done).map(|ended| {
             let bytes = ended.operator.bytes().max(REGION_BYTES_MIN) * ended.operator.plan.receivers().count() as u64;
             (ended.operator.started_ms.saturating_sub(STEPS_MS), ended.at_ms, bytes)
         });
-        let rate = rate(copies).unwrap_or(crate::COPY_BYTES_PER_SECOND);
+        let copies: Vec<_> = copies.filter(|(_, _, bytes)| *bytes > 0).collect();
+        let rate = rate(&copies).filter(|_| copies.len() >= COPIES_MIN)?;
         let receivers = self.map.stores().filter(|store| store.receiving > 0 || store.paced_until_ms > now_ms).count();
         let rate = match self.config.move_bytes_per_second {
             0 => rate,
             limit => rate.min(limit.saturating_mul(receivers.max(1) as u64)),
         };
-        bytes.div_ceil(rate.max(1)).max(leaders.div_ceil(self.config.plans_per_round as u64))
+        Some(bytes.div_ceil(rate.max(1)))
     }
 }
 
 /// Bytes per second during the time in which any copy ran. Each has a start, an end and bytes; the one that ended last comes first.
-fn rate(copies: impl Iterator<Item = (u64, u64, u64)>) -> Option<u64> {
+fn rate(copies: &[(u64, u64, u64)]) -> Option<u64> {
     let (mut all_bytes, mut busy_ms, mut counted_from_ms) = (0_u64, 0, u64::MAX);
-    for (start_ms, end_ms, bytes) in copies.filter(|(_, _, bytes)| *bytes > 0) {
+    for &(start_ms, end_ms, bytes) in copies {
         all_bytes += bytes;
         busy_ms += end_ms.min(counted_from_ms).saturating_sub(start_ms);
         counted_from_ms = counted_from_ms.min(start_ms);

@@ -1,4 +1,4 @@
-//! What `scatter` and `gather` keep in the map between rounds.
+//! What `scatter` keeps in the map between rounds.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,15 +26,4 @@ pub(crate) struct Spread {
     pub(crate) leaders: BTreeMap<StoreId, usize>,
     /// Bytes to copy to each store.
     pub(crate) copied: BTreeMap<StoreId, u64>,
-}
-
-/// Whether leaders gather, and where.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Gathering {
-    pub(crate) loaded_until_ms: u64,
-    pub(crate) strained_since_ms: Option<u64>,
-    /// How often a strain has ended it, and when the pause after the last one is over.
-    pub(crate) strains: u32,
-    pub(crate) resumes_ms: u64,
-    pub(crate) at: Option<StoreId>,
 }

@@ -14,12 +14,11 @@
 //!    with a store's answer to an order.
 //! 2. `Planner::tick` advances all operators, even if nothing was reported, and then asks the schedulers, those that protect data first. A
 //!    plan changes at once where its region counts, so the next plan takes it into account.
-//! 3. A step of an operator is done when reports show it. Nothing else is stored: a new placement leader starts without operators, and
-//!    repairs what the previous one left half done.
+//! 3. A step of an operator is done when reports show it. A new placement leader starts without operators, and repairs what the
+//!    previous one left half done. Only a few `notes` are stored for it.
 //!
-//! Balancing always comes to an end: bytes and leaders move only if that reduces the sum of squares over all stores (`near` and
-//! `gather` have exceptions that end), replicas never move closer together, and only one scheduler moves hot regions. There are deliberately no
-//! I/O, clocks or randomness.
+//! Balancing always comes to an end: bytes, leaders and load move only if that reduces a sum of squares over all stores, replicas never
+//! move closer together, and only `load` moves hot regions. There are deliberately no I/O, clocks or randomness.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,14 +32,14 @@ mod config;
 pub mod drain;
 mod estimate;
 mod full;
-mod gather;
-pub mod hot;
 mod intent;
 mod labels;
 mod leaders;
+mod load;
 pub mod map;
 mod merge;
-mod near;
+pub mod namesakes;
+pub mod notes;
 pub mod operator;
 pub mod operators;
 pub mod places;
@@ -57,17 +56,15 @@ pub mod scheduler;
 pub mod settings;
 pub mod slow;
 mod split;
-mod spread;
 pub mod step;
-pub mod strain;
 mod teams;
 #[cfg(test)]
 mod tests;
-mod waves;
 pub mod zones;
 
 pub use answer::Answer;
 pub use config::Config;
+pub use load::Left;
 pub use map::{Change, Drain, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, StoreState, StoreView, Whole};
 pub use operator::{Operator, OperatorId, Order};
 pub use operators::{Ended, OperatorOutcome, Operators, Tally};
@@ -79,8 +76,6 @@ pub use step::{SplitAt, Step};
 
 /// The most replicas that a region can have. More would slow down writes without better protection.
 pub const REPLICAS_MAX: usize = 7;
-/// How fast a store copies replicas, as long as that has not been measured.
-pub const COPY_BYTES_PER_SECOND: u64 = 32 << 20;
 
 /// The last message of a scheduler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -247,8 +242,8 @@ impl Planner {
     pub fn tick(&mut self, now_ms: u64) -> Vec<Order> {
         self.judge_slow(now_ms);
         zones::judge(&mut self.map, &self.config, self.paused.contains(&Kind::Zones));
-        strain::judge(&mut self.map, &self.config, now_ms);
-        self.map.gathering = self.map.gathering.next(&self.map, &self.config, now_ms);
+        load::strain::judge(&mut self.map, &self.config, now_ms);
+        self.map.forget_lost_choices();
         let has_teams = !self.is_paused(Kind::Teams);
         self.map.form_teams(self.config.replicas, |store| has_teams && !self.config.gives_up(store, now_ms));
         self.map.sample_space(now_ms);
@@ -260,9 +255,6 @@ impl Planner {
                 continue;
             }
             orders.extend(self.run(kind, now_ms));
-        }
-        if self.map.spreads_until_ms.is_some() {
-            self.map.waves.note(&self.operators, now_ms);
         }
         orders
     }
@@ -296,6 +288,13 @@ impl Planner {
     /// What a scheduler would start now.
     pub fn propose(&self, kind: Kind, now_ms: u64) -> Proposal {
         kind.propose(&self.map, &self.config, now_ms)
+    }
+
+    /// What the scheduler for load will still move, beyond the operators in progress. No moves only if it wants nothing.
+    pub fn load_left(&self, now_ms: u64) -> Left {
+        let left = |kind| load::left(&scheduler::Pass { map: &self.map, config: &self.config, now_ms, kind });
+        let (hot, leaders) = (left(Kind::Hot), left(Kind::Leaders));
+        Left { moves: hot.moves + leaders.moves, bytes: hot.bytes + leaders.bytes }
     }
 
     /// Why none of these plans can start now; `None` if one can, or if there are none.

@@ -69,6 +69,9 @@ pub use whole::{Gap, Gaps, Whole};
 use super::preference::Preference;
 use super::priority::Priority;
 
+/// Most leaders that stay where administrators have put them. All are stored in one row of placement's state.
+const CHOSEN_LEADERS_MAX: usize = 4_096;
+
 /// All known regions and stores.
 #[derive(Debug, Default)]
 pub struct RegionMap {
@@ -95,14 +98,10 @@ pub struct RegionMap {
     pub first_borders: BTreeSet<Bytes>,
     /// Regions that an administrator wants scattered.
     pub wishes: super::intent::Wishes,
-    /// Whether leaders gather beside the sequencer.
-    pub(super) gathering: super::intent::Gathering,
-    /// Set while load is spread because of strain: until when, if there is no more of it.
-    pub(super) spreads_until_ms: Option<u64>,
-    /// The mean level of the stores at the last tick.
-    pub(super) mean_work: f64,
-    /// When load may be spread.
-    pub(super) waves: super::waves::Waves,
+    /// The stores that administrators have made leaders of regions, as long as they lead them.
+    pub(super) chosen_leaders: BTreeMap<RegionId, StoreId>,
+    /// Whether leaders gather, or load is spread.
+    pub(super) balance: super::condition::Balance,
     shares: shares::Shares,
     /// How often a region was looked up. This should grow with the work to do, not with the number of regions.
     #[cfg(test)]
@@ -346,9 +345,18 @@ impl RegionMap {
 
     /// An administrator has chosen the store that leads a region.
     pub fn choose_leader(&mut self, id: RegionId, store: StoreId) {
-        if let Some(region) = self.regions.get_mut(&id) {
-            region.chosen_leader = Some(store);
+        self.chosen_leaders.insert(id, store);
+        if self.chosen_leaders.len() > CHOSEN_LEADERS_MAX {
+            self.chosen_leaders.pop_first();
         }
+    }
+
+    /// Forgets the chosen leaders of regions that have another one now, or have ended.
+    pub(super) fn forget_lost_choices(&mut self) {
+        let (is_whole, regions) = (self.whole().is_ok(), &self.regions);
+        self.chosen_leaders.retain(|id, store| {
+            regions.get(id).map_or(!is_whole, |region| [*store, StoreId::INVALID].contains(&region.leader_store()))
+        });
     }
 
     /// An operator of this priority on a region has failed. The region rests for a while, longer each time.

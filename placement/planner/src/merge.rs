@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use braid_proto::id::RegionId;
 
-use super::hot;
+use super::load;
 use super::map::{RegionView, StoreView, around};
 use super::plan::Plan;
 use super::scheduler::{Findings, Kind, Pass, Proposal};
@@ -88,7 +88,7 @@ fn is_mergeable(pass: &Pass, region: &RegionView) -> bool {
         && region.is_calm()
         && region.voters_well(pass.map) == region.voters().count()
         && region.voters().count() == config.replicas
-        && !hot::is_hot(pass.map, config, region)
+        && !load::owns(pass.map, config, region)
 }
 
 /// Whether two neighbours together stay well below the limits for splits, even if they grow.
@@ -107,5 +107,5 @@ fn fits(pass: &Pass, source: &RegionView, target: &RegionView) -> bool {
         && is_mergeable(pass, target)
         && bytes <= config.split_bytes / 2
         && keys <= config.split_keys / 2
-        && ops <= hot::split_ops_min(config) / 2
+        && ops <= load::split_ops_min(config) / 2
 }

@@ -5,8 +5,9 @@
 //! 2. Until a step is done, its order is sent, and repeated after a while. An order contains the region as it was reported, so if it
 //!    arrives late or twice, it is refused because of the epoch.
 //! 3. If the peers are neither those before nor those after the step, something else has changed them, and the operator fails. It also
-//!    fails if the range has changed, unless the region is to be split at a key that it still contains, and if a step takes too long. What
-//!    it leaves behind, such as a learner or an extra voter, is repaired by the next plan.
+//!    fails if the range has changed, unless the region is to be split at a key that it still contains, and if a step takes too long. The
+//!    time in which the leader works on a copy does not count: that can be very slow under load, and the leader gives up one that stalls.
+//!    What an operator leaves behind, such as a learner or an extra voter, is repaired by the next plan.
 //!
 //! An order is held back while it would leave the region without a quorum of healthy voters.
 //!
@@ -73,8 +74,8 @@ const NOT_YET_MS: u64 = 1_000;
 /// How often the order of one step is repeated at once because a store has named another leader or another range. Stores that keep naming
 /// each other must not keep an operator spinning.
 const AT_ONCE_MAX: u32 = 4;
-/// How long a leader may refuse the successor that an administrator has chosen. The reasons are usually temporary: it has led only for a
-/// moment and has not heard from that peer yet, or the peer is still catching up.
+/// How long a leader may refuse a successor that an administrator has chosen, or for which a replica was moved. The reasons are usually
+/// temporary: it has led only for a moment and has not heard from that peer yet, or the peer has not applied its log.
 const SETTLE_MS: u64 = 5_000;
 
 /// A plan in progress.
@@ -92,6 +93,12 @@ pub struct Operator {
     pub step_since_ms: u64,
     /// What it is waiting for, or what it has ordered. For administrators.
     pub message: String,
+    /// The store that makes its copies, or has made them.
+    pub(super) sender: StoreId,
+    /// How long the leader has worked on a copy during the current step.
+    copying_ms: u64,
+    /// When it last looked at the region.
+    looked_ms: u64,
     /// When its order may be repeated; `None` if it has not been sent yet.
     again_ms: Option<u64>,
     /// Why the last order had no effect.
@@ -123,6 +130,9 @@ impl Operator {
             started_ms: now_ms,
             step_since_ms: now_ms,
             message: String::new(),
+            sender: region.leader_store(),
+            copying_ms: 0,
+            looked_ms: now_ms,
             again_ms: None,
             refusal: None,
             at_once: AT_ONCE_MAX,
@@ -164,6 +174,7 @@ impl Operator {
 
     /// Compares the region's last report with the plan, and returns what is needed next.
     pub fn step(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
+        self.follow_copy(region, map, now_ms);
         let progress = self.look(region, map, config, now_ms);
         match &progress {
             Progress::Wait(why) => self.message.clone_from(why),
@@ -204,9 +215,20 @@ impl Operator {
         self.not_yet(why, config, now_ms);
     }
 
-    /// Whether to ask a store again that has not taken over leadership, because an administrator has chosen it.
+    /// Whether to ask a store again that has not taken over leadership, because an administrator has chosen it, or because earlier steps
+    /// have prepared it.
     pub fn insists(&self, now_ms: u64) -> bool {
-        self.plan.by == By::Admin && now_ms.saturating_sub(self.step_since_ms) < SETTLE_MS
+        (self.plan.by == By::Admin || self.at > 0) && now_ms.saturating_sub(self.step_since_ms) < SETTLE_MS
+    }
+
+    /// Notes which store makes the copy that the current step needs, and for how long it has worked on it.
+    fn follow_copy(&mut self, region: &RegionView, map: &RegionMap, now_ms: u64) {
+        let passed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.looked_ms, now_ms));
+        let Some(leader) = map.store(region.leader_store()).filter(|leader| leader.is_up()) else { return };
+        if self.left().first().is_some_and(Step::copies) {
+            self.sender = leader.id;
+            self.copying_ms += if region.news.copying { passed_ms } else { 0 };
+        }
     }
 
     fn look(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
@@ -249,8 +271,8 @@ impl Operator {
             return Progress::Failed(why);
         }
         let patience = if step.copies() {
-            // Any working disk or network manages 1 MiB per second.
-            config.snapshot_ms_max + self.bytes / 1_049
+            // A second for each MiB is for installing the copy, and for stores of older versions, which do not say that they copy.
+            config.snapshot_ms_max + self.copying_ms + self.bytes / 1_049
         } else {
             config.step_ms_max
         };
@@ -295,7 +317,7 @@ impl Operator {
                 return;
             }
             step.change(&mut self.shape);
-            (self.at, self.step_since_ms) = (self.at + 1, now_ms);
+            (self.at, self.step_since_ms, self.copying_ms) = (self.at + 1, now_ms, 0);
             (self.again_ms, self.refusal, self.at_once, self.relief_refused_ms) = (None, None, AT_ONCE_MAX, None);
         }
     }

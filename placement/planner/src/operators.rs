@@ -105,6 +105,13 @@ impl Operators {
         self.history.iter().rev().find(|ended| ended.operator.id == id)
     }
 
+    /// How many regions have more voters than `replicas` only until their operators end, as while a leader moves with its replica.
+    pub fn with_extra_voters(&self, map: &RegionMap, replicas: usize) -> usize {
+        let moving = self.active().filter(|operator| operator.plan.goal.stores.len() == replicas);
+        let regions = moving.filter_map(|operator| map.region(operator.plan.region));
+        regions.filter(|region| region.voters().count() > replicas).count()
+    }
+
     /// Totals of what operators have done.
     pub fn tally(&self) -> &Tally {
         &self.tally
@@ -185,6 +192,7 @@ impl Operators {
         self.may_start(&plan, map, config, now_ms)?;
         let present = self.active.contains_key(&plan.region);
         let region = map.region(plan.region).ok_or_else(|| format!("there is no region {}", plan.region))?;
+        plan.hand_over_directly(region, map);
         let peers = region.peers().len();
         let needed: u64 = plan.steps.iter().map(|step| step.ids_needed(peers)).sum();
         if needed > 0 {
@@ -221,12 +229,12 @@ impl Operators {
     /// Advances a region's operator. Call this when the region has been reported.
     pub fn drive(&mut self, region: RegionId, map: &mut RegionMap, config: &Config, now_ms: u64) -> Option<Order> {
         let operator = self.active.get_mut(&region)?;
-        let copies = receivers(operator.left()).count();
+        let copies = (receivers(operator.left()).count(), operator.sender);
         let progress = match map.region(region) {
             Some(known) => operator.step(known, map, config, now_ms),
             None => operator.gone(None),
         };
-        if copies != receivers(operator.left()).count() {
+        if copies != (receivers(operator.left()).count(), operator.sender) {
             self.count_copies(map);
         }
         match progress {
@@ -344,14 +352,18 @@ impl Operators {
         self.ids.iter().map(|(from, to)| to - from).sum()
     }
 
+    /// Tells the stores in the map which copies they still have to make, and which moves they take part in.
     fn count_copies(&self, map: &mut RegionMap) {
         let mut copies: BTreeMap<StoreId, (usize, usize, u64)> = BTreeMap::new();
+        let mut moves: BTreeMap<StoreId, Vec<_>> = BTreeMap::new();
         for operator in self.active.values() {
             let receiving: Vec<StoreId> = receivers(operator.left()).collect();
             let region = map.region(operator.plan.region);
-            let sender = region.map(|region| region.leader_store());
-            if let Some(sender) = sender.filter(|_| !receiving.is_empty()) {
-                copies.entry(sender).or_default().1 += 1;
+            if !receiving.is_empty() {
+                copies.entry(operator.sender).or_default().1 += 1;
+            }
+            for (store, part) in operator.plan.parts(operator.sender) {
+                moves.entry(store).or_default().push((part, operator.plan.priority));
             }
             for store in receiving {
                 let (count, _, bytes) = copies.entry(store).or_default();
@@ -360,6 +372,9 @@ impl Operators {
             }
         }
         map.set_copies(&copies);
+        for store in map.stores_mut() {
+            store.moves = moves.remove(&store.id).unwrap_or_default();
+        }
     }
 }
 

@@ -9,7 +9,7 @@ pub use super::priority::Priority;
 use super::scheduler::Kind;
 use super::step::{SplitAt, Step};
 
-pub mod missing_folders;
+mod pace;
 
 /// The origin of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,6 +113,33 @@ impl Plan {
         plan
     }
 
+    /// Lets a leader that moves with its replica go directly to the new store: promote, transfer, then demote. A leader cannot be demoted,
+    /// so a single change of voters takes it through another old store first.
+    ///
+    /// The region has the old and the new voters meanwhile. If it would then stop with the loss of a place that it survives now, the plan
+    /// stays as it is.
+    pub(super) fn hand_over_directly(&mut self, region: &RegionView, map: &RegionMap) {
+        let Some(at) = self.steps.iter().position(|step| step.demotes(region.leader_store())) else { return };
+        let [Step::ChangePeers { promote, demote }, Step::TransferLeader { store }, ..] = &self.steps[at..] else {
+            return;
+        };
+        let before = region.voter_stores();
+        let meanwhile = [&before[..], &promote[..]].concat();
+        let is_riskier = |label: &String| {
+            let place = |id: &StoreId| map.store(*id).and_then(|store| store.labels.get(label));
+            let stops = |voters: &[StoreId], lost: &StoreId| {
+                2 * voters.iter().filter(|voter| place(voter) == place(lost)).count() >= voters.len()
+            };
+            meanwhile.iter().any(|lost| stops(&meanwhile, lost) && !stops(&before, lost))
+        };
+        if !promote.contains(store) || map.location_labels().iter().any(is_riskier) {
+            return;
+        }
+        let demotion = Step::ChangePeers { promote: Vec::new(), demote: demote.clone() };
+        self.steps[at] = Step::ChangePeers { promote: promote.clone(), demote: Vec::new() };
+        self.steps.insert(at + 2, demotion);
+    }
+
     /// Sets the origin, the priority and the reason.
     pub fn because(mut self, by: By, priority: Priority, why: String) -> Self {
         (self.by, self.priority, self.why) = (by, priority, why);
@@ -186,7 +213,7 @@ impl Plan {
                 ));
             }
         }
-        Ok(())
+        self.has_places(region.leader_store(), map, config)
     }
 }
 

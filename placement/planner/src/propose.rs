@@ -2,9 +2,7 @@
 
 use super::map::RegionMap;
 use super::scheduler::{Kind, Pass, Proposal};
-use super::{
-    Config, drain, full, hot, labels, leaders, merge, repair, replicas, room, scatter, slow, split, teams, zones,
-};
+use super::{Config, drain, full, labels, load, merge, repair, replicas, room, scatter, slow, split, teams, zones};
 
 impl Kind {
     /// Plans that could start now, or why there are none. The result depends only on the arguments.
@@ -20,9 +18,8 @@ impl Kind {
             Self::Split => split::propose(&pass),
             Self::Room => room::propose(&pass),
             Self::Scatter => scatter::propose(&pass),
-            Self::Hot => hot::propose(&pass),
+            Self::Hot | Self::Leaders => load::propose(&pass),
             Self::Replicas => replicas::propose(&pass),
-            Self::Leaders => leaders::propose(&pass),
             Self::Merge | Self::MergeEmpty => merge::propose(&pass),
             Self::Teams => teams::propose(&pass),
         }

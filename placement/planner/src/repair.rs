@@ -4,6 +4,9 @@
 //! are given up: silent for longer than `store_down_ms_max`, silent while another store has their name, or removed. A store that comes back
 //! before its replicas are rebuilt keeps them. The regions with the fewest healthy voters to spare come first.
 //!
+//! A new replica waits for a store that labels prefer only while that has just fallen silent. It does not wait for one that is down or
+//! full, because a copy in a worse place is safer than none.
+//!
 //! The store of a server that is about to be promoted gets a learner of every region, so that no majority depends on it before.
 
 use std::collections::BTreeSet;
@@ -219,6 +222,9 @@ fn plan(pass: &Pass, region: &RegionView) -> Result<(Plan, String), String> {
 fn target(pass: &Pass, region: &RegionView, staying: &[StoreId]) -> Result<StoreId, String> {
     let (map, config) = (pass.map, pass.config);
     let best = choose::target(map, config, region, staying)?;
+    let may_return =
+        |store: &StoreView| !store.is_fresh() && store.may_come_back() && !config.gives_up(store, pass.now_ms);
+    choose::check_place(map, config, region, staying, best, may_return)?;
     if config.namesakes.may_vote(region, &[staying, &[best]].concat()).is_ok() {
         return Ok(best);
     }
@@ -249,7 +255,7 @@ fn is_ill_for_long(pass: &Pass, region: &RegionView, store: StoreId) -> bool {
 }
 
 /// The voter that can best be spared. The criteria, in this order: it is unhealthy, its store may disappear again, its store is being
-/// drained, it has not caught up, it is close to other voters, it does not lead, its store is full.
+/// drained, it is close to other voters, it has not caught up, it does not lead, its store is full.
 fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId]) -> StoreId {
     let map = pass.map;
     let missed = |id: &&StoreId| {
@@ -261,7 +267,7 @@ fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId]) -> StoreId {
         let caught_up = region.can_lead(map, **id);
         let emptier = store.map_or(u64::MAX, |store| u64::MAX - store.fill() as u64);
         let leads = region.leader_store() == **id;
-        (well, lasts, stays, caught_up, u64::MAX - map.crowding_added(&rest, **id), leads, emptier, **id)
+        (well, lasts, stays, u64::MAX - map.crowding_added(&rest, **id), caught_up, leads, emptier, **id)
     };
     *voters.iter().min_by_key(missed).expect("a region with too many voters has some")
 }

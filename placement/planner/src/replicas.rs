@@ -12,7 +12,7 @@ use braid_proto::id::{RegionId, StoreId};
 use super::map::{RegionView, StoreView, around};
 use super::plan::Plan;
 use super::scheduler::{Pass, Proposal};
-use super::{choose, hot};
+use super::{choose, load};
 
 mod between_teams;
 
@@ -56,7 +56,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
         for target in below.take(TARGETS_MAX) {
             let Some(region) = best(pass, &looked_at, source, target) else { continue };
             let leader =
-                (region.leader_store() == source.id).then(|| choose::next_leader(map, region, source.id)).flatten();
+                (region.leader_store() == source.id).then(|| next_leader(pass, region, source, target)).flatten();
             let Some(plan) = Plan::replace(region, source.id, target.id, leader) else { continue };
             let why = format!("{} is {} fuller than {}", source.id, percent(source, target, mean), target.id);
             match pass.ready(plan, why) {
@@ -70,6 +70,15 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
         Some(why) => Proposal::waits(format!("{differ}; waits: {why}")),
         None => Proposal::stays(format!("{differ}, and no move can change that: {}", stays(pass, full, empty))),
     }
+}
+
+/// Who leads a region whose leader's replica moves: the store that gets the replica, unless it has its share of leaders.
+fn next_leader(pass: &Pass, region: &RegionView, source: &StoreView, target: &StoreView) -> Option<StoreId> {
+    let mean = choose::mean_over(pass.map.leading(), |store| store.planned.leaders);
+    if target.may_lead() && target.led() < mean {
+        return Some(target.id);
+    }
+    choose::least_leader(pass.map, region.voters_after(source.id, target.id).into_iter())
 }
 
 /// The temporary reason, if there is one, why a region that would make the stores more even does not move now.
@@ -163,7 +172,7 @@ fn movable<'a>(pass: &Pass<'a>, source: &'a StoreView) -> impl Iterator<Item = &
             && region.is_calm()
             && region.voters().count() == pass.config.replicas
             && region.voters_well(pass.map) == pass.config.replicas
-            && !hot::is_hot(pass.map, pass.config, region)
+            && !load::owns(pass.map, pass.config, region)
     });
     movable.take(LOOKED_AT_MAX)
 }

@@ -78,12 +78,14 @@ impl Wishes {
     }
 }
 
-/// Whether a region has not reached its goal yet, and still can: a full store takes no replica.
+/// Whether a region has not reached its goal yet, and still can: a full store takes no replica, and replicas never move closer together.
 fn is_open(map: &RegionMap, id: RegionId, goal: &Goal) -> bool {
     let Some(region) = map.region(id) else { return false };
     let is_there = |store: &StoreView| region.news.region.peer_on(store.id).is_some();
     let serves = |store: &StoreView| store.is_in_service() && (!store.full || is_there(store));
+    let crowds = goal.stores.len() == region.voters().count() && map.crowding(&goal.stores) > region.crowding;
     goal.stores.iter().all(|id| map.store(*id).is_some_and(serves))
+        && !crowds
         && Plan::towards(region, &goal.stores, goal.leader).is_some()
 }
 

@@ -29,7 +29,7 @@ pub enum Kind {
     Hot,
     /// Balances bytes: moves replicas from full to empty stores.
     Replicas,
-    /// Balances leaders: stores lead about the same number of regions.
+    /// Places the leaders of all other regions: stores lead about the same number, unless leaders gather.
     Leaders,
     /// Merges small neighbours.
     Merge,

@@ -9,7 +9,7 @@ use braid_proto::id::StoreId;
 use super::map::{FREE_STORES_MAX, RegionView, StoreView, around};
 use super::plan::Plan;
 use super::scheduler::{Pass, Proposal};
-use super::{choose, hot};
+use super::{choose, load};
 
 /// Regions checked in one pass.
 const LOOKED_AT_MAX: usize = 64;
@@ -37,7 +37,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     }
     let (price, mut waits) = (Price::new(pass), None);
     let strays = around(teams.strays(), pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| map.region(id));
-    for region in strays.filter(|region| !hot::is_hot(map, pass.config, region)) {
+    for region in strays.filter(|region| !load::owns(map, pass.config, region)) {
         let Some(shift) = nearest(pass, region, price) else { continue };
         let busy = || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} receives a replica", to.id));
         let held = pass.held(region).or_else(|| region.ailment(map, pass.config.replicas)).or_else(busy);

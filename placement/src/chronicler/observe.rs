@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use braid_host::explain_leader;
 use braid_planner::Change;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
-use braid_proto::pb::{ClusterEvent, RegisterStoreRequest};
+use braid_proto::pb::{ClusterEvent, LeaderCause, RegisterStoreRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::chronicle::{Chronicle, event, store_event};
@@ -113,7 +114,12 @@ impl<'a> Observer<'a> {
 
     fn record_change(&self, state: &State, region: RegionId, change: Change) {
         let (kind, store, other) = match change {
-            Change::Elected { store, after } => (Kind::Election, Some(store), after),
+            Change::Elected {
+                store,
+                after,
+                cause: LeaderCause::Unknown | LeaderCause::Elected | LeaderCause::First,
+            } => (Kind::Election, Some(store), after),
+            Change::Elected { store, after, .. } => (Kind::Handover, Some(store), after),
             Change::Split => (Kind::Split, None, None),
             Change::Merged => (Kind::Merge, None, None),
             Change::Moved { from, to } => (Kind::Move, to, from),
@@ -121,13 +127,15 @@ impl<'a> Observer<'a> {
         let [store_id, other_store_id] = [store, other].map(|store| store.map_or(0, |store| store.0));
         let event = ClusterEvent { region_id: region.0, store_id, other_store_id, ..event(self.term, kind) };
         let name = |id: StoreId| id.called(state.store(id).map_or("", |record| record.name.as_str()));
-        self.chronicle.record(event, || match (kind, store.map(name), other.map(name)) {
-            (Kind::Election, Some(store), Some(other)) => format!("{store} leads {region}, after {other}"),
-            (Kind::Election, Some(store), None) => format!("{store} leads {region}"),
+        self.chronicle.record(event, || match (change, store.map(name), other.map(name)) {
+            (Change::Elected { cause, .. }, Some(store), other) => {
+                let after = other.map(|other| format!(", after {other}")).unwrap_or_default();
+                format!("{store} leads {region}{after}: {}", explain_leader(cause))
+            }
             (_, Some(to), Some(from)) => format!("a replica of {region} has moved from {from} to {to}"),
             (_, Some(to), None) => format!("{region} has a new replica on {to}"),
             (_, None, Some(from)) => format!("{region} has given up its replica on {from}"),
-            (Kind::Merge, None, None) => format!("{region} has absorbed its neighbour"),
+            (Change::Merged, None, None) => format!("{region} has absorbed its neighbour"),
             (_, None, None) => format!("{region} was split"),
         });
     }

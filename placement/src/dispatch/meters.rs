@@ -46,7 +46,8 @@ impl Meters {
             gauge!("braid_placement_stores", "state" => state).set(count as f64);
         }
         let right = dispatch.settings.config.replicas;
-        let off = map.index().by_voters.iter().filter(|(voters, _)| **voters != right).map(|(_, set)| set.len()).sum();
+        let off = map.index().by_voters.iter().filter(|(voters, _)| **voters != right).map(|(_, set)| set.len());
+        let off = off.sum::<usize>().saturating_sub(operators.with_extra_voters(map, right));
         // Until the leader is ready, the regions without a report may be fine.
         let unheard = dispatch.ready().ok().and_then(|()| map.gaps(|id| map.region(id).is_none()));
         let leaderless = map.leaderless().count() + unheard.map_or(0, |gaps| gaps.count);

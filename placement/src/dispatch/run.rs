@@ -12,7 +12,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::carry::carry;
 use super::meters::Meters;
-use super::spare_ids;
+use super::{notes, spare_ids};
 use crate::leader::Shared;
 use crate::presence::DISCONNECTED;
 use crate::state::State;
@@ -42,6 +42,9 @@ async fn look(shared: &Shared, term: Term) {
         leave_time(&mut ticks, began.elapsed());
         if let Some(dispensable) = dispensable {
             remove(shared, term, dispensable).await;
+        }
+        if let Err(error) = notes::save(shared, term).await {
+            tracing::debug!(%error, "the notes for the next leader are not stored yet");
         }
         super::hand_over::look(shared, term);
         shared.work.notify_one();

@@ -3,7 +3,7 @@
 //! If a silent store responds again, it keeps the replicas that regions still have there: operators that were started because of its
 //! silence are cancelled. Operators that would bring a replica to a silent store are cancelled if another store has its name.
 
-use braid_planner::plan::missing_folders::{Named, Namesakes};
+use braid_planner::namesakes::{Named, Namesakes};
 use braid_planner::{By, Kind, Operator, StoreView};
 use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;

@@ -20,7 +20,7 @@
 //! | step of a merge at apply                     | after it, a crash finds              | redo                     |
 //! |----------------------------------------------|--------------------------------------|--------------------------|
 //! | target, apply state, source's tombstone      | a tombstone without data; the log    | the log is cleaned       |
-//! | log of the source cleaned (its worker)       | a tombstone                          | nothing                  |
+//! | sync; log of the source cleaned (its worker) | a tombstone                          | nothing                  |
 
 use std::collections::HashSet;
 use std::sync::Arc;

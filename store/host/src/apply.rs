@@ -11,9 +11,8 @@
 //! A region's data and its apply state are always in the same batch, so after a crash exactly a prefix of the log is applied.
 //! Entries that nothing waits for are collected and applied together (`later`).
 //!
-//! Splits are synced, because the child's raft group may acknowledge entries at once, and a power failure must not undo the split below
-//! them. Changes of peers and the steps of a merge are synced too. Truncations are not: the log is removed only after the next sync of the
-//! WAL (`garbage`).
+//! Nothing here waits for a sync, except the entries of a recovery. What a crash undoes is applied again from the log, and whatever must
+//! not outlast it follows a sync on another thread: `docs/protocol.md` lists these steps under "Writes to disk".
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,6 +39,7 @@ use crate::shared::Core;
 use crate::split::halves;
 use crate::support::Now;
 use crate::tasks::{ApplyTask, Committed, Delegate};
+use crate::waits::Queue;
 use crate::{Done, Entry, Outcome};
 
 mod later;
@@ -121,7 +121,14 @@ impl Applier {
         }
         let Ok(task) = tasks.try_recv() else { return did };
         match task {
-            ApplyTask::Committed(round) => {
+            ApplyTask::Committed(round, sent) => {
+                // These entries have not woken the thread.
+                let is_patient = round.iter().all(|committed| committed.can_wait);
+                let allowed = if is_patient { later::PATIENCE } else { Duration::ZERO };
+                core.waits.note(Queue::Apply(host.thread), now.since(sent).saturating_sub(allowed), now);
+                if round.iter().any(|committed| committed.can_wait) {
+                    core.waits.note_work(now);
+                }
                 for committed in round {
                     let ready = match committed.can_wait && !host.is_awaited(committed.region) {
                         true => later.add(committed, now),
@@ -143,7 +150,7 @@ impl Applier {
         }
         let _turn = host.take_turn(core);
         match task {
-            ApplyTask::Committed(_) | ApplyTask::Wanted(_) => unreachable!("done above"),
+            ApplyTask::Committed(..) | ApplyTask::Wanted(_) => unreachable!("done above"),
             ApplyTask::Stop => return Did::Stopped,
             ApplyTask::Register(delegate) => {
                 if delegate.handle.frozen().is_some() {
@@ -402,7 +409,7 @@ impl Delegate {
             },
             Admin::Force(force) => match forced(&self.handle.region(), &force) {
                 Ok((region, changes)) => {
-                    self.change_peers(core, region);
+                    self.change_peers(core, region, true);
                     changed.effect.changes.extend(changes);
                     Outcome::Applied
                 }
@@ -429,7 +436,8 @@ impl Delegate {
                 None
             }
             Ok(region) => {
-                self.change_peers(core, region);
+                self.change_peers(core, region, false);
+                // CRASH: the change may be undone. Safe: the log knows that it is committed (`Peer::hand`).
                 changed.effect.changes.push(change);
                 Some(Outcome::Applied)
             }
@@ -454,13 +462,13 @@ impl Delegate {
     }
 
     /// Stores the region's new peers. The data stays as it is.
-    fn change_peers(&self, core: &Core, region: Region) {
+    fn change_peers(&self, core: &Core, region: Region, sync: bool) {
         let mut batch = WriteBatch::new();
         let mut state = RegionState::normal(region.clone(), &self.handle.0.absorbed());
         state.frozen = self.handle.frozen().map(Into::into);
         batch.put_cf(core.cf_host(), Key::RegionState(region.id).encode(), prost::Message::encode_to_vec(&state));
         self.put_state(core, &mut batch);
-        core.write_host(batch, true);
+        core.write_host(batch, sync);
         let peers: Vec<String> = region.peers.iter().map(ToString::to_string).collect();
         tracing::info!(region = region.id, epoch = %region.region_epoch(), peers = peers.join(", "), "peers changed");
         metrics::counter!("braid_raft_peer_changes_total").increment(1);
@@ -486,9 +494,9 @@ impl Delegate {
         let buried_before = core.buried(child.id).is_some_and(|buried| buried >= own.id);
         let mut batch = split_batch(core, (&parent, &self.handle.0.absorbed()), &child);
         self.put_state(core, &mut batch);
-        core.write_host(batch, true);
-        // CRASH: both regions are durable, but the child's raft group has written nothing. Safe: it starts at the initial index, and keeps
-        // a vote that an uninitialised peer may have stored in the log.
+        core.write_host(batch, false);
+        // CRASH: the split may be undone, and the child's raft group has written nothing. Safe: it starts at the initial index once the
+        // split is durable, and keeps a vote that an uninitialised peer may have stored in the log.
         let leads = self.handle.0.view.load().leading;
         let handle = PeerHandle::new(child.clone(), own, Some(ApplyState::INITIAL), core.post(child.id).clone());
         {
@@ -507,11 +515,11 @@ impl Delegate {
         // Before its worker knows it, and passes entries on.
         let delegate = Delegate { handle, machine, state: ApplyState::INITIAL };
         host.change_share_of(core, child.id, |share| share.add(delegate));
-        core.note(child.id, Note::Create(Box::new(birth)));
+        core.note_after_sync(child.id, Note::Create(Box::new(birth)));
         if buried_before {
             // The child had an uninitialised peer here, which was removed before the split was applied here.
             let note = Note::Destroy { region: child.id, peer: own.id, conf_ver: u64::MAX };
-            core.note(child.id, note);
+            core.note_after_sync(child.id, note);
         }
         core.refresh_neighbours();
     }

@@ -5,10 +5,12 @@
 //!
 //! | step                       | thread | after it, a crash finds                         | redo            |
 //! |----------------------------|--------|-------------------------------------------------|-----------------|
-//! | tombstone, synced          | apply  | a tombstone with data to clear; the log         | steps 2 to 4    |
+//! | tombstone, then a sync     | apply  | a tombstone with data to clear; the log         | steps 2 to 4    |
 //! | log cleaned, synced        | worker | a tombstone with data to clear                  | steps 3 and 4   |
 //! | data deleted               | helper | the same                                        | steps 3 and 4   |
 //! | tombstone without data     | helper | a tombstone: the peer's id never comes back     | nothing         |
+//!
+//! The apply thread does not wait for its sync. A crash before that finds the peer as it was, and it learns of its removal again.
 //!
 //! If the peer has lost a recovery, its tombstone says so, and step 3 begins by setting its data aside.
 //!
@@ -55,10 +57,10 @@ pub(crate) fn bury(core: &Arc<Core>, regions: &mut RegionMap<Delegate>, region: 
     // If the peer has ended in another way meanwhile, its tombstone says more than this one.
     if blank && core.buried(region).is_none_or(|buried| buried < own.id) {
         let state = RegionState::tombstone(Region { id: region, ..Region::default() }, own, false);
-        write(&core.db, |batch, cf| batch.put_cf(cf, Key::RegionState(region).encode(), state.encode_to_vec()));
+        write(&core.db, false, |batch, cf| batch.put_cf(cf, Key::RegionState(region).encode(), state.encode_to_vec()));
     }
     drop(table);
-    core.note(region, Note::Buried { region, peer: own.id, buried: blank, data: None });
+    core.note_after_sync(region, Note::Buried { region, peer: own.id, buried: blank, data: None });
     blank
 }
 
@@ -76,8 +78,8 @@ impl Delegate {
             shared.gone.store(true, Ordering::Release);
             shared.basis.store(Arc::new(LeaseBasis::default()));
             let aside = shared.is_outdone.load(Ordering::Acquire) || core.env.is_fenced(&self.handle);
-            write(&core.db, |batch, cf| add_tombstone(batch, cf, &region, shared.peer, aside));
-            // CRASH: the tombstone is there, log and data are too. Safe: the start-up removes both before it opens anything.
+            write(&core.db, false, |batch, cf| add_tombstone(batch, cf, &region, shared.peer, aside));
+            // CRASH: the tombstone may be there, log and data are too. Safe: the start-up removes both before it opens anything.
             table.remove(region.id);
             assert!(table.reserve(region.id, region.range()), "no other region was in the range of r{}", region.id);
         }
@@ -86,7 +88,7 @@ impl Delegate {
         metrics::counter!("braid_raft_peers_destroyed_total").increment(1);
         self.machine.on_destroyed();
         let data = Some(Box::new((*region).clone()));
-        core.note(region.id, Note::Buried { region: region.id, peer: shared.peer.id, buried: true, data });
+        core.note_after_sync(region.id, Note::Buried { region: region.id, peer: shared.peer.id, buried: true, data });
         true
     }
 }
@@ -108,7 +110,7 @@ pub(crate) fn add_tombstone(
 /// Step 1 alone.
 #[cfg(test)]
 pub(crate) fn put_tombstone(db: &DB, region: &Region, own: Peer) {
-    write(db, |batch, cf| add_tombstone(batch, cf, region, own, false));
+    write(db, true, |batch, cf| add_tombstone(batch, cf, region, own, false));
 }
 
 /// Steps 3 and 4 while the host is running. Afterwards the region's range is free.
@@ -162,14 +164,14 @@ pub(crate) fn clear_data(
 /// the peer's own, and proves to a region that is frozen for this one that it can be thawed.
 pub(crate) fn put_cleared(db: &DB, region: u64, grave: &RegionState) {
     let state = RegionState { replaced: None, ..grave.clone() };
-    write(db, |batch, cf| batch.put_cf(cf, Key::RegionState(region).encode(), state.encode_to_vec()));
+    write(db, true, |batch, cf| batch.put_cf(cf, Key::RegionState(region).encode(), state.encode_to_vec()));
 }
 
-fn write(db: &DB, fill: impl FnOnce(&mut WriteBatch, braid_rows::Family<'_>)) {
+fn write(db: &DB, sync: bool, fill: impl FnOnce(&mut WriteBatch, braid_rows::Family<'_>)) {
     let mut batch = WriteBatch::new();
     fill(&mut batch, db.cf_handle(CF_HOST).expect("opened with the database"));
     let mut options = WriteOptions::default();
-    options.set_sync(true);
+    options.set_sync(sync);
     if let Err(error) = db.write_opt(batch, &options) {
         damage::fatal_for_data(db.path(), format_args!("{} cannot be written", db.path().display()), error.as_ref());
     }

@@ -21,7 +21,7 @@ pub struct Span {
     pub replicated: u64,
     /// Approximate bytes of the entries.
     pub bytes: u64,
-    /// Index of a raft snapshot that is being created or sent; the log after it is needed.
+    /// Index of a raft snapshot that is being created, sent or installed; the log after it is needed.
     pub snapshot: Option<u64>,
 }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use braid_proto::id::{PeerId, Term};
-use braid_proto::pb::{FailedSnapshot, Peer, Region, RegionEpoch, RegionReport};
+use braid_proto::pb::{FailedSnapshot, LeaderCause, Peer, Region, RegionEpoch, RegionReport};
 use bytes::Bytes;
 
 use crate::applied::AppliedIndex;
@@ -36,6 +36,8 @@ pub(crate) struct View {
     pub term: u64,
     pub leading: bool,
     pub leader: Option<Peer>,
+    /// Why it leads, if it does.
+    pub cause: LeaderCause,
 }
 
 /// Where to send mail for a peer.
@@ -83,8 +85,10 @@ pub(crate) struct PeerShared {
     pub region_id: u64,
     pub peer: Peer,
     pub region: ArcSwap<Region>,
-    /// What the region is frozen for. Written by the apply thread once that is durable.
+    /// What the region is frozen for. Written by the apply thread.
     pub frozen: ArcSwapOption<Frozen>,
+    /// Freezes that are applied and not durable yet. Raised before `frozen` is written.
+    pub unsynced_freezes: AtomicUsize,
     /// See [`crate::meta::RegionState::absorbed`]; `None` if there are none.
     pub absorbed: ArcSwapOption<Vec<u64>>,
     pub view: ArcSwap<View>,
@@ -98,6 +102,8 @@ pub(crate) struct PeerShared {
     pub catching_up: ArcSwap<Vec<u64>>,
     /// If this peer leads: peers that wait for another raft snapshot after one has failed, and the reason. `None` if there are none.
     pub failed_snapshots: ArcSwapOption<Vec<(u64, String)>>,
+    /// If this peer leads: whether it is making or sending a raft snapshot.
+    pub is_copying: AtomicBool,
     /// Since when no leader is known ([`Now`]); 0 if one is. Written by the worker.
     pub alone_since: AtomicU64,
     /// When this peer last received a message from a leader, or led itself.
@@ -134,6 +140,7 @@ impl PeerHandle {
             peer,
             region: ArcSwap::from_pointee(region),
             frozen: ArcSwapOption::empty(),
+            unsynced_freezes: AtomicUsize::new(0),
             absorbed: ArcSwapOption::empty(),
             view: ArcSwap::default(),
             replacements: AtomicU64::new(0),
@@ -143,6 +150,7 @@ impl PeerHandle {
             down_peers: ArcSwap::new(listed(Vec::new())),
             catching_up: ArcSwap::new(listed(Vec::new())),
             failed_snapshots: ArcSwapOption::empty(),
+            is_copying: AtomicBool::new(false),
             alone_since: AtomicU64::new(0),
             leader_heard: AtomicU64::new(Now::monotonic().0),
             is_in_the_way: AtomicBool::new(false),
@@ -271,10 +279,21 @@ impl PeerHandle {
     }
 
     /// Transfers leadership to `to`. Once the target has been told, this leader has no lease for the rest of the term, even if the target
-    /// never takes over (rule O7); in that case this leader begins a new term. `done` is called with the result within about two election
-    /// timeouts.
+    /// never takes over (rule O7); in that case this leader begins a new term. The target is told once it has applied every change of
+    /// peers. `done` is called with the result within about four election timeouts.
+    pub fn hand_over(&self, term: Term, to: PeerId, cause: LeaderCause, done: Transferred) {
+        self.command(Command::Transfer { term: term.0, to: to.0, cause: Some(cause), done });
+    }
+
+    /// The same, because placement or an administrator wants it.
     pub fn transfer_leader(&self, term: Term, to: PeerId, done: Transferred) {
-        self.command(Command::Transfer { term: term.0, to: to.0, done });
+        self.hand_over(term, to, LeaderCause::Ordered, done);
+    }
+
+    /// Calls `done` once `to` has applied nearly all of the log, so that it could serve soon after a handover. Proposals go on meanwhile.
+    /// Fails after two election timeouts, or at once if a handover would be refused.
+    pub fn await_heir(&self, term: Term, to: PeerId, done: Transferred) {
+        self.command(Command::Transfer { term: term.0, to: to.0, cause: None, done });
     }
 
     /// Asks a quorum whether this peer leads in `term`. True means that it did at some moment after the call, and that it has applied
@@ -289,9 +308,14 @@ impl PeerHandle {
         self.command(Command::Change { term: term.0, epoch, change, done });
     }
 
-    /// What the region is frozen for, as applied by this peer. Durable.
+    /// What the region is frozen for, as applied by this peer.
     pub fn frozen(&self) -> Option<Frozen> {
         self.0.frozen()
+    }
+
+    /// The same, once a crash cannot undo it. Only this confirms a freeze for a merge.
+    pub fn frozen_durably(&self) -> Option<Frozen> {
+        self.frozen().filter(|_| self.0.unsynced_freezes.load(Ordering::SeqCst) == 0)
     }
 
     /// Freezes the region so that `target` can absorb it. `target` must be at the epoch given here, and the leader of this region has
@@ -352,9 +376,11 @@ impl PeerHandle {
             region: Some((*self.region()).clone()),
             leader_peer: self.0.peer.id,
             term: view.term,
+            leader_cause: view.cause.into(),
             down_peers: self.0.down_peers.load().to_vec(),
             catching_up: self.0.catching_up.load().to_vec(),
             failed_snapshots: self.failed_snapshots(),
+            is_copying: self.0.is_copying.load(Ordering::Acquire),
             ..RegionReport::default()
         })
     }

@@ -4,7 +4,7 @@
 //! |-----------------|---------------------------------------------------------------------------------|
 //! | `raft-N`        | raft groups of its share of the regions, log writes                             |
 //! | `apply-N`       | committed entries of its share of the regions                                   |
-//! | `spill`         | writes the database's buffer to RocksDB                                         |
+//! | `spill`         | writes the database's buffer to RocksDB, and syncs it for regions that wait     |
 //! | `raft-helper-N` | installs raft snapshots, deletes the data of destroyed peers                    |
 //! | `raft-snapshot` | creates one raft snapshot, with low priority                                    |
 //! | `log-gc`        | syncs RocksDB's WAL, truncates the log and purges its files, persists its marks |
@@ -42,11 +42,12 @@ use crate::peer::{Env, raft_logger};
 use crate::recover::{self, Opened};
 use crate::shared::Core;
 use crate::snapshot::{self};
-use crate::spill::Spiller;
+use crate::spill::{AfterSync, Spiller};
 use crate::steps::{self, Steps};
 use crate::support::{Now, SupportTable};
 use crate::table::RegionTable;
 use crate::tasks::{ApplyQueues, ApplyTask, Delegate, HelperTask, Truncated};
+use crate::waits::Waits;
 use crate::worker::Worker;
 use crate::{Inbound, StateMachine, Transport, meters};
 
@@ -87,12 +88,13 @@ enum Hands {
     Task(Arc<Mutex<Steps>>, tokio::task::JoinHandle<()>),
 }
 
-/// The receiving ends of a host's queues, and the bells of the apply threads.
+/// The receiving ends of a host's queues, and the bells of the threads that apply and spill.
 struct Queues {
     notes: Boxes,
     apply: (Vec<Receiver<ApplyTask>>, Vec<Arc<Bell>>),
     helpers: Receiver<HelperTask>,
     gc: Receiver<Truncated>,
+    spill: (Receiver<AfterSync>, Arc<Bell>),
 }
 
 impl Host {
@@ -130,7 +132,10 @@ impl Host {
         // The helpers and the log-gc thread block on their queues. Their bells are needed only for that task.
         let (helpers, helper_tasks) = bell::queue(bell());
         let (gc, gc_tasks) = bell::queue(bell());
-        let queues = Queues { notes, apply: (apply_tasks, apply_bells), helpers: helper_tasks, gc: gc_tasks };
+        let spill_bell = bell();
+        let (after_sync, unsynced) = bell::queue(Arc::clone(&spill_bell));
+        let spill = (unsynced, spill_bell);
+        let queues = Queues { notes, apply: (apply_tasks, apply_bells), helpers: helper_tasks, gc: gc_tasks, spill };
         let keep = Keep { entries: config.log_keep_entries, bytes: config.log_keep_bytes };
         let support = Arc::new(SupportTable::new(config.host_id, incarnation, timing.support).of(config.domain));
         let room = Arc::clone(support.room());
@@ -170,6 +175,8 @@ impl Host {
             apply,
             helpers,
             gc,
+            after_sync,
+            waits: Waits::default(),
             _lock: lock,
         });
         for found in regions {
@@ -205,9 +212,14 @@ impl Host {
         &self.core.env.support
     }
 
-    /// The limit for writing raft snapshots.
-    pub fn snapshot_pace(&self) -> &Pace {
-        &self.core.snapshot_pace
+    /// Whether this host is making or sending a raft snapshot, or has received a part of one since `then`.
+    pub fn copies_since(&self, then: Instant) -> bool {
+        self.core.snapshots_running.load(Ordering::Acquire) > 0 || self.core.snapshot_pace.was_used_since(then)
+    }
+
+    /// How long work waits for the threads that serve requests.
+    pub fn waits(&self) -> &Waits {
+        &self.core.waits
     }
 
     /// Changes the limits for writing and for sending raft snapshots.
@@ -229,7 +241,8 @@ impl Host {
 
     /// How quickly this host has done its own work recently.
     pub fn pace(&self) -> braid_proto::pb::StorePace {
-        self.core.env.support.tempo().pace(Now::monotonic())
+        let wait_ms = self.core.waits.of_request().map_or(0, |wait| wait.as_millis() as u32);
+        braid_proto::pb::StorePace { wait_ms, ..self.core.env.support.tempo().pace(Now::monotonic()) }
     }
 
     /// The same in more detail, since the last call; and the round trips to other hosts, the slowest first.
@@ -584,7 +597,7 @@ fn start_task(core: &Arc<Core>, queues: Queues, bell: Arc<Bell>) -> Hands {
         appliers: Applier::all(core, queues.apply.0).into_iter().map(|applier| (applier, Now::default())).collect(),
         helpers: queues.helpers,
         garbage: Garbage::new(Arc::clone(core), queues.gc),
-        spiller: Spiller::new(&core.db, &bell),
+        spiller: Spiller::new(&core.db, queues.spill.0, &bell),
     }));
     Hands::Task(Arc::clone(&steps), tokio::spawn(steps::run(steps, bell)))
 }
@@ -605,8 +618,8 @@ fn start_threads(core: &Arc<Core>, queues: Queues, stopped: Arc<AtomicBool>) -> 
     }
     let garbage = Garbage::new(Arc::clone(core), queues.gc);
     let gc = spawn("log-gc".to_owned(), "log gc", move || garbage.run())?;
-    let bell = Arc::default();
-    let (spiller, heard) = (Spiller::new(&core.db, &bell), Arc::clone(&bell));
+    let (unsynced, bell) = queues.spill;
+    let (spiller, heard) = (Spiller::new(&core.db, unsynced, &bell), Arc::clone(&bell));
     let spill = spawn("spill".to_owned(), "spill", move || spiller.run(&heard, &stopped))?;
     Ok(Hands::Threads { workers, apply, helpers, gc, spill: (spill, bell) })
 }

@@ -48,6 +48,7 @@ mod guard;
 mod handle;
 mod host;
 mod inbound;
+mod leader_cause;
 mod lease;
 mod log;
 mod low_priority;
@@ -77,6 +78,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 pub mod transport;
+pub mod waits;
 mod worker;
 
 pub use braid_rows::writes_wait_for_space;
@@ -87,6 +89,7 @@ pub use error::OpenError;
 pub use force::{LEAP, has_leapt};
 pub use handle::{Burst, PROPOSAL_BYTES_MAX, PeerHandle, Transferred};
 pub use host::{Host, SupportHeld};
+pub use leader_cause::explain_leader;
 pub use low_priority::{at_low_priority, lower_priority};
 pub use merge::Frozen;
 pub use pace::Pace;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use braid_proto::pb::{Peer, Region, RegionEpoch, SnapshotManifest};
+use braid_proto::pb::{LeaderCause, Peer, Region, RegionEpoch, SnapshotManifest};
 use braid_world::world;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
@@ -20,6 +20,7 @@ use crate::reads::Confirmed;
 use crate::split::SplitSpec;
 use crate::storage::SnapshotFiles;
 use crate::support::Now;
+use crate::tasks::Install;
 use crate::{Done, Outcome, RegionMachine};
 
 /// How long a worker waits for the end of a burst of proposals.
@@ -205,7 +206,8 @@ impl Drop for SnapshotDir {
 /// A request from this process to one peer.
 pub(crate) enum Command {
     Split { term: u64, spec: SplitSpec, done: Done },
-    Transfer { term: u64, to: u64, done: Transferred },
+    // Without a cause, it ends as soon as the target is ready.
+    Transfer { term: u64, to: u64, cause: Option<LeaderCause>, done: Transferred },
     Confirm { term: u64, done: Confirmed },
     Change { term: u64, epoch: RegionEpoch, change: PeerChange, done: Changed },
     Reshape { term: u64, reshape: Box<Reshape>, done: Changed },
@@ -295,6 +297,8 @@ pub(crate) enum Note {
         bytes: usize,
         effect: Applied,
     },
+    /// The intent to install a snapshot is durable.
+    Intended(Box<Install>),
     /// The data of an installed snapshot is complete.
     Installed {
         region: u64,

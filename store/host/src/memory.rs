@@ -5,12 +5,14 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use braid_proto::pb::{Peer, Region};
 use braid_rows::memory::Witness;
 pub use braid_rows::memory::looks;
+use braid_rows::{DB, IteratorMode, Row};
+use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::log::memory::MemoryLog;
@@ -34,6 +36,20 @@ pub struct Replica {
 pub struct MemoryDisk {
     pub(crate) log: MemoryLog,
     pub(crate) rows: braid_rows::memory::Disk,
+    user: Arc<Mutex<User>>,
+}
+
+/// The process that has last opened a disk.
+enum User {
+    Runs(Weak<DB>),
+    /// It has crashed, and had these rows of the host.
+    Crashed(Vec<Row>),
+}
+
+impl Default for User {
+    fn default() -> Self {
+        Self::Runs(Weak::new())
+    }
 }
 
 thread_local! {
@@ -72,9 +88,23 @@ impl MemoryDisk {
         self.rows.watch(witness);
     }
 
-    /// The state of each region that has or had a peer here.
+    /// A process has opened the rows as `db`.
+    pub(crate) fn lend(&self, db: &Arc<DB>) {
+        *self.user.lock() = User::Runs(Arc::downgrade(db));
+    }
+
+    fn host_rows(&self) -> Vec<Row> {
+        let db = match &*self.user.lock() {
+            User::Runs(db) => db.upgrade(),
+            User::Crashed(rows) => return rows.clone(),
+        };
+        let read = |db: Arc<DB>| Some(db.iterator_cf(db.cf_handle(CF_HOST)?, IteratorMode::Start).flatten().collect());
+        db.and_then(read).unwrap_or_else(|| self.rows.rows(CF_HOST))
+    }
+
+    /// The state of each region that has or had a peer here, as it was last applied. What a crash has undone is applied again.
     pub fn replicas(&self) -> Vec<Replica> {
-        let states = self.rows.rows(CF_HOST).into_iter().filter_map(|(key, state)| {
+        let states = self.host_rows().into_iter().filter_map(|(key, state)| {
             let Some(Key::RegionState(_)) = Key::decode(&key) else { return None };
             RegionState::decode(&*state).ok()
         });
@@ -92,13 +122,15 @@ impl MemoryDisk {
     }
 
     /// All rows of a column family, as seen from outside of any process.
-    pub fn rows(&self, family: &str) -> Vec<braid_rows::Row> {
+    pub fn rows(&self, family: &str) -> Vec<Row> {
         self.rows.rows(family)
     }
 
     /// The process that uses it ends, or the whole machine does. `kept` gets the number of writes since the last sync, and returns how many
     /// of them survive, starting with the oldest.
     pub fn end(&self, kept: &mut dyn FnMut(usize) -> usize) {
+        let applied = self.host_rows();
+        *self.user.lock() = User::Crashed(applied);
         self.log.fail_power(kept(self.log.unsynced()));
         self.rows.fail_power(kept(self.rows.unsynced()));
     }

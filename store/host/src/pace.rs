@@ -1,10 +1,19 @@
-//! A bandwidth limit: each caller is told when its bytes may pass.
+//! A bandwidth limit: each caller is told when its bytes may pass. Raft snapshots that repair a region get most of it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use braid_world::world;
 use parking_lot::{Condvar, Mutex};
 use tokio::time::Instant;
+
+/// Pieces in which a second's bytes should pass, so that requests never wait long behind one.
+const PIECES: u64 = 50;
+/// Smaller pieces cost more than they spare.
+const PIECE_BYTES_MIN: usize = 16 << 10;
+/// For this long after a piece of a repair, other copies give way: after each of their pieces they leave room for this many more.
+const REPAIR_LASTS: Duration = Duration::from_secs(1);
+const GIVES_WAY: u32 = 7;
 
 /// Shared by everything under one limit.
 #[derive(Debug, Default)]
@@ -13,6 +22,8 @@ pub struct Pace {
     bytes_per_second: AtomicU64,
     /// When the next bytes may pass, after all that already have a turn.
     free_at: Mutex<Option<Instant>>,
+    /// Until when a repair counts as under way.
+    repair_until: Mutex<Option<Instant>>,
     is_closed: AtomicBool,
     /// Notified, under the lock of `free_at`, when this is closed.
     closed: Condvar,
@@ -39,16 +50,25 @@ impl Pace {
         self.free_at.lock().is_some_and(|free_at| free_at > then)
     }
 
-    /// Waits until `bytes` may pass.
-    pub async fn take(&self, bytes: usize) {
-        if let Ok(Some(turn)) = self.turn(bytes, Instant::now(), Duration::MAX) {
+    /// The most bytes that should pass at once.
+    pub fn piece(&self) -> usize {
+        match self.bytes_per_second.load(Ordering::Relaxed) {
+            0 => usize::MAX,
+            rate => PIECE_BYTES_MIN.max((rate / PIECES) as usize),
+        }
+    }
+
+    /// Waits until `bytes` of a copy may pass.
+    pub async fn take(&self, bytes: usize, is_repair: bool) {
+        if let Some(turn) = self.turn_of_copy(bytes, is_repair, Instant::now()) {
             tokio::time::sleep_until(turn).await;
         }
     }
 
     /// Blocks until `bytes` may pass. False: this was closed, and they may not.
-    pub fn take_blocking(&self, bytes: usize) -> bool {
-        if let Ok(Some(turn)) = self.turn(bytes, Instant::now(), Duration::MAX) {
+    pub fn take_blocking(&self, bytes: usize, is_repair: bool) -> bool {
+        // A simulated clock stands still while its only thread blocks.
+        if let Some(turn) = self.turn_of_copy(bytes, is_repair, Instant::now()).filter(|_| !world::is_simulated()) {
             let mut free_at = self.free_at.lock();
             while !self.is_closed.load(Ordering::Relaxed) && Instant::now() < turn {
                 self.closed.wait_until(&mut free_at, turn.into_std());
@@ -62,6 +82,18 @@ impl Pace {
         let _free_at = self.free_at.lock();
         self.is_closed.store(true, Ordering::Relaxed);
         self.closed.notify_all();
+    }
+
+    fn turn_of_copy(&self, bytes: usize, is_repair: bool, now: Instant) -> Option<Instant> {
+        let rate = Some(self.bytes_per_second.load(Ordering::Relaxed)).filter(|rate| *rate > 0)?;
+        let turn = self.turn(bytes, now, Duration::MAX).unwrap_or_default();
+        let (begins, mut repair_until) = (turn.unwrap_or(now), self.repair_until.lock());
+        if is_repair {
+            *repair_until = Some(begins + REPAIR_LASTS);
+        } else if repair_until.is_some_and(|until| now < until) {
+            return Some(begins + REPAIR_LASTS.min(Duration::from_secs_f64(bytes as f64 / rate as f64) * GIVES_WAY));
+        }
+        turn
     }
 
     /// When `bytes` may pass; `None`: now.
@@ -120,15 +152,30 @@ mod tests {
     }
 
     #[test]
+    fn a_repair_gets_most_of_the_limit_and_another_copy_goes_on() {
+        let (pace, start) = (Pace::new(1 << 20), Instant::now());
+        let (mut next, mut pieces) = ([start; 2], [0; 2]);
+        while pieces[0] + pieces[1] < 10 * PIECES {
+            let copy = usize::from(next[1] < next[0]);
+            next[copy] = pace.turn_of_copy(pace.piece(), copy == 0, next[copy]).unwrap_or(next[copy]);
+            pieces[copy] += 1;
+        }
+        assert!((40..=70).contains(&pieces[1]), "{pieces:?}");
+        assert_eq!((next[0] - start).as_secs(), 9, "together they use all of it, and no more");
+        let later = next[0] + 2 * REPAIR_LASTS;
+        assert_eq!(pace.turn_of_copy(1, false, later), None, "the repair has ended");
+    }
+
+    #[test]
     fn closing_ends_the_longest_wait() {
         let pace = std::sync::Arc::new(Pace::new(1));
-        assert!(pace.take_blocking(1 << 20), "the first one goes at once");
+        assert!(pace.take_blocking(1 << 20, false), "the first one goes at once");
         let waits = std::thread::spawn({
             let pace = std::sync::Arc::clone(&pace);
-            move || pace.take_blocking(1)
+            move || pace.take_blocking(1, false)
         });
         pace.close();
         assert!(!waits.join().expect("ended"), "otherwise it would wait for twelve days");
-        assert!(!pace.take_blocking(1));
+        assert!(!pace.take_blocking(1, false));
     }
 }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use braid_proto::id::{PeerId, StoreId};
-use braid_proto::pb::RegionEpoch;
+use braid_proto::pb::{LeaderCause, RegionEpoch};
 use braid_world::world;
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 
@@ -123,6 +123,8 @@ pub(crate) struct Peer {
     role: Role,
     reign: Option<Box<Reign>>,
     transfer: Option<Box<Transfer>>,
+    /// The last term for which this peer has campaigned because a leader told it to, and why that did.
+    summoned: (u64, LeaderCause),
     members: Members,
     guard: VoteGuard,
     election: Election,
@@ -214,7 +216,7 @@ impl Peer {
             Err(error) => fatal(format_args!("raft group {handle:?} cannot start: {error}")),
         };
         let role = Role::of(&raw.raft);
-        handle.0.view.store(Arc::new(View { term: role.term, leading: false, leader: None }));
+        handle.0.view.store(Arc::new(View { term: role.term, ..View::default() }));
         Self {
             handle,
             raw,
@@ -222,6 +224,7 @@ impl Peer {
             role,
             reign: None,
             transfer: None,
+            summoned: (0, LeaderCause::Unknown),
             members: Members::new(peers, region.region_epoch().conf_ver),
             guard,
             election: Election::new(env),

@@ -256,6 +256,9 @@ fn database(config: &HostConfig, machine: &dyn StateMachine, fresh: bool) -> Res
         return Err(Unopened::Lost(format!("rebuilding the database in {} was interrupted", kv.display())));
     }
     let db = Arc::new(open_db(config, &kv, machine)?);
+    if let Some(disk) = MemoryDisk::at(dir) {
+        disk.lend(&db);
+    }
     let (states, incarnation) = (states(dir, &db)?, incarnation(dir, &db)?.unwrap_or(0));
     Ok((db, states, incarnation))
 }

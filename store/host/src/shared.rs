@@ -18,9 +18,11 @@ use crate::mail::Note;
 use crate::pace::Pace;
 use crate::peer::Env;
 use crate::room::Room;
+use crate::spill::AfterSync;
 use crate::support::Now;
 use crate::table::RegionTable;
 use crate::tasks::{ApplyQueues, ApplyTask, HelperTask, Truncated};
+use crate::waits::Waits;
 use crate::{StateMachine, Transport};
 
 /// What the threads of a host share.
@@ -56,6 +58,8 @@ pub(crate) struct Core {
     pub neighbours: ArcSwap<Vec<u64>>,
     pub helpers: Ringing<HelperTask>,
     pub gc: Ringing<Truncated>,
+    pub after_sync: Ringing<AfterSync>,
+    pub waits: Waits,
     /// Locks the folder while it is in use.
     pub _lock: std::fs::File,
 }
@@ -72,6 +76,12 @@ impl Core {
     /// Sends a note to the worker of `region`. It is lost only if the worker has ended, and then the region has ended too.
     pub fn note(&self, region: u64, note: Note) {
         self.post(region).notes.send(note);
+    }
+
+    /// The same, once all that the database has now is durable. These notes keep their order.
+    pub fn note_after_sync(&self, region: u64, note: Note) {
+        let notes = self.post(region).notes.clone();
+        self.after_sync.send(Box::new(move || notes.send(note)));
     }
 
     pub fn apply_later(&self, task: ApplyTask) {

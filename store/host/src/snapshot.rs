@@ -23,7 +23,6 @@ use std::thread;
 
 use braid_proto::pb::{Region, SnapshotFile, SnapshotManifest};
 use braid_rows::{DB, Options, RawRows, ReadOptions, WriteBatch, WriteOptions, until_it_fits};
-use braid_world::durable::sync_dir;
 use crossbeam_channel::Receiver;
 use prost::Message as _;
 use raft::eraftpb::Snapshot;
@@ -36,6 +35,7 @@ use crate::low_priority::lower_priority;
 use crate::mail::Note;
 use crate::merge::raised;
 use crate::meta::{ApplyState, CF_HOST, Key, PeerState, RegionState};
+use crate::pace::Pace;
 use crate::room::Claim;
 use crate::shared::Core;
 use crate::storage::{Permit, SnapshotFiles};
@@ -45,6 +45,8 @@ use crate::{DataRange, PeerHandle, RegionMachine, StateMachine};
 
 /// Bytes of a file that are written to the disk at once: the raft log is on the same disk, and its next write waits for them.
 const PIECE_BYTES: u64 = 1 << 20;
+/// Summing up bytes is about this many times less work than making them, and counts that much less against the limit.
+const CHECKSUM_EASE: usize = 32;
 /// Size at which the next file starts.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
@@ -75,8 +77,8 @@ pub(crate) fn run(core: &Arc<Core>, tasks: &Receiver<HelperTask>) {
 pub(crate) fn carry_out(core: &Arc<Core>, task: HelperTask) {
     match task {
         HelperTask::Stop => {}
-        HelperTask::Generate { region, peer, to, permit } => {
-            let result = generate(core, region, permit);
+        HelperTask::Generate { region, peer, to, is_repair, permit } => {
+            let result = generate(core, region, is_repair, permit);
             if let Err(why) = &result
                 && is_damage_of(core.db.path(), why)
             {
@@ -84,13 +86,19 @@ pub(crate) fn carry_out(core: &Arc<Core>, task: HelperTask) {
             }
             core.note(region, Note::Generated { region, peer, to, result });
         }
+        HelperTask::Intend(install) => write_intent(core, install),
         HelperTask::Install(install) => take_in(core, *install),
         HelperTask::Clear { region } => crate::destroy::clear_away(core, &region),
         HelperTask::Forget { region } => core.miss_no_more(region),
     }
 }
 
-fn generate(core: &Core, region: u64, permit: Permit) -> Result<(Box<Snapshot>, SnapshotFiles), String> {
+fn generate(
+    core: &Core,
+    region: u64,
+    is_repair: bool,
+    permit: Permit,
+) -> Result<(Box<Snapshot>, SnapshotFiles), String> {
     let number = core.snapshot_number.fetch_add(1, Ordering::Relaxed);
     let dir = core.snap_dir.join(format!("out-r{region}-{number}"));
     fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
@@ -109,8 +117,8 @@ fn generate(core: &Core, region: u64, permit: Permit) -> Result<(Box<Snapshot>, 
     let apply = apply.ok_or("the apply state cannot be read")?;
     let region = state.region.ok_or("the region state is empty")?;
     let mut manifest =
-        SnapshotManifest { region: Some(region.clone()), absorbed: state.absorbed, ..Default::default() };
-    let mut turn = |bytes| core.snapshot_pace.take_blocking(bytes);
+        SnapshotManifest { region: Some(region.clone()), absorbed: state.absorbed, is_repair, ..Default::default() };
+    let pace = &*core.snapshot_pace;
     let ranges = core.machine.data_ranges(&region);
     // An estimate: data in memory is not included.
     let bytes: u64 = ranges.iter().map(|range| bytes_of(&core.db, range)).sum();
@@ -129,8 +137,9 @@ fn generate(core: &Core, region: u64, permit: Permit) -> Result<(Box<Snapshot>, 
         rows.seek_to_first();
         while rows.valid() {
             let path = dir.join(format!("{}.sst", files.files.len()));
-            let bytes = write_file(&core.db, (&path, &file_options), &mut rows, &mut turn)?;
-            let crc32 = checksum(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            let bytes = write_file(&core.db, (&path, &file_options), &mut rows, pace, is_repair)?;
+            let crc32 = checksum(&path, |bytes| _ = pace.take_blocking(bytes / CHECKSUM_EASE, is_repair));
+            let crc32 = crc32.map_err(|error| format!("{}: {error}", path.display()))?;
             manifest.files.push(SnapshotFile { cf: range.cf.to_owned(), bytes, crc32 });
             files.files.push(path);
         }
@@ -157,13 +166,14 @@ fn bytes_of(db: &DB, range: &DataRange) -> u64 {
     db.cf_handle(range.cf).map_or(0, |cf| db.approximate_size_cf(cf, &range.start, end))
 }
 
-/// Writes rows to one file, up to its maximum size, and waits for `turn` after each piece. Leaves the iterator on the first row of the next
-/// file.
+/// Writes rows to one file, up to its maximum size, and waits for its turn after each piece. Leaves the iterator on the first row of the
+/// next file.
 fn write_file(
     db: &DB,
     (path, options): (&Path, &Options),
     rows: &mut RawRows<'_>,
-    turn: &mut dyn FnMut(usize) -> bool,
+    pace: &Pace,
+    is_repair: bool,
 ) -> Result<u64, String> {
     let wrong = |error: String| format!("{}: {error}", path.display());
     let mut file = db.table_writer(path, options)?;
@@ -172,8 +182,8 @@ fn write_file(
         file.put(key, value).map_err(wrong)?;
         rows.next();
         let bytes = file.file_size();
-        if bytes >= paid + PIECE_BYTES {
-            if !turn((bytes - paid) as usize) {
+        if bytes >= paid + PIECE_BYTES.min(pace.piece() as u64) {
+            if !pace.take_blocking((bytes - paid) as usize, is_repair) {
                 return Err("the host is stopping".to_owned());
             }
             paid = bytes;
@@ -186,30 +196,39 @@ fn write_file(
     fs::metadata(path).map(|meta| meta.len()).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// CRC-32 of a file's bytes.
-pub fn checksum(path: &Path) -> std::io::Result<u32> {
+/// CRC-32 of a file's bytes. `pause` is called after each piece, with its size.
+pub fn checksum(path: &Path, pause: impl Fn(usize)) -> std::io::Result<u32> {
     let mut file = fs::File::open(path)?;
     let mut hasher = crc32fast::Hasher::new();
-    let mut buffer = vec![0; 1 << 16];
+    let mut buffer = vec![0; 1 << 18];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hasher.finalize()),
-            read => hasher.update(&buffer[..read]),
+            read => {
+                hasher.update(&buffer[..read]);
+                pause(read);
+            }
         }
     }
 }
 
 /// Step 1: makes the decision to replace the region's data durable. This also ends the peers of regions that it has absorbed.
-pub(crate) fn write_intent(core: &Core, install: &mut Install, ended: &[Absorbed]) -> Result<(), String> {
+fn write_intent(core: &Core, mut install: Box<Install>) {
+    let ended = core.end_absorbed(&install.region, &install.manifest);
     // Before the decision can be durable: if the host ends right after it, its next start needs the files.
     install.dir.keep();
     let dir = install.dir.path();
     let name = dir.strip_prefix(&core.snap_dir).ok().and_then(Path::to_str);
-    let name = name.ok_or_else(|| format!("{} is not below {}", dir.display(), core.snap_dir.display()))?;
-    let named = |error: std::io::Error| format!("{}: {error}", dir.display());
-    sync_dir(dir).map_err(named)?;
-    sync_dir(&core.snap_dir).map_err(named)?;
-    put_intent(&core.db, install, name, ended).map_err(|error| error.to_string())
+    let name = name.ok_or_else(|| format!("{} is not below {}", dir.display(), core.snap_dir.display()));
+    let written = name.and_then(|name| put_intent(&core.db, &install, name, &ended).map_err(|error| error.to_string()));
+    if let Err(why) = written {
+        fatal_for_data(core.db.path(), format_args!("a raft snapshot cannot be installed"), &why);
+    }
+    // CRASH: the absorbed regions have tombstones, but their logs still exist. Safe: the next start removes them.
+    for Absorbed { region, own, rest } in ended {
+        core.apply_later(ApplyTask::Absorbed { region: region.id, own, rest: rest.map(Box::new) });
+    }
+    core.note(install.region.id, Note::Intended(install));
 }
 
 /// Writes the intent; `name` is the folder below `snap/`.
@@ -395,7 +414,6 @@ mod tests {
     use braid_scripts::dice::Dice;
 
     use super::*;
-    use crate::pace::Pace;
 
     #[test]
     fn a_file_is_written_no_faster_than_it_may_be() {
@@ -415,9 +433,9 @@ mod tests {
         let begun = Instant::now();
         let file = (&*dir.path().join("0.sst"), &Options::default());
         let pace = Pace::new(8 << 20);
-        let bytes = write_file(&db, file, &mut rows, &mut |bytes| pace.take_blocking(bytes)).expect("a file");
+        let bytes = write_file(&db, file, &mut rows, &pace, false).expect("a file");
         assert!(bytes > 4 << 20 && !rows.valid());
-        // The first of four pieces passes at once, and there is no wait after the last one.
+        // The first piece passes at once, and there is no wait after the last one.
         assert!(begun.elapsed() >= Duration::from_millis(250), "{:?}", begun.elapsed());
     }
 }

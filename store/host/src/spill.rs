@@ -1,11 +1,15 @@
 //! When the database's write buffer is spilled: once it is full, when writes pause, and after some seconds in any case. What a killed
 //! process had in its buffer is applied again from the raft log.
+//!
+//! The same thread syncs the database for those that must wait until a write is durable ([`AfterSync`]). They share one sync, and apply
+//! threads and raft workers go on meanwhile.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use braid_rows::DB;
+use crossbeam_channel::Receiver;
 
 use crate::bell::Bell;
 use crate::damage::fatal_for_data;
@@ -17,8 +21,12 @@ const LOOK: Duration = Duration::from_millis(500);
 /// After so many looks, it is spilled although writes continue.
 const LOOKS_MAX: u32 = 10;
 
+/// Called once all that was written before it was queued is durable, in the order of the queue. If the host stops first, it is dropped.
+pub(crate) type AfterSync = Box<dyn FnOnce() + Send>;
+
 pub(crate) struct Spiller {
     db: Arc<DB>,
+    waiting: Receiver<AfterSync>,
     next_look: Now,
     /// Looks since the last spill.
     looks: u32,
@@ -28,10 +36,10 @@ pub(crate) struct Spiller {
 
 impl Spiller {
     /// `bell` is rung when the buffer is full.
-    pub fn new(db: &Arc<DB>, bell: &Arc<Bell>) -> Self {
+    pub fn new(db: &Arc<DB>, waiting: Receiver<AfterSync>, bell: &Arc<Bell>) -> Self {
         let bell = Arc::clone(bell);
         db.when_buffer_fills(move || bell.ring());
-        Self { db: Arc::clone(db), next_look: Now::default(), looks: 0, writes: 0 }
+        Self { db: Arc::clone(db), waiting, next_look: Now::default(), looks: 0, writes: 0 }
     }
 
     /// The thread's body.
@@ -41,10 +49,11 @@ impl Spiller {
         }
     }
 
-    /// Spills if that is due. Returns how long there is nothing to do unless the bell rings.
+    /// Spills and syncs if that is due. Returns how long there is nothing to do unless the bell rings.
     pub fn turn(&mut self, now: Now) -> Duration {
         let fill = self.db.buffer_fill();
-        let mut is_due = fill >= 1.0;
+        let waiting: Vec<AfterSync> = self.waiting.try_iter().collect();
+        let mut is_due = fill >= 1.0 || !waiting.is_empty();
         if now >= self.next_look {
             let writes = self.db.latest_sequence_number();
             self.looks += u32::from(fill > 0.0);
@@ -53,12 +62,14 @@ impl Spiller {
         }
         if is_due {
             self.looks = 0;
-            if let Err(error) = self.db.spill() {
+            let written = if waiting.is_empty() { self.db.spill() } else { self.db.flush_wal(true) };
+            if let Err(error) = written {
                 let kv = self.db.path();
                 fatal_for_data(kv, format_args!("{} cannot be written", kv.display()), error.as_ref());
             }
             meters::spilled(Now::monotonic().since(now));
         }
+        waiting.into_iter().for_each(|go_on| go_on());
         self.next_look.since(now)
     }
 }
@@ -74,7 +85,7 @@ mod tests {
         let disk = memory::Disk::default();
         let db = Arc::new(DB::open_memory(&disk, "rows").with_buffer(BufferOptions { bytes: 1_000, kept: None }));
         let put = |bytes| db.put_cf(db.cf_handle("one").unwrap(), "key", vec![0; bytes]).unwrap();
-        let mut spiller = Spiller::new(&db, &Arc::default());
+        let mut spiller = Spiller::new(&db, crossbeam_channel::never(), &Arc::default());
         let mut spills_at = |look| {
             spiller.turn(Now(0).plus(LOOK * look));
             disk.unsynced()

@@ -357,9 +357,10 @@ const SNAPSHOTS_MAX: usize = 2;
 pub struct Permit(Arc<AtomicUsize>);
 
 impl Permit {
-    /// A permit, if one is left.
-    pub(crate) fn take(running: &Arc<AtomicUsize>) -> Option<Self> {
-        let taken = running.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < SNAPSHOTS_MAX).then_some(n + 1));
+    /// A permit, if one is left. There is one more for repairs.
+    pub(crate) fn take(running: &Arc<AtomicUsize>, is_repair: bool) -> Option<Self> {
+        let most = SNAPSHOTS_MAX + usize::from(is_repair);
+        let taken = running.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < most).then_some(n + 1));
         taken.is_ok().then(|| Self(Arc::clone(running)))
     }
 }

@@ -9,6 +9,7 @@ use crate::handle::PeerHandle;
 use crate::mail::SnapshotDir;
 use crate::meta::{ApplyState, RaftState};
 use crate::storage::Permit;
+use crate::support::Now;
 use crate::{Done, RegionMachine};
 
 mod queues;
@@ -19,8 +20,8 @@ pub(crate) use queues::ApplyQueues;
 pub(crate) enum ApplyTask {
     /// A new peer. It replaces everything known about its region.
     Register(Box<Delegate>),
-    /// The entries of one round of a worker.
-    Committed(Vec<Committed>),
+    /// The entries of one round of a worker, and when it passed them on.
+    Committed(Vec<Committed>, Now),
     /// A reader waits for entries of this region.
     Wanted(u64),
     /// The worker has given up this peer, and sends no more of its entries.
@@ -83,8 +84,11 @@ pub(crate) enum HelperTask {
         region: u64,
         peer: u64,
         to: u64,
+        is_repair: bool,
         permit: Permit,
     },
+    /// Writes the intent to install a raft snapshot.
+    Intend(Box<Install>),
     Install(Box<Install>),
     /// Deletes the data of a destroyed peer.
     Clear {

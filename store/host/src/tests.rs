@@ -20,4 +20,5 @@ mod shortage;
 mod sleep;
 mod snapshots;
 mod splits;
+mod syncs;
 mod threads;

@@ -1,8 +1,8 @@
 //! The raft worker: one thread that owns the raft groups of its regions.
 //!
 //! ```text
-//!  mail, notes, tick ──► step ──► collect ──► leaders' messages out ──► snapshot intents (RocksDB)
-//!        ▲                                                                   │
+//!  mail, notes, tick ──► step ──► collect ──► leaders' messages out ─────────┐
+//!        ▲                                                                   ▼
 //!        └── while something is ready ◄── acks out ◄── finish ◄── one log write, one fsync for all regions
 //! ```
 //!
@@ -18,9 +18,8 @@ use braid_proto::id::StoreId;
 use crossbeam_channel::Receiver;
 use raft::Ready;
 
-use crate::absorb::{Absorbed, Leftovers};
+use crate::absorb::Leftovers;
 use crate::by_region::{RegionMap, RegionSet, take_in_order};
-use crate::damage::fatal_for_data;
 use crate::error::fatal;
 use crate::gc::Need;
 use crate::guard::VoteGuard;
@@ -35,6 +34,7 @@ use crate::storage::Permit;
 use crate::support::{Now, Standing};
 use crate::table::Holder;
 use crate::tasks::{ApplyTask, HelperTask};
+use crate::waits::Queue;
 
 mod births;
 mod deaths;
@@ -80,6 +80,8 @@ pub(crate) struct Worker {
     /// The name of this worker in metrics.
     label: String,
     next_tick: Now,
+    /// When the last write of the log began and ended.
+    last_write: (Now, Now),
     early_votes: EarlyVotes,
     /// Regions whose peer here is destroyed, but whose data is not deleted yet.
     dying: BTreeSet<u64>,
@@ -111,6 +113,7 @@ impl Worker {
             patrol_due: 0,
             label,
             next_tick: now,
+            last_write: (now, now),
             early_votes: EarlyVotes::default(),
             dying: BTreeSet::new(),
             untold: Untold::default(),
@@ -139,6 +142,9 @@ impl Worker {
             if self.index == 0 {
                 self.core.env.support.tempo().ticked(now.since(self.next_tick), now);
             }
+            // Time in a write of the log is the disk's.
+            let on_disk = self.last_write.1.since(self.last_write.0.max(self.next_tick));
+            self.core.waits.note(Queue::Raft(self.index), now.since(self.next_tick).saturating_sub(on_disk), now);
             // After a stall there is one tick, not many: time that this worker has missed must not start elections.
             self.next_tick = now.plus(self.core.env.timing.tick);
             self.tick(now);
@@ -304,6 +310,11 @@ impl Worker {
                     self.core.truncated(region, peer, index);
                 }
             }
+            Note::Intended(install) => {
+                if let Some(live) = self.live(install.region.id, install.handle.0.peer.id) {
+                    live.on_intended(install);
+                }
+            }
             Note::Installed { region, peer, machine, apply } => {
                 if let Some(live) = self.live(region, peer) {
                     live.on_installed(machine, apply);
@@ -391,6 +402,8 @@ impl Worker {
                 }
             }
             self.send(&mut effects);
+            // Only if the first write has committed a change of peers.
+            self.write(&mut effects);
             self.hand_over(effects);
             if Now::monotonic() >= self.next_tick {
                 return;
@@ -402,18 +415,8 @@ impl Worker {
         }
     }
 
-    /// Writes the log once for all regions of the round. The intents of raft snapshots are written before that.
+    /// Writes the log once for all regions of the round.
     fn write(&mut self, effects: &mut Effects) {
-        for install in &mut effects.installs {
-            let ended = self.core.end_absorbed(&install.region, &install.manifest);
-            if let Err(why) = crate::snapshot::write_intent(&self.core, install, &ended) {
-                fatal_for_data(self.core.db.path(), format_args!("a raft snapshot cannot be installed"), &why);
-            }
-            // CRASH: the absorbed regions have tombstones, but their logs still exist. Safe: the next start removes them.
-            for Absorbed { region, own, rest } in ended {
-                self.core.apply_later(ApplyTask::Absorbed { region: region.id, own, rest: rest.map(Box::new) });
-            }
-        }
         for (region, index) in self.compactions.drain(..) {
             effects.log.push(region, LogOp::Compact(index + 1));
         }
@@ -421,7 +424,7 @@ impl Worker {
         if log.is_empty() {
             return;
         }
-        metrics::histogram!("braid_raft_log_batch_entries").record(effects.appended as f64);
+        metrics::histogram!("braid_raft_log_batch_entries").record(std::mem::take(&mut effects.appended) as f64);
         let tempo = self.core.env.support.tempo();
         let start = Now::monotonic();
         let is_measured = effects.sync && tempo.write_begins(start);
@@ -429,6 +432,7 @@ impl Worker {
             fatal(format_args!("the raft log cannot be written: {error}"));
         }
         let end = Now::monotonic();
+        self.last_write = (start, end);
         if end.since(start) >= SLOW_WRITE {
             self.core.posts[self.index].slow_log_us.fetch_add(end.since(start).as_micros() as u64, Ordering::Relaxed);
         }
@@ -447,18 +451,16 @@ impl Worker {
             let (now, all) = (Now::monotonic(), || effects.committed.iter());
             all().filter(|committed| committed.is_untold).for_each(|committed| self.untold.add(committed.region, now));
             meters::committed(all().map(|committed| committed.entries.len()).sum());
-            self.core.apply_later(ApplyTask::Committed(effects.committed));
+            self.core.apply_later(ApplyTask::Committed(effects.committed, now));
         }
-        for install in effects.installs {
-            self.core.help(HelperTask::Install(Box::new(install)));
-        }
-        for (region, peer, to) in effects.generate {
+        effects.installs.into_iter().for_each(|task| self.core.help(task));
+        for (region, peer, to, is_repair) in effects.generate {
             // Only a few snapshots are made or sent at once. The others remain wanted, and are tried again.
-            let Some(permit) = Permit::take(&self.core.snapshots_running) else { break };
+            let Some(permit) = Permit::take(&self.core.snapshots_running, is_repair) else { continue };
             if let Some(live) = self.peers.get_mut(&region) {
                 live.on_generating(Now::monotonic(), &self.core.env);
             }
-            self.core.help(HelperTask::Generate { region, peer, to, permit });
+            self.core.help(HelperTask::Generate { region, peer, to, is_repair, permit });
         }
     }
 

@@ -79,6 +79,11 @@ impl WriteBatch {
         self.push(DELETE_RANGE, family, start.as_ref(), end.as_ref());
     }
 
+    /// Deletes `[start, end)`, which is never read or written again. That needs no spill: its rows can be seen until the next one.
+    pub fn discard_range_cf(&mut self, family: Family<'_>, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) {
+        self.push(DELETE_RANGE, family, start.as_ref(), end.as_ref());
+    }
+
     /// Its size in bytes.
     pub fn size_in_bytes(&self) -> usize {
         self.bytes.len()

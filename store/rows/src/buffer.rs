@@ -157,7 +157,14 @@ impl Buffer {
                 rows.map(move |(key, value)| Change::Row { family, key, value })
             })
         };
-        until_it_fits(|| base.write(changes(), layer.bytes(), false))?;
+        let discarded = layer.discarded.lock();
+        let ranges =
+            || discarded.iter().map(|(family, start, end)| Change::DeleteRange { family: *family, start, end });
+        until_it_fits(|| base.write(changes().chain(ranges()), layer.bytes(), false))?;
+        if discarded.iter().any(|(family, ..)| Some(*family) == self.kept_family) {
+            self.kept.clear();
+            return Ok(());
+        }
         let (mut keys, mut versions) = (0, 0);
         for &(lane, family, table) in tables.iter().filter(|(_, family, _)| Some(*family) == self.kept_family) {
             self.kept.add(table, |key| layer.is_newest_in(lane, family, key));

@@ -54,7 +54,7 @@ pub fn merge(
     for range in data_ranges(source).into_iter().filter(|range| range.cf == EVENTS) {
         match range.end.is_empty() {
             true => return Err(Damaged(format!("{} has the last possible id", source.region_id()))),
-            false => batch.delete_range_cf(events, range.start, range.end),
+            false => batch.discard_range_cf(events, range.start, range.end),
         }
     }
     let region = target.region_id();

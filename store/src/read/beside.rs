@@ -44,6 +44,7 @@ pub fn range(
     if !is_plain || region.is_damaged() {
         return None;
     }
+    region.shared().note_request();
     let (sender, receiver) = oneshot::channel();
     let applied = region.handle().applied_index();
     let turn = region.beside().0.lock().join(sender, applied, Instant::now())?;

@@ -26,7 +26,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, ChangeVoters, EpochMismatch, Peer, Refusal, Region, refusal,
+    ChangePeersRequest, ChangePeersResponse, ChangeVoters, EpochMismatch, LeaderCause, Peer, Refusal, Region, refusal,
 };
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
@@ -120,7 +120,7 @@ async fn offer(handle: &PeerHandle, term: Term, turn: u32) -> bool {
             continue;
         }
         let (sender, receiver) = oneshot::channel();
-        handle.transfer_leader(term, PeerId(other.id), Box::new(move |ended| _ = sender.send(ended)));
+        handle.hand_over(term, PeerId(other.id), LeaderCause::Damaged, Box::new(move |ended| _ = sender.send(ended)));
         match timeout(PATIENCE, receiver).await {
             Ok(Ok(Ok(()))) => return true,
             ended => tracing::debug!(region = current.id, to = other.id, ?ended, "leadership was not taken over"),

@@ -43,6 +43,8 @@ pub struct Shared {
     pub flow: Arc<Flow>,
     /// Whether a raft worker hangs, so that what peers know about their leaders may be old.
     pub log_hangs: AtomicBool,
+    /// Set by each request, and cleared by `wait`.
+    pub is_asked: AtomicBool,
     /// Set by a read that meets many deleted keys.
     pub reads_stumble: AtomicBool,
     /// The highest `StorePace::busy_percent` since the last sweep was due.
@@ -52,6 +54,14 @@ pub struct Shared {
 }
 
 impl Shared {
+    /// A request has arrived.
+    pub fn note_request(&self) {
+        // If each request wrote it, threads would take its line of the processor's cache from each other.
+        if !self.is_asked.load(Ordering::Relaxed) {
+            self.is_asked.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Milliseconds since the process began.
     pub fn now(&self) -> u64 {
         self.started.elapsed().as_millis() as u64

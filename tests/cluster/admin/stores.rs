@@ -107,3 +107,41 @@ fn a_store_is_drained_and_a_killed_one_is_rebuilt_elsewhere() {
     let ended = cluster.process(&process).wait(PATIENCE).expect("it ends by itself");
     assert_eq!(ended.code(), Some(1), "{}", cluster.process(&process).log_tail(5));
 }
+
+#[test]
+fn a_drain_warns_and_waits_while_the_other_store_of_its_zone_is_silent() {
+    let mut cluster = Cluster::split(1, 5, 1, &["--initial-regions", "1"], &[]);
+    cluster.admin(&["scheduler", "pause", "all"]);
+    let id = scheduled_regions(&cluster, 1)[0];
+    cluster.admin(&["scheduler", "resume", "repair"]);
+    let holders = wait_for("the region to have three replicas", || {
+        let is_idle = cluster.admin(&["operator", "list"])["operators"].as_array().unwrap().is_empty();
+        Some(stores_of(&region(&cluster, id))).filter(|stores| is_idle && stores.len() == 3)
+    });
+    let listed = cluster.admin(&["store", "list"])["stores"].as_array().unwrap().clone();
+    let others = listed.iter().map(|store| store["id"].as_u64().unwrap()).filter(|store| !holders.contains(store));
+    let stores: Vec<u64> = holders.iter().copied().chain(others).collect();
+    for (store, zone) in stores.iter().zip("abcca".chars()) {
+        cluster.admin(&["store", "label", &format!("s{store}"), &format!("zone={zone}")]);
+    }
+    let [drained, silent] = [stores[2], stores[3]].map(|store| format!("s{store}"));
+    let show = |cluster: &Cluster, store: &str| cluster.admin(&["store", "show", store])["store"].clone();
+    let process = show(&cluster, &silent)["name"].as_str().unwrap().to_owned();
+    cluster.process(&process).pause().expect("it can be paused");
+    wait_for("the store to be missed", || {
+        (show(&cluster, &silent)["seconds_since_heartbeat"].as_u64()? >= 3).then_some(())
+    });
+
+    let (_, warning) = must_end_well(&cluster, &["store", "drain", &drained]);
+    assert!(warning.contains(&format!("The drain waits while {process} ({silent}) is silent")), "{warning}");
+    cluster.admin(&["scheduler", "resume", "drain"]);
+    wait_for("the drain to say why it waits", || {
+        let why = format!("a better place may come back: {silent} ");
+        show(&cluster, &drained)["drain"]["waits_for"].as_str()?.contains(&why).then_some(())
+    });
+    cluster.process(&process).resume().expect("it goes on");
+    must_end_well(&cluster, &["store", "drain", &drained, "--wait", "--timeout", "60"]);
+    let mut expected = [stores[0], stores[1], stores[3]];
+    expected.sort_unstable();
+    assert_eq!(stores_of(&region(&cluster, id)), expected);
+}

@@ -99,10 +99,11 @@ async fn splits_moves_merges_and_compactions_under_load_are_events_and_no_differ
     };
 
     order_until("split", &|| "region split --key ~".to_owned());
-    order_until("election", &|| {
+    let handover = order_until("handover", &|| {
         let (region, follower, _) = last();
         format!("region transfer-leader {region} --to s{follower}")
     });
+    assert!(handover["text"].as_str().is_some_and(|text| text.ends_with("handed over, as ordered")), "{handover}");
     order_until("move", &|| {
         let (region, follower, free) = last();
         format!("region move-peer {region} --from s{follower} --to s{free} --wait --timeout 30")

@@ -29,6 +29,9 @@ const STUCK_AFTER: Duration = Duration::from_secs(60);
 pub struct Balance {
     /// Nothing is in progress, and no scheduler wants to do anything.
     balanced: bool,
+    /// About how many operators are still needed, including those in progress, and the bytes that they copy.
+    moves_left: u64,
+    bytes_left: u64,
     bytes_to_move: u64,
     leaders_to_move: u32,
     replicas_to_repair: u32,
@@ -40,14 +43,18 @@ pub struct Balance {
     waits_for: Vec<String>,
     /// What is not as it should be, but cannot be fixed at the moment.
     stays: Vec<String>,
-    /// About how long the rest will take, if something is moving.
+    /// About how long the rest will take, if that is known.
     seconds_left: Option<u64>,
 }
 
 impl From<BalanceResponse> for Balance {
     fn from(answer: BalanceResponse) -> Self {
+        // Placement of an older version counts only these.
+        let counted = answer.operators.max(answer.replicas_to_repair).max(answer.leaders_to_move);
         Self {
             balanced: answer.balanced,
+            moves_left: if answer.moves_left > 0 { answer.moves_left } else { counted.into() },
+            bytes_left: answer.bytes_left.max(answer.bytes_to_move),
             bytes_to_move: answer.bytes_to_move,
             leaders_to_move: answer.leaders_to_move,
             replicas_to_repair: answer.replicas_to_repair,
@@ -104,7 +111,7 @@ enum End {
 struct Tracker {
     balanced_polls: u32,
     /// The largest amount of work seen, of each kind.
-    most: [u64; 3],
+    most: [u64; 2],
     /// When the last change was seen, and the state since then.
     still: Option<(Instant, Balance)>,
 }
@@ -129,9 +136,9 @@ impl Tracker {
         TaskState::Running { share: self.share(seen), said: seen.line() }
     }
 
-    /// The share of the work that is done: the mean over bytes, leaders and repairs.
+    /// The share of the work that is done: the mean over bytes and moves.
     fn share(&mut self, seen: &Balance) -> f64 {
-        let to_do = [seen.bytes_to_move, seen.leaders_to_move.into(), seen.replicas_to_repair.into()];
+        let to_do = [seen.bytes_left, seen.moves_left];
         for (most, now) in self.most.iter_mut().zip(to_do) {
             *most = now.max(*most);
         }
@@ -165,24 +172,17 @@ impl Balance {
                 Some(first) => format!("balanced: nothing to move; left as it is: {first}"),
             };
         }
-        let waits = match &self.waits_for[..] {
-            [] => String::new(),
-            [first, ..] if self.operators > 0 => format!("; waiting: {first}"),
-            _ => format!("; waiting: {}", self.reason()),
+        let state = match self.operators {
+            0 if self.waits_for.is_empty() => String::new(),
+            0 => format!("; waiting: {}", self.reason()),
+            operators => format!(", {operators} under way"),
         };
         let time = self.seconds_left.map(|seconds| format!("; about {} to go", span(seconds))).unwrap_or_default();
-        format!("{}{time}{waits}", self.to_do())
+        format!("{} left{state}{time}", self.left())
     }
 
-    fn to_do(&self) -> String {
-        format!(
-            "{}, {} to move, {} to repair; {} under way, {} done",
-            size(self.bytes_to_move),
-            count(self.leaders_to_move.into(), "leader"),
-            count(self.replicas_to_repair.into(), "replica"),
-            count(self.operators.into(), "operator"),
-            self.operators_done
-        )
+    fn left(&self) -> String {
+        format!("{} and {}", count(self.moves_left, "move"), size(self.bytes_left))
     }
 
     /// The first reason for waiting. The result lists all of them.
@@ -207,10 +207,7 @@ impl Answer for Balance {
     fn text(&self) -> String {
         let mut sheet = Table::sheet();
         sheet.say("balanced", if self.balanced { "yes" } else { "no" });
-        sheet.say(
-            "to move",
-            format_args!("{}, {}", size(self.bytes_to_move), count(self.leaders_to_move.into(), "leader")),
-        );
+        sheet.say("left", self.left());
         sheet.say("to repair", count(self.replicas_to_repair.into(), "replica"));
         sheet.say("under way", count(self.operators.into(), "operator"));
         if let Some(seconds) = self.seconds_left {
@@ -231,7 +228,7 @@ mod tests {
     use super::*;
 
     fn to_go(bytes_to_move: u64, leaders_to_move: u32, operators: u32) -> Balance {
-        Balance { bytes_to_move, leaders_to_move, operators, ..Balance::default() }
+        BalanceResponse { bytes_to_move, leaders_to_move, operators, ..BalanceResponse::default() }.into()
     }
 
     fn ended(state: TaskState<End>) -> Option<End> {
@@ -255,7 +252,7 @@ mod tests {
     fn the_share_grows_with_what_is_done() {
         let mut tracker = Tracker::default();
         let shares =
-            [to_go(0, 0, 1), to_go(100, 4, 1), to_go(50, 4, 1), to_go(0, 0, 1)].map(|seen| tracker.share(&seen));
+            [to_go(0, 0, 1), to_go(100, 4, 1), to_go(50, 4, 1), to_go(0, 0, 0)].map(|seen| tracker.share(&seen));
         assert_eq!(shares, [0.0, 0.0, 0.25, 1.0]);
     }
 
@@ -280,10 +277,7 @@ mod tests {
     fn what_is_missing_is_said() {
         let waits = Balance { waits_for: vec!["a".to_owned(), "b".to_owned()], ..to_go(1536, 1, 0) };
         assert_eq!(waits.verdict().unwrap_err().to_string(), "not balanced: a; and 1 more");
-        assert_eq!(
-            waits.line(),
-            "1.5 KiB, 1 leader to move, 0 replicas to repair; 0 operators under way, 0 done; waiting: a; and 1 more"
-        );
+        assert_eq!(waits.line(), "1 move and 1.5 KiB left; waiting: a; and 1 more");
         let moving = to_go(0, 2, 1).verdict().unwrap_err().to_string();
         assert!(moving.contains("braid admin why"), "{moving}");
         assert!(waits.text().ends_with("waiting for  a\n             b\n"), "{}", waits.text());
@@ -294,9 +288,12 @@ mod tests {
             "{}",
             stays.text()
         );
-        let begun = Balance { waits_for: vec!["o7 on r5".to_owned(), "o8 on r6".to_owned()], ..to_go(0, 0, 2) };
-        assert!(begun.line().ends_with("2 operators under way, 0 done; waiting: o7 on r5"), "{}", begun.line());
-        assert!(Balance { seconds_left: Some(9), ..to_go(1, 0, 1) }.line().ends_with("0 done; about 9 s to go"));
+        let waits_for = vec!["o7 on r5".to_owned(), "o8 on r6".to_owned()];
+        let begun =
+            BalanceResponse { moves_left: 14, bytes_left: 3 << 20, operators: 2, waits_for, ..Default::default() };
+        let begun = Balance::from(begun);
+        assert_eq!(begun.line(), "14 moves and 3.0 MiB left, 2 under way");
+        assert!(Balance { seconds_left: Some(9), ..begun }.line().ends_with("2 under way; about 9 s to go"));
         let json = serde_json::to_value(&waits).unwrap();
         assert_eq!((json["bytes_to_move"].as_u64(), json["waits_for"][1].as_str()), (Some(1536), Some("b")));
     }

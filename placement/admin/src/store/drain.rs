@@ -14,6 +14,9 @@ use crate::confirm::{confirm, confirm_or_warn};
 use crate::connection::Connection;
 use crate::follow::{TaskState, follow};
 
+/// A store that has been silent for this many seconds gets no replicas, although it still counts as up.
+const SILENT_SECONDS: u64 = 3;
+
 /// Starts draining `chosen`, which are in `stores`: all or none. Returns them as they are then, or with `wait` once all are empty.
 pub async fn begin(
     connection: &mut Connection,
@@ -76,16 +79,29 @@ fn setting<'a>(settings: &'a [Setting], name: &str) -> Result<&'a str> {
     found.map(|setting| setting.value.as_str()).ok_or_else(|| anyhow!("placement has no setting {name}"))
 }
 
-/// A warning if regions can survive the loss of a zone with the stores `ids`, but not without them.
+/// A warning if regions can survive the loss of a zone with the stores `ids`, but not without them, or only with stores that take no
+/// replicas now.
 fn risk_to_places(stores: &StoreList, ids: &[u64], replicas: usize, location_labels: &str) -> Option<String> {
     let serving = || stores.stores.iter().filter(|store| !store.is_removed() && store.drain.is_none());
-    let before: Vec<_> = serving().map(|store| &store.labels).collect();
-    let after: Vec<_> = serving().filter(|store| !ids.contains(&store.id)).map(|store| &store.labels).collect();
     let location_labels: Vec<String> = location_labels.split(',').map(str::to_owned).collect();
-    let label = places::widest(&location_labels, &before)?;
-    let is_worse = places::can_spread(label, &before, replicas) && !places::can_spread(label, &after, replicas);
-    (is_worse && after.len() >= replicas)
-        .then(|| format!("Every region will have most of its replicas in one {label}, and stop if that is lost."))
+    let label = places::widest(&location_labels, &serving().map(|store| &store.labels).collect::<Vec<_>>())?;
+    let is_worse_among = |counts: &dyn Fn(&StoreView) -> bool| {
+        let (drained, others): (Vec<_>, Vec<_>) = serving().partition(|store| ids.contains(&store.id));
+        let after: Vec<_> = others.into_iter().filter(|store| counts(store)).map(|store| &store.labels).collect();
+        let before: Vec<_> = drained.into_iter().map(|store| &store.labels).chain(after.iter().copied()).collect();
+        let can_spread = |stores| places::can_spread(label, stores, replicas);
+        after.len() >= replicas && can_spread(&before) && !can_spread(&after)
+    };
+    let outcome = format!("will have most of its replicas in one {label}, and stop if that is lost.");
+    if is_worse_among(&|_| true) {
+        return Some(format!("Every region {outcome}"));
+    }
+    let takes = |store: &StoreView| store.is_up() && store.seconds_since_heartbeat < SILENT_SECONDS && !store.is_full;
+    let absent = serving().filter(|store| !ids.contains(&store.id) && !takes(store));
+    let absent = absent.map(StoreView::title).collect::<Vec<_>>().join(", ");
+    is_worse_among(&takes).then(|| {
+        format!("The drain waits while {absent} is silent or full. If that is given up, every region {outcome}")
+    })
 }
 
 /// A warning if too few of the remaining stores respond. If there are too few remaining stores at all, placement refuses the drain.
@@ -190,6 +206,24 @@ mod tests {
         };
         assert!(asks("caab"));
         assert_eq!(["aabc", "abcd", "aabb", "aaaa", "abc"].map(asks), [false; 5]);
+    }
+
+    #[test]
+    fn a_drain_that_has_to_wait_for_its_zone_is_worth_a_question() {
+        let asks = |drained, change: fn(&mut StoreView)| {
+            let in_zone = |(id, zone): (u64, char)| StoreView {
+                labels: [("zone".to_owned(), zone.to_string())].into(),
+                ..store(id, "up", None)
+            };
+            let mut stores: Vec<StoreView> = (1..).zip("aaabcc".chars()).map(in_zone).collect();
+            change(&mut stores[5]);
+            risk_to_places(&StoreList { stores, all: false }, &[drained], 3, "zone")
+        };
+        assert_eq!(asks(5, |_| {}), None);
+        let silent = asks(5, |store| store.seconds_since_heartbeat = 3).unwrap();
+        assert!(silent.starts_with("The drain waits while store-6 (s6) is silent or full."), "{silent}");
+        assert!(asks(5, |store| store.is_full = true).is_some());
+        assert_eq!(asks(1, |store| store.is_full = true), None, "zone a has other stores");
     }
 
     #[test]

@@ -58,9 +58,10 @@ pub struct DrainView {
     pub replicas_at_start: u32,
     pub replicas_left: u32,
     pub leaders_left: u32,
+    pub bytes_left: u64,
     /// Why nothing is moving; empty if something is.
     pub waits_for: String,
-    /// About how long the rest will take, if something is moving.
+    /// About how long the rest will take, if that is known.
     pub seconds_left: Option<u64>,
 }
 
@@ -91,26 +92,25 @@ impl From<StoreState> for StoreView {
             receiving: state.receiving,
             sending: state.sending,
             is_full: stats.full() != Full::NotFull,
-            drain: state.drain.map(DrainView::from),
+            drain: state.drain.map(|drain| DrainView::new(drain, state.bytes)),
             unknown: state.unknown,
         }
     }
 }
 
-impl From<DrainProgress> for DrainView {
-    fn from(drain: DrainProgress) -> Self {
+impl DrainView {
+    fn new(drain: DrainProgress, bytes_left: u64) -> Self {
         Self {
             seconds: drain.seconds,
             replicas_at_start: drain.replicas_at_start,
             replicas_left: drain.replicas_left,
             leaders_left: drain.leaders_left,
+            bytes_left,
             waits_for: drain.waits_for,
             seconds_left: Some(drain.seconds_left).filter(|seconds| *seconds > 0),
         }
     }
-}
 
-impl DrainView {
     /// Whether nothing is left to move.
     pub fn is_done(&self) -> bool {
         self.replicas_left == 0 && self.leaders_left == 0
@@ -130,7 +130,8 @@ impl DrainView {
         let waits = if self.waits_for.is_empty() { String::new() } else { format!("; waiting: {}", self.waits_for) };
         let leaders = count(self.leaders_left.into(), "leader");
         let time = self.seconds_left.map(|seconds| format!("; about {} to go", span(seconds))).unwrap_or_default();
-        format!("{} of {} replicas left, {leaders}{time}{waits}", self.replicas_left, self.replicas_at_start)
+        let (left, all, bytes) = (self.replicas_left, self.replicas_at_start, size(self.bytes_left));
+        format!("{left} of {all} replicas left, {bytes}, {leaders}{time}{waits}")
     }
 }
 
@@ -287,6 +288,7 @@ pub mod tests {
             state: state.to_owned(),
             weight: 1.5,
             replicas: 5,
+            bytes: 3 << 20,
             name: format!("store-{id}"),
             drain,
             ..Default::default()
@@ -300,9 +302,9 @@ pub mod tests {
         let draining = store(4, "up", Some(drain));
         assert_eq!(draining.state(), "up, draining: 2 left");
         let view = draining.drain.clone().unwrap();
-        assert_eq!((view.share(), view.shown().as_str()), (0.75, "2 of 8 replicas left, 1 leader"));
-        let waiting = DrainView::from(waiting).shown();
-        assert_eq!(waiting, "2 of 8 replicas left, 1 leader; waiting: the drain scheduler is paused");
+        assert_eq!((view.share(), view.shown().as_str()), (0.75, "2 of 8 replicas left, 3.0 MiB, 1 leader"));
+        let waiting = DrainView::new(waiting, 3 << 20).shown();
+        assert_eq!(waiting, "2 of 8 replicas left, 3.0 MiB, 1 leader; waiting: the drain scheduler is paused");
         let empty = DrainProgress { replicas_at_start: 8, ..Default::default() };
         assert_eq!(store(4, "up", Some(empty)).state(), "up, drained");
         assert_eq!(StoreView { is_full: true, ..store(4, "up", None) }.state(), "up, full");

@@ -1,7 +1,7 @@
 //! What has happened to regions between two reports, for the cluster's events. A region's first report is no change.
 
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::Region;
+use braid_proto::pb::{LeaderCause, Region};
 
 use super::{RegionMap, RegionNews, RegionView, Source};
 
@@ -17,6 +17,8 @@ pub enum Change {
         store: StoreId,
         /// That of the previous leader, if it is known and another one.
         after: Option<StoreId>,
+        /// Why it leads.
+        cause: LeaderCause,
     },
     /// It has given keys to a new region.
     Split,
@@ -42,7 +44,7 @@ impl RegionMap {
         if known.source == Source::Beginning || known.news.age() == news.age() || self.changes.len() >= CHANGES_MAX {
             return;
         }
-        let changes = [of_range(known, news), of_voters(&known.news.region, &news.region), of_leader(known, news)];
+        let changes = [of_range(known, news), of_voters(known, &news.region), of_leader(known, news)];
         self.changes.extend(changes.into_iter().flatten().map(|change| (known.id(), change)));
     }
 }
@@ -54,13 +56,19 @@ fn of_range(known: &RegionView, news: &RegionNews) -> Option<Change> {
     has_changed.then(|| if known.cut || before.contains_range(&after) { Change::Split } else { Change::Merged })
 }
 
-fn of_voters(before: &Region, after: &Region) -> Option<Change> {
+fn of_voters(known: &RegionView, after: &Region) -> Option<Change> {
+    let before = &known.news.region;
     let only_in = |one: &Region, other: &Region| {
         let mut voters = one.peers.iter().filter(|peer| !peer.learner).map(|peer| StoreId(peer.store_id));
         voters.find(|store| other.peer_on(*store).is_none_or(|peer| peer.learner))
     };
     let (from, to) = (only_in(before, after), only_in(after, before));
-    (from.is_some() || to.is_some()).then_some(Change::Moved { from, to })
+    // A replica that takes its leader along gets its vote before the old one loses its own. That is one move, noted at its end.
+    match (from, to, known.goal.as_ref().and_then(|goal| goal.leader)) {
+        (None, None, _) | (None, Some(_), Some(_)) => None,
+        (Some(_), None, leader) => Some(Change::Moved { from, to: leader }),
+        _ => Some(Change::Moved { from, to }),
+    }
 }
 
 fn of_leader(known: &RegionView, news: &RegionNews) -> Option<Change> {
@@ -68,7 +76,7 @@ fn of_leader(known: &RegionView, news: &RegionNews) -> Option<Change> {
     let after = Some(known.leader_store()).filter(|before| before.is_valid() && *before != store);
     // Without a term, the region is either new, or was reported by a replica that knew no leader.
     let is_old = known.news.term > 0 || known.source == Source::Replica;
-    (is_old && known.news.term < news.term).then_some(Change::Elected { store, after })
+    (is_old && known.news.term < news.term).then_some(Change::Elected { store, after, cause: news.cause })
 }
 
 #[cfg(test)]
@@ -100,7 +108,7 @@ mod tests {
             map.take_changes().into_iter().map(|(_, change)| change).collect::<Vec<_>>()
         };
         assert_eq!(report(news(1, ["a", "z"], (1, 1, 1), &[1, 2])), []);
-        let elected = Change::Elected { store: StoreId(2), after: Some(StoreId(1)) };
+        let elected = Change::Elected { store: StoreId(2), after: Some(StoreId(1)), cause: LeaderCause::Unknown };
         assert_eq!(report(news(1, ["a", "z"], (1, 1, 2), &[2, 1])), [elected]);
         let moved = Change::Moved { from: Some(StoreId(1)), to: Some(StoreId(3)) };
         assert_eq!(report(news(1, ["a", "z"], (1, 4, 2), &[2, 3])), [moved]);

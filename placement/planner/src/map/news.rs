@@ -1,7 +1,7 @@
 //! Reports about regions.
 
 use braid_proto::id::PeerId;
-use braid_proto::pb::{FailedSnapshot, Region, RegionReport};
+use braid_proto::pb::{FailedSnapshot, LeaderCause, Region, RegionReport};
 
 /// The load of a region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,6 +47,8 @@ pub struct RegionNews {
     pub leader: PeerId,
     /// The leader's term; 0 if unknown.
     pub term: u64,
+    /// Why it leads that term.
+    pub cause: LeaderCause,
     /// Approximate size.
     pub bytes: u64,
     /// Approximate number of keys.
@@ -61,6 +63,8 @@ pub struct RegionNews {
     pub catching_up: Vec<PeerId>,
     /// Peers that need a raft snapshot, and why the last one failed.
     pub failed_snapshots: Vec<(PeerId, String)>,
+    /// Its leader is making or sending a raft snapshot.
+    pub copying: bool,
     /// A change of voters has started but not ended.
     pub joint: bool,
     /// Whether it is frozen, to be merged; `None` if nobody has said so about its current version.
@@ -70,11 +74,12 @@ pub struct RegionNews {
 impl RegionNews {
     /// Converts a leader's report; `None` if it names no region.
     pub fn of(report: RegionReport) -> Option<Self> {
-        let region = report.region?;
+        let (cause, region) = (report.leader_cause(), report.region?);
         let peers = |ids: Vec<u64>| -> Vec<PeerId> { ids.into_iter().map(PeerId).collect() };
         Some(Self {
             leader: PeerId(report.leader_peer),
             term: report.term,
+            cause,
             bytes: report.approximate_bytes,
             keys: report.approximate_keys,
             load: Load { ops: report.ops_per_second, written: report.written_per_second },
@@ -82,6 +87,7 @@ impl RegionNews {
             down: peers(report.down_peers),
             catching_up: peers(report.catching_up),
             failed_snapshots: report.failed_snapshots.into_iter().map(|one| (PeerId(one.peer_id), one.why)).collect(),
+            copying: report.is_copying,
             joint: region.is_joint(),
             frozen: report.frozen,
             region,
@@ -96,6 +102,7 @@ impl RegionNews {
             region: Some(self.region.clone()),
             leader_peer: self.leader.0,
             term: self.term,
+            leader_cause: self.cause.into(),
             approximate_bytes: self.bytes,
             approximate_keys: self.keys,
             down_peers: ids(&self.down),
@@ -104,6 +111,7 @@ impl RegionNews {
             ops_per_second: self.load.ops,
             written_per_second: self.load.written,
             frozen: self.frozen,
+            is_copying: self.copying,
             is_uncounted: self.uncounted,
         }
     }
@@ -144,7 +152,7 @@ impl RegionNews {
     /// This with another leader. The leader has all data, whatever its predecessor has reported about it.
     pub(super) fn led_by(&self, leader: PeerId) -> Self {
         let mut news = self.clone();
-        news.leader = leader;
+        (news.leader, news.copying) = (leader, false);
         news.catching_up.retain(|peer| *peer != leader);
         news.down.retain(|peer| *peer != leader);
         news

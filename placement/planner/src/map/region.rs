@@ -56,8 +56,6 @@ pub struct RegionView {
     pub rest: Rest,
     /// The rest after a failed split. Until it is over, no other split is tried.
     pub rest_from_cuts: Rest,
-    /// The store that an administrator last chose to lead it.
-    pub chosen_leader: Option<StoreId>,
     /// How close together its voters are, see `RegionMap::crowding`.
     pub crowding: u64,
 }
@@ -79,7 +77,6 @@ impl RegionView {
             goal: None,
             rest: Rest::default(),
             rest_from_cuts: Rest::default(),
-            chosen_leader: None,
             crowding: 0,
         }
     }
@@ -271,7 +268,7 @@ impl RegionView {
     }
 
     /// The stores on which planned sums count it, and the one that leads.
-    pub(super) fn planned(&self) -> (Vec<StoreId>, StoreId) {
+    pub(crate) fn planned(&self) -> (Vec<StoreId>, StoreId) {
         match &self.goal {
             None => (self.stores().collect(), self.leader_store()),
             Some(goal) => {

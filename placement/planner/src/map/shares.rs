@@ -45,8 +45,8 @@ fn fold(sums: Amounts, kept: f64, sample: Amounts) -> Amounts {
 }
 
 impl RegionMap {
-    /// Updates the steady loads, once per tick. While `is_frozen`, known shares stay as they are.
-    pub(crate) fn sample_shares(&mut self, is_frozen: bool, now_ms: u64) {
+    /// Updates the steady loads, once per tick.
+    pub(crate) fn sample_shares(&mut self, now_ms: u64) {
         let all = amounts(Load { ops: self.index.ops, written: self.index.written });
         let total = fold(self.shares.total.unwrap_or(all), TOTAL_KEPT, all);
         let mut regions = std::mem::take(&mut self.shares.regions);
@@ -61,7 +61,7 @@ impl RegionMap {
                 *share = Share { range_since_ms: region.range_since_ms, ..Share::default() };
             }
             let (load, is_known) = (region.news.load, share.all[0] > 0.0);
-            let is_disturbed = is_frozen || now_ms < region.led_since_ms + NEW_LEADER_MS;
+            let is_disturbed = now_ms < region.led_since_ms + NEW_LEADER_MS;
             let is_rough = region.news.uncounted || now_ms < region.range_since_ms + NEW_RANGE_MS;
             if !(is_rough || (is_known && is_disturbed)) {
                 share.own = fold(share.own, SHARE_KEPT, amounts(load));

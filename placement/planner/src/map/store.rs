@@ -7,7 +7,8 @@ use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{StorePace, StoreStats};
 
 use super::{RegionMap, Trend};
-use crate::condition::{Aversion, Slowness, Strain};
+use crate::condition::{Aversion, Part, Slowness, Strain};
+use crate::priority::Priority;
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;
@@ -132,6 +133,8 @@ pub struct StoreView {
     pub receiving_bytes: u64,
     /// Operators that copy a peer from this store.
     pub sending: usize,
+    /// Its parts in moves that have not ended, even if their copies have.
+    pub(crate) moves: Vec<(Part, Priority)>,
     /// When the bytes recently moved to this store would have arrived at the allowed rate.
     pub paced_until_ms: u64,
     /// One value for each location label. Two stores have the same value if they agree in this label and all before it.
@@ -172,6 +175,7 @@ impl StoreView {
             receiving: 0,
             receiving_bytes: 0,
             sending: 0,
+            moves: Vec::new(),
             paced_until_ms: 0,
             location: Vec::new(),
         }

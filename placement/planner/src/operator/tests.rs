@@ -113,6 +113,28 @@ fn schedule_gives_up_when_somebody_else_changes_the_region_or_time_is_over() {
 }
 
 #[test]
+fn a_copy_takes_as_long_as_its_leader_works_on_it() {
+    const HOUR_MS: u64 = 3_600_000;
+    let report = |copying| {
+        let added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 1);
+        RegionNews { catching_up: vec![PeerId(14)], copying, ..added }
+    };
+    let copying = || {
+        let mut bench = Bench::new();
+        bench.report(report(true), 0);
+        assert_eq!(ordered(&bench.look(5 * HOUR_MS)), "wait");
+        bench
+    };
+    let late_ms = 5 * HOUR_MS + Config::default().snapshot_ms_max + 10_000;
+    let mut stalled = copying();
+    assert_eq!(ordered(&stalled.report(report(false), 5 * HOUR_MS + 60_000)), "wait");
+    assert!(ordered(&stalled.look(late_ms)).starts_with("failed: not done in"));
+    let mut silent = copying();
+    silent.map.set_state(StoreId(1), crate::StoreState::Down { since_ms: 5 * HOUR_MS });
+    assert!(ordered(&silent.look(late_ms)).starts_with("failed: not done in"), "its last report proves nothing");
+}
+
+#[test]
 fn schedule_waits_for_a_frozen_region_to_be_merged() {
     let bench = || Bench::with(|region, map| Plan::merge(region, map.region(RegionId(8)).unwrap()));
     let frozen = |version| {

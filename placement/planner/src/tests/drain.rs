@@ -56,9 +56,11 @@ fn the_rest_of_a_drain_takes_about_as_long_as_estimated() {
     sim.add_stores(1..=4);
     sim.add_regions(60, |_, _| (vec![1, 2, 3], 50 << 20, Load::default()));
     sim.planner.map_mut().set_draining(StoreId(1), true, sim.now_ms);
-    (0..100).for_each(|_| sim.tick());
+    (0..10).for_each(|_| sim.tick());
+    assert_eq!(sim.planner.seconds_for(1 << 30, sim.now_ms), None, "no copy has been timed yet");
+    (0..90).for_each(|_| sim.tick());
     let left = |sim: &Sim| sim.planner.map().store(StoreId(1)).unwrap().held.bytes;
-    let (estimated, mut took) = (sim.planner.seconds_for(left(&sim), 0, sim.now_ms), 0);
+    let (estimated, mut took) = (sim.planner.seconds_for(left(&sim), sim.now_ms).unwrap(), 0);
     while left(&sim) > 0 && took < 2_000 {
         sim.tick();
         took += 1;

@@ -7,7 +7,7 @@ use braid_proto::pb::StoreStats;
 
 use super::sim::{config, labels};
 use super::*;
-use crate::{Config, Kind, Load, SplitAt, Step};
+use crate::{Config, Goal, Kind, Load, Step};
 
 fn ops(sim: &Sim) -> Vec<u64> {
     sim.planner.map().stores().map(|store| store.held.ops).collect()
@@ -101,9 +101,9 @@ fn schedule_moves_no_writes_to_a_slow_store() {
     }
 }
 
-/// The region has a replica in each zone, and the idle store shares its zone with one of them. So it can never take the leader's replica.
+/// The region has a replica in each zone, and the idle store shares its zone with one of them. So it has to take that one, not the leader's.
 #[test]
-fn schedule_splits_a_hot_region_that_labels_keep_away_from_the_only_cool_store() {
+fn schedule_moves_a_hot_leader_to_a_cool_store_in_another_zone() {
     let mut sim = Sim::new(config(), 11);
     for (id, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "c")] {
         sim.add_store(id, labels(&[("zone", zone.to_owned())]), 1.0);
@@ -121,7 +121,7 @@ fn schedule_splits_a_hot_region_that_labels_keep_away_from_the_only_cool_store()
     sim.now_ms += config().load_settle_ms;
     let plans = sim.planner.propose(Kind::Hot, sim.now_ms).plans;
     assert_eq!(plans.iter().map(|plan| plan.region).collect::<Vec<_>>(), [RegionId(1)]);
-    assert!(matches!(plans[0].steps[..], [Step::Split { at: SplitAt::Load, .. }]), "{plans:?}");
+    assert_eq!(plans[0].goal, Goal { stores: [1, 2, 4].map(StoreId).to_vec(), leader: Some(StoreId(4)) });
 }
 
 #[test]

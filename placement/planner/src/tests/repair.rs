@@ -7,7 +7,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use super::growth::preferred;
 use super::sim::{Faults, config, labels};
 use super::*;
-use crate::plan::missing_folders::Namesakes;
+use crate::namesakes::Namesakes;
 use crate::{By, Config, Kind, Load, Plan, StoreState};
 
 fn even(stores: u64, regions: usize, seed: u64) -> Sim {

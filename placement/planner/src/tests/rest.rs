@@ -88,7 +88,7 @@ fn check_even(map: &RegionMap, tolerance: f64, seed: u64) {
                 region.peers().iter().all(|peer| peer.store_id != to.id.0)
                     && map.crowding_added(&staying, to.id) <= map.crowding_added(&staying, from.id)
                     && from.fill() - to.fill() >= region.weight_bytes() as f64 * (1.0 / from.weight + 1.0 / to.weight)
-                    && !crate::hot::is_hot(map, &config(), region)
+                    && !crate::load::owns(map, &config(), region)
             });
             left += could.count();
         }

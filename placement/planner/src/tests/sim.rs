@@ -12,7 +12,7 @@ use braid_scripts::dice::Dice;
 use bytes::Bytes;
 
 use crate::slow::{Measure, Slowness};
-use crate::{Answer, Config, Load, Order, Planner, RegionNews, SplitAt, Step, StoreState};
+use crate::{Answer, Config, Load, Order, Planner, RegionNews, SplitAt, Step, StoreState, notes};
 
 pub const TICK_MS: u64 = 1_000;
 /// The first id that the planner assigns, above all ids that a test starts with.
@@ -142,6 +142,20 @@ impl Sim {
             self.regions.insert(RegionId(id), news.clone());
             self.report(news);
         }
+    }
+
+    /// Another member leads placement from now on. It has the stores' reports and the notes, but no operators.
+    pub fn change_leader(&mut self) {
+        let fresh = Planner::new(self.planner.config().clone(), self.planner.map().location_labels().to_vec());
+        let last = std::mem::replace(&mut self.planner, fresh.unwrap());
+        let map = self.planner.map_mut();
+        for store in last.map().stores() {
+            map.put_store(store.id, store.labels.clone(), store.weight);
+            map.set_space(store.id, store.capacity_bytes, store.available_bytes);
+            map.set_pace(store.id, store.pace);
+        }
+        self.regions.values().for_each(|news| _ = map.take(news.clone(), self.now_ms));
+        notes::write(last.map()).iter().for_each(|note| notes::read(map, note, self.now_ms).unwrap());
     }
 
     pub fn kill(&mut self, store: u64) {

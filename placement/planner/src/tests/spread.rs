@@ -1,6 +1,6 @@
-//! Stores at their limit share the load, with default settings. Clients put as fast as the busiest store allows.
+//! Stores at their limit share the load, with default settings. Clients put as fast as the busiest store allows, or at a fixed rate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::StorePace;
@@ -24,6 +24,13 @@ struct Model {
     by_disk: bool,
     /// One store after the other compacts. The throughput swings threefold, and each region reports that with a delay of its own.
     swings: bool,
+    /// Clients put no more than this per second.
+    puts_max: f64,
+    /// The replicas (false) and the leader (true) of each region and version of its range: those that are there, and those that have left.
+    places: BTreeSet<(RegionId, u64, u64, bool)>,
+    left: BTreeSet<(RegionId, u64, u64, bool)>,
+    /// How often one of them has come back.
+    undone: usize,
 }
 
 impl Model {
@@ -33,7 +40,64 @@ impl Model {
         sim.uneven_percent = 12;
         sim.add_stores(1..=stores);
         sim.add_regions(1, |_, _| (vec![1, 2, 3], BYTES, Load::default()));
-        Self { sim, leader_cost, weak: 0, machine_percent: 30, by_disk: false, swings: false }
+        let (places, left, puts_max) = (BTreeSet::new(), BTreeSet::new(), f64::INFINITY);
+        Self {
+            sim,
+            leader_cost,
+            weak: 0,
+            machine_percent: 30,
+            by_disk: false,
+            swings: false,
+            puts_max,
+            places,
+            left,
+            undone: 0,
+        }
+    }
+
+    /// Three stores have had this share of the puts that they bear for a while, and three more join now.
+    fn growing(seed: u64, share: f64) -> Self {
+        let mut model = Self::new(seed, 3, 2.0);
+        model.puts_max = share * CAPACITY / model.leader_cost;
+        model.run(60);
+        model.sim.add_stores(4..=6);
+        model
+    }
+
+    fn led(&self, store: u64) -> usize {
+        self.sim.planner.map().store(StoreId(store)).unwrap().leaders.len()
+    }
+
+    fn is_balanced(&self) -> bool {
+        let (planner, now_ms) = (&self.sim.planner, self.sim.now_ms);
+        let wants = [Kind::Hot, Kind::Leaders].iter().any(|kind| planner.propose(*kind, now_ms).wants());
+        assert_eq!(planner.load_left(now_ms).moves > 0, wants);
+        !wants && planner.operators().active().len() == 0
+    }
+
+    /// Runs until the planner says that nothing more will move, and checks that this is so.
+    fn settle(&mut self, seconds_max: usize) {
+        let settles = (0..seconds_max).any(|_| {
+            self.second();
+            self.is_balanced()
+        });
+        assert!(settles, "{:?}; {}", self.sim.counts, self.sim.status(Kind::Hot));
+        let counts = self.sim.counts;
+        self.run(150);
+        assert_eq!((self.sim.counts, self.undone), (counts, 0));
+    }
+
+    fn follow_places(&mut self) {
+        let mut places = BTreeSet::new();
+        for (id, news) in &self.sim.regions {
+            for peer in news.region.peers.iter().filter(|peer| !peer.learner) {
+                let place = |leads| (*id, news.region.region_epoch().version, peer.store_id, leads);
+                places.extend([place(false), place(peer.id == news.leader.0)]);
+            }
+        }
+        self.undone += places.iter().filter(|place| self.left.remove(place)).count();
+        self.left.extend(self.places.difference(&places));
+        self.places = places;
     }
 
     /// Runs for a while. Returns the last throughput, as a share of what a perfect balance would give.
@@ -43,6 +107,7 @@ impl Model {
     }
 
     fn second(&mut self) -> f64 {
+        self.follow_places();
         let (sim, weak) = (&mut self.sim, self.weak);
         let capacity = |store: u64| if store == weak { 0.4 * CAPACITY } else { CAPACITY };
         let mut costs: BTreeMap<u64, f64> = sim.planner.map().stores().map(|store| (store.id.0, 0.0)).collect();
@@ -53,7 +118,7 @@ impl Model {
                     cost * news.bytes as f64 / BYTES as f64 / capacity(peer.store_id);
             }
         }
-        let puts = 1.0 / costs.values().copied().fold(0.0, f64::max);
+        let puts = self.puts_max.min(1.0 / costs.values().copied().fold(0.0, f64::max));
         let second = sim.now_ms / 1_000;
         let swing =
             |delay: u64| if self.swings { (10 + ((second - delay) % 40).abs_diff(20)) as f64 / 30.0 } else { 1.0 };
@@ -107,6 +172,43 @@ fn added_stores_take_their_share_whatever_a_leader_costs() {
 }
 
 #[test]
+fn new_stores_relieve_first_and_no_move_is_undone() {
+    for (seed, share) in [(1, 0.7), (2, 0.7), (3, 1.2), (4, 1.2)] {
+        let mut model = Model::growing(seed, share);
+        // The first copy begins after 9 s, and takes 5 s. Each of its five steps takes another second.
+        let began_ms = model.sim.now_ms;
+        while (4..=6).all(|store| model.led(store) == 0) {
+            model.second();
+            assert!(!model.is_balanced() && model.sim.now_ms <= began_ms + 22_000, "{}", model.sim.status(Kind::Hot));
+            assert_eq!((model.led(2), model.led(3)), (0, 0));
+        }
+        assert!(model.sim.counts.copies <= 2, "{:?}", model.sim.counts);
+        let left = model.sim.planner.load_left(model.sim.now_ms);
+        assert!(left.moves >= 2 && (BYTES / 4..=2 * BYTES).contains(&left.bytes), "{left:?}");
+        model.settle(180);
+        let (counts, copied) = (model.sim.counts, model.sim.planner.operators().tally().copied_bytes);
+        // An even balance of bytes would copy as much.
+        assert!(counts.splits < 8 && copied <= 3 * BYTES / 2, "{counts:?}, {copied} bytes");
+    }
+}
+
+#[test]
+fn a_new_leader_of_placement_goes_on_where_the_last_one_was() {
+    for (seed, after_seconds) in [(1, 3), (2, 12), (3, 20), (4, 30)] {
+        let mut model = Model::growing(seed, 0.7);
+        model.run(after_seconds);
+        model.sim.change_leader();
+        model.settle(180);
+        assert!(model.sim.planner.map().stores().all(|store| store.strain.usage < 60.0), "seed {seed}");
+        let counts = model.sim.counts;
+        // The stores are calm now, and uneven in bytes and leaders.
+        model.sim.change_leader();
+        model.run(60);
+        assert_eq!(model.sim.counts, counts, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_load_that_swings_moves_nothing_back_and_forth() {
     let mut model = Model::new(1, 6, 2.5);
     model.swings = true;
@@ -131,20 +233,21 @@ fn three_servers_split_only_if_the_others_have_cores_to_spare() {
 }
 
 #[test]
-fn a_restarted_store_does_not_wait_for_the_end_of_a_rest() {
+fn a_restarted_store_soon_leads_again() {
     let mut model = Model::new(1, 6, 2.5);
     model.run(240);
-    let waves = &mut model.sim.planner.map_mut().waves;
-    (waves.ended, waves.rests_until_ms) = (1, model.sim.now_ms + 480_000);
-    let led = |model: &Model| model.sim.planner.map().store(StoreId(1)).unwrap().leaders.clone();
-    for id in led(&model) {
+    let restarted = model.sim.planner.map().stores().max_by_key(|store| store.held.ops).unwrap().clone();
+    for id in restarted.leaders {
+        let map = model.sim.planner.map();
+        let others = map.region(id).unwrap().peers().iter().filter(|peer| peer.store_id != restarted.id.0);
+        let next = others.max_by_key(|peer| map.store(StoreId(peer.store_id)).unwrap().held.ops).unwrap().id;
         model.sim.change(id, |news| {
-            news.leader.0 = news.region.peers.iter().find(|peer| peer.store_id != 1).unwrap().id;
+            news.leader.0 = next;
             news.term += 1;
         });
     }
-    model.run(30);
-    assert!(!led(&model).is_empty(), "{}", model.sim.status(Kind::Hot));
+    model.must_reach(0.8, 30);
+    assert!(model.led(restarted.id.0) > 0, "{}", model.sim.status(Kind::Hot));
 }
 
 #[test]
@@ -152,6 +255,8 @@ fn a_weak_store_gets_less() {
     let mut model = Model::new(1, 6, 2.5);
     model.weak = 2;
     model.must_reach(0.55, 700);
+    model.sim.change_leader();
+    model.must_reach(0.55, 60);
 }
 
 #[test]

@@ -190,6 +190,7 @@ async fn a_store_that_joins_gets_its_share_and_then_nothing_moves() {
     world.until("the new store has its share", moved).await;
     let balance = world.until_balanced().await;
     assert!(balance.operators_done > 0 && balance.bytes_moved > 0, "{balance:?}");
+    assert_eq!((balance.moves_left, balance.bytes_left), (0, 0));
     assert!(world.group.stores.all_have(3));
     let state = world.store(fourth).await;
     assert_eq!(state.replicas as usize, world.group.stores.held(fourth));
@@ -238,6 +239,9 @@ async fn a_store_is_drained_and_tells_how_far_it_is_and_why_it_waits() {
     assert!(health.contains("the drain of n2 (s") && health.contains("schedulers are paused: repair"), "{health}");
     let balance = world.balance().await;
     assert!(!balance.balanced && balance.waits_for.iter().any(|why| why.contains("drain is paused")), "{balance:?}");
+    let held = world.store(store).await;
+    assert!(balance.moves_left >= u64::from(held.replicas) && balance.bytes_left >= held.bytes, "{balance:?}");
+    assert_eq!((balance.seconds_left, drain.seconds_left), (0, 0), "nothing moves, so no time is known");
 
     assert_eq!(world.schedule(&[], &["all"], &[]).await, "");
     let empty = async |world: &World| (world.store(store).await.replicas == 0).then_some(());
@@ -311,6 +315,28 @@ async fn what_administrators_set_outlives_a_leader() {
     let missing = format!("placement member n{first} does not answer at n{first}:1 (no answer), 2 of 3 do");
     let reported = async |world: &World| world.health().await.contains(&missing).then_some(());
     world.until("health misses the member", reported).await;
+    world.group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_another_leader() {
+    let mut world = World::start(3, 3, paused).await;
+    world.until_ready().await;
+    let listed = async |world: &World| {
+        let request = Request::new(RegionListRequest::default());
+        world.admin().await.region_list(request).await.expect("answered").into_inner().regions.remove(0)
+    };
+    let first = listed(&world).await;
+    let region_id = first.report.and_then(|report| report.region).expect("a region").id;
+    let to_store = *world.ids.iter().find(|id| **id != first.leader_store).expect("three stores");
+    let request = Request::new(AdminTransferLeaderRequest { region_id, to_store });
+    assert_eq!(world.admin().await.region_transfer_leader(request).await.expect("answered").into_inner().failed, "");
+    let first = world.group.leader().await.id();
+    world.group.kill(first).await;
+    world.until_ready().await;
+    let shared = Arc::clone(&world.group.leader().await.shared);
+    let notes = braid_planner::notes::write(shared.memory(shared.leading().expect("it leads")).map());
+    assert_eq!(Vec::from_iter(notes), [format!("note leader {region_id} {to_store}")]);
     world.group.stop_all().await;
 }
 

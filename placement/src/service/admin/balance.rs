@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use braid_planner::{Kind, Operator, StoreView, room};
+use braid_planner::map::REGION_BYTES_MIN;
+use braid_planner::{By, Kind, Operator, Planner, StoreView, room};
 use braid_proto::pb::BalanceResponse;
 
 use super::texts;
@@ -10,6 +11,9 @@ use crate::dispatch::Dispatch;
 
 /// How many operators in progress are listed; the others are counted.
 const NAMED_MAX: usize = 5;
+
+/// Schedulers that find out only as they go how much they will copy. While one of them is at work, no time is known.
+const OPEN_ENDED: [Kind; 6] = [Kind::Hot, Kind::Labels, Kind::Scatter, Kind::Merge, Kind::MergeEmpty, Kind::Teams];
 
 /// How much a store has of something, and its weight for that.
 type Amount = fn(&StoreView) -> (u64, f64);
@@ -57,17 +61,22 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
         beyond(Kind::Replicas, |store| (store.planned.bytes, store.data_weight), config.balance_tolerance);
     let excess: u64 = map.in_service().filter(|_| wanted.contains(&Kind::Room)).map(room::excess).sum();
     let leaders_to_move = beyond(Kind::Leaders, |store| (store.planned.leaders, store.weight), config.leader_tolerance);
-    let leaving = map.stores().filter(|store| store.draining.is_some() || config.gives_up(store, now_ms));
-    let leaving: u64 = leaving.map(|store| store.planned.bytes).sum();
-    let bytes_left =
-        bytes_to_move.max(excess).max(leaving) + map.stores().map(|store| store.receiving_bytes).sum::<u64>();
+    let bytes_to_move = bytes_to_move.max(excess);
+    let (copies, bytes) = copies_left(planner, bytes_to_move, now_ms);
+    let load = planner.load_left(now_ms);
+    let bytes_left = bytes + load.bytes + map.stores().map(|store| store.receiving_bytes).sum::<u64>();
     let misplaced = map.stores().filter(|store| store.aversion.is_some() && wanted.contains(&Kind::Zones));
-    let leaders_to_move = leaders_to_move.max(misplaced.map(|store| store.planned.leaders).sum());
+    let misplaced: u64 = misplaced.map(|store| store.planned.leaders).sum();
+    let leaders_to_move = leaders_to_move.max(misplaced);
+    let not_begun = (copies + load.moves + misplaced).max((!wanted.is_empty()).into());
+    let is_at_work =
+        |kind: &Kind| wanted.contains(kind) || operators.active().any(|one| one.plan.by == By::Scheduler(*kind));
+    let has_time = moves && !OPEN_ENDED.iter().any(is_at_work);
     let rests = wanted.is_empty() && draining == 0 && map.wishes.is_empty() && replicas_to_repair == 0;
     BalanceResponse {
         header: None,
         balanced: dispatch.whole().is_ok() && count == 0 && rests,
-        bytes_to_move: bytes_to_move.max(excess),
+        bytes_to_move,
         leaders_to_move: leaders_to_move as u32,
         replicas_to_repair: replicas_to_repair as u32,
         operators: count as u32,
@@ -75,8 +84,26 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
         bytes_moved: operators.tally().copied_bytes,
         waits_for,
         stays,
-        seconds_left: if moves { planner.seconds_for(bytes_left, leaders_to_move, now_ms) } else { 0 },
+        seconds_left: planner.seconds_for(bytes_left, now_ms).filter(|_| has_time).unwrap_or(0),
+        moves_left: count as u64 + not_begun,
+        bytes_left,
     }
+}
+
+/// About how many replicas have to be copied for which no operator has started, and their bytes: those that leave their stores and those
+/// that regions lack, or `bytes_to_move` if that is more.
+fn copies_left(planner: &Planner, bytes_to_move: u64, now_ms: u64) -> (u64, u64) {
+    let (map, config) = (planner.map(), planner.config());
+    let total = |of: fn(&StoreView) -> u64| map.stores().map(of).sum::<u64>();
+    let mean_bytes =
+        (total(|store| store.held.bytes) / total(|store| store.held.replicas).max(1)).max(REGION_BYTES_MIN);
+    let wanted = (map.regions().len() * config.replicas) as u64;
+    let lacking = wanted.saturating_sub(total(|store| store.planned.replicas));
+    let leaving = map.stores().filter(|store| store.draining.is_some() || config.gives_up(store, now_ms));
+    let (copies, bytes) = leaving.fold((lacking, lacking * mean_bytes), |(copies, bytes), store| {
+        (copies + store.planned.replicas, bytes + store.planned.bytes)
+    });
+    if bytes >= bytes_to_move { (copies, bytes) } else { (bytes_to_move.div_ceil(mean_bytes), bytes_to_move) }
 }
 
 /// The operators in progress, the oldest first.
@@ -117,5 +144,5 @@ fn replicas_to_repair(dispatch: &Dispatch, now_ms: u64) -> usize {
     let lost: usize = lost.map(|store| store.replicas.len()).sum();
     let unwell = map.index().unwell.iter().filter_map(|id| map.region(*id));
     let learners = unwell.filter(|region| region.goal.is_none() && region.peers().iter().any(|peer| peer.learner));
-    off + lost + learners.count()
+    off.saturating_sub(planner.operators().with_extra_voters(map, config.replicas)) + lost + learners.count()
 }

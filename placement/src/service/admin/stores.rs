@@ -47,7 +47,7 @@ fn state(memory: &Memory, record: StoreRecord, unknown: &str) -> StoreState {
         replicas_left: left.max((!unknown.is_empty()).into()),
         leaders_left: held.leaders as u32,
         waits_for: drain_waits(&memory.dispatch, id),
-        seconds_left: if goes_on() { planner.seconds_for(held.bytes, held.leaders, now_ms) } else { 0 },
+        seconds_left: planner.seconds_for(held.bytes, now_ms).filter(|_| goes_on()).unwrap_or(0),
     });
     StoreState {
         store: Some(record.as_seen()),

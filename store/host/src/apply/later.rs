@@ -8,7 +8,7 @@ use crate::support::Now;
 use crate::tasks::Committed;
 
 /// The longest time for which an entry is delayed.
-const PATIENCE: Duration = Duration::from_millis(50);
+pub(super) const PATIENCE: Duration = Duration::from_millis(50);
 /// When a region has this many bytes waiting, they are applied at once.
 const BYTES_MAX: usize = 1 << 20;
 

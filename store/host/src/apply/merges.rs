@@ -77,8 +77,13 @@ impl Delegate {
             if shared.gone.load(Ordering::Acquire) {
                 return false;
             }
-            core.write_host(batch, true);
-            // CRASH: the freeze is durable, but has not been announced. Safe: the next start finds it.
+            core.write_host(batch, false);
+            // CRASH: the step may be undone. Safe: it is applied again, and no merge has relied on a freeze that was not durable.
+            if frozen.is_some() {
+                let handle = self.handle.clone();
+                shared.unsynced_freezes.fetch_add(1, Ordering::SeqCst);
+                core.after_sync.send(Box::new(move || _ = handle.0.unsynced_freezes.fetch_sub(1, Ordering::SeqCst)));
+            }
             shared.region.store(Arc::new(region.clone()));
             shared.frozen.store(frozen.map(Arc::new));
             table.put(region.clone(), self.handle.clone());
@@ -113,9 +118,9 @@ impl Delegate {
             let what = format_args!("r{} cannot absorb r{}", target.id, source.id);
             fatal_for_data(core.db.path(), what, &why);
         }
-        core.write_host(batch, true);
-        // CRASH: the merge is durable, but the log of the source still exists. Safe: the source has a tombstone without data, and the next
-        // start removes the log.
+        core.write_host(batch, false);
+        // CRASH: the log of the source still exists. Safe: either the source is still frozen, and the merge is applied again, or it has a
+        // tombstone without data, and the next start removes the log.
         {
             let mut table = core.table.lock();
             ended.handle.0.gone.store(true, Ordering::Release);
@@ -133,7 +138,7 @@ impl Delegate {
         self.machine.on_region(&whole);
         self.machine.on_merged(source, &whole);
         ended.machine.on_destroyed();
-        core.note(source.id, Note::Buried { region: source.id, peer: own.id, buried: true, data: None });
+        core.note_after_sync(source.id, Note::Buried { region: source.id, peer: own.id, buried: true, data: None });
         core.refresh_neighbours();
     }
 }

@@ -52,7 +52,7 @@ impl Shares {
 pub(super) struct Host<'a> {
     pub own: MutexGuard<'a, Share>,
     pub results: &'a mut Results,
-    thread: usize,
+    pub thread: usize,
     shares: &'a Shares,
 }
 

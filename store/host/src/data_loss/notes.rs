@@ -1,9 +1,10 @@
 //! Notes in the raft log about a host's peers, for a host whose database cannot be opened any more. Its folder can be replaced only if it
 //! is known which peers are given up, and which other ones make up for them.
 //!
-//! The database is authoritative. Each change of a region, or of its peers, is noted in the log shortly after it is durable in the
-//! database. So a note may be older than the database, but it never describes something that did not happen. An older note is good enough:
-//! the region is found by its first key or its id, and is asked to continue without a peer that is named by its id.
+//! The database is authoritative. Each change of a region, or of its peers, is noted in the log shortly after it is applied to the
+//! database. So a note may be older than the database, or newer after a crash, but it never describes something that did not happen. An
+//! older note is good enough: the region is found by its first key or its id, and is asked to continue without a peer that is named by its
+//! id.
 //!
 //! Earlier versions did not write notes. Their folders get them at the first start of this version.
 

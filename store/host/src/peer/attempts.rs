@@ -26,6 +26,8 @@ struct Attempt {
     next: Now,
     /// Why the last one failed, if that is known.
     why: Option<String>,
+    /// The index of the snapshot that was sent, as long as the log after it is kept.
+    sent: Option<u64>,
 }
 
 impl Attempts {
@@ -39,8 +41,26 @@ impl Attempts {
         let before = self.0.iter().position(|attempt| attempt.to == to).map(|at| self.0.swap_remove(at));
         let before = before.filter(|last| matched <= last.matched);
         let (tries, why) = before.map_or((0, None), |last| (last.tries, last.why));
-        self.0.push(Attempt { to, matched, tries: tries + 1, next: now, why });
+        self.0.push(Attempt { to, matched, tries: tries + 1, next: now, why, sent: None });
         self.end(to, now, tick);
+    }
+
+    /// The snapshot with this index is on its way.
+    pub fn send(&mut self, to: u64, index: u64) {
+        if let Some(attempt) = self.of(to) {
+            attempt.sent = Some(index);
+        }
+    }
+
+    /// The index after which receivers of snapshots still need the log. `present` has the peers that are not away, each with how much of
+    /// the log it has. Nothing more is kept for any others.
+    pub fn needed_after(&mut self, present: &[(u64, u64)]) -> Option<u64> {
+        let needs = self.0.iter_mut().filter_map(|attempt| {
+            let matched = present.iter().find(|(peer, _)| *peer == attempt.to).map(|(_, matched)| *matched);
+            attempt.sent = attempt.sent.zip(matched).map(|(sent, matched)| sent.max(matched));
+            attempt.sent
+        });
+        needs.min()
     }
 
     /// The snapshot was sent or given up. The pause begins now.
@@ -55,7 +75,7 @@ impl Attempts {
     pub fn fail(&mut self, to: u64, why: &str) -> bool {
         let Some(attempt) = self.of(to) else { return true };
         let is_news = attempt.why.as_deref() != Some(why);
-        attempt.why = Some(why.to_owned());
+        (attempt.why, attempt.sent) = (Some(why.to_owned()), None);
         is_news
     }
 

@@ -69,6 +69,7 @@ impl Peer {
         }
         self.mind_leader(now, env);
         self.watch_transfer(true);
+        self.await_target(env);
         self.raw.store().snapshots.borrow_mut().tick(4 * env.timing.election_ticks as u64);
         if self.awaits_data() || !self.is_initialised() || env.is_fenced(&self.handle) {
             return;

@@ -18,7 +18,7 @@ impl Peer {
         }
         match command {
             Command::Split { term, spec, done } => self.propose_split(term, spec, done, now),
-            Command::Transfer { term, to, done } => self.propose_transfer(term, to, done, now, env),
+            Command::Transfer { term, to, cause, done } => self.propose_transfer((term, to), cause, done, now, env),
             Command::Confirm { term, done } => match self.reign_mut().filter(|reign| reign.term == term) {
                 Some(reign) => reign.reads.ask(done),
                 None => done(false),

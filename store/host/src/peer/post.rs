@@ -37,6 +37,15 @@ impl Peer {
                     }
                     self.post(message, effects);
                 }
+                // raft does not use the fields that these two set.
+                MessageType::MsgHeartbeatResponse => {
+                    message.index = self.handle.applied_index();
+                    self.post(message, effects);
+                }
+                MessageType::MsgTimeoutNow => {
+                    message.context = self.transfer.iter().filter_map(|it| it.cause).map(|cause| cause as u8).collect();
+                    self.post(message, effects);
+                }
                 _ => self.post(message, effects),
             }
         }

@@ -3,7 +3,7 @@
 use braid_proto::pb::RaftMessage;
 use braid_world::sabotage;
 use raft::Ready;
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, EntryType};
 
 use super::snapshot::Arrival;
 use super::{Env, Peer};
@@ -12,7 +12,7 @@ use crate::log::{LogOp, LogWrite};
 use crate::meta::RaftState;
 use crate::storage::{SnapshotFiles, entry_bytes};
 use crate::support::Now;
-use crate::tasks::{Committed, Install};
+use crate::tasks::{Committed, HelperTask};
 
 /// Everything that the peers of a worker want done in one round.
 #[derive(Default)]
@@ -21,11 +21,11 @@ pub(crate) struct Effects {
     pub messages: Vec<(u64, RaftMessage)>,
     pub log: LogWrite,
     pub sync: bool,
-    /// Raft snapshots to install. Their intents are written to RocksDB before `log` is written.
-    pub installs: Vec<Install>,
+    /// Steps in the installation of raft snapshots, which begin after `log` is written.
+    pub installs: Vec<HelperTask>,
     pub committed: Vec<Committed>,
-    /// Raft snapshots to make: (region, peer, receiving peer).
-    pub generate: Vec<(u64, u64, u64)>,
+    /// Raft snapshots to make: (region, peer, receiving peer, whether it is a repair).
+    pub generate: Vec<(u64, u64, u64, bool)>,
     pub snapshots: Vec<OutgoingSnapshot>,
     /// Number of entries in `log`, for metrics.
     pub appended: u64,
@@ -49,7 +49,7 @@ impl Peer {
         }
         self.observe_role(now, env);
         self.post_dismissals(effects);
-        self.want_snapshot(now, effects);
+        self.want_snapshot(now, env, effects);
         self.note_region(effects);
         if self.awaits_data() || (!room && self.apply_bytes > 0) {
             return None;
@@ -57,7 +57,7 @@ impl Peer {
         if let Some(Arrival::Installed(withheld)) = self.arrival.take_if(|it| matches!(it, Arrival::Installed(_))) {
             self.hand(withheld, effects);
         }
-        if self.raw.snap().is_some() && self.apply_bytes > 0 {
+        if self.awaits_intent(effects) {
             return None;
         }
         self.ask_quorum(now);
@@ -82,7 +82,7 @@ impl Peer {
             let install = self.begin_install(ready.snapshot());
             effects.log.push(region, notes::of_region(&install.region));
             self.noted = install.region.region_epoch();
-            effects.installs.push(install);
+            effects.installs.push(HelperTask::Install(install));
         }
         if !ready.entries().is_empty() {
             effects.appended += ready.entries().len() as u64;
@@ -178,6 +178,12 @@ impl Peer {
     fn hand(&mut self, entries: Vec<Entry>, effects: &mut Effects) {
         if entries.is_empty() {
             return;
+        }
+        // A crash may undo a change of peers that is applied. If the log knows that it is committed, raft does not campaign before it is
+        // applied again.
+        if entries.iter().any(|entry| entry.get_entry_type() == EntryType::EntryConfChangeV2) {
+            effects.log.push(self.region_id(), LogOp::State(self.raw.store().state));
+            effects.sync = true;
         }
         let done = self.proposals.committed(&entries);
         let lead = self.reign.as_mut().and_then(|reign| reign.announce(&entries));

@@ -31,8 +31,17 @@ pub(super) struct Reign {
     announced: bool,
     /// A split or a freeze that was proposed and is not over.
     reshaping: Option<Reshaping>,
-    /// When each peer was last heard.
-    heard: Vec<(u64, Now)>,
+    heard: Vec<(u64, Heard)>,
+}
+
+/// What the leader has last heard of a peer.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Heard {
+    pub at: Now,
+    /// The configuration that it uses.
+    pub conf_ver: u64,
+    /// How far it has applied the log, according to its last answer to a heartbeat. Version 0.2.0 always says 0.
+    pub applied: Option<u64>,
 }
 
 struct Reshaping {
@@ -56,7 +65,7 @@ impl Reign {
             greets: false,
             announced: false,
             reshaping: None,
-            heard: peers.map(|peer| (peer, now)).collect(),
+            heard: peers.map(|peer| (peer, Heard { at: now, ..Heard::default() })).collect(),
         }
     }
 
@@ -94,16 +103,16 @@ impl Reign {
     }
 
     /// `peer` has sent a message.
-    pub fn hear(&mut self, peer: u64, now: Now) {
+    pub fn hear(&mut self, peer: u64, news: Heard) {
         match self.heard.iter_mut().find(|(known, _)| *known == peer) {
-            Some((_, heard)) => *heard = now,
-            None => self.heard.push((peer, now)),
+            Some((_, heard)) => *heard = Heard { applied: news.applied.or(heard.applied), ..news },
+            None => self.heard.push((peer, news)),
         }
     }
 
-    /// When `peer` was last heard.
-    pub fn heard(&self, peer: u64) -> Now {
-        self.heard.iter().find(|(known, _)| *known == peer).map_or(Now(0), |(_, heard)| *heard)
+    /// What was last heard of `peer`.
+    pub fn heard(&self, peer: u64) -> Heard {
+        self.heard.iter().find(|(known, _)| *known == peer).map(|(_, heard)| *heard).unwrap_or_default()
     }
 
     /// The region now has these peers. New ones count as heard.
@@ -111,7 +120,7 @@ impl Reign {
         self.heard.retain(|(known, _)| peers.clone().any(|peer| peer == *known));
         for peer in peers {
             if !self.heard.iter().any(|(known, _)| *known == peer) {
-                self.heard.push((peer, now));
+                self.heard.push((peer, Heard { at: now, ..Heard::default() }));
             }
         }
     }
@@ -119,7 +128,7 @@ impl Reign {
     /// The leader has slept and sent nothing, so no peer had to answer. All except those that were already `down` count as heard.
     pub fn forgive_silence(&mut self, down: &[u64], now: Now) {
         for (_, heard) in self.heard.iter_mut().filter(|(peer, _)| !down.contains(peer)) {
-            *heard = now;
+            heard.at = now;
         }
     }
 }

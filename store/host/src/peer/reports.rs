@@ -7,6 +7,7 @@ use raft::{Progress, ProgressState};
 
 use super::{Env, Peer};
 use crate::handle::listed;
+use crate::storage::SnapshotSlot;
 use crate::support::Now;
 
 /// How many entries a peer may lack and still be reported as caught up.
@@ -19,15 +20,20 @@ impl Peer {
         peer.is_some_and(|peer| peer.store_id != env.host_id && !env.support.holds(peer.store_id, now))
     }
 
+    /// Whether peer `id` is reported as down, and its store is silent too. One that only installs a raft snapshot is not away.
+    pub(super) fn is_away(&self, id: u64, now: Now, env: &Env) -> bool {
+        self.handle.0.down_peers.load().contains(&id) && self.is_silent(id, now, env)
+    }
+
     /// Publishes which peers have been silent for a long time.
     pub(super) fn report_down_peers(&self, now: Now, env: &Env) {
         let Some(reign) = self.reign() else { return };
-        let silent = |peer: &u64| now.since(reign.heard(*peer)) >= env.timing.peer_down;
+        let silent = |peer: &u64| now.since(reign.heard(*peer).at) >= env.timing.peer_down;
         let others = self.members.others(self.peer_id()).map(|peer| peer.id);
         publish(&self.handle.0.down_peers, others.filter(silent).collect());
     }
 
-    /// Publishes which peers respond, but lack much of the log.
+    /// Publishes which peers respond, but lack much of the log, and whether one is getting a raft snapshot.
     pub(super) fn report_catching_up(&self, now: Now, env: &Env) {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
@@ -38,6 +44,9 @@ impl Peer {
         let others = self.members.others(self.peer_id()).map(|peer| peer.id);
         let lacking = others.filter(|id| !self.is_silent(*id, now, env)).filter(lacks).collect();
         publish(&self.handle.0.catching_up, lacking);
+        let is_copying =
+            matches!(*self.raw.store().snapshots.borrow(), SnapshotSlot::Generating | SnapshotSlot::Sending(_));
+        self.handle.0.is_copying.store(is_copying, Ordering::Release);
         self.publish_failed_snapshots();
     }
 

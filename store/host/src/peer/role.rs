@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use braid_proto::id::Term;
-use braid_proto::pb::Peer as PeerMeta;
+use braid_proto::pb::{LeaderCause, Peer as PeerMeta};
 use braid_world::sabotage;
 use raft::{Raft, StateRole};
 
 use super::{Env, Peer, Reign};
 use crate::handle::{View, listed, no_lease};
+use crate::leader_cause::explain_leader;
 use crate::lease::{LeaseBasis, Voter};
+use crate::meta::INITIAL_INDEX;
 use crate::storage::PeerStorage;
 use crate::support::Now;
 
@@ -43,8 +45,14 @@ impl Peer {
             self.resign();
         }
         let leader = self.members.peers.iter().find(|peer| peer.id == role.leader).copied();
-        self.handle.0.view.store(Arc::new(View { term: role.term, leading: leads, leader }));
+        let cause = match self.summoned {
+            (term, cause) if term == role.term => cause,
+            _ if self.raw.raft.raft_log.last_index() == INITIAL_INDEX + 1 => LeaderCause::First,
+            _ => LeaderCause::Elected,
+        };
+        self.handle.0.view.store(Arc::new(View { term: role.term, leading: leads, leader, cause }));
         if leads && self.reign.is_none() {
+            tracing::info!(region = self.region_id(), term = role.term, why = explain_leader(cause), "this peer leads");
             self.inaugurate(now, env);
         } else if matches!(role.state, StateRole::Follower | StateRole::PreCandidate)
             && let Some(machine) = self.machine()

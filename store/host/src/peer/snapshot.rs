@@ -16,16 +16,24 @@ use raft::eraftpb::{Entry, Message, Snapshot};
 
 use super::{Effects, Env, Holds, OutgoingSnapshot, Peer};
 use crate::RegionMachine;
+use crate::change::votes;
 use crate::mail::{Letter, Parcel, SnapshotDir};
 use crate::meta::{ApplyState, RaftState};
 use crate::storage::{ReadySnapshot, SnapshotFiles, SnapshotSlot};
 use crate::support::Now;
-use crate::tasks::Install;
+use crate::tasks::{HelperTask, Install};
+
+/// A region with fewer working voters cannot lose another one.
+const SAFE_VOTERS: usize = 3;
 
 /// An incoming raft snapshot.
 pub(super) enum Arrival {
-    /// raft has accepted it. These are its files; the next round begins to install them.
+    /// raft has accepted it. These are its files; the next round has its intent written.
     Accepted(Box<(SnapshotManifest, SnapshotDir)>),
+    /// A helper is writing its intent.
+    Intending,
+    /// Its intent is durable. The next round cleans the log.
+    Intended(Box<Install>),
     /// Its data is being installed. These entries after it are already committed, and have to wait.
     Installing(Vec<Entry>),
     /// Its data is installed. The next round passes these entries to the apply thread.
@@ -35,7 +43,7 @@ pub(super) enum Arrival {
 /// The leader's side.
 impl Peer {
     /// Passes on raft's request for a snapshot for a follower.
-    pub(super) fn want_snapshot(&mut self, now: Now, effects: &mut Effects) {
+    pub(super) fn want_snapshot(&mut self, now: Now, env: &Env, effects: &mut Effects) {
         let SnapshotSlot::Wanted(to) = *self.raw.store().snapshots.borrow() else { return };
         let matched = self.matched(to).unwrap_or(0);
         let may_begin = self.reign().is_some_and(|reign| reign.attempts.may_begin(to, matched, now));
@@ -45,7 +53,10 @@ impl Peer {
             self.raw.store().snapshots.replace(SnapshotSlot::Idle);
             return;
         }
-        effects.generate.push((self.region_id(), self.peer_id(), to));
+        let voters = || self.members.peers.iter().filter(|peer| votes(peer));
+        let is_repair =
+            voters().count() < SAFE_VOTERS || voters().any(|peer| peer.id == to || self.is_away(peer.id, now, env));
+        effects.generate.push((self.region_id(), self.peer_id(), to, is_repair));
     }
 
     /// The requested snapshot is now being generated.
@@ -115,12 +126,15 @@ impl Peer {
 
     /// Sends the snapshot that raft has taken, with its files.
     pub(super) fn send_snapshot(&mut self, message: Message, effects: &mut Effects) {
-        let to = message.to;
+        let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
         let slot = self.raw.store().snapshots.replace(SnapshotSlot::Sending(to));
         match (slot, self.envelope(message)) {
             (SnapshotSlot::Ready(ready), Some((host, message))) if ready.to == to => {
                 let (region, peer, files) = (self.region_id(), self.peer_id(), ready.files);
                 effects.snapshots.push(OutgoingSnapshot { region, peer, to, host, message, files });
+                if let Some(reign) = self.reign_mut() {
+                    reign.attempts.send(to, index);
+                }
             }
             // The peer has lost its role meanwhile, and with it the files. This is treated like a failure of the transport.
             _ => _ = self.raw.store().snapshots.replace(SnapshotSlot::Failed(to)),
@@ -163,12 +177,12 @@ impl Peer {
 impl Peer {
     /// Whether a raft snapshot is arriving or being installed.
     pub fn is_installing(&self) -> bool {
-        matches!(self.arrival, Some(Arrival::Accepted(_) | Arrival::Installing(_)))
+        !matches!(self.arrival, None | Some(Arrival::Installed(_)))
     }
 
-    /// Whether the data of a raft snapshot is being installed. Until that is done, nothing else happens to the peer.
+    /// Whether a helper is writing the intent of a raft snapshot, or its data. Until that is done, nothing else happens to the peer.
     pub(super) fn awaits_data(&self) -> bool {
-        matches!(self.arrival, Some(Arrival::Installing(_)))
+        matches!(self.arrival, Some(Arrival::Intending | Arrival::Installing(_)))
     }
 
     /// A raft snapshot has arrived, and its range is reserved. Returns whether raft accepts it; its files are then used.
@@ -189,22 +203,38 @@ impl Peer {
         taken
     }
 
+    /// Whether raft has accepted a snapshot whose intent is not durable yet. That is written once all earlier entries are applied.
+    pub(super) fn awaits_intent(&mut self, effects: &mut Effects) -> bool {
+        let Some(snapshot) = self.raw.snap() else { return false };
+        let is_due = |arrival: &mut Arrival| matches!(arrival, Arrival::Accepted(_)) && self.apply_bytes == 0;
+        if let Some(Arrival::Accepted(files)) = self.arrival.take_if(is_due) {
+            let ((manifest, dir), meta, raft) = (*files, snapshot.get_metadata(), &self.raw.raft);
+            let region = manifest.region.clone().expect("checked when it was stepped");
+            let replaced = self.is_initialised().then(|| (*self.handle.region()).clone());
+            let apply = ApplyState::at(meta.index, meta.term);
+            // raft's commit index may cover entries that have arrived since, and those become durable only after the intent.
+            let raft_state =
+                RaftState { peer_id: self.peer_id(), term: raft.term, vote: raft.vote, commit: meta.index };
+            let install = Install { handle: self.handle.clone(), region, replaced, manifest, dir, apply, raft_state };
+            effects.installs.push(HelperTask::Intend(Box::new(install)));
+            self.arrival = Some(Arrival::Intending);
+        }
+        !matches!(self.arrival, Some(Arrival::Intended(_)))
+    }
+
+    /// The intent of `install` is durable.
+    pub fn on_intended(&mut self, install: Box<Install>) {
+        self.arrival = Some(Arrival::Intended(install));
+    }
+
     /// raft returns the snapshot that it has accepted.
-    pub(super) fn begin_install(&mut self, snapshot: &Snapshot) -> Install {
-        let Some(Arrival::Accepted(files)) = self.arrival.replace(Arrival::Installing(Vec::new())) else {
-            panic!("r{}: raft has a snapshot that did not enter through step_snapshot", self.region_id());
+    pub(super) fn begin_install(&mut self, snapshot: &Snapshot) -> Box<Install> {
+        let Some(Arrival::Intended(install)) = self.arrival.replace(Arrival::Installing(Vec::new())) else {
+            panic!("r{}: raft has a snapshot without an intent", self.region_id());
         };
-        let (manifest, dir) = *files;
         let meta = snapshot.get_metadata();
         self.proposals.jumped(meta.index, meta.term);
-        let region = manifest.region.clone().expect("checked when it was stepped");
-        let replaced = self.is_initialised().then(|| (*self.handle.region()).clone());
-        let apply = ApplyState::at(meta.index, meta.term);
-        // `state` already includes the hard state of this Ready. Its commit index may cover entries that arrived together with the
-        // snapshot, and those become durable only after the intent.
-        let state = self.raw.store().state;
-        let raft_state = RaftState { commit: state.commit.min(meta.index), ..state };
-        Install { handle: self.handle.clone(), region, replaced, manifest, dir, apply, raft_state }
+        install
     }
 
     /// The data of the snapshot is installed and durable, and `machine` is opened on it.

@@ -4,6 +4,8 @@ use braid_proto::pb::Peer as PeerMeta;
 use raft::eraftpb::{Message, MessageType};
 
 use super::post::without_stray_entries;
+use super::reign::Heard;
+use super::transfer::cause_in;
 use super::{Env, Holds, Peer};
 use crate::damage::fatal_for_data;
 use crate::guard::{Followed, asks_for_vote, from_leader};
@@ -53,16 +55,21 @@ impl Peer {
             // answer, because messages do not seem to reach the peer.
             self.greet();
         } else {
-            self.hear(from.id, &message, incarnation, now);
+            self.hear((from.id, conf_ver), &message, incarnation, now);
         }
         self.must_have_acknowledged(&message, env);
         let (term, leading) = (message.term, from_leader(&message));
+        let summons = cause_in(&message).filter(|_| self.raw.raft.term <= term);
         // Servers of version 0.1.0 may send such entries.
         let Some(message) = self.within_room(without_stray_entries(message), now, env) else { return };
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(region = self.region_id(), %error, "raft refused a message");
         }
+        self.await_target(env);
         let raft = &self.raw.raft;
+        if let Some(cause) = summons.filter(|_| raft.term > term) {
+            self.summoned = (raft.term, cause);
+        }
         if leading && raft.term == term && raft.leader_id == from.id {
             self.guard.follows(Followed { peer: from.id, term, host: from.store_id, incarnation });
             self.handle.0.hear_leader(now);
@@ -87,11 +94,11 @@ impl Peer {
     }
 
     /// If this peer leads, records senders, and answers to its heartbeats, on which its lease relies.
-    fn hear(&mut self, from: u64, message: &Message, incarnation: u64, now: Now) {
+    fn hear(&mut self, (from, conf_ver): (u64, u64), message: &Message, incarnation: u64, now: Now) {
         let term = self.raw.raft.term;
         let Some(reign) = self.reign_mut() else { return };
-        reign.hear(from, now);
         let answers = message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.term == term;
+        reign.hear(from, Heard { at: now, conf_ver, applied: answers.then_some(message.index) });
         let Some(sent) = message.context.first_chunk::<8>().filter(|_| answers) else { return };
         let seen = Seen { sent: Now(u64::from_be_bytes(*sent)), incarnation };
         if seen.sent <= now && reign.lease.saw(from, seen) {

@@ -5,13 +5,14 @@ use std::time::Duration;
 use braid_proto::elections::Elections;
 use braid_proto::id::Term;
 use braid_proto::pb::{Peer as PeerMeta, Region, RegionEpoch, SnapshotManifest};
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::*;
 use crate::log::memory::MemoryLog;
 use crate::mail::{Command, Letter, Parcel, SnapshotDir};
 use crate::meta::Change;
 use crate::support::SupportConfig;
+use crate::tasks::HelperTask;
 
 struct Machine;
 
@@ -65,6 +66,11 @@ fn round(peer: &mut Peer, log: &MemoryLog, at: Now, env: &Env) -> Vec<u64> {
     if let Some(ready) = peer.collect(at, env, true, &mut effects) {
         log.write(std::mem::take(&mut effects.log), effects.sync).unwrap();
         peer.finish(ready, at, env, &mut effects);
+    }
+    if let Some(HelperTask::Intend(install)) = effects.installs.pop() {
+        assert!(peer.collect(at, env, true, &mut effects).is_none(), "the intent comes first");
+        peer.on_intended(install);
+        return round(peer, log, at, env);
     }
     effects.committed.iter().flat_map(|committed| &committed.entries).map(|entry| entry.index).collect()
 }
@@ -161,6 +167,107 @@ fn changes_of_peers_from_before_a_snapshot_do_not_change_its_configuration() {
     let bytes = follower.peer.apply_bytes;
     follower.peer.on_applied((501, bytes), &effect, at, &follower.env);
     assert!(follower.peer.raw.raft.prs().get(14).is_none());
+}
+
+#[test]
+fn a_change_of_peers_is_applied_only_when_the_log_knows_durably_that_it_is_committed() {
+    let mut follower = Follower::new();
+    let at = Now(0).plus(follower.env.timing.election() * 10);
+    follower.snapshot(500, at);
+    follower.round(at);
+    follower.peer.on_installed(Arc::new(Machine), ApplyState::at(500, Follower::TERM));
+    let mut entry = Entry { index: 501, term: Follower::TERM, ..Entry::default() };
+    entry.set_entry_type(EntryType::EntryConfChangeV2);
+    let mut append = Follower::message(MessageType::MsgAppend);
+    (append.index, append.log_term, append.entries) = (500, Follower::TERM, vec![entry].into());
+    follower.peer.step((LEADER, 1), 1, append, at, &follower.env);
+    assert_eq!(follower.round(at), [0; 0]);
+    let heartbeat = Message { commit: 501, ..Follower::message(MessageType::MsgHeartbeat) };
+    follower.peer.step((LEADER, 1), 1, heartbeat, at, &follower.env);
+    assert_eq!(follower.round(at), [501]);
+    let commit = follower.log.raft_state(1).unwrap().map(|state| state.commit);
+    assert_eq!((commit, follower.log.unsynced()), (Some(501), 0));
+}
+
+/// Peer 13, which leads a region with configuration 2, and has committed its first entry together with peer 11.
+struct Leader {
+    env: Env,
+    peer: Peer,
+    log: Arc<MemoryLog>,
+}
+
+impl Leader {
+    const COMMITTED: u64 = ApplyState::INITIAL.applied_index + 1;
+
+    fn new() -> Self {
+        let (env, log) = (env(1), Arc::new(MemoryLog::default()));
+        let region = Region { epoch: Some(RegionEpoch { conf_ver: 2, version: 1 }), ..region() };
+        let (handle, store, guard) = (PeerHandle::detached(&region), Arc::clone(&log) as _, VoteGuard::new(0, 0));
+        let mut peer = Peer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
+        peer.campaign(Now(1), &env);
+        let mut leader = Self { env, peer, log };
+        leader.hear(MessageType::MsgRequestPreVoteResponse, 1, 0);
+        leader.hear(MessageType::MsgRequestVoteResponse, 1, 0);
+        leader.hear(MessageType::MsgAppendResponse, 1, Self::COMMITTED);
+        assert_eq!(leader.peer.raw.raft.raft_log.committed, Self::COMMITTED);
+        leader
+    }
+
+    /// A message from peer 11. Returns whether that is told to take over.
+    fn hear(&mut self, kind: MessageType, conf_ver: u64, index: u64) -> bool {
+        let message = Message { index, term: ApplyState::INITIAL.applied_term + 1, ..Follower::message(kind) };
+        self.peer.step((LEADER, conf_ver), 1, message, Now(1), &self.env);
+        round(&mut self.peer, &self.log, Now(1), &self.env);
+        self.peer.raw.raft.lead_transferee.is_some()
+    }
+
+    fn transfer(&mut self, cause: Option<LeaderCause>) -> std::sync::mpsc::Receiver<Result<(), String>> {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let (term, done) = (self.peer.raw.raft.term, Box::new(move |ended| _ = sender.send(ended)));
+        self.peer.command(Command::Transfer { term, to: LEADER.id, cause, done }, Now(1), &self.env);
+        receiver
+    }
+
+    /// Lets ticks pass in which peer 11 says that it has applied the log up to `applied`.
+    fn wait(&mut self, ticks: usize, applied: u64) {
+        for _ in 0..ticks {
+            self.peer.tick(Now(1), &self.env, true);
+            assert!(!self.hear(MessageType::MsgHeartbeatResponse, 2, applied), "proposals go on");
+        }
+    }
+}
+
+#[test]
+fn a_target_is_told_to_take_over_only_when_it_has_applied_every_change_of_peers() {
+    let mut leader = Leader::new();
+    let ended = leader.transfer(Some(LeaderCause::Ordered));
+    assert!(!leader.hear(MessageType::MsgHeartbeatResponse, 1, 0), "it could not campaign");
+    assert!(leader.hear(MessageType::MsgHeartbeatResponse, 2, 0));
+    assert!(ended.try_recv().is_err());
+}
+
+#[test]
+fn an_heir_is_ready_when_it_applies_in_a_short_time_what_is_committed() {
+    let (mut leader, behind) = (Leader::new(), Leader::COMMITTED - 1);
+    let election = leader.env.timing.election_ticks;
+    let ended = leader.transfer(None);
+    leader.wait(2 * election, behind);
+    assert!(ended.try_recv().unwrap().unwrap_err().contains("behind with applying"));
+    let ended = leader.transfer(None);
+    leader.wait(election, behind);
+    leader.wait(1, Leader::COMMITTED);
+    assert!(ended.try_recv().is_err(), "that took long, so it is asked again");
+    leader.wait(1, Leader::COMMITTED);
+    assert_eq!(ended.try_recv(), Ok(Ok(())));
+}
+
+#[test]
+fn an_heir_that_never_says_what_it_has_applied_only_has_to_answer() {
+    let mut leader = Leader::new();
+    let ended = leader.transfer(None);
+    assert!(ended.try_recv().is_err());
+    leader.wait(1, 0);
+    assert_eq!(ended.try_recv(), Ok(Ok(())));
 }
 
 #[test]

@@ -1,13 +1,18 @@
 //! Handovers, either requested or because a leader is losing its vote. The requester is told once another peer leads, which is after the
 //! end of the term, or once it is clear that this will not happen.
+//!
+//! raft accepts no proposal during a handover, and the new leader serves nothing before it has applied its log. So a handover first waits
+//! for its target, while proposals go on: always until that has applied every change of peers, which each of its messages shows, and on
+//! request until it has applied nearly everything, which its answers to heartbeats show.
 
 use braid_proto::id::PeerId;
-use braid_proto::pb::Region;
+use braid_proto::pb::{LeaderCause, Region};
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Env, Peer};
 use crate::change::votes_new;
 use crate::handle::Transferred;
+use crate::leader_cause::explain_leader;
 use crate::support::Now;
 
 /// How many entries the target of a transfer may lack. Nothing can be proposed while it catches up.
@@ -20,16 +25,40 @@ pub(super) struct Transfer {
     to: u64,
     /// The term that ends with it.
     term: u64,
-    /// The tick after which the requester does not wait any longer for a leader.
+    /// `None`: the requester only waits until the target is ready.
+    pub cause: Option<LeaderCause>,
+    /// `None` once raft is handing over.
+    lap: Option<Lap>,
+    /// The tick after which the requester does not wait any longer for the target, or for a leader.
     deadline: u64,
     pub done: Transferred,
 }
 
+/// The target has to apply what was committed at the tick `began`. If that takes long, more has come, and another lap follows.
+#[derive(Clone, Copy)]
+struct Lap {
+    goal: u64,
+    began: u64,
+}
+
+/// Why a leader hands over, if `message` tells its receiver to take over.
+pub(super) fn cause_in(message: &Message) -> Option<LeaderCause> {
+    let said = || message.context.first().and_then(|cause| LeaderCause::try_from(i32::from(*cause)).ok());
+    (message.get_msg_type() == MessageType::MsgTimeoutNow).then(|| said().unwrap_or(LeaderCause::HandedOver))
+}
+
 impl Peer {
     /// Hands over to `to`, as requested.
-    pub(super) fn propose_transfer(&mut self, term: u64, to: u64, done: Transferred, now: Now, env: &Env) {
+    pub(super) fn propose_transfer(
+        &mut self,
+        (term, to): (u64, u64),
+        cause: Option<LeaderCause>,
+        done: Transferred,
+        now: Now,
+        env: &Env,
+    ) {
         match self.judge_transfer(term, to, now, env) {
-            Ok(()) => self.begin_transfer(to, done, env),
+            Ok(()) => self.begin_transfer(to, cause, done, env),
             Err(why) => done(Err(why)),
         }
     }
@@ -74,26 +103,75 @@ impl Peer {
         let best = best.filter_map(|peer| Some((raft.prs().get(peer.id)?, peer.id)));
         let best = best.filter(|(progress, _)| progress.recent_active).max_by_key(|(progress, _)| progress.matched);
         let Some((_, to)) = best else { return };
-        let region = region.id;
-        let done = Box::new(move |ended: Result<(), String>| {
-            tracing::info!(region, to, failed = ended.err(), "handed over by a leader that is being demoted");
-        });
-        self.begin_transfer(to, done, env);
+        self.transfer_unasked(to, LeaderCause::Demoted, env);
     }
 
-    pub(super) fn begin_transfer(&mut self, to: u64, done: Transferred, env: &Env) {
-        let deadline = self.clock.ticks + 2 * env.timing.election_ticks as u64;
-        self.transfer = Some(Box::new(Transfer { to, term: self.raw.raft.term, deadline, done }));
-        self.raw.transfer_leader(to);
+    /// Begins a handover whose result is only logged.
+    pub(super) fn transfer_unasked(&mut self, to: u64, cause: LeaderCause, env: &Env) {
+        let region = self.region_id();
+        let done = Box::new(move |ended: Result<(), String>| {
+            tracing::info!(region, to, failed = ended.err(), "{}", explain_leader(cause));
+        });
+        self.begin_transfer(to, Some(cause), done, env);
+    }
+
+    fn begin_transfer(&mut self, to: u64, cause: Option<LeaderCause>, done: Transferred, env: &Env) {
+        let (term, deadline, lap) = (self.raw.raft.term, self.transfer_deadline(env), Some(self.next_lap()));
+        self.transfer = Some(Box::new(Transfer { to, term, cause, lap, deadline, done }));
+        self.await_target(env);
+        if self.transfer.as_ref().is_some_and(|transfer| transfer.lap.is_some()) {
+            self.raw.ping();
+        }
+    }
+
+    fn transfer_deadline(&self, env: &Env) -> u64 {
+        self.clock.ticks + 2 * env.timing.election_ticks as u64
+    }
+
+    fn next_lap(&self) -> Lap {
+        Lap { goal: self.raw.raft.raft_log.committed, began: self.clock.ticks }
+    }
+
+    /// Takes a transfer that waits for its target a step further, according to what was last heard of that.
+    pub(super) fn await_target(&mut self, env: &Env) {
+        let Some(&Transfer { to, term, cause, lap: Some(lap), deadline, .. }) = self.transfer.as_deref() else {
+            return;
+        };
+        let Some(heard) = self.reign().filter(|reign| reign.term == term).map(|reign| reign.heard(to)) else {
+            return self.end_transfer(Err("this peer does not lead any more".to_owned()));
+        };
+        // Otherwise raft would not let it campaign, and accept no proposal here until the transfer is given up.
+        let knows_peers = heard.conf_ver >= self.members.conf_ver;
+        let has_lapped = heard.applied.is_some_and(|applied| applied == 0 || applied >= lap.goal);
+        let was_quick = self.clock.ticks - lap.began <= env.timing.election_ticks as u64 / 2;
+        let (next_lap, next_deadline) = (self.next_lap(), self.transfer_deadline(env));
+        let Some(transfer) = &mut self.transfer else { return };
+        if knows_peers && cause.is_some() {
+            (transfer.lap, transfer.deadline) = (None, next_deadline);
+            self.raw.transfer_leader(to);
+        } else if knows_peers && has_lapped && was_quick {
+            self.end_transfer(Ok(()));
+        } else if self.clock.ticks >= deadline {
+            self.end_transfer(Err(
+                "the target is behind with applying its log: try again when it has caught up".to_owned()
+            ));
+        } else if has_lapped {
+            transfer.lap = Some(next_lap);
+        }
+    }
+
+    fn end_transfer(&mut self, ended: Result<(), String>) {
+        if let Some(transfer) = self.transfer.take() {
+            (transfer.done)(ended);
+        }
     }
 
     /// Reports the result of a transfer once there is one. `tick` says whether this is called for a tick, which also checks the deadline.
     pub(super) fn watch_transfer(&mut self, tick: bool) {
-        let Some(transfer) = &self.transfer else { return };
+        let Some(transfer) = self.transfer.as_ref().filter(|transfer| transfer.lap.is_none()) else { return };
         let under_way = self.leads(transfer.term) && self.raw.raft.lead_transferee == Some(transfer.to);
         if tick && under_way {
-            // Sent again, because the message may have been lost, and because the target ignores it until it has applied the last change of
-            // peers.
+            // Sent again, because the message may have been lost, or ignored while the target's log was not written.
             let raft = &self.raw.raft;
             let has_all = raft.prs().get(transfer.to).is_some_and(|pr| pr.matched == raft.raft_log.last_index());
             if has_all {
@@ -113,8 +191,7 @@ impl Peer {
         } else {
             return;
         };
-        let transfer = self.transfer.take().expect("just seen");
-        (transfer.done)(ended);
+        self.end_transfer(ended);
     }
 
     /// Begins a new term if this leader has no lease for the rest of its own: it has told the target of a transfer to take over, and that
@@ -134,6 +211,7 @@ impl Peer {
         metrics::counter!("braid_raft_reigned_anew_total").increment(1);
         self.raw.raft.become_follower(term, raft::INVALID_ID);
         self.observe_role(now, env);
+        self.summoned = (term + 1, LeaderCause::HandoverFailed);
         let mut word = Message { from: own, to: own, term, ..Message::default() };
         word.set_msg_type(MessageType::MsgTimeoutNow);
         if let Err(error) = self.raw.step(word) {

@@ -18,8 +18,11 @@ impl Peer {
             return;
         }
         let need = if self.prefers_snapshot(now, env) { Need::Room } else { need };
-        let Some(index) = compact_index(self.log_span(), env.keep, need) else { return };
-        if index <= reign.truncates_to {
+        let (proposed, mut span) = (reign.truncates_to, self.log_span());
+        let needed = self.needed_after_snapshots(now, env).filter(|_| need != Need::Room);
+        span.snapshot = span.snapshot.into_iter().chain(needed).min();
+        let Some(index) = compact_index(span, env.keep, need) else { return };
+        if index <= proposed {
             return;
         }
         let Ok(term) = self.raw.raft.raft_log.term(index) else { return };
@@ -28,6 +31,14 @@ impl Peer {
         {
             reign.truncates_to = index;
         }
+    }
+
+    /// A slow copy may take longer than the log is usually kept for. Its receiver would then need the next one, and never catch up. So
+    /// all that a receiver lacks is kept, unless it is away or there is no room.
+    fn needed_after_snapshots(&mut self, now: Now, env: &Env) -> Option<u64> {
+        let peers = self.raw.raft.prs().iter().map(|(id, progress)| (*id, progress.matched));
+        let present: Vec<(u64, u64)> = peers.filter(|(id, _)| !self.is_away(*id, now, env)).collect();
+        self.reign_mut()?.attempts.needed_after(&present)
     }
 
     fn log_span(&self) -> Span {

@@ -1,6 +1,6 @@
 //! Keeps leadership away from hosts that [cannot finish requests](crate::fitness), as long as another one can (rule V1).
 
-use braid_proto::pb::{Fitness, Peer as PeerMeta};
+use braid_proto::pb::{Fitness, LeaderCause, Peer as PeerMeta};
 
 use super::transfer::SILENT_TARGET;
 use super::{Env, Peer};
@@ -22,17 +22,8 @@ impl Peer {
 
     /// Hands over to `heir`, without waiting for what is in flight, which this host could not finish.
     pub fn step_aside(&mut self, heir: u64, env: &Env) {
-        let region = self.region_id();
         metrics::counter!("braid_raft_unfit_handovers_total").increment(1);
-        let done = Box::new(move |ended: Result<(), String>| {
-            tracing::info!(
-                region,
-                to = heir,
-                failed = ended.err(),
-                "handed over by a leader that cannot finish requests"
-            );
-        });
-        self.begin_transfer(heir, done, env);
+        self.transfer_unasked(heir, LeaderCause::Unfit, env);
     }
 
     /// Whether this peer should let others campaign first. One that has led last does not, because they are bound to it until it campaigns.

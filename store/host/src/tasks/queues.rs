@@ -7,6 +7,7 @@ use braid_proto::id::RegionId;
 use crossbeam_channel::Receiver;
 
 use crate::bell::{self, Bell, Ringing};
+use crate::support::Now;
 use crate::tasks::{ApplyTask, Committed};
 
 /// The writing ends, by thread.
@@ -39,7 +40,7 @@ impl ApplyQueues {
     /// Passes a task to the threads that it concerns.
     pub fn send(&self, task: ApplyTask) {
         let region = match task {
-            ApplyTask::Committed(round) => return self.divide(round),
+            ApplyTask::Committed(round, now) => return self.divide(round, now),
             ApplyTask::Stop => return self.0.iter().for_each(|queue| queue.tasks.send(ApplyTask::Stop)),
             ApplyTask::Register(ref delegate) => delegate.handle.id(),
             ApplyTask::Wanted(region)
@@ -70,23 +71,23 @@ impl ApplyQueues {
         })
     }
 
-    fn divide(&self, mut round: Vec<Committed>) {
+    fn divide(&self, mut round: Vec<Committed>, now: Now) {
         for (thread, queue) in self.0.iter().enumerate().skip(1) {
-            queue.push(round.extract_if(.., |committed| self.thread_of(committed.region) == thread).collect());
+            queue.push(round.extract_if(.., |committed| self.thread_of(committed.region) == thread).collect(), now);
         }
-        self.0[0].push(round);
+        self.0[0].push(round, now);
     }
 }
 
 impl Queue {
-    fn push(&self, round: Vec<Committed>) {
+    fn push(&self, round: Vec<Committed>, now: Now) {
         if round.is_empty() {
             return;
         }
         self.bytes.fetch_add(round.iter().map(|committed| committed.bytes).sum(), Ordering::AcqRel);
         match round.iter().all(|committed| committed.can_wait) {
-            true => self.tasks.leave(ApplyTask::Committed(round)),
-            false => self.tasks.send(ApplyTask::Committed(round)),
+            true => self.tasks.leave(ApplyTask::Committed(round, now)),
+            false => self.tasks.send(ApplyTask::Committed(round, now)),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
-use braid_proto::pb::{Peer, Region};
+use braid_proto::pb::{LeaderCause, Peer, Region};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, EntryType, Message, MessageType};
 
@@ -100,6 +100,24 @@ fn a_learner_catches_up_and_becomes_a_voter() {
     // It can lead like any other voter.
     let (handle, term) = cluster.lead(4);
     eventually("a lease", || handle.lease(term).then_some(()));
+}
+
+#[test]
+fn a_leader_reports_why_it_leads() {
+    let mut cluster = Cluster::three();
+    let cause = |handle: &PeerHandle| handle.report().map(|report| report.leader_cause());
+    let heir = eventually("a handover", || {
+        let (host, handle, term) = cluster.leader(1);
+        let (heir, (sender, receiver)) = (host % 3 + 1, mpsc::channel());
+        let done = |sender: mpsc::Sender<_>| Box::new(move |ended| _ = sender.send(ended));
+        handle.await_heir(term, PeerId(10 + heir), done(sender.clone()));
+        receiver.recv().unwrap().ok()?;
+        handle.hand_over(term, PeerId(10 + heir), LeaderCause::Stopping, done(sender));
+        receiver.recv().unwrap().ok()?;
+        (cause(&cluster.handle(heir, 1)?)? == LeaderCause::Stopping).then_some(heir)
+    });
+    cluster.stop(heir);
+    eventually("an election", || cause(&cluster.leader(1).1).filter(|cause| *cause == LeaderCause::Elected));
 }
 
 #[test]

@@ -383,7 +383,7 @@ impl Run {
                 ask(|done| source.propose_freeze(source_term, (*target.region()).clone(), done)).await;
                 continue;
             };
-            if (1..=3).all(|host| self.handle(host, 2).is_some_and(|peer| peer.frozen() == Some(frozen))) {
+            if (1..=3).all(|host| self.handle(host, 2).is_some_and(|peer| peer.frozen_durably() == Some(frozen))) {
                 ask(|done| target.propose_merge(term, (*source.region()).clone(), done)).await;
             }
         }

@@ -1,11 +1,13 @@
-//! What is kept in the log for a host that is away.
+//! What is kept in the log for a host that is away, or gets a copy.
 
 use std::sync::atomic::Ordering;
 
+use braid_proto::id::RegionId;
+use braid_proto::pb::Peer;
 use braid_scripts::dice::Dice;
 
-use super::cluster::{Cluster, eventually};
-use crate::Allowance;
+use super::cluster::{Cluster, eventually, region};
+use crate::{Allowance, PeerChange};
 
 /// Together several times the log size from which on purges free space.
 const VALUES: usize = 480;
@@ -57,4 +59,25 @@ fn a_disk_without_room_keeps_no_log_for_a_host_that_is_away() {
     }
     cluster.start(3);
     cluster.await_value(3, &format!("k{}", VALUES - 1), &value);
+}
+
+#[test]
+fn the_log_after_a_slow_copy_is_kept_until_its_receiver_has_caught_up() {
+    let mut cluster = Cluster::steady(0);
+    cluster.keep_entries = 20;
+    (1..=2).for_each(|host| cluster.start(host));
+    cluster.create(&[region(1, "", "m", &[1]), region(2, "m", "", &[1])]);
+    let is_truncated = |id| cluster.nodes[&1].host.log_span(RegionId(id)).is_some_and(|(first, _)| first > 50);
+    // Stops the installation.
+    let held = cluster.nodes[&2].kv.marks_taken.lock();
+    cluster.change(1, &PeerChange::AddLearner(Peer::learner(12, 2)));
+    eventually("the raft snapshot has arrived", || *cluster.nodes[&2].kv.installed_at.lock());
+    for (id, prefix) in [(1, "a"), (2, "x")] {
+        (0..100).for_each(|n| cluster.put(id, &format!("{prefix}{n}"), "v"));
+    }
+    eventually("the log of the other region is truncated", || is_truncated(2).then_some(()));
+    assert!(!is_truncated(1));
+    drop(held);
+    cluster.await_value(2, "a99", "v");
+    eventually("the log is not needed any more", || is_truncated(1).then_some(()));
 }

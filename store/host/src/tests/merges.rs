@@ -94,7 +94,7 @@ impl Cluster {
     fn await_frozen(&self, source: u64, frozen: Frozen, hosts: &[u64]) {
         for host in hosts {
             eventually(&format!("r{source} is frozen on {host}"), || {
-                (self.handle(*host, source)?.frozen() == Some(frozen)).then_some(())
+                (self.handle(*host, source)?.frozen_durably() == Some(frozen)).then_some(())
             });
         }
     }

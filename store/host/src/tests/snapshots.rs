@@ -192,6 +192,8 @@ fn a_raft_snapshot_that_has_arrived_does_not_wait_behind_those_that_are_made() {
         let folders = fs::read_dir(&snapshots).unwrap().map(Result::unwrap);
         (folders.filter(made).count() == 2).then_some(())
     });
+    eventually("the leader says that it copies", || cluster.leader(1).1.report().filter(|report| report.is_copying));
+    assert!(!cluster.leader(3).1.report().unwrap().is_copying);
     cluster.change(3, &PeerChange::AddLearner(Peer::learner(31, 1)));
     eventually("the third region is here", || cluster.get(1, "q99"));
     assert!(cluster.get(3, "a0").is_none() && cluster.get(3, "i0").is_none(), "the others are still being made");
@@ -207,7 +209,7 @@ pub(super) fn received(dir: &Path, region: &Region) -> SnapshotManifest {
     file.put("new", "from snapshot").unwrap();
     file.finish().unwrap();
     let bytes = fs::metadata(&path).unwrap().len();
-    let crc32 = checksum(&path).unwrap();
+    let crc32 = checksum(&path, |_| ()).unwrap();
     SnapshotManifest {
         region: Some(region.clone()),
         files: vec![SnapshotFile { cf: CF.to_owned(), bytes, crc32 }],

@@ -43,6 +43,7 @@ pub(super) struct Intake {
     writer: JoinHandle<Result<(), Status>>,
     /// The host's limit for writing snapshots.
     pace: Arc<Pace>,
+    is_repair: bool,
 }
 
 enum Step {
@@ -60,7 +61,7 @@ impl Intake {
             Status::resource_exhausted(format!("{receiver} refuses the raft snapshot: {why}"))
         })?;
         let (chunks, mut steps) = mpsc::channel(CHUNKS_WAITING);
-        let pace = inbound.snapshot_pace();
+        let (pace, is_repair) = (inbound.snapshot_pace(), manifest.is_repair);
         let writer = world::off_thread_in_steps(async move {
             let mut folder = Folder::new(inbound.snapshot_dir(), manifest.files).map_err(failed)?;
             loop {
@@ -74,12 +75,12 @@ impl Intake {
             drop(room);
             Ok::<(), Status>(())
         });
-        Ok(Intake { chunks, writer, pace })
+        Ok(Intake { chunks, writer, pace, is_repair })
     }
 
     /// Queues bytes of a file as soon as the limit permits. False: writing has failed, and [`Intake::finish`] says why.
     pub(super) async fn take(&mut self, file: u32, data: Bytes) -> bool {
-        self.pace.take(data.len()).await;
+        self.pace.take(data.len(), self.is_repair).await;
         counter!("braid_snapshot_received_bytes_total").increment(data.len() as u64);
         self.chunks.send(Step::Chunk { file, data }).await.is_ok()
     }
@@ -93,7 +94,7 @@ impl Intake {
 }
 
 /// The manifest in the frame's only message.
-fn manifest(frame: &RaftFrame) -> Result<SnapshotManifest, Status> {
+pub(super) fn manifest(frame: &RaftFrame) -> Result<SnapshotManifest, Status> {
     let [message] = &frame.messages[..] else {
         return Err(Status::invalid_argument(format!("a snapshot has one message, not {}", frame.messages.len())));
     };

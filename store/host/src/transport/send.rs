@@ -20,7 +20,7 @@ use super::{AddressBook, LocalRegistry, MESSAGE_BYTES_MAX, endpoint, explain, na
 use crate::meters::SendMeters;
 use crate::pace::Pace;
 
-/// Bytes of one chunk.
+/// Most bytes of one chunk.
 const CHUNK_BYTES: usize = 512 << 10;
 /// If a receiver accepts no chunk for this long, sending fails. Longer than the time for which a receiver may let a snapshot wait.
 const STALL: Duration = Duration::from_secs(45);
@@ -66,13 +66,15 @@ impl SendSnapshot {
     pub(super) async fn run(self) -> Result<(), String> {
         let domain = Domain::try_from(self.frame.domain).map_err(|error| error.to_string())?;
         let to = self.frame.to_host;
+        // The receiver refuses a manifest that cannot be read.
+        let is_repair = receive::manifest(&self.frame).is_ok_and(|manifest| manifest.is_repair);
         match self.local.get(domain, to) {
             Some(inbound) => {
                 let mut intake = Intake::start(self.frame, inbound).map_err(|status| status.message().to_owned())?;
                 for (index, path) in self.files.iter().enumerate() {
                     let mut file = Reader::open(path).await?;
-                    while let Some(data) = file.next().await? {
-                        self.pace.take(data.len()).await;
+                    while let Some(data) = file.next(self.pace.piece()).await? {
+                        self.pace.take(data.len(), is_repair).await;
                         if !intake.take(index as u32, data).await {
                             break;
                         }
@@ -86,12 +88,12 @@ impl SendSnapshot {
                     .book
                     .get(domain, to)
                     .ok_or_else(|| format!("the address of {} is unknown", name(domain, to)))?;
-                self.over_the_network(&address, &sent).await
+                self.over_the_network(&address, &sent, is_repair).await
             }
         }
     }
 
-    async fn over_the_network(self, address: &str, sent: &SendMeters) -> Result<(), String> {
+    async fn over_the_network(self, address: &str, sent: &SendMeters, is_repair: bool) -> Result<(), String> {
         let channel = world::connect(endpoint(address)?).await.map_err(|error| explain(&error))?;
         let (chunks, body) = mpsc::channel(2);
         let mut client = RaftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -101,7 +103,7 @@ impl SendSnapshot {
         let fed = tokio::select! {
             biased;
             answer = &mut call => return judge(answer),
-            fed = self.feed(chunks, sent) => fed,
+            fed = self.feed(chunks, sent, is_repair) => fed,
         };
         match fed {
             Ok(()) => match timeout(FINISH, call).await {
@@ -114,12 +116,12 @@ impl SendSnapshot {
 
     /// Sends the frame and all files to `chunks`, and closes it at the end. After an error here, the receiver may see an end as well. It
     /// compares what has arrived with the manifest, and refuses it.
-    async fn feed(self, chunks: mpsc::Sender<SnapshotChunk>, sent: &SendMeters) -> Result<(), String> {
+    async fn feed(self, chunks: mpsc::Sender<SnapshotChunk>, sent: &SendMeters, is_repair: bool) -> Result<(), String> {
         put(&chunks, SnapshotChunk { head: Some(self.frame), ..Default::default() }).await?;
         for (index, path) in self.files.iter().enumerate() {
             let mut file = Reader::open(path).await?;
-            while let Some(data) = file.next().await? {
-                self.pace.take(data.len()).await;
+            while let Some(data) = file.next(self.pace.piece()).await? {
+                self.pace.take(data.len(), is_repair).await;
                 counter!("braid_snapshot_sent_bytes_total").increment(data.len() as u64);
                 sent.bytes.increment(data.len() as u64);
                 put(&chunks, SnapshotChunk { head: None, file: index as u32, data }).await?;
@@ -160,12 +162,13 @@ impl Reader {
         Ok(Reader { file: Some(file), path: path_text })
     }
 
-    /// The next full chunk, or the shorter rest; `None` at the end.
-    async fn next(&mut self) -> Result<Option<Bytes>, String> {
+    /// The next chunk, of `piece` bytes at most; `None` at the end.
+    async fn next(&mut self, piece: usize) -> Result<Option<Bytes>, String> {
+        let bytes = piece.min(CHUNK_BYTES);
         let Some(mut file) = self.file.take() else { return Ok(None) };
         let read = off_thread(move || {
-            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-            (&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+            let mut chunk = Vec::with_capacity(bytes);
+            (&mut file).take(bytes as u64).read_to_end(&mut chunk)?;
             Ok((file, chunk))
         });
         let (file, chunk) = read.await.map_err(|error| format!("{}: {error}", self.path))?;

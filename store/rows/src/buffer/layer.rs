@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
 use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize};
 
 use foldhash::fast::RandomState;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::table::{KeyId, Run, Table};
 use crate::Scratch;
@@ -23,10 +23,15 @@ const LANES_MAX: usize = u16::BITS as usize;
 /// There is a slot for every so many bytes of a full layer, which are several for each row.
 const BYTES_PER_SLOT: usize = 32;
 
+/// A column family, and the start and the end of a range in it.
+type FamilyRange = (usize, Vec<u8>, Vec<u8>);
+
 /// The writes between two spills.
 #[derive(Default)]
 pub struct Layer {
     pub lanes: Vec<Lane>,
+    /// Ranges that its spill deletes ([`WriteBatch::discard_range_cf`]).
+    pub discarded: Mutex<Vec<FamilyRange>>,
     /// By the hash of a key, the lanes that may have it. A power of two; none if there is only one lane.
     slots: Vec<AtomicU16>,
     hasher: RandomState,
@@ -54,9 +59,9 @@ impl Layer {
     /// Returns the layer's bytes without and with the batch.
     pub fn write(&self, batch: &WriteBatch) -> (usize, usize) {
         let rows = || {
-            batch.changes().map(|change| match change {
-                Change::Row { family, key, value } => (family, key, value),
-                Change::DeleteRange { .. } => unreachable!("deletes of ranges are not buffered"),
+            batch.changes().filter_map(|change| match change {
+                Change::Row { family, key, value } => Some((family, key, value)),
+                Change::DeleteRange { .. } => None,
             })
         };
         let lane = batch.lane % self.lanes.len();
@@ -66,7 +71,14 @@ impl Layer {
         let mut tables = self.lanes[lane].0.write();
         let number = self.writes.fetch_add(1, AcqRel) + 1;
         let mut added = 0;
-        for (family, key, value) in rows() {
+        for change in batch.changes() {
+            let (family, key, value) = match change {
+                Change::Row { family, key, value } => (family, key, value),
+                Change::DeleteRange { family, start, end } => {
+                    self.discarded.lock().push((family, start.to_vec(), end.to_vec()));
+                    continue;
+                }
+            };
             if tables.len() <= family {
                 tables.resize_with(family + 1, Table::default);
             }
@@ -83,6 +95,7 @@ impl Layer {
     pub fn clear(&mut self) {
         (self.writes, self.bytes) = (AtomicU32::new(0), AtomicUsize::new(0));
         self.slots.fill_with(AtomicU16::default);
+        self.discarded.get_mut().clear();
         self.lanes.iter_mut().flat_map(|lane| lane.0.get_mut().iter_mut()).for_each(Table::clear);
     }
 

@@ -173,3 +173,22 @@ fn batches_that_threads_write_at_once_to_the_same_keys_stay_whole() {
     };
     std::thread::scope(|scope| (0..4).for_each(|lane| _ = scope.spawn(move || write(lane))));
 }
+
+#[test]
+fn a_discarded_range_goes_with_its_batch_and_causes_no_spill() {
+    let disk = memory::Disk::default();
+    let db = buffered(DB::open_memory(&disk, "memory"), 1 << 20, 1 << 20);
+    let one = db.cf_handle("one").unwrap();
+    let stored = || disk.rows("one").into_iter().map(|(key, _)| key[0]).collect::<Vec<_>>();
+    db.put_cf(one, "a", "").unwrap();
+    db.spill().unwrap();
+    db.put_cf(one, "b", "").unwrap();
+    let mut batch = WriteBatch::new();
+    batch.discard_range_cf(one, "a", "c");
+    batch.put_cf(one, "c", "");
+    db.write(batch).unwrap();
+    assert_eq!(stored(), b"a");
+    db.spill().unwrap();
+    assert_eq!((stored(), disk.unsynced()), (b"c".to_vec(), 2));
+    assert_eq!(["a", "b"].map(|key| db.get_cf(one, key).unwrap()), [None, None]);
+}

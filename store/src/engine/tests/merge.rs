@@ -175,7 +175,8 @@ fn a_watch_from_below_the_merge_sees_the_events_of_both_sides_and_one_from_above
             assert_eq!(sorted(past(&data, after)), wanted(after), "after {after}, merged at {before}");
             assert_eq!(sorted(past(&reopened, after)), wanted(after), "after {after}, once restarted");
         }
-        // No events of the absorbed region are left.
+        // No events of the absorbed region are left after the next spill.
+        db.spill().expect("written");
         let events = db.cf_handle(EVENTS).expect("a family");
         let mut rows = db.raw_iterator_cf_opt(events, ReadOptions::default());
         rows.seek(u64::to_be_bytes(other));

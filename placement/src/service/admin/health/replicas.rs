@@ -27,7 +27,9 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         .collect();
     let ill = |region: &RegionView| region.voters().any(|peer| !region.responds(map, peer));
     let few = |region: &RegionView| !ill(region) && region.voters().count() < wanted;
-    let many = |region: &RegionView| !ill(region) && region.voters().count() > wanted;
+    // A leader that moves with its replica has an extra voter for a moment.
+    let moves = |region: &RegionView| region.goal.as_ref().is_some_and(|goal| goal.stores.len() == wanted);
+    let many = |region: &RegionView| !ill(region) && !moves(region) && region.voters().count() > wanted;
     let classes: [(&Holds, &str); 3] = [
         (&ill, "have replicas that do not answer: one more loss may stop them; see the findings about their stores"),
         (

@@ -8,6 +8,7 @@ use braid_proto::pb::Region;
 
 use super::Failed;
 use super::wish::{Next, Wish, fulfil};
+use crate::dispatch::notes;
 use crate::leader::{Memory, Shared};
 
 /// Makes the peer of `region` on store `to` its leader.
@@ -18,7 +19,10 @@ pub async fn transfer_leader(shared: &Shared, term: Term, region: RegionId, to: 
     if shared.store(to).is_none() {
         return Err(format!("there is no store {to}; `braid admin store list` shows the stores"));
     }
-    fulfil(shared, term, &LedBy { region, to }).await
+    fulfil(shared, term, &LedBy { region, to }).await?;
+    notes::save(shared, term).await.map_err(|error| {
+        format!("{to} leads {region}, but the choice is not stored, so leadership may move again: {error}")
+    })
 }
 
 struct LedBy {

@@ -51,10 +51,9 @@ fn drive(cluster: &Cluster, counts: &mut Counts, give_up: bool) {
             continue;
         }
         let region = handle.region();
-        let all = region
-            .peers
-            .iter()
-            .all(|peer| cluster.handle(peer.store_id, *id).is_some_and(|replica| replica.frozen() == Some(frozen)));
+        let all = region.peers.iter().all(|peer| {
+            cluster.handle(peer.store_id, *id).is_some_and(|replica| replica.frozen_durably() == Some(frozen))
+        });
         if all && !give_up {
             let merged = soon(|done| into.propose_merge(*into_term, (*region).clone(), done));
             counts.merges += usize::from(merged.is_ok());

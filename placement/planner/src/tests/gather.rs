@@ -4,7 +4,8 @@ use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::StorePace;
 
 use super::sim::{Sim, config};
-use crate::{Load, Plan};
+use crate::load::strain::MEMORY_MS;
+use crate::{By, Kind, Load, Plan, notes};
 
 const STORES: u64 = 3;
 
@@ -124,6 +125,51 @@ fn gathering_yields_to_transfers_and_weights_of_an_administrator() {
     assert_eq!(led_at(&mut sim, 40), [8, 4, 0]);
     sim.planner.map_mut().put_store(StoreId(1), Default::default(), 0.1);
     assert!(led_at(&mut sim, 40)[0] <= 1);
+}
+
+#[test]
+fn a_new_leader_of_placement_leaves_chosen_leaders_where_they_are_until_they_have_moved() {
+    let mut sim = cluster(1, &[200; 12]);
+    assert_eq!(led_at(&mut sim, 40), [12, 0, 0]);
+    let plan = Plan::transfer(sim.planner.map().region(RegionId(5)).unwrap(), StoreId(3));
+    let (_, order) = sim.planner.start(plan, sim.now_ms).unwrap();
+    sim.at(10, order.unwrap());
+    assert_eq!(led_at(&mut sim, 40), [11, 0, 1]);
+    sim.change_leader();
+    assert_eq!(led_at(&mut sim, 40), [11, 0, 1]);
+    sim.kill(3);
+    sim.revive(3);
+    assert_eq!(led_at(&mut sim, 40), [12, 0, 0]);
+    assert!(notes::write(sim.planner.map()).is_empty());
+}
+
+#[test]
+fn leaders_return_only_after_the_load_has_fallen_whoever_leads_placement() {
+    let mut sim = cluster(1, &[200; 12]);
+    assert_eq!([40, 95].map(|busy| led_at(&mut sim, busy)), [[12, 0, 0], [4, 4, 4]]);
+    sim.change_leader();
+    // With all leaders, a store has about 1.6 times the work.
+    for (busy, expected) in [(50, [4, 4, 4]), (35, [12, 0, 0])] {
+        led_at(&mut sim, busy);
+        sim.now_ms += MEMORY_MS;
+        assert_eq!(led_at(&mut sim, busy), expected);
+    }
+}
+
+#[test]
+fn gathered_leaders_go_to_new_stores_before_other_old_ones() {
+    let mut sim = cluster(1, &[4; 24]);
+    assert_eq!(led_at(&mut sim, 10), [24, 0, 0]);
+    sim.copy_ms_per_mib = 200;
+    sim.add_stores(4..=6);
+    while sim.planner.map().stores().skip(3).all(|store| store.leaders.is_empty()) {
+        for operator in sim.planner.operators().active().filter(|one| one.plan.by == By::Scheduler(Kind::Leaders)) {
+            assert!(operator.plan.goal.leader > Some(StoreId(3)), "{operator:?}");
+        }
+        sim.tick();
+    }
+    sim.run_to_rest(300);
+    assert!(sim.planner.map().stores().all(|store| (3..=5).contains(&store.leaders.len())));
 }
 
 #[test]

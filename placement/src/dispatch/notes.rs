@@ -1,0 +1,48 @@
+//! Stores the planner's notes for the next leader. They are kept among the names of paused schedulers: members of every version store any
+//! name there, and ignore those that they do not know.
+
+use braid_planner::notes;
+use braid_proto::id::Term;
+use braid_proto::pb::SetScheduling;
+use braid_proto::pb::placement_command::Op;
+
+use super::Dispatch;
+use crate::leader::{CommitError, Shared};
+use crate::state::Scheduling;
+
+impl Dispatch {
+    /// Takes over what earlier leaders have noted. Call it once, before the first tick.
+    pub(super) fn read_notes(&mut self) {
+        let now_ms = self.now_ms();
+        for note in stored(&self.kept) {
+            if notes::read(self.planner.map_mut(), note, now_ms).is_none() {
+                tracing::info!(note, "a note of an earlier leader is unknown to this version, and is dropped");
+            }
+        }
+    }
+
+    /// The change after which `kept` has the notes that hold now; `None` if it has them.
+    fn unsaved_notes(&self, kept: &Scheduling) -> Option<SetScheduling> {
+        let wanted = self.ready.then(|| notes::write(self.planner.map()))?;
+        let pause: Vec<String> = wanted.difference(&kept.paused).cloned().collect();
+        let resume: Vec<String> = stored(kept).filter(|note| !wanted.contains(*note)).cloned().collect();
+        (!pause.is_empty() || !resume.is_empty()).then(|| SetScheduling { pause, resume, ..SetScheduling::default() })
+    }
+}
+
+/// Stores the notes if they have changed.
+///
+/// # Errors
+/// See [`CommitError`].
+pub async fn save(shared: &Shared, term: Term) -> Result<(), CommitError> {
+    let change = {
+        let memory = shared.memory(term);
+        shared.replica.read(|state| memory.dispatch.unsaved_notes(state.scheduling()))
+    };
+    let Some(change) = change else { return Ok(()) };
+    shared.commit(term, Op::SetScheduling(change)).await.map(drop)
+}
+
+fn stored(kept: &Scheduling) -> impl Iterator<Item = &String> {
+    kept.paused.iter().filter(|name| name.starts_with(notes::PREFIX))
+}
