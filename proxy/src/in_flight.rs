@@ -11,7 +11,7 @@ pub use braid_proto::limits_reached::too_many;
 use braid_proto::pb::ClientBound;
 use braid_store_client::admission::Flow;
 use braid_world::world;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -96,18 +96,8 @@ impl Client {
     }
 
     /// Whether it floods.
-    pub fn floods(&self, now: Instant) -> bool {
-        self.score.lock().is_flood(now)
-    }
-
-    /// One of its calls was refused for load.
-    pub fn note_refused(&self, now: Instant) {
-        self.score.lock().note_refused(now);
-    }
-
-    /// One of its calls has got its turn.
-    pub fn note_begun(&self) {
-        self.score.lock().note_begun();
+    pub(crate) fn score(&self) -> MutexGuard<'_, FloodScore> {
+        self.score.lock()
     }
 
     /// Starts a call. `rests` says whether it is mostly idle.
@@ -124,7 +114,7 @@ impl Client {
 
     fn refuses(&self, bound: ClientBound, max: usize) -> Status {
         if bound == ClientBound::RequestsOfOne {
-            self.note_refused(Instant::now());
+            self.score().note_refused(Instant::now());
         }
         let has = match bound {
             ClientBound::RestingOfOne => {

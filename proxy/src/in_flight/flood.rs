@@ -2,6 +2,9 @@
 //!
 //! A burst may wait as long as its deadline allows, because it ends. A flood does not, so a long queue serves no more of it than a short one.
 //! Its calls would only be nearly too late when they begin, and any hitch would waste what they have cost.
+//!
+//! But a closed loop that repeats what is refused looks like a flood, although a longer queue would hold all of it. So the queue grows again
+//! until a call is really too late.
 
 use std::time::Duration;
 
@@ -15,6 +18,9 @@ const FLOOD: u32 = 256;
 const SCORE_MAX: u32 = 16 * FLOOD;
 /// A flood has ended after this time without a refusal.
 const CALM: Duration = Duration::from_millis(500);
+/// The queue of a flood doubles after each such time in which no call was too late.
+const DOUBLING: Duration = Duration::from_secs(4);
+const DOUBLINGS_MAX: u32 = 16;
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -22,11 +28,19 @@ pub struct FloodScore {
     score: u32,
     /// The last refusal.
     refused: Option<Instant>,
+    /// The last one that was not only for the sake of a short queue.
+    late: Option<Instant>,
 }
 
 impl FloodScore {
-    /// A call was refused.
+    /// A call could not have been served in time.
     pub fn note_refused(&mut self, now: Instant) {
+        self.late = Some(now);
+        self.note_shed(now);
+    }
+
+    /// A call was refused to keep the queue short.
+    pub fn note_shed(&mut self, now: Instant) {
         self.score = (self.at(now) + REFUSAL).min(SCORE_MAX);
         self.refused = Some(now);
     }
@@ -39,6 +53,12 @@ impl FloodScore {
     /// Whether it floods.
     pub fn is_flood(&self, now: Instant) -> bool {
         self.at(now) >= FLOOD
+    }
+
+    /// How many times as long as the shortest one its queue may be.
+    pub fn stretch(&self, now: Instant) -> usize {
+        let doublings = self.late.map_or(0.0, |late| (now - late).div_duration_f64(DOUBLING));
+        1 << (doublings as u32).min(DOUBLINGS_MAX)
     }
 
     fn at(&self, now: Instant) -> u32 {
@@ -65,5 +85,15 @@ mod tests {
         let mut ended = after(0);
         ended.note_refused(now + CALM);
         assert!(!ended.is_flood(now + CALM));
+    }
+
+    #[test]
+    fn the_queue_of_a_flood_grows_until_a_call_is_too_late() {
+        let (now, mut score) = (Instant::now(), FloodScore::default());
+        score.note_refused(now);
+        score.note_shed(now + DOUBLING * 3);
+        assert_eq!([0, 1, 3, 999].map(|times| score.stretch(now + DOUBLING * times)), [1, 2, 8, 1 << DOUBLINGS_MAX]);
+        score.note_refused(now + DOUBLING * 3);
+        assert_eq!(score.stretch(now + DOUBLING * 3), 1);
     }
 }

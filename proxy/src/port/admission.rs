@@ -87,11 +87,18 @@ fn allowed(shared: &Shared, headers: &HeaderMap) -> Duration {
     timeout_of(headers).map_or(Duration::MAX, in_time_for).min(shared.config.request_timeout)
 }
 
-/// Whether a call with these headers is refused at sight, although those before it on its connection have not reached the queue yet. Only
-/// connections that flood get here.
-pub fn is_excess(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Instant) -> bool {
-    origin.budget.behind_since().is_some_and(|since| now - since > allowed(shared, headers) / BACKLOG_SHARE)
-        || !shared.admission.is_near(origin.flow(shared, headers), origin.budget.calls())
+/// Decides whether a call with these headers is refused at sight, before those in front of it have reached the queue. Only connections
+/// that flood get here.
+pub fn sheds(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Instant) -> bool {
+    let (flow, mut score) = (origin.flow(shared, headers), origin.client.score());
+    let is_old =
+        origin.budget.behind_since().is_some_and(|since| now - since > allowed(shared, headers) / BACKLOG_SHARE);
+    let is_excess =
+        is_old || !origin.budget.count_call(flow, |others| shared.admission.is_near(flow, others, score.stretch(now)));
+    if is_excess {
+        score.note_shed(now);
+    }
+    is_excess
 }
 
 /// Decides about a call with these headers that is read `now`.

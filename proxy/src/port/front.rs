@@ -177,23 +177,23 @@ impl Front {
         let (slot, stage) = match decision {
             None => (None, Stage::Answer(self.services.call(request, received, is_unary))),
             Some(Decision::Begin(slot)) => {
-                self.client.note_begun();
+                self.client.score().note_begun();
                 (Some(slot), Stage::Answer(self.services.call(request, received, is_unary)))
             }
             Some(Decision::Wait(wait)) => {
                 let (services, client) = (Arc::clone(&self.services), Arc::clone(&self.client));
                 let turn = async move {
                     let Some((slot, request)) = wait.turn(&services.shared, request, is_unary).await else {
-                        client.note_refused(Instant::now());
+                        client.score().note_refused(Instant::now());
                         return None;
                     };
-                    client.note_begun();
+                    client.score().note_begun();
                     Some((slot, services.call(request, received, is_unary)))
                 };
                 (None, Stage::Turn(Box::pin(turn)))
             }
             Some(Decision::Refuse) => {
-                self.client.note_refused(counted.begun());
+                self.client.score().note_refused(counted.begun());
                 return FrontFuture::refusing(counted, request, admission::refusal());
             }
         };
@@ -309,19 +309,16 @@ impl Services {
 
 impl shed::Judge for Front {
     fn is_pressed(&self) -> bool {
-        self.client.floods(Instant::now())
+        self.client.score().is_flood(Instant::now())
     }
 
     fn refuses(&self, path: &str, headers: &HeaderMap) -> bool {
         if !self.call_metrics.is_queued(path) {
             return false;
         }
-        let now = Instant::now();
-        if !admission::is_excess(&self.services.shared, self.origin(), headers, now) {
-            self.budget.note_call();
+        if !admission::sheds(&self.services.shared, self.origin(), headers, Instant::now()) {
             return false;
         }
-        self.client.note_refused(now);
         limits_reached::turned_away(ClientBound::Time);
         self.call_metrics.start(path).end(Code::ResourceExhausted);
         true

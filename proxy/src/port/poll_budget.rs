@@ -13,6 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
+use braid_store_client::admission::Flow;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -36,7 +38,7 @@ struct Reading {
     /// Bytes in the current poll.
     bytes: AtomicUsize,
     /// Calls that were read in the current poll.
-    calls: AtomicUsize,
+    calls: Mutex<Vec<(Flow, usize)>>,
     /// See [`PollBudget::behind_since`].
     behind: watch::Sender<Option<Instant>>,
 }
@@ -54,14 +56,16 @@ impl PollBudget {
         _ = self.0.behind.subscribe().wait_for(|now| now.is_none() || *now != since).await;
     }
 
-    /// The number of calls that were read in this poll. They reach the queue only at its end.
-    pub fn calls(&self) -> usize {
-        self.0.calls.load(Ordering::Relaxed)
-    }
-
-    /// Counts one of them.
-    pub fn note_call(&self) {
-        self.0.calls.fetch_add(1, Ordering::Relaxed);
+    /// Counts a call of `flow` if it `fits` behind the others of this poll, which reach the queue only at its end.
+    pub fn count_call(&self, flow: Flow, fits: impl FnOnce(usize) -> bool) -> bool {
+        let mut calls = self.0.calls.lock();
+        let at = calls.iter().position(|(known, _)| *known == flow).unwrap_or_else(|| {
+            calls.push((flow, 0));
+            calls.len() - 1
+        });
+        let fits = fits(calls[at].1);
+        calls[at].1 += usize::from(fits);
+        fits
     }
 
     /// So many of the bytes of this poll were dropped, which is far less work than processing them.
@@ -81,7 +85,7 @@ impl PollBudget {
         let mut connection = pin!(connection);
         poll_fn(|context| {
             self.0.bytes.store(0, Ordering::Relaxed);
-            self.0.calls.store(0, Ordering::Relaxed);
+            self.0.calls.lock().clear();
             connection.as_mut().poll(context)
         })
         .await

@@ -45,8 +45,8 @@ pub struct Shedding<S, J> {
     passed: Bytes,
     /// Refusals that have begun to be written.
     sending: Bytes,
-    /// Whether anything has arrived since the socket was last empty.
-    has_read: bool,
+    /// The newest call when the socket was last empty. Only new calls begin a rest, or long messages and responses would be slowed.
+    newest: u32,
     rest: Option<Pin<Box<Sleep>>>,
 }
 
@@ -59,7 +59,7 @@ impl<S, J> Shedding<S, J> {
             filter: Filter::default(),
             passed: Bytes::new(),
             sending: Bytes::new(),
-            has_read: false,
+            newest: 0,
             rest: None,
         }
     }
@@ -81,11 +81,12 @@ impl<S: AsyncRead + Unpin, J: Judge + Unpin> AsyncRead for Shedding<S, J> {
                 let mut chunk = [MaybeUninit::uninit(); CHUNK];
                 let mut read = ReadBuf::uninit(&mut chunk);
                 if Pin::new(&mut me.stream).poll_read(context, &mut read)?.is_pending() {
-                    let rests = std::mem::take(&mut me.has_read) && me.judge.may_rest();
+                    let rests =
+                        std::mem::replace(&mut me.newest, me.filter.newest()) < me.newest && me.judge.may_rest();
                     me.rest = rests.then(|| Box::pin(sleep(REST)));
                     break;
                 }
-                (me.has_read, has_ended) = (true, read.filled().is_empty());
+                has_ended = read.filled().is_empty();
                 me.filter.feed(read.filled(), &me.judge, &mut passed);
             }
             me.filter.settle(&mut passed);

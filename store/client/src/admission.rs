@@ -112,10 +112,10 @@ impl Admission {
     }
 
     /// Whether a request of `flow` would begin soon, if so many others of that flow are queued before it. Queuing only such requests is
-    /// enough to leave no slot unused.
-    pub fn is_near(&self, flow: Flow, others: usize) -> bool {
+    /// enough to leave no slot unused. `stretch` allows that many times as many.
+    pub fn is_near(&self, flow: Flow, others: usize, stretch: usize) -> bool {
         let state = self.state.lock();
-        state.queue.ahead(flow, others) < state.limit.soon()
+        state.queue.ahead(flow, others) < state.limit.soon() * stretch
     }
 
     /// Whether requests have been waiting for so long that their waits can be foreseen.

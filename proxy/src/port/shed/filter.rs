@@ -121,6 +121,11 @@ impl Filter {
         self.passed = stream;
     }
 
+    /// The stream of the newest call.
+    pub fn newest(&self) -> u32 {
+        self.stand_in.unwrap_or(self.passed)
+    }
+
     /// The size of what waits to be sent to the client.
     pub fn answer_bytes(&self) -> usize {
         self.answers.len()
@@ -163,14 +168,17 @@ impl Filter {
         let head = Head::read(input)?;
         let size = FRAME_HEAD + head.length;
         self.is_off = head.length > PAYLOAD_MAX;
+        let is_unseen = head.stream > self.passed && head.stream <= self.newest();
         let is_dropped = match head.kind {
             _ if self.is_off => false,
             HEADERS => self.headers(head, input.get(..size)?, judge, out),
             DATA => self.data(head),
             RESET => {
                 self.open.remove(&head.stream);
-                false
+                is_unseen
             }
+            // gRPC's C core sends one with each call.
+            WINDOW_UPDATE => is_unseen,
             SETTINGS => {
                 self.settings(input.get(FRAME_HEAD..size)?);
                 false
@@ -199,7 +207,7 @@ impl Filter {
 
     /// Whether a complete HEADERS frame is dropped.
     fn headers(&mut self, head: Head, frame: &[u8], judge: Option<&impl Judge>, out: &mut Vec<u8>) -> bool {
-        let is_new = head.stream % 2 == 1 && head.stream > self.stand_in.unwrap_or(self.passed);
+        let is_new = head.stream % 2 == 1 && head.stream > self.newest();
         let judge = judge.filter(|_| is_new);
         let block = http2::block(frame).filter(|_| head.flags & END_HEADERS != 0);
         let Some(block) = block.and_then(|block| self.table.read(&frame[block], judge.is_some())) else {

@@ -21,7 +21,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use tonic::Status;
 
 use super::*;
-use crate::port::http2::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, RESET, SETTINGS, put_frame};
+use crate::port::http2::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, RESET, SETTINGS, WINDOW_UPDATE, put_frame};
 
 /// Refuses rows of calls, and remembers them.
 #[derive(Clone)]
@@ -87,7 +87,7 @@ fn request(number: usize, dice: &mut Dice) -> (Request<Body>, usize) {
     if dice.one_in(3) {
         request = request.header("other", dice.below(20));
     }
-    let bytes = if dice.one_in(100) { 200_000 } else { dice.choose(&[0, 10, 300]) };
+    let bytes = if dice.one_in(100) { 200_000 } else { dice.choose(&[10, 300, 2_000]) };
     // Without a known length, as gRPC sends it.
     let body = Body::from_stream(stream::iter([Ok::<_, Infallible>(vec![7; bytes])]));
     (request.body(body).unwrap(), bytes)
@@ -160,6 +160,18 @@ fn without_refusals_any_bytes_pass_unchanged_and_with_them_nothing_panics() {
             assert!(refuses || (is_whole && filter.take_answers().is_empty()), "seed {seed}");
         }
     }
+}
+
+#[test]
+fn windows_and_cancellations_of_refused_calls_need_no_stand_ins() {
+    let (mut filter, mut input, mut out) = (Filter::default(), PREFACE.to_vec(), Vec::new());
+    for stream in (1..60).step_by(2) {
+        put_call(&mut input, stream);
+        put_frame(&mut input, WINDOW_UPDATE, 0, stream, &[0, 0, 0, 5]);
+        put_frame(&mut input, RESET, 0, stream, &[0, 0, 0, 8]);
+    }
+    filter.feed(&input, &true, &mut out);
+    assert_eq!(out, PREFACE);
 }
 
 #[tokio::test]
