@@ -29,6 +29,8 @@ mod split;
 
 /// How long it may take until nothing is in flight, or until a change is applied, before the order is abandoned.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// A store that stops waits for each successor for one part in this many of its time.
+const HEIR_WAIT_PARTS: u32 = 10;
 
 /// Carries out placement's orders on one store.
 pub struct Orders {
@@ -110,14 +112,16 @@ impl Orders {
             let refusal = Some(busy(&region.awaits_transactions()));
             return TransferLeaderResponse { refusal, ..Default::default() };
         }
-        self.transfer(region, request, LeaderCause::Ordered).await
+        self.transfer(region, request, LeaderCause::Ordered, Some(PATIENCE)).await
     }
 
+    /// `heir_wait`: how long the target may take to apply its log; `None` if it need not.
     async fn transfer(
         &self,
         region: Arc<RegionPeer>,
         request: TransferLeaderRequest,
         cause: LeaderCause,
+        heir_wait: Option<Duration>,
     ) -> TransferLeaderResponse {
         let target = StoreId(request.to_store);
         let current = region.handle().region();
@@ -130,11 +134,11 @@ impl Orders {
             return TransferLeaderResponse::default();
         }
         // Before the barrier, so that writes go on meanwhile. The barrier refuses an order that is outdated.
-        if let Some(term) = leading.filter(|_| request.epoch == current.epoch) {
+        if let Some((term, heir_wait)) = leading.filter(|_| request.epoch == current.epoch).zip(heir_wait) {
             let (sender, receiver) = oneshot::channel();
             region.handle().await_heir(term, to, Box::new(move |ended| _ = sender.send(ended)));
             let late = || Err("the target has not caught up in time; leadership stays where it is".to_owned());
-            let ready = timeout(PATIENCE, receiver).await.ok().and_then(Result::ok).unwrap_or_else(late);
+            let ready = timeout(heir_wait, receiver).await.ok().and_then(Result::ok).unwrap_or_else(late);
             if let Some(failed) = ready.err().filter(|_| region.handle().is_leader(term)) {
                 return TransferLeaderResponse { failed, ..Default::default() };
             }
@@ -159,20 +163,22 @@ impl Orders {
         let mut led = self.regions.all();
         led.retain(|region| region.handle().report().is_some());
         led.sort_unstable_by_key(|region| region.id());
-        let handed =
-            led.into_iter().map(|region| self.hand_over(region)).collect::<FuturesUnordered<_>>().collect::<Vec<()>>();
+        let handed = led.into_iter().map(|region| self.hand_over(region, patience / HEIR_WAIT_PARTS));
+        let handed = handed.collect::<FuturesUnordered<_>>().collect::<Vec<()>>();
         if timeout(patience, handed).await.is_err() {
             tracing::warn!("some regions were not handed over before the stop; their next leaders are elected");
         }
     }
 
-    async fn hand_over(&self, region: Arc<RegionPeer>) {
+    /// Prefers a peer that applies its log within `heir_wait`. Any other is still better than an election.
+    async fn hand_over(&self, region: Arc<RegionPeer>, heir_wait: Duration) {
         let current = region.handle().region();
         let others = current.peers.iter().filter(|peer| !peer.learner && peer.store_id != self.store_id.0);
-        for target in others {
+        let ready_ones = others.clone().map(|target| (target, Some(heir_wait)));
+        for (target, heir_wait) in ready_ones.chain(others.map(|target| (target, None))) {
             let request =
                 TransferLeaderRequest { region_id: current.id, epoch: current.epoch, to_store: target.store_id };
-            let answer = self.transfer(Arc::clone(&region), request, LeaderCause::Stopping).await;
+            let answer = self.transfer(Arc::clone(&region), request, LeaderCause::Stopping, heir_wait).await;
             if answer.refusal.is_none() && answer.failed.is_empty() {
                 return;
             }

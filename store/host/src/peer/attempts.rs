@@ -53,11 +53,13 @@ impl Attempts {
     }
 
     /// The index after which receivers of snapshots still need the log. `present` has the peers that are not away, each with how much of
-    /// the log it has. Nothing more is kept for any others.
-    pub fn needed_after(&mut self, present: &[(u64, u64)]) -> Option<u64> {
+    /// the log it has. Nothing more is kept for any others, nor for one that has taken entries up to `nearly_all`. The snapshot alone
+    /// does not count, because it is acknowledged before it is installed.
+    pub fn needed_after(&mut self, present: &[(u64, u64)], nearly_all: u64) -> Option<u64> {
         let needs = self.0.iter_mut().filter_map(|attempt| {
             let matched = present.iter().find(|(peer, _)| *peer == attempt.to).map(|(_, matched)| *matched);
-            attempt.sent = attempt.sent.zip(matched).map(|(sent, matched)| sent.max(matched));
+            let behind = attempt.sent.zip(matched).filter(|(sent, matched)| matched <= sent || *matched < nearly_all);
+            attempt.sent = behind.map(|(sent, matched)| sent.max(matched));
             attempt.sent
         });
         needs.min()
@@ -117,6 +119,16 @@ mod tests {
         let pauses: Vec<u64> = begun.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert_eq!(pauses[..10], [2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024]);
         assert!(pauses[10..].iter().all(|pause| *pause == 1_200) && pauses.len() > 12, "{pauses:?}");
+    }
+
+    #[test]
+    fn the_log_after_a_snapshot_is_needed_until_its_receiver_has_caught_up() {
+        let mut attempts = Attempts::default();
+        attempts.begin(12, 0, Now(1), TICK);
+        attempts.send(12, 100);
+        let steps = [(0, 90), (100, 90), (200, 500), (510, 500), (520, 900)];
+        let needed = steps.map(|(matched, nearly_all)| attempts.needed_after(&[(12, matched)], nearly_all));
+        assert_eq!(needed, [Some(100), Some(100), Some(200), None, None]);
     }
 
     #[test]

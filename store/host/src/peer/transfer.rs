@@ -16,7 +16,7 @@ use crate::leader_cause::explain_leader;
 use crate::support::Now;
 
 /// How many entries the target of a transfer may lack. Nothing can be proposed while it catches up.
-const TRANSFER_LAG_MAX: u64 = 128;
+pub(super) const TRANSFER_LAG_MAX: u64 = 128;
 /// Why a transfer to a silent peer is refused.
 pub(super) const SILENT_TARGET: &str = "the target has not answered its leader lately: if its store is up, try again";
 
@@ -67,7 +67,7 @@ impl Peer {
         if !self.leads(term) {
             return Err("this peer does not lead".to_owned());
         }
-        if self.transfer.is_some() {
+        if self.transfer.as_ref().is_some_and(|transfer| transfer.cause.is_some()) {
             return Err("another transfer is under way".to_owned());
         }
         if self.is_changing() {
@@ -116,6 +116,8 @@ impl Peer {
     }
 
     fn begin_transfer(&mut self, to: u64, cause: Option<LeaderCause>, done: Transferred, env: &Env) {
+        // A mere wait must not keep a leader from stopping, for example.
+        self.end_transfer(Err("another transfer has begun".to_owned()));
         let (term, deadline, lap) = (self.raw.raft.term, self.transfer_deadline(env), Some(self.next_lap()));
         self.transfer = Some(Box::new(Transfer { to, term, cause, lap, deadline, done }));
         self.await_target(env);

@@ -1,5 +1,6 @@
 //! When a leader has the region's log truncated. [`crate::gc`] determines how far.
 
+use super::transfer::TRANSFER_LAG_MAX;
 use super::{Env, Peer};
 use crate::gc::{Need, Span, compact_index};
 use crate::meta::{Admin, Compact};
@@ -34,11 +35,12 @@ impl Peer {
     }
 
     /// A slow copy may take longer than the log is usually kept for. Its receiver would then need the next one, and never catch up. So
-    /// all that a receiver lacks is kept, unless it is away or there is no room.
+    /// all that a receiver lacks is kept until it has caught up, unless it is away or there is no room.
     fn needed_after_snapshots(&mut self, now: Now, env: &Env) -> Option<u64> {
         let peers = self.raw.raft.prs().iter().map(|(id, progress)| (*id, progress.matched));
         let present: Vec<(u64, u64)> = peers.filter(|(id, _)| !self.is_away(*id, now, env)).collect();
-        self.reign_mut()?.attempts.needed_after(&present)
+        let nearly_all = self.raw.raft.raft_log.last_index().saturating_sub(TRANSFER_LAG_MAX);
+        self.reign_mut()?.attempts.needed_after(&present, nearly_all)
     }
 
     fn log_span(&self) -> Span {

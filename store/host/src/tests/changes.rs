@@ -121,6 +121,23 @@ fn a_leader_reports_why_it_leads() {
 }
 
 #[test]
+fn a_wait_for_one_peer_does_not_prevent_a_handover_to_another() {
+    let cluster = Cluster::three();
+    let why = eventually("the result of a handover", || {
+        let (host, handle, term) = cluster.leader(1);
+        let (sender, receiver) = mpsc::channel();
+        handle.await_heir(term, PeerId(10 + host % 3 + 1), Box::new(drop));
+        let done = Box::new(move |ended| _ = sender.send(ended));
+        handle.hand_over(term, PeerId(10 + (host + 1) % 3 + 1), LeaderCause::Stopping, done);
+        match receiver.recv().unwrap() {
+            Ok(()) => Some(None),
+            Err(why) => why.contains("another transfer").then_some(Some(why)),
+        }
+    });
+    assert_eq!(why, None);
+}
+
+#[test]
 fn a_learner_whose_log_is_gone_catches_up_by_snapshot() {
     let mut cluster = Cluster::new(0);
     cluster.keep_entries = 20;
