@@ -19,7 +19,7 @@ const LANES = ["Leaders", "Regions", "Stores", "Upkeep"];
 
 /** @param {ClusterEvent} event */
 function laneOf({ kind }) {
-  if (kind === "ELECTION" || kind === "PLACEMENT_LEADER") return "Leaders";
+  if (kind === "ELECTION" || kind === "HANDOVER" || kind === "PLACEMENT_LEADER") return "Leaders";
   if (kind === "SPLIT" || kind === "MERGE" || kind === "MOVE") return "Regions";
   return String(kind).startsWith("STORE_") ? "Stores" : "Upkeep";
 }

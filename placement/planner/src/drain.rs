@@ -94,7 +94,11 @@ fn move_replicas(pass: &Pass, store: &StoreView, found: &mut Findings) -> bool {
         let staying: Vec<StoreId> = voters.iter().filter(|other| **other != store.id).copied().collect();
         let plan = choose::target(pass.map, pass.config, region, &staying).and_then(|to| {
             if crowds(pass, region, store.id, to) {
-                let may_return = |other: &StoreView| !pass.config.gives_up(other, pass.now_ms);
+                // While a copy is missing, a place that is full is not worth waiting for.
+                let may_return = |other: &StoreView| {
+                    (store.is_up() || (!other.is_fresh() && other.may_come_back()))
+                        && !pass.config.gives_up(other, pass.now_ms)
+                };
                 choose::check_place(pass.map, pass.config, region, &staying, to, may_return)?;
             }
             let plan = Plan::replace(region, store.id, to, None).ok_or_else(|| format!("{id} is on {to} already"))?;

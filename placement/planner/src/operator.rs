@@ -75,8 +75,9 @@ const NOT_YET_MS: u64 = 1_000;
 /// each other must not keep an operator spinning.
 const AT_ONCE_MAX: u32 = 4;
 /// How long a leader may refuse a successor that an administrator has chosen, or for which a replica was moved. The reasons are usually
-/// temporary: it has led only for a moment and has not heard from that peer yet, or the peer has not applied its log.
-const SETTLE_MS: u64 = 5_000;
+/// temporary: it has led only for a moment and has not heard from that peer yet, or the peer has not applied its log. With the
+/// last attempt, this must stay below the seven seconds for which a proxy waits.
+const SETTLE_MS: u64 = 4_000;
 
 /// A plan in progress.
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 //! name there, and ignore those that they do not know.
 
 use braid_planner::notes;
-use braid_proto::id::Term;
+use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::SetScheduling;
 use braid_proto::pb::placement_command::Op;
 
@@ -19,6 +19,11 @@ impl Dispatch {
                 tracing::info!(note, "a note of an earlier leader is unknown to this version, and is dropped");
             }
         }
+    }
+
+    /// An administrator wants `store` to lead `region`, and it does.
+    pub fn choose_leader(&mut self, region: RegionId, store: StoreId) {
+        self.planner.map_mut().choose_leader(region, store);
     }
 
     /// The change after which `kept` has the notes that hold now; `None` if it has them.

@@ -116,3 +116,13 @@ fn a_surplus_voter_goes_from_the_crowded_zone_although_another_one_lags() {
     let plans = sim.planner.propose(Kind::Repair, sim.now_ms).plans;
     assert!(plans.len() == REGIONS && plans.iter().all(|plan| plan.goal.stores.contains(&StoreId(2))), "{plans:?}");
 }
+
+#[test]
+fn the_drain_of_a_dead_store_does_not_wait_for_a_full_one() {
+    let mut sim = cluster(Kind::Drain, &[1, 2, 3]);
+    full(&mut sim, true);
+    sim.kill(3);
+    drain(&mut sim, 3);
+    (0..60).for_each(|_| sim.tick());
+    assert_eq!(held(&sim), [0, 0, REGIONS]);
+}

@@ -20,6 +20,8 @@ pub async fn transfer_leader(shared: &Shared, term: Term, region: RegionId, to: 
         return Err(format!("there is no store {to}; `braid admin store list` shows the stores"));
     }
     fulfil(shared, term, &LedBy { region, to }).await?;
+    // It may have led already, and then no operator has noted the choice.
+    shared.memory(term).dispatch.choose_leader(region, to);
     notes::save(shared, term).await.map_err(|error| {
         format!("{to} leads {region}, but the choice is not stored, so leadership may move again: {error}")
     })
