@@ -141,7 +141,10 @@ impl State {
                 let Some(left) = extra.checked_sub(1) else { return };
                 extra = left;
             }
-            if let Some(Waiter { deadline, turn }) = self.queue.pop() {
+            // One that is dropped is refused.
+            if let Some(Waiter { deadline, turn }) =
+                self.queue.pop().filter(|next| !self.limit.is_in_vain(now, next.deadline))
+            {
                 // The receiver lives until its request has left the queue.
                 _ = turn.send(self.limit.begin(now, deadline));
             }

@@ -202,6 +202,12 @@ impl Limit {
         now + left - reserve.min(self.horizon * PASSED_HORIZONS)
     }
 
+    /// Whether a request has less time left than even few have lately needed. If such requests began, none would be served, and the horizon
+    /// would never grow.
+    pub fn is_in_vain(&self, now: Instant, deadline: Instant) -> bool {
+        self.evidence.is_some_and(|(periods, least)| periods > 1 && deadline - now < least + least / 8)
+    }
+
     fn learn(&mut self, now: Instant) {
         let period = std::mem::replace(&mut self.period, Period::new(now, self.counted.sum));
         let took = period.took / period.ended;
@@ -226,8 +232,9 @@ impl Limit {
             let used = self.spare.min(period.counted_max) as f64;
             self.spare = ((used * served_share * self.horizon.div_duration_f64(took).min(1.0)) as usize).max(SPARE_MIN);
         } else if took < self.horizon {
-            // Near full load, doubling would overshoot.
-            let more = if period.is_saturated && took > self.horizon / 4 { 1 } else { self.spare };
+            // Near full load, doubling would overshoot. The time that few requests take is no sign of that.
+            let is_near_full = took.saturating_sub(self.base) > self.horizon.saturating_sub(self.base) / 4;
+            let more = if period.is_saturated && is_near_full { 1 } else { self.spare };
             self.spare = (self.spare + more).min((2 * period.counted_max).clamp(SPARE_IDLE, SPARE_MAX));
         }
         if period.is_saturated && period.served > 0 {

@@ -108,6 +108,18 @@ async fn several_proxies_do_not_take_each_others_load_for_a_slow_server() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_store_that_slows_down_does_not_stop_the_queue_until_its_backlog_is_done() {
+    let (admission, now) = (Admission::new(TARGET), Instant::now());
+    let deadline = now + 60 * SECOND;
+    // Far more than the limit, as after a time at full speed.
+    let mut begun: Vec<_> =
+        (0..999).map(|_| admission.slot(admission.state.lock().limit.begin(now, deadline))).collect();
+    let _light = admission.queue(Flow::new("light", 1), now, deadline, false).expect("queued");
+    begun.drain(..SERVED_FOR_ONE as usize).for_each(|slot| slot.end(Outcome::Served));
+    assert_eq!(admission.waiting(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn quick_requests_beside_a_flood_of_slow_ones_do_not_let_it_in() {
     let server = Server::new(200, Duration::ZERO);
     let quick = |_| {
