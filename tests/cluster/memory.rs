@@ -244,9 +244,12 @@ async fn watches_with_long_keys_are_paid_for() {
         let create = WatchCreateRequest { key: vec![number as u8 + 1; VALUE_BYTES].into(), ..Default::default() };
         let request = WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
         creates.unbounded_send(request).expect("the stream is open");
-        match responses.message().await.expect("served").expect("a response") {
-            WatchResponse { canceled: false, .. } => created += 1,
-            _ => break,
+        // Either the watch finds no room, or already its request.
+        match responses.message().await {
+            Ok(Some(WatchResponse { canceled: false, .. })) => created += 1,
+            Ok(Some(_)) => break,
+            Err(status) if is_refusal(&status) => break,
+            other => panic!("{other:?}"),
         }
     }
     assert!((1..KEYS / 2).contains(&created), "{created} were created");

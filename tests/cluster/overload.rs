@@ -10,6 +10,8 @@ use braid_proto::error::TOO_MANY_REQUESTS;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest};
 use futures::stream::{self, StreamExt as _};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
 use tonic::{Code, Request};
 
 use crate::harness::{Cluster, PATIENCE};
@@ -23,7 +25,10 @@ const REFUSALS: usize = 5_000;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
     let cluster = Cluster::dev(&["--stores", "1"]);
-    let mut kv = KvClient::connect(cluster.endpoints[0].clone()).await.expect("it listens");
+    // Without tonic's timer, which cancels calls: the library ends a connection after a thousand answers that cross a cancellation.
+    let connection = Client::builder(TokioExecutor::new()).http2_only(true).build_http::<tonic::body::Body>();
+    let mut kv = KvClient::with_origin(connection, cluster.endpoints[0].parse().expect("a URL"));
+    kv.put(PutRequest { key: "first".into(), ..PutRequest::default() }).await.expect("served");
     let refusals = Cell::new(0);
     let put = |number: usize| {
         let (mut kv, refusals, key) = (kv.clone(), &refusals, format!("k{number}"));
@@ -34,9 +39,7 @@ async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
             let has_happened = match kv.put(request).await {
                 Ok(_) => true,
                 Err(status) if status.message() == TOO_MANY_REQUESTS.message => false,
-                Err(status) if status.message().contains("imeout") || status.message().contains("timed out") => {
-                    return None;
-                }
+                Err(status) if status.message().contains("timed out") => return None,
                 Err(status) if matches!(status.code(), Code::ResourceExhausted | Code::DeadlineExceeded) => {
                     return None;
                 }
