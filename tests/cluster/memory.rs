@@ -203,8 +203,16 @@ async fn watches_that_are_not_read_give_their_memory_to_others() {
     let url = &cluster.endpoints[0];
     let mut kv = client(url).await;
     let start = fill(&mut kv).await;
-    let unread = join_all((0..24).map(|later| watch(url, start + later, false))).await;
-    wait_for("a stream to be ended", || metric(url, REFUSED));
+    let mut unread = join_all((0..24).map(|later| watch(url, start + later, false))).await;
+    // Streams are ended only while over half of the budget is held, and how much these hold depends on timing.
+    let has_ended_unless_tight = || match metric(url, REFUSED) {
+        Some(_) => Some(true),
+        None => (metric(url, HELD)? <= f64::from(8 << 20)).then_some(false),
+    };
+    while !wait_for("a stream to be ended", has_ended_unless_tight) {
+        assert!(unread.len() < 1_000, "they hold next to nothing");
+        unread.push(watch(url, start + unread.len() as i64 % 48, false).await);
+    }
 
     let (mut read, mut revisions) = (watch(url, start, false).await, Vec::new());
     while revisions.len() < KEYS {
