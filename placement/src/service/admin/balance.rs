@@ -24,7 +24,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
     let (map, config, operators) = (planner.map(), planner.config(), planner.operators());
     let (mut waits_for, mut stays) = (Vec::from_iter(dispatch.whole().err()), Vec::new());
     let mut wanted = BTreeSet::new();
-    let mut moves = operators.active().len() > 0 || map.stores().any(|store| store.paced_until_ms > now_ms);
+    let (mut moves, is_paced) = (operators.active().len() > 0, map.stores().any(|store| store.paced_until_ms > now_ms));
     for kind in Kind::ALL {
         let proposal = planner.propose(kind, now_ms);
         if proposal.stays {
@@ -46,7 +46,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
             waits_for.push(format!("{kind}: {}, waits: {why}", proposal.message));
         }
         wanted.insert(kind);
-        moves |= !planner.is_paused(kind) && !proposal.plans.is_empty();
+        moves |= !planner.is_paused(kind) && (is_paced || !proposal.plans.is_empty());
     }
     waits_for.extend(under_way(dispatch));
     let draining = map.stores().filter(|store| store.draining.is_some() && !store.replicas.is_empty()).count();
