@@ -270,7 +270,9 @@ impl SpaceLimits {
     fn judge(self, size: DataSize, available: u64, before: Admission) -> Admission {
         let free = available.saturating_sub(size.memory);
         let min = self.free_bytes_min;
-        let full = if self.quota_bytes != 0 && size.files >= self.quota_bytes {
+        // What is in memory would fill it again, just after it has said that there is room.
+        let counted = if before.full == Full::Quota { size.total() } else { size.files };
+        let full = if self.quota_bytes != 0 && counted >= self.quota_bytes {
             Full::Quota
         } else if free < min + size.headroom {
             Full::Disk
@@ -418,6 +420,7 @@ mod tests {
             (size(0, 99), Full::NotFull, false),
             (size(99, 1), Full::NotFull, true),
             (size(100, 0), Full::Quota, true),
+            (size(50, 50), Full::Quota, true),
             (size(50, 0), Full::NotFull, false),
         ] {
             space.refresh(size);
