@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 /// In one poll, a connection and its requests alternate at most this many times if they keep waking each other.
 const ROUNDS_MAX: usize = 4;
-/// A poll that has lasted this long begins no further round.
+/// A poll that has lasted this long ends no further request. Reads from a store in this process never wait, and each makes room for the next.
 const POLL_TIME_MAX: Duration = Duration::from_millis(2);
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -61,7 +61,13 @@ impl ConnectionExecutor {
             for _ in 0..ROUNDS_MAX {
                 if wake_flags.was_raised(WORKS) || fresh {
                     let context = &mut Context::from_waker(&works_waker);
-                    batch::run(|| while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {});
+                    batch::run(|| {
+                        while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {
+                            if begun.elapsed() >= POLL_TIME_MAX {
+                                return wake_flags.raise(WORKS);
+                            }
+                        }
+                    });
                 }
                 if wake_flags.was_raised(CONNECTION)
                     && let Poll::Ready(ended) = connection.as_mut().poll(&mut Context::from_waker(&connection_waker))
@@ -243,6 +249,22 @@ mod tests {
         }
         let between = polls.load(Ordering::Relaxed) - before;
         assert!(between <= 20 * ROUNDS_MAX, "{between} polls of busy connections during ten steps of another task");
+    }
+
+    #[tokio::test]
+    async fn requests_that_never_wait_leave_time_for_their_responses() {
+        let (executor, ended) = (ConnectionExecutor::default(), Arc::new(AtomicUsize::new(0)));
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        for _ in 0..10 {
+            let (sender, ended) = (sender.clone(), Arc::clone(&ended));
+            executor.execute(async move {
+                let begun = Instant::now();
+                while begun.elapsed() < POLL_TIME_MAX {}
+                sender.send(ended.fetch_add(1, Ordering::Relaxed)).expect("heard");
+            });
+        }
+        executor.run(&TURNS, receiver.recv()).await;
+        assert_eq!(ended.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test]
