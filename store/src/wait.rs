@@ -30,6 +30,7 @@ pub async fn run(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver
             waits.note_work(now);
         }
         waits.note(Queue::Runtime, due.elapsed(), now);
+        shared.rounds.note_cpu_wait(waits.of_request().unwrap_or_default());
     }
 }
 

@@ -13,8 +13,10 @@ use std::collections::VecDeque;
 
 /// Rounds that may be under way at once.
 const UNDER_WAY_MAX: usize = 2;
-/// How many milliseconds a round keeps others waiting at most. Its regions may be far away, or have lost their quorum.
+/// How many milliseconds a round keeps others waiting at most, unless CPU is short. Its regions may be far away, or have lost their quorum.
 pub const PATIENCE_MS: u64 = 20;
+/// The most that a lack of CPU adds to that.
+const CPU_WAIT_MS_MAX: u64 = 300;
 
 /// The least and the most milliseconds that patient requests wait for company.
 const LINGER_MS_MIN: u64 = 1;
@@ -38,6 +40,7 @@ pub struct RoundId(u64);
 struct UnderWay {
     id: RoundId,
     requests: usize,
+    begun_ms: u64,
     until_ms: u64,
 }
 
@@ -50,6 +53,7 @@ pub struct Rounds<R> {
     patient_until_ms: u64,
     /// How long the last round took.
     took_ms: u64,
+    cpu_wait_ms: u64,
     /// Oldest first.
     under_way: VecDeque<UnderWay>,
     begun: u64,
@@ -64,6 +68,7 @@ impl<R> Default for Rounds<R> {
             patient: 0,
             patient_until_ms: 0,
             took_ms: 0,
+            cpu_wait_ms: 0,
             under_way: VecDeque::new(),
             begun: 0,
             last_requests: 0,
@@ -104,6 +109,12 @@ impl<R> Rounds<R> {
         (!self.waiting.is_empty()).then(|| in_the_way.map_or(0, |round| round.until_ms))
     }
 
+    /// A request waits this long for a CPU, and presumably as long again at the followers. More rounds would only add to that, so they keep
+    /// each other waiting for longer.
+    pub fn note_cpu_wait(&mut self, wait_ms: u64) {
+        self.cpu_wait_ms = (2 * wait_ms).min(CPU_WAIT_MS_MAX);
+    }
+
     /// Begins the next round, if it is due.
     pub fn begin(&mut self, now_ms: u64) -> Option<(RoundId, Vec<R>)> {
         self.due().filter(|due| *due <= now_ms)?;
@@ -112,14 +123,15 @@ impl<R> Rounds<R> {
         self.patient = 0;
         self.last_requests = std::mem::take(&mut self.requests);
         let id = RoundId(self.begun);
-        self.under_way.push_back(UnderWay { id, requests: self.last_requests, until_ms: now_ms + PATIENCE_MS });
+        let until_ms = now_ms + PATIENCE_MS + self.cpu_wait_ms;
+        self.under_way.push_back(UnderWay { id, requests: self.last_requests, begun_ms: now_ms, until_ms });
         Some((id, std::mem::take(&mut self.waiting)))
     }
 
     /// A round keeps nobody waiting any more.
     pub fn end(&mut self, id: RoundId, now_ms: u64) {
         if let Some(round) = self.under_way.iter().find(|round| round.id == id) {
-            self.took_ms = (now_ms + PATIENCE_MS).saturating_sub(round.until_ms);
+            self.took_ms = now_ms.saturating_sub(round.begun_ms);
         }
         self.under_way.retain(|round| round.id != id);
     }
@@ -144,6 +156,16 @@ mod tests {
         assert_eq!(rounds.due(), Some(PATIENCE_MS));
         rounds.end(first, 2);
         assert_eq!(rounds.begin(2).unwrap().1, ['d']);
+    }
+
+    #[test]
+    fn rounds_are_further_apart_while_cpu_is_short() {
+        let mut rounds = Rounds::default();
+        rounds.note_cpu_wait(100);
+        rounds.join(Some('a'), 2);
+        rounds.begin(0).unwrap();
+        rounds.join(Some('b'), 1);
+        assert_eq!(rounds.due(), Some(PATIENCE_MS + 200));
     }
 
     #[test]

@@ -7,12 +7,22 @@ use tokio::sync::oneshot;
 
 /// See `nice(1)`.
 const NICENESS: i32 = 10;
+/// Gives a thread two fifths of another one's share of a busy CPU.
+const NICER: i32 = 4;
 
 /// Lowers the priority of the calling thread, and of threads that it starts from now on.
 pub fn lower_priority() {
     // On Linux this affects the calling thread. Elsewhere it would affect the whole process.
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+        tracing::debug!(%error, "cannot lower the priority of a thread");
+    }
+}
+
+/// For a thread that works in bursts, and has to keep up with requests. At their priority, each burst would halve their rate.
+pub(crate) fn share_less() {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::process::nice(NICER) {
         tracing::debug!(%error, "cannot lower the priority of a thread");
     }
 }

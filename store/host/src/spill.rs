@@ -13,6 +13,7 @@ use crossbeam_channel::Receiver;
 
 use crate::bell::Bell;
 use crate::damage::fatal_for_data;
+use crate::low_priority::share_less;
 use crate::meters;
 use crate::support::Now;
 
@@ -44,6 +45,7 @@ impl Spiller {
 
     /// The thread's body.
     pub fn run(mut self, bell: &Bell, stopped: &AtomicBool) {
+        share_less();
         while !stopped.load(Ordering::Acquire) {
             bell.wait(Some(self.turn(Now::monotonic())));
         }

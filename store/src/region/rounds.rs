@@ -28,6 +28,11 @@ struct State {
 }
 
 impl StoreRounds {
+    /// See [`Rounds::note_cpu_wait`].
+    pub fn note_cpu_wait(&self, wait: Duration) {
+        self.state.lock().rounds.note_cpu_wait(wait.as_millis() as u64);
+    }
+
     fn change(&self, state: &mut State, change: impl FnOnce(&mut Rounds<Weak<RegionPeer>>)) {
         let before = state.rounds.due();
         change(&mut state.rounds);
