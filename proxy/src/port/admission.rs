@@ -1,8 +1,8 @@
 //! Admits the calls of clients, before their messages are decoded ([`braid_store_client::admission`]).
 //!
 //! Requests may have waited before they are read, in a socket whose connection is behind. That queue cannot be seen, and if its requests
-//! were served in order, all would be too late. So a connection that has been behind for long first catches up: its requests count as old
-//! as its backlog, and none begins until all are read.
+//! were served in order, all would be too late. So requests count as old as their connection's backlog. That is too old if the
+//! backlog never ends, so a connection that has been behind for long first catches up: none of its requests begins until all are read.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -32,7 +32,7 @@ use crate::port::poll_budget::PollBudget;
 use crate::shared::Shared;
 
 /// How long requests take at full load, without their time in the queue. A shorter time makes batches smaller, and each request costlier.
-const TARGET: Duration = Duration::from_millis(150);
+const TARGET: Duration = Duration::from_millis(100);
 /// A connection catches up when its backlog is older than this part of a request's time.
 const BACKLOG_SHARE: u32 = 4;
 /// How long a refused call may take to send its message.
@@ -104,9 +104,12 @@ pub fn sheds(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Inst
 /// Decides about a call with these headers that is read `now`.
 pub fn decide(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Instant) -> Decision {
     let (allowed, flow) = (allowed(shared, headers), || origin.flow(shared, headers));
-    if let Some(arrived) = origin.budget.behind_since().filter(|since| now - *since > allowed / BACKLOG_SHARE) {
-        let deadline = arrived + allowed;
-        if deadline <= now {
+    origin.budget.note_call(true);
+    let arrived = origin.budget.behind_since().map_or(now, |since| since.min(now));
+    let deadline = arrived + allowed;
+    if now - arrived > allowed / BACKLOG_SHARE {
+        // A flood never catches up, so it has to be recognised here.
+        if deadline <= now || shared.admission.is_too_many(origin.client.requests(), now, deadline) {
             return Decision::Refuse;
         }
         // Otherwise the rest of a long burst is better left in the socket.
@@ -115,12 +118,12 @@ pub fn decide(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Ins
             return Decision::Wait(Wait { stage, arrived, deadline });
         }
     }
-    let deadline = now + allowed;
     if let Some(slot) = shared.admission.try_enter(now, deadline) {
+        origin.budget.note_call(false);
         return Decision::Begin(slot);
     }
     match shared.admission.queue(flow(), now, deadline, shared.in_flight.is_nearly_full()) {
-        Some(waiting) => Decision::Wait(Wait { stage: Stage::Queued(waiting), arrived: now, deadline }),
+        Some(waiting) => Decision::Wait(Wait { stage: Stage::Queued(waiting), arrived, deadline }),
         None => Decision::Refuse,
     }
 }

@@ -32,8 +32,6 @@ use queue::{FairQueue, Place};
 
 /// How often a queue is checked while no request ends.
 const TICK: Duration = Duration::from_millis(10);
-/// The part of its time for waiting that a request may be expected to need. Estimates vary, and a refusal at once is better than a late one.
-const EXPECTED_SHARE_MAX: f64 = 0.85;
 /// While more requests are in progress than the limit allows, one begins for so many that are served. If none did, a light client would
 /// wait until the whole excess is done.
 const SERVED_FOR_ONE: u32 = 8;
@@ -96,9 +94,10 @@ impl Admission {
     /// flows with few waiting ones get more.
     pub fn queue(self: &Arc<Self>, flow: Flow, now: Instant, deadline: Instant, is_crowded: bool) -> Option<Waiting> {
         let mut state = self.state.lock();
+        state.limit.note_queued(deadline - now);
         let until = state.limit.last_start(now, deadline);
         let ahead = state.queue.ahead(flow, 0);
-        let is_late = state.limit.wait(ahead).is_some_and(|wait| wait > (until - now).mul_f64(EXPECTED_SHARE_MAX));
+        let is_late = state.limit.is_saturated() && state.limit.is_too_many(ahead, now, deadline);
         if is_late || (is_crowded && 2 * ahead > state.queue.len()) {
             return None;
         }
@@ -118,9 +117,14 @@ impl Admission {
         state.queue.ahead(flow, others) < state.limit.soon() * stretch
     }
 
+    /// Whether so many requests could not begin in time, even if they had the queue to themselves.
+    pub fn is_too_many(&self, requests: usize, now: Instant, deadline: Instant) -> bool {
+        self.state.lock().limit.is_too_many(requests, now, deadline)
+    }
+
     /// Whether requests have been waiting for so long that their waits can be foreseen.
     pub fn is_saturated(&self) -> bool {
-        self.state.lock().limit.wait(0).is_some()
+        self.state.lock().limit.is_saturated()
     }
 
     /// The number of waiting requests.

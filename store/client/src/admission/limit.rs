@@ -9,6 +9,7 @@
 //! | They are slow because | How that shows | What follows |
 //! |---|---|---|
 //! | the disk or the distance takes its time | they are slow also when they are few | the horizon grows beyond that time |
+//! | a slow machine has its fixed costs for each batch | requests wait, and few are served | the horizon grows to hold a batch |
 //! | some wait for a lock, or read for long | much later ones are served | those that were passed no longer count |
 //! | all of them wait for something | none is served | a growing number of others may try |
 
@@ -31,6 +32,17 @@ const EVIDENCE_PERIODS: u32 = 5;
 const PASSED_HORIZONS: u32 = 3;
 /// What was learned from slow requests is forgotten after this many horizons without any.
 const IDLE_HORIZONS: u32 = 8;
+/// With fewer requests in progress, batches are so small that less is served, which would lower the limit further.
+const BATCH: f64 = 128.0;
+/// The longest horizon for the sake of that. Heavy requests gain nothing from it, and light clients wait as long.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(300);
+/// It is also at most this part of the time of any request that waits.
+const BATCH_SHARE: u32 = 8;
+/// The part of its time for waiting that a request may be expected to need. Estimates vary, and a refusal at once is better than a late one.
+const EXPECTED_SHARE_MAX: f64 = 0.85;
+/// The expected rate rises quickly, but takes about this long to fall: a hitch is usually over before a waiting request is too late.
+const RATE_MEMORY: Duration = Duration::from_secs(8);
+const RATE_WEIGHT: f64 = 1.0 / 3.0;
 /// Requests that begin or end within this time are counted together.
 const GRAIN: Duration = Duration::from_millis(4);
 
@@ -63,6 +75,8 @@ pub struct Limit {
     base: Duration,
     /// For how many periods in a row they have been few, and the shortest time in these.
     evidence: Option<(u32, Duration)>,
+    /// How long a batch takes, if requests wait.
+    batch: Duration,
     spare: usize,
     /// The requests in progress that were not passed, by their beginning.
     counted: Tally,
@@ -75,8 +89,10 @@ pub struct Limit {
     probes: Option<usize>,
     /// How long requests took in the last period.
     took: Duration,
-    /// Requests served each second while others wait; `None` until they have waited for a whole period.
+    /// Requests served each second while others wait. Until they do, it is only known to be no less.
     rate: Option<f64>,
+    /// Whether the present queue has lasted for a whole period.
+    is_saturated: bool,
     period: Period,
 }
 
@@ -90,8 +106,11 @@ struct Period {
     /// The sum of the times that they had left when they began.
     allowed: Duration,
     counted_max: usize,
-    /// Whether requests have waited all the time, and others were served all the time.
-    is_saturated: bool,
+    batch_max: Duration,
+    /// Whether requests have waited all the time.
+    has_queue: bool,
+    /// Whether others were served all the time.
+    has_progress: bool,
 }
 
 /// Counts events by their time.
@@ -110,6 +129,7 @@ impl Limit {
             horizon: target,
             base: Duration::ZERO,
             evidence: None,
+            batch: Duration::ZERO,
             spare: SPARE_IDLE,
             counted: Tally::default(),
             served: Tally::default(),
@@ -117,6 +137,7 @@ impl Limit {
             probes: Some(0),
             took: Duration::ZERO,
             rate: None,
+            is_saturated: false,
             period: Period::new(now, 0),
         }
     }
@@ -131,7 +152,7 @@ impl Limit {
     pub fn begin(&mut self, now: Instant, deadline: Instant) -> Admitted {
         if self.counted.sum == 0 {
             if now - self.progressed > self.horizon * IDLE_HORIZONS {
-                (self.spare, self.took) = (SPARE_IDLE, Duration::ZERO);
+                (self.spare, self.took, self.rate) = (SPARE_IDLE, Duration::ZERO, None);
             }
             self.progressed = now;
         }
@@ -152,7 +173,7 @@ impl Limit {
                     self.served.add(now);
                 }
                 self.period.served += 1;
-                self.period.is_saturated &= now - self.progressed <= self.horizon * 2;
+                self.period.has_progress &= now - self.progressed <= self.horizon * 2;
                 (self.progressed, self.probes) = (now, Some(0));
             }
             Outcome::Unanswered if took > self.horizon => self.probes = None,
@@ -167,9 +188,14 @@ impl Limit {
         }
     }
 
+    /// A request with so much time has to wait.
+    pub fn note_queued(&mut self, allowed: Duration) {
+        self.period.batch_max = self.period.batch_max.min(allowed / BATCH_SHARE);
+    }
+
     /// No request waits, so the rate at which requests are served is not the highest possible one.
     pub fn note_empty_queue(&mut self) {
-        (self.rate, self.period.is_saturated) = (None, false);
+        (self.is_saturated, self.period.has_queue) = (false, false);
     }
 
     /// How many requests may begin beyond the limit. Call this at regular intervals while requests wait.
@@ -190,9 +216,15 @@ impl Limit {
         slots.saturating_sub(self.counted.sum) + (slots / 2).max(SPARE_IDLE)
     }
 
-    /// How long it takes until so many waiting requests have begun, if that is known.
-    pub fn wait(&self, requests: usize) -> Option<Duration> {
-        self.rate.map(|rate| Duration::from_secs_f64(requests as f64 / rate))
+    /// Whether requests have been waiting for so long that the rate is known to be the present one.
+    pub fn is_saturated(&self) -> bool {
+        self.is_saturated
+    }
+
+    /// Whether a request would begin too late after so many others, at the rate that was last known.
+    pub fn is_too_many(&self, requests: usize, now: Instant, deadline: Instant) -> bool {
+        let time = (self.last_start(now, deadline) - now).as_secs_f64();
+        self.rate.is_some_and(|rate| requests as f64 > rate * time * EXPECTED_SHARE_MAX)
     }
 
     /// The latest time at which a request that arrives `now` is worth beginning.
@@ -213,6 +245,7 @@ impl Limit {
         let took = period.took / period.ended;
         if period.served > 0 {
             self.took = took;
+            self.learn_rate(&period, now);
             // In between, the limit is doing its work, and the time is that of the queue.
             let is_unlimited = period.counted_max < self.spare;
             let is_in_vain = self.spare == SPARE_MIN && took > self.horizon * 2 && period.served == period.ended;
@@ -225,29 +258,59 @@ impl Limit {
         // Clients with short deadlines need shorter queues. The factor for the base is well below 2: otherwise proxies would take each
         // other's load for the base in turn, and their horizons would grow without end.
         let allowed = period.allowed / period.ended;
+        let batch = self.rate.filter(|_| period.has_queue).map_or(0.0, |rate| BATCH / rate);
+        // A horizon that requests do not fill holds no queue. It covers the distance, which would otherwise limit them to one batch.
+        let kept = if took < self.batch { self.batch.min(took * 5 / 4) } else { Duration::ZERO };
+        self.batch =
+            Duration::from_secs_f64(batch).min(took * 2).max(kept).max(self.batch * 3 / 4).min(period.batch_max);
         let wanted = self.target.min(allowed / PASSED_HORIZONS).max(2 * GRAIN);
-        self.horizon = wanted.max((self.base * 5 / 4).min(allowed * 3 / 5));
+        let usual = wanted.max((self.base * 5 / 4).min(allowed * 3 / 5));
+        self.horizon = usual.max(self.batch);
         let served_share = f64::from(period.served) / f64::from(period.ended);
-        if took > self.horizon * 2 || served_share < 0.5 {
+        if took > self.horizon + usual || served_share < 0.5 {
             let used = self.spare.min(period.counted_max) as f64;
             self.spare = ((used * served_share * self.horizon.div_duration_f64(took).min(1.0)) as usize).max(SPARE_MIN);
         } else if took < self.horizon {
             // Near full load, doubling would overshoot. The time that few requests take is no sign of that.
             let is_near_full = took.saturating_sub(self.base) > self.horizon.saturating_sub(self.base) / 4;
-            let more = if period.is_saturated && is_near_full { 1 } else { self.spare };
+            let more = if period.is_saturated() && is_near_full { 1 } else { self.spare };
             self.spare = (self.spare + more).min((2 * period.counted_max).clamp(SPARE_IDLE, SPARE_MAX));
         }
-        if period.is_saturated && period.served > 0 {
-            let rate = f64::from(period.served) / (now - period.begun).as_secs_f64();
-            self.rate = Some(self.rate.map_or(rate, |before| (2.0 * before + rate) / 3.0));
-        }
+    }
+
+    fn learn_rate(&mut self, period: &Period, now: Instant) {
+        let lasted = now - period.begun;
+        let rate = f64::from(period.served) / lasted.as_secs_f64();
+        let before = self.rate.unwrap_or(rate);
+        let weight = match (rate > before, period.is_saturated()) {
+            (true, true) if !self.is_saturated => 1.0,
+            (true, _) => RATE_WEIGHT,
+            (false, true) => lasted.div_duration_f64(RATE_MEMORY).min(RATE_WEIGHT),
+            (false, false) => 0.0,
+        };
+        self.rate = Some(before + (rate - before) * weight);
+        self.is_saturated |= period.is_saturated();
     }
 }
 
 impl Period {
     fn new(begun: Instant, counted_max: usize) -> Self {
         let (took, allowed) = (Duration::ZERO, Duration::ZERO);
-        Self { begun, ended: 0, served: 0, took, allowed, counted_max, is_saturated: true }
+        Self {
+            begun,
+            ended: 0,
+            served: 0,
+            took,
+            allowed,
+            counted_max,
+            batch_max: BATCH_TIME_MAX,
+            has_queue: true,
+            has_progress: true,
+        }
+    }
+
+    fn is_saturated(&self) -> bool {
+        self.has_queue && self.has_progress
     }
 }
 

@@ -148,6 +148,44 @@ async fn bursts_and_closed_loops_that_can_be_served_in_time_are() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn two_seconds_at_half_speed_cost_no_request_that_can_wait_for_them() {
+    let server = Server::new(1_000, Duration::from_millis(2));
+    let hitch = async {
+        sleep(11 * SECOND).await;
+        for _ in 0..200 {
+            *server.free_at.lock() += TICK / 2;
+            sleep(TICK).await;
+        }
+    };
+    let (ends, ()) = tokio::join!(offer(900, 20, |_| Arc::clone(&server).call(1, SECOND * 17 / 10)), hitch);
+    assert_eq!(served(&ends).len(), ends.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_store_gets_enough_requests_to_fill_its_batches() {
+    // Each batch takes 100 ms, however large it is, and 2 ms for each request.
+    let (server, (sender, mut waiting)) = (Server::new(1, Duration::ZERO), tokio::sync::mpsc::unbounded_channel());
+    tokio::spawn(async move {
+        let mut batch: Vec<oneshot::Sender<()>> = Vec::new();
+        while waiting.recv_many(&mut batch, usize::MAX).await > 0 {
+            sleep(Duration::from_millis(100 + 2 * batch.len() as u64)).await;
+            batch.drain(..).for_each(|done| _ = done.send(()));
+        }
+    });
+    let call = |_| {
+        let (server, sender) = (Arc::clone(&server), sender.clone());
+        let work = async move {
+            let (done, answer) = oneshot::channel();
+            sender.send(done).expect("it runs");
+            answer.await.expect("answered");
+        };
+        async move { server.call_with(1, 5 * SECOND, work).await }
+    };
+    let ends = offer(200, 40, call).await;
+    assert_eq!(served(&ends).len(), ends.len());
+}
+
+#[tokio::test(start_paused = true)]
 async fn requests_that_are_slow_for_no_load_are_not_limited() {
     let server = Server::new(100_000, SECOND);
     let ends = offer(300, 60, |_| Arc::clone(&server).call(1, 7 * SECOND)).await;
