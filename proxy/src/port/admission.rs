@@ -104,7 +104,6 @@ pub fn sheds(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Inst
 /// Decides about a call with these headers that is read `now`.
 pub fn decide(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Instant) -> Decision {
     let (allowed, flow) = (allowed(shared, headers), || origin.flow(shared, headers));
-    origin.budget.note_call(true);
     let arrived = origin.budget.behind_since().map_or(now, |since| since.min(now));
     let deadline = arrived + allowed;
     if now - arrived > allowed / BACKLOG_SHARE {
@@ -119,7 +118,6 @@ pub fn decide(shared: &Shared, origin: Origin<'_>, headers: &HeaderMap, now: Ins
         }
     }
     if let Some(slot) = shared.admission.try_enter(now, deadline) {
-        origin.budget.note_call(false);
         return Decision::Begin(slot);
     }
     match shared.admission.queue(flow(), now, deadline, shared.in_flight.is_nearly_full()) {

@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use braid_store_client::admission::Flow;
@@ -21,8 +21,6 @@ use tokio::time::Instant;
 
 /// Bytes per poll: some 2,600 keep-alives.
 const POLL_BYTES: usize = 64 << 10;
-/// The same while its calls only join a queue. Every step of a call in progress waits for one such poll, so they had better be short.
-const QUEUED_POLL_BYTES: usize = 16 << 10;
 /// A poll may read this many times as much of calls that are refused at once.
 const DROPPED_FACTOR: usize = 8;
 /// Size of the smallest request with its cancellation: a HEADERS frame with three fields from HTTP/2's table, and a reset.
@@ -39,8 +37,6 @@ pub struct PollBudget(Arc<Reading>);
 struct Reading {
     /// Bytes in the current poll.
     bytes: AtomicUsize,
-    /// Whether the last call had to wait.
-    is_queued: AtomicBool,
     /// Calls that were read in the current poll.
     calls: Mutex<Vec<(Flow, usize)>>,
     /// See [`PollBudget::behind_since`].
@@ -78,16 +74,6 @@ impl PollBudget {
         self.0.bytes.store(left, Ordering::Relaxed);
     }
 
-    /// A call has been read, and has to wait or not.
-    pub fn note_call(&self, is_queued: bool) {
-        self.0.is_queued.store(is_queued, Ordering::Relaxed);
-    }
-
-    fn is_used_up(&self) -> bool {
-        let most = if self.0.is_queued.load(Ordering::Relaxed) { QUEUED_POLL_BYTES } else { POLL_BYTES };
-        self.0.bytes.load(Ordering::Relaxed) >= most
-    }
-
     fn set_behind(&self, is_behind: bool) {
         if self.behind_since().is_some() != is_behind {
             self.0.behind.send_replace(is_behind.then(Instant::now));
@@ -122,7 +108,7 @@ impl<S> ReadLimited<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for ReadLimited<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.budget.is_used_up() {
+        if self.budget.0.bytes.load(Ordering::Relaxed) >= POLL_BYTES {
             self.budget.set_behind(true);
             context.waker().wake_by_ref();
             return Poll::Pending;

@@ -40,6 +40,8 @@ const BATCH_TIME_MAX: Duration = Duration::from_millis(300);
 const BATCH_SHARE: u32 = 8;
 /// The part of its time for waiting that a request may be expected to need. Estimates vary, and a refusal at once is better than a late one.
 const EXPECTED_SHARE_MAX: f64 = 0.85;
+/// A request that has waited keeps at least this part of its time. With less, any hitch would waste the work on it.
+const RESERVE_SHARE: u32 = 7;
 /// The expected rate rises quickly, but takes about this long to fall: a hitch is usually over before a waiting request is too late.
 const RATE_MEMORY: Duration = Duration::from_secs(8);
 const RATE_WEIGHT: f64 = 1.0 / 3.0;
@@ -231,7 +233,7 @@ impl Limit {
     pub fn last_start(&self, now: Instant, deadline: Instant) -> Instant {
         let left = deadline - now;
         let reserve = (self.took * 2).max(left / 2).min(left - left / 8);
-        now + left - reserve.min(self.horizon * PASSED_HORIZONS)
+        now + left - reserve.min((self.horizon * PASSED_HORIZONS).max(left / RESERVE_SHARE))
     }
 
     /// Whether a request has less time left than even few have lately needed. If such requests began, none would be served, and the horizon
