@@ -2,7 +2,7 @@
 //! ([`braid_proxy::port::guard`]).
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
+use braid_proto::elections::reach;
 use braid_proxy::paths;
 use braid_proxy::port::guard;
 use braid_proxy::port::serve::arrivals::Arrivals;
@@ -38,8 +39,8 @@ pub use bind::share_ports;
 use handshakes::Handshakes;
 
 /// How often to probe an idle connection, and how long to wait for the response.
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
-const KEEPALIVE_WAIT: Duration = Duration::from_secs(20);
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
+const KEEPALIVE_WAIT: Duration = Duration::from_secs(10);
 /// Receive windows of HTTP/2. With the default of 64 KiB, a request of 1.5 MiB would stop and wait two dozen times.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
@@ -134,6 +135,18 @@ impl Ports {
         self.bound.iter().map(|port| port.url.clone()).collect()
     }
 
+    /// Where this process itself reaches the ports.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        let local = |address: SocketAddr| match (address.ip().is_unspecified(), address.is_ipv4()) {
+            (false, _) => vec![address],
+            (true, true) => vec![(Ipv4Addr::LOCALHOST, address.port()).into()],
+            (true, false) => {
+                vec![(Ipv6Addr::LOCALHOST, address.port()).into(), (Ipv4Addr::LOCALHOST, address.port()).into()]
+            }
+        };
+        self.bound.iter().flat_map(Port::addresses).flat_map(local).collect()
+    }
+
     /// The TLS acceptor, for binding the ports again.
     pub fn tls(&self) -> Option<Acceptor> {
         self.bound.iter().find_map(|port| port.tls.clone())
@@ -218,7 +231,7 @@ async fn serve(
     let server = Server::builder()
         .accept_http1(true)
         .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
-        .http2_keepalive_timeout(Some(KEEPALIVE_WAIT))
+        .http2_keepalive_timeout(Some(reach(KEEPALIVE_WAIT)))
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         // After this process has been frozen for a moment, it reads all the requests that callers have cancelled in the meantime. Their

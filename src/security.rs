@@ -18,13 +18,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::pb::{CertificateEnd, ClientBound, Guards};
-use braid_proto::service::BoxFuture;
 use braid_proto::{certificate, limits_reached};
 use braid_tls::{
     Acceptor, Allowed, Credentials, Dialler, File, Identity, LoadError, Loaded, Protocol, ProtocolError, Settings,
 };
-use braid_world::world::{self, Dial};
-use tonic::transport::{Channel, Endpoint, Error};
+use braid_world::world;
 use tracing::{error, warn};
 
 use crate::args::groups::{ClientArgs, ProcessArgs};
@@ -180,7 +178,7 @@ impl Security {
                  --peer-tls-optional once all of them have https:// addresses"
             );
         }
-        world::dial_with(Dialling(Dialler::new(self.peers.clone()).with_plain(self.plain_peers)));
+        world::dial_with(Dialler::new(self.peers.clone()).with_plain(self.plain_peers));
         if self.all().next().is_none() {
             return;
         }
@@ -232,18 +230,6 @@ impl Security {
 /// An acceptor that reports to the health checks when there are too many handshakes at once.
 fn acceptor(credentials: Arc<Credentials>) -> Acceptor {
     Acceptor::new(credentials).when_full(|| _ = limits_reached::reached(ClientBound::Handshakes))
-}
-
-struct Dialling(Dialler);
-
-impl Dial for Dialling {
-    fn connect(&self, endpoint: Endpoint) -> BoxFuture<Result<Channel, Error>> {
-        self.0.connect(endpoint)
-    }
-
-    fn connect_lazily(&self, endpoint: Endpoint) -> Channel {
-        self.0.connect_lazily(&endpoint)
-    }
 }
 
 fn file(flag: &'static str, path: &Option<PathBuf>) -> Option<File> {

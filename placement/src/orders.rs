@@ -1,10 +1,8 @@
-//! Orders from placement to stores, and the connections for them. Tests implement the trait with stores of their own.
+//! Orders from placement to stores. Tests implement the trait with stores of their own.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
-use braid_proto::elections::reach;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
@@ -12,16 +10,13 @@ use braid_proto::pb::{
     MergeRegionResponse, RegionRequest, RegionResponse, RequestFrame, SplitRegionRequest, SplitRegionResponse, Store,
     TaggedRequest, TransferLeaderRequest, TransferLeaderResponse,
 };
+use braid_proto::pool::{Link, Peer, Who};
 use braid_proto::service::BoxFuture;
-use braid_world::world;
-use parking_lot::Mutex;
-use tonic::transport::{Channel, Endpoint};
+use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 /// The first regions of a large cluster exceed gRPC's default of 4 MiB. So can a response with two regions whose boundaries are very long.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Connecting takes one round trip. A store that needs longer is down.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A store could not be reached, or has not answered. It may still have carried out the order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,38 +94,23 @@ pub trait StoreOrders: Send + Sync + 'static {
     fn ask_replica(&self, store: &Store, cluster: ClusterId, request: RegionRequest) -> Answer<RegionResponse>;
 }
 
-/// Orders over gRPC. Keeps one connection per address.
-#[derive(Debug, Default)]
-pub struct GrpcOrders {
-    channels: Mutex<HashMap<String, Channel>>,
-}
+/// Orders over gRPC, to the stores of this cluster.
+#[derive(Debug)]
+pub struct GrpcOrders(pub ClusterId);
 
 impl GrpcOrders {
-    fn client(&self, store: &Store) -> Result<RegionStoreClient<Channel>, NoAnswer> {
-        let mut channels = self.channels.lock();
-        let channel = match channels.get(&store.peer_addr) {
-            Some(channel) => channel.clone(),
-            None => {
-                let endpoint = Endpoint::from_shared(format!("http://{}", store.peer_addr))
-                    .map_err(|error| NoAnswer::new(StoreId(store.id), error.to_string()))?;
-                let channel = world::connect_lazily(endpoint.connect_timeout(reach(CONNECT_TIMEOUT)).tcp_nodelay(true));
-                channels.insert(store.peer_addr.clone(), channel.clone());
-                channel
-            }
-        };
-        let client = RegionStoreClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(client.max_encoding_message_size(MESSAGE_BYTES_MAX))
+    fn client(&self, store: &Store, patience: Duration) -> RegionStoreClient<Link> {
+        let link = Peer::at(&store.peer_addr).link().to(Who::Store(self.0, StoreId(store.id)));
+        let client = RegionStoreClient::new(link.until(Instant::now() + patience));
+        client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
 
 macro_rules! orders {
     ($($name:ident($request:ty) -> $response:ty;)*) => {
         $(fn $name(&self, store: &Store, request: $request, patience: Duration) -> Answer<$response> {
-            let (id, client) = (StoreId(store.id), self.client(store));
-            Box::pin(async move {
-                let mut client = client?;
-                in_time(id, patience, client.$name(request)).await
-            })
+            let (id, mut client) = (StoreId(store.id), self.client(store, patience));
+            Box::pin(async move { in_time(id, patience, client.$name(request)).await })
         })*
     };
 }
@@ -145,17 +125,17 @@ impl StoreOrders for GrpcOrders {
     }
 
     fn ask_replica(&self, store: &Store, cluster: ClusterId, request: RegionRequest) -> Answer<RegionResponse> {
-        let (id, client) = (StoreId(store.id), self.client(store));
         let patience = Duration::from_millis(request.timeout_ms.into());
+        let (id, client) = (StoreId(store.id), self.client(store, patience));
         let requests = vec![TaggedRequest { id: 1, request: Some(request) }];
         let frame = RequestFrame { cluster_id: cluster.0, to_store: id.0, requests, ..Default::default() };
-        Box::pin(async move { in_time(id, patience, serve_one(client?, frame)).await })
+        Box::pin(async move { in_time(id, patience, serve_one(client, frame)).await })
     }
 }
 
 /// Opens a stream for a frame with one request. Reads it to its end, so that it need not be reset.
 async fn serve_one(
-    mut client: RegionStoreClient<Channel>,
+    mut client: RegionStoreClient<Link>,
     frame: RequestFrame,
 ) -> Result<Response<RegionResponse>, Status> {
     let mut frames = client.serve(futures::stream::iter([frame])).await?.into_inner();

@@ -133,7 +133,8 @@ impl Placement {
         addresses: AddressBook,
     ) -> Result<Self, PlacementError> {
         let others = Arc::new(GrpcOthers::new(config.cluster_id, addresses));
-        Self::open_with(config, transport, Arc::new(GrpcOrders::default()), others, Tuning::default()).await
+        let orders = Arc::new(GrpcOrders(config.cluster_id));
+        Self::open_with(config, transport, orders, others, Tuning::default()).await
     }
 
     async fn open_with(

@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::elections::reach;
 use crate::pb::bundle_client::BundleClient;
 use crate::pb::{DescribeRequest, Guard, GuardKind, Guards};
+use crate::pool::Link;
 
 /// Time limit for an answer without revocation lists.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,9 +50,9 @@ pub fn question(with_revoked: bool) -> Request<DescribeRequest> {
 ///
 /// # Errors
 /// If it does not answer.
-pub async fn ask(channel: Channel, question: Request<DescribeRequest>) -> Result<Option<Guards>, Status> {
+pub async fn ask(link: Link, question: Request<DescribeRequest>) -> Result<Option<Guards>, Status> {
     let limit = if question.get_ref().with_revoked { TIMEOUT_WITH_REVOKED } else { reach(TIMEOUT) };
-    let mut client = BundleClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = BundleClient::new(link).max_decoding_message_size(ANSWER_BYTES_MAX);
     let answer = tokio::time::timeout(limit, Box::pin(client.describe(question))).await;
     match answer.map_err(|_| Status::deadline_exceeded("no answer"))? {
         Ok(answer) => {

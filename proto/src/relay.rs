@@ -18,6 +18,11 @@ pub fn wrap<B>(request: &mut Request<B>, target: HeaderValue) {
     request.headers_mut().insert(TARGET, target);
 }
 
+/// Whether a call is to be passed on.
+pub fn is_wrapped<B>(request: &Request<B>) -> bool {
+    request.headers().contains_key(TARGET)
+}
+
 /// Undoes [`wrap`], and returns the target's address. `None`: the call was not wrapped. A call is passed on once at most, because this
 /// removes the target.
 pub fn unwrap<B>(request: &mut Request<B>) -> Option<String> {

@@ -23,11 +23,11 @@ use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_client::PlacementClient;
 use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{MemberRequest, NumberAnswer, NumberRequest, StatusRequest};
+use braid_proto::pool::Peer;
 use braid_store::{Condition, Store};
 use braid_world::world;
 use tokio_stream::Stream;
 use tonic::codegen::Service as _;
-use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status, Streaming};
 
 /// Time limit for the leading member's response.
@@ -75,10 +75,8 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
         }
     };
     // An idle group does not notice that its leader has gone.
-    let asked = async {
-        let endpoint = Endpoint::from_shared(format!("http://{leader}")).map_err(|error| error.to_string())?;
-        refusal(SequencerClient::new(world::connect_lazily(endpoint)).number(question(cluster_id))).await
-    };
+    let mut sequencer = SequencerClient::new(Peer::at(&leader).link());
+    let asked = refusal(sequencer.number(question(cluster_id)));
     match tokio::time::timeout(PATIENCE, asked).await {
         Ok(Ok(None)) => Ok(()),
         _ => Err(format!("placement's leader at {leader} does not answer")),

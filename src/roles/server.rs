@@ -15,6 +15,7 @@ use braid_member::folder::{Folder, STORE};
 use braid_member::meeting::claim;
 use braid_member::registration::{self, Registered, copied, refused};
 use braid_placement_client::PlacementClient;
+use braid_proto::pool::Peer;
 use tracing::info;
 
 use super::links::Links;
@@ -43,8 +44,8 @@ struct Server {
 }
 
 /// Runs until a signal or a failure.
-pub async fn run(args: ServerArgs) -> Result<ExitCode> {
-    let settings = args.member.settings();
+pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
+    let settings = member::recall(&mut args.member);
     let listed = MemberList::of(&settings)?;
     // It is read again once all members are known: until then wrong flags change nothing.
     member::layout(&args.member.bootstrap, listed.first_members())?;
@@ -77,6 +78,7 @@ pub async fn run(args: ServerArgs) -> Result<ExitCode> {
     let settled = member::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
     let Some(Settled { membership, ports: peer_ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
+    let _own = Peer::own(&membership.me().url.addr, peer_ports.addresses());
     let fabric = Arc::new(Fabric::new(membership.cluster_id, args.storage.transport()));
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
     let mut member = Member::open(

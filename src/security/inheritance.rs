@@ -7,24 +7,22 @@
 //!
 //! A guard is replaced, but never dropped: the folder has those of the flags too, so a cluster stays closed when a flag is forgotten.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use braid_member::folder::{self, Folder};
-use braid_member::identify;
 use braid_placement_client::CLUSTER_KEY;
 use braid_proto::elections::reach;
 use braid_proto::guards;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Guard, GuardKind, Guards};
+use braid_proto::pool::Peer;
 use braid_tls::error_text;
 use futures::future::join_all;
 use prost::Message as _;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use super::Security;
@@ -51,13 +49,13 @@ pub struct Inheritance {
     is_new: bool,
     /// Once it is known, members of other clusters refuse the questions.
     cluster: Option<ClusterId>,
-    /// Connections to the members that have answered last time.
-    channels: BTreeMap<String, Channel>,
 }
 
 /// What the members have said, in the order of their addresses.
 #[derive(Default)]
 struct Answers {
+    /// Those that have answered.
+    members: Vec<String>,
     guards: Vec<Guards>,
     /// Why the others have not answered.
     failures: Vec<String>,
@@ -74,7 +72,6 @@ impl Inheritance {
             is_saved: security.guards(false) == Guards::default(),
             is_new: folder.is_none_or(|folder| folder.identity().is_none()),
             cluster: folder.and_then(|folder| folder.identity()?.cluster_id()),
-            channels: BTreeMap::new(),
         };
         let Some(folder) = folder.filter(|_| !this.wanted.is_empty()) else { return Ok(this) };
         let mut recall = || {
@@ -151,8 +148,7 @@ impl Inheritance {
         members.dedup();
         let mut answers = self.ask_all(&members, false, limit).await;
         if choose(&self.wanted, &self.held, &answers.guards).iter().any(lacks_contents) {
-            let answering: Vec<String> = self.channels.keys().cloned().collect();
-            answers = self.ask_all(&answering, true, Duration::MAX).await;
+            answers = self.ask_all(&answers.members, true, Duration::MAX).await;
             if !answers.failures.is_empty() {
                 return Ok(Some(answers.failures.join("; ")));
             }
@@ -168,19 +164,16 @@ impl Inheritance {
         Ok(None)
     }
 
-    async fn ask_all(&mut self, members: &[String], with_revoked: bool, limit: Duration) -> Answers {
-        let (known, cluster) = (std::mem::take(&mut self.channels), self.cluster);
+    async fn ask_all(&self, members: &[String], with_revoked: bool, limit: Duration) -> Answers {
         let asked = members.iter().map(|member| {
-            let channel = known.get(member).cloned().map_or_else(|| identify::connect(member), Ok);
             let mut question = guards::question(with_revoked);
-            if let Some(cluster) = cluster {
+            if let Some(cluster) = self.cluster {
                 question.metadata_mut().insert(CLUSTER_KEY, cluster.to_string().parse().expect("an id is ASCII"));
             }
             async move {
-                let channel = channel?;
-                let answer = timeout(limit, guards::ask(channel.clone(), question)).await;
+                let answer = timeout(limit, guards::ask(Peer::at(member).link(), question)).await;
                 match answer.map_err(|_| "no answer".to_owned())? {
-                    Ok(guards) => Ok((channel, guards.unwrap_or_default())),
+                    Ok(guards) => Ok(guards.unwrap_or_default()),
                     Err(status) => Err(error_text::of_call(&status).unwrap_or_else(|| status.message().to_owned())),
                 }
             }
@@ -188,8 +181,8 @@ impl Inheritance {
         let mut answers = Answers::default();
         for (member, answer) in members.iter().zip(join_all(asked).await) {
             match answer {
-                Ok((channel, guards)) => {
-                    self.channels.insert(member.clone(), channel);
+                Ok(guards) => {
+                    answers.members.push(member.clone());
                     answers.guards.push(guards);
                 }
                 Err(why) => answers.failures.push(format!("{member}: {why}")),

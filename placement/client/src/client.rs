@@ -23,6 +23,8 @@ use braid_proto::pb::{
     ProxyHeartbeatRequest, ProxyHeartbeatResponse, RegisterStoreRequest, RegisterStoreResponse, RouteRequest,
     RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
+use braid_proto::pool::door::CLUSTER_KEY;
+use braid_proto::pool::{Link, Peer};
 use braid_world::world;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -34,11 +36,7 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::detours::Detours;
 use crate::faces::{Faces, Leader};
-use crate::link::Link;
 use crate::members::Members;
-
-/// Metadata key for the caller's cluster. Processes of other clusters refuse the call.
-pub const CLUSTER_KEY: &str = "braid-cluster";
 
 /// Time limit for one member's answer before another one is tried, or half of the remaining time if that is longer.
 const ATTEMPT: Duration = Duration::from_secs(2);
@@ -79,7 +77,7 @@ enum Repeat {
     IfNotDone,
 }
 
-/// A client of placement. Cheap to share; connects when it is first used.
+/// A client of placement. Cheap to share.
 pub struct PlacementClient {
     state: Mutex<State>,
     detours: Arc<Detours>,
@@ -133,13 +131,11 @@ impl PlacementClient {
     /// # Panics
     /// If `endpoints` is empty.
     pub fn new(endpoints: Vec<String>) -> Self {
-        let detours = Arc::<Detours>::default();
-        detours.know(&endpoints);
         let (members, faces) = (Members::new(endpoints), Faces::default());
         let state = State { members, faces, cluster: ClusterId::INVALID };
         Self {
             state: Mutex::new(state),
-            detours,
+            detours: Arc::default(),
             answers: AtomicU64::new(0),
             leader: watch::Sender::new(0),
             life: world::draw().max(1),
@@ -148,8 +144,9 @@ impl PlacementClient {
         }
     }
 
-    /// Sets the cluster of this process. From now on, answers from other clusters are ignored.
+    /// Sets the cluster of this process. From now on, answers from other clusters are ignored, and its members stay connected.
     pub fn belong_to(&self, cluster: ClusterId) {
+        self.detours.know(&self.endpoints());
         let mut state = self.state.lock();
         state.cluster = cluster;
         state.faces.belong_to(cluster);
@@ -157,7 +154,7 @@ impl PlacementClient {
 
     /// The clusters of all endpoints that answer now and belong to one.
     pub async fn clusters(&self) -> Vec<ClusterId> {
-        let channels = self.endpoints().into_iter().filter_map(|member| self.channel_to(&member).ok());
+        let channels = self.endpoints().into_iter().map(|member| self.channel_to(&member));
         let asked: JoinSet<_> = channels.map(|channel| timeout(reach(WORD), header_of(channel))).collect();
         let headers = asked.join_all().await.into_iter().filter_map(|header| header.ok().flatten());
         headers.map(|header| ClusterId(header.cluster_id)).filter(|cluster| cluster.is_valid()).collect()
@@ -244,24 +241,15 @@ impl PlacementClient {
         Box::pin(self.call(Repeat::IfNotDone, deadline, send, |response| response.header.as_ref())).await
     }
 
-    /// The member to ask next and a channel to it, connected when it is first used.
-    ///
-    /// # Errors
-    /// If the member's address is invalid. Then another member is next.
-    pub(crate) fn channel(&self) -> Result<(String, Link), String> {
+    /// The member to ask next, and a channel to it.
+    pub(crate) fn channel(&self) -> (String, Link) {
         let target = self.state.lock().members.target().to_owned();
-        match self.channel_to(&target) {
-            Ok(channel) => Ok((target, channel)),
-            Err(why) => {
-                self.failed(&target);
-                Err(why)
-            }
-        }
+        let channel = self.channel_to(&target);
+        (target, channel)
     }
 
-    /// A channel to one member, connected when it is first used.
-    fn channel_to(&self, member: &str) -> Result<Link, String> {
-        self.detours.link(member, self.detours.via(member).as_deref())
+    fn channel_to(&self, member: &str) -> Link {
+        Peer::through(member, self.detours.via(member).as_deref()).link()
     }
 
     /// How this process gets around broken links.
@@ -294,6 +282,10 @@ impl PlacementClient {
 
     /// `member` has refused a call because it does not lead. It has named `leader`, which is empty if it does not know the leader.
     pub(crate) fn refused(&self, member: &str, leader: &str) {
+        if leader == member {
+            // Most likely the connection leads to a member that had the leader's IP address before.
+            Peer::at(member).reconnect();
+        }
         self.state.lock().members.refused(member, leader);
     }
 
@@ -307,7 +299,7 @@ impl PlacementClient {
     /// # Errors
     /// If it belongs to another cluster.
     fn see(&self, member: &str, header: &PlacementHeader) -> Result<(), String> {
-        self.state.lock().faces.see(member, header)?;
+        self.state.lock().faces.see(member, header).inspect_err(|_| Peer::at(member).reconnect())?;
         if !header.refused && header.leader != 0 {
             self.leader.send_if_modified(|known| std::mem::replace(known, header.leader) != header.leader);
         }
@@ -319,8 +311,7 @@ impl PlacementClient {
 
     /// Asks the process at `member` who it is. Returns an error message if it belongs to another cluster.
     pub(crate) async fn stranger(&self, member: &str) -> Option<String> {
-        let channel = self.channel_to(member).ok()?;
-        let header = timeout(reach(WORD), header_of(channel)).await.ok()??;
+        let header = timeout(reach(WORD), header_of(self.channel_to(member))).await.ok()??;
         self.see(member, &header).err()
     }
 
@@ -337,39 +328,37 @@ impl PlacementClient {
         let mut pause = PAUSE;
         let mut tries = 0;
         loop {
-            let last = match self.channel() {
-                Ok((member, channel)) => match self.attempt(repeat, deadline, &member, send(channel.clone())).await {
-                    Ok(response) => {
-                        let header = header(&response);
-                        if let Err(why) = header.map_or(Ok(()), |header| self.see(&member, header)) {
-                            self.failed(&member);
-                            why
-                        } else if let Some(refused) = header.filter(|header| header.refused) {
-                            self.refused(&member, &refused.not_leader);
-                            format!("{member} does not lead")
-                        } else {
-                            self.answers.fetch_add(1, Ordering::Relaxed);
-                            return Ok(response);
-                        }
-                    }
-                    Err(status) if status.code() == Code::Unimplemented => match self.leads(&member, channel).await {
-                        Ok(()) => return Err(ClientError::Refused(status)),
-                        Err(why) => why,
-                    },
-                    Err(status) if may_try_again(repeat, &status) => {
-                        self.detours.doubt(&member);
+            let (member, channel) = self.channel();
+            let last = match self.attempt(repeat, deadline, &member, send(channel.clone().until(deadline))).await {
+                Ok(response) => {
+                    let header = header(&response);
+                    if let Err(why) = header.map_or(Ok(()), |header| self.see(&member, header)) {
                         self.failed(&member);
-                        format!("{member}: {}", explain(&status))
+                        why
+                    } else if let Some(refused) = header.filter(|header| header.refused) {
+                        self.refused(&member, &refused.not_leader);
+                        format!("{member} does not lead")
+                    } else {
+                        self.answers.fetch_add(1, Ordering::Relaxed);
+                        return Ok(response);
                     }
-                    Err(status) => match self.refused_by_stranger(&member, &status).await {
-                        Some(why) => {
-                            self.failed(&member);
-                            why
-                        }
-                        None => return Err(ClientError::Refused(status)),
-                    },
+                }
+                Err(status) if status.code() == Code::Unimplemented => match self.leads(&member, channel).await {
+                    Ok(()) => return Err(ClientError::Refused(status)),
+                    Err(why) => why,
                 },
-                Err(why) => why,
+                Err(status) if may_try_again(repeat, &status) => {
+                    self.detours.doubt(&member);
+                    self.failed(&member);
+                    format!("{member}: {}", explain(&status))
+                }
+                Err(status) => match self.refused_by_stranger(&member, &status).await {
+                    Some(why) => {
+                        self.failed(&member);
+                        why
+                    }
+                    None => return Err(ClientError::Refused(status)),
+                },
             };
             tries += 1;
             let endpoints = self.endpoints();
@@ -464,9 +453,8 @@ impl PlacementClient {
         loop {
             let mut asked = JoinSet::new();
             for member in self.endpoints().into_iter().filter(|member| member != silent) {
-                if let Ok(channel) = self.channel_to(&member) {
-                    asked.spawn(async move { (member, timeout(reach(WORD), header_of(channel)).await.ok().flatten()) });
-                }
+                let channel = self.channel_to(&member);
+                asked.spawn(async move { (member, timeout(reach(WORD), header_of(channel)).await.ok().flatten()) });
             }
             while let Some(answer) = asked.join_next().await {
                 let Ok((member, Some(header))) = answer else { continue };
@@ -495,8 +483,9 @@ async fn header_of(channel: Link) -> Option<PlacementHeader> {
     Grpc::new(channel).get_status(StatusRequest {}).await.ok()?.into_inner().header
 }
 
-/// The error for an address where no placement member listens.
+/// No placement member has answered at `address`: drops the connection, and returns the error.
 pub(crate) fn no_member(address: &str) -> String {
+    Peer::at(address).reconnect();
     format!(
         "the process at {address} is not a placement member: use the addresses where placement's members listen for other \
          processes (their --listen-peer-urls), not those for clients"

@@ -13,15 +13,14 @@ mod client;
 mod detours;
 mod faces;
 pub mod holes;
-mod link;
 mod members;
 mod numbers;
 mod numbers_core;
 mod reporter;
 
-pub use client::{CLUSTER_KEY, ClientError, PlacementClient};
+pub use braid_proto::pool::door::CLUSTER_KEY;
+pub use client::{ClientError, PlacementClient};
 pub use detours::Detours;
-pub use link::Link;
 pub use numbers::{Done, Numbers, NumbersConfig};
 pub use numbers_core::{Block, NumberError};
 pub use reporter::report_steps;

@@ -22,6 +22,7 @@ use std::time::Duration;
 use braid_proto::elections;
 use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
+use braid_proto::pool::Link;
 use braid_proto::service::NumberService;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
@@ -31,7 +32,6 @@ use tonic::{Code, Streaming};
 
 use crate::client::{DOUBT, PlacementClient, explain, no_member};
 use crate::holes;
-use crate::link::Link;
 use crate::numbers_core::{Answered, Block, Core, Next, NumberError};
 
 /// Receives the result of a request. Runs on the thread that got the answer, so it must not block.
@@ -430,7 +430,10 @@ impl Numbers {
         }
         let (member, channel) = match stream {
             Some(open) => (open.member.clone(), None),
-            None => self.placement.channel().map(|(member, channel)| (member, Some(channel)))?,
+            None => {
+                let (member, channel) = self.placement.channel();
+                (member, Some(channel))
+            }
         };
         let via = detours.via(&member);
         let exchange = async {

@@ -7,10 +7,9 @@ use axum::middleware::{self, Next};
 use axum::response::Response;
 use braid_host::Transport;
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
-use braid_placement_client::CLUSTER_KEY;
 use braid_proto::id::ClusterId;
+use braid_proto::pool::door;
 use tokio::runtime::Handle;
-use tonic::Status;
 use tonic::service::Routes;
 
 /// The raft transport of a process.
@@ -56,23 +55,17 @@ impl Fabric {
         Routes::new(self.raft.clone().into_server())
     }
 
-    /// Makes `routes` refuse the processes of other clusters.
+    /// Makes `routes` refuse calls that are meant for another process, or come too late.
     pub fn guard(&self, routes: Routes) -> Routes {
-        let ours = self.cluster_id;
-        let refuse = middleware::from_fn(move |request, next| refuse_other_clusters(ours, request, next));
+        let (ours, hosts) = (self.cluster_id, self.registry.clone());
+        let refuse = middleware::from_fn(move |request, next| checked(ours, hosts.clone(), request, next));
         Routes::from(routes.into_axum_router().layer(refuse))
     }
 }
 
-/// Refuses requests of processes from another cluster. One of that cluster's members once had this address. The caller then tries the next
-/// address.
-async fn refuse_other_clusters(ours: ClusterId, request: Request, next: Next) -> Response {
-    let named = request.headers().get(CLUSTER_KEY).and_then(|name| name.to_str().ok());
-    match named.filter(|named| *named != ours.to_string()) {
-        None => next.run(request).await,
-        Some(theirs) => {
-            tracing::warn!(theirs, %ours, "refused a process that expects a member of another cluster here");
-            Status::unavailable(format!("this process belongs to cluster {ours}, the caller to {theirs}")).into_http()
-        }
+async fn checked(ours: ClusterId, hosts: LocalRegistry, request: Request, next: Next) -> Response {
+    match door::refusal(&request, ours, |domain, id| hosts.get(domain, id).is_some()) {
+        Some(refusal) => refusal,
+        None => door::stamped(next.run(request).await),
     }
 }

@@ -9,9 +9,8 @@ use braid_proto::pb::meeting_client::MeetingClient;
 use braid_proto::pb::meeting_server::{Meeting, MeetingServer};
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::{MeetRequest, MeetResponse, MemberRequest};
+use braid_proto::pool::{Link, Peer};
 use braid_tls::error_text;
-use braid_world::world;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::admission::Reply;
@@ -36,37 +35,36 @@ impl Meeting for IdentityService {
     }
 }
 
-/// A connection to `addr`, made on first use.
-///
-/// # Errors
-/// `addr` is not an address.
-pub fn connect(addr: &str) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|error| error.to_string())?;
-    Ok(world::connect_lazily(endpoint.tcp_nodelay(true)))
-}
-
 /// Asks which member runs at `addr`, for at most `timeout`, or longer if a longer heartbeat interval says that servers are far apart. A
 /// process of an older version can only confirm that it belongs to `cluster`.
+///
+/// The connection is a new one, because a name may lead to another process by now.
 pub async fn ask(addr: &str, request: MeetRequest, cluster: ClusterId, timeout: Duration) -> Reply {
-    match connect(addr) {
-        Ok(channel) => ask_on(channel, request, cluster, timeout).await,
-        Err(error) => Reply::Unreachable(error),
-    }
+    let asked = async {
+        match Peer::at(addr).connect().await {
+            Ok(link) => ask_on(link, request, cluster).await,
+            Err(error) => unreachable(&error),
+        }
+    };
+    within(timeout, asked).await
 }
 
-/// Like [`ask`], on an existing connection.
-pub async fn ask_on(channel: Channel, request: MeetRequest, cluster: ClusterId, timeout: Duration) -> Reply {
-    let asked = tokio::time::timeout(reach(timeout), ask_without_timeout(channel, request, cluster));
+/// The reply, if it comes within `timeout`.
+pub async fn within(timeout: Duration, asked: impl Future<Output = Reply>) -> Reply {
+    let asked = tokio::time::timeout(reach(timeout), asked);
     asked.await.unwrap_or_else(|_| Reply::Unreachable("no answer".to_owned()))
 }
 
-async fn ask_without_timeout(channel: Channel, request: MeetRequest, cluster: ClusterId) -> Reply {
+fn unreachable(error: &dyn std::error::Error) -> Reply {
+    Reply::Unreachable(error_text::of_call(error).unwrap_or_else(|| "no answer".to_owned()))
+}
+
+/// Like [`ask`], on an existing connection and without a time limit.
+pub async fn ask_on(channel: Link, request: MeetRequest, cluster: ClusterId) -> Reply {
     match MeetingClient::new(channel.clone()).meet(request).await {
         Ok(answer) => return Reply::Member(answer.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => {}
-        Err(status) => {
-            return Reply::Unreachable(error_text::of_call(&status).unwrap_or_else(|| "no answer".to_owned()));
-        }
+        Err(status) => return unreachable(&status),
     }
     match MembersClient::new(channel).get_member(MemberRequest { cluster_id: cluster.0 }).await {
         Ok(_) => Reply::OldVersion,

@@ -15,10 +15,10 @@ use std::time::Duration;
 use braid_host::transport::AddressBook;
 use braid_proto::pb::meeting_server::MeetingServer;
 use braid_proto::pb::{ClusterMember, Domain, MeetRequest, MeetResponse, Roll, RollMember};
+use braid_proto::pool::Peer;
 use braid_proto::url::Url;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use super::identify::{self, IdentityService};
@@ -33,9 +33,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause between two attempts to find a missing member.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// An address and a connection to it.
-type Connection = (String, Channel);
 
 /// What is known about the members' addresses.
 struct Directory {
@@ -188,11 +185,9 @@ impl Directory {
     async fn track(self: Arc<Self>, member: Member) {
         let mut announced = self.announced.subscribe();
         let mut logged = None;
-        // Checks are frequent, and each new connection may cost a handshake.
-        let mut connection = None;
         loop {
             let announced_addr = announced.borrow_and_update().get(&member.id).cloned();
-            let pause = match self.find(&member, announced_addr, &mut connection).await {
+            let pause = match self.find(&member, announced_addr).await {
                 Ok(()) => CHECK_INTERVAL,
                 Err(wrong) => {
                     if wrong.is_some() && wrong != logged {
@@ -210,14 +205,8 @@ impl Directory {
         }
     }
 
-    /// Looks for a member. `connection` is the connection where it was last found. If the member is not found, and another process is at its
-    /// address, returns a description of that.
-    async fn find(
-        &self,
-        member: &Member,
-        announced: Option<String>,
-        connection: &mut Option<Connection>,
-    ) -> Result<(), Option<String>> {
+    /// Looks for a member. If it is not found, and another process is at its address, returns a description of that.
+    async fn find(&self, member: &Member, announced: Option<String>) -> Result<(), Option<String>> {
         let (last, cluster) = (self.addr_of(member), self.membership.borrow().cluster_id.0);
         let mut tried: Vec<String> = Vec::new();
         let mut wrong = None;
@@ -227,8 +216,13 @@ impl Directory {
             if tried.contains(&addr) {
                 continue;
             }
-            match self.ask(&addr, connection).await {
-                Reply::Member(response) if response.cluster_id == cluster && response.name == member.name => {
+            let reply = self.ask(&addr).await;
+            let is_found = matches!(&reply, Reply::Member(it) if it.cluster_id == cluster && it.name == member.name);
+            if !is_found && matches!(reply, Reply::Member(_) | Reply::OldVersionMismatch(_)) {
+                Peer::at(&addr).reconnect();
+            }
+            match reply {
+                Reply::Member(_) if is_found => {
                     if addr != last {
                         info!(
                             member = member.name,
@@ -261,24 +255,13 @@ impl Directory {
         Err(wrong)
     }
 
-    async fn ask(&self, addr: &str, connection: &mut Option<Connection>) -> Reply {
+    async fn ask(&self, addr: &str) -> Reply {
         let (me, cluster) = {
             let membership = self.membership.borrow();
             (membership.me().clone(), membership.cluster_id)
         };
         let request = MeetRequest { name: me.name, cluster_id: cluster.0, member_id: me.id, peer_addr: me.url.addr };
-        let channel = match connection.take().filter(|(leads_to, _)| leads_to == addr) {
-            Some((_, channel)) => channel,
-            None => match identify::connect(addr) {
-                Ok(channel) => channel,
-                Err(error) => return Reply::Unreachable(error),
-            },
-        };
-        let met = identify::ask_on(channel.clone(), request, cluster, REPLY_TIMEOUT).await;
-        if !matches!(met, Reply::Unreachable(_)) {
-            *connection = Some((addr.to_owned(), channel));
-        }
-        met
+        identify::within(REPLY_TIMEOUT, identify::ask_on(Peer::at(addr).link(), request, cluster)).await
     }
 }
 

@@ -1,6 +1,5 @@
 //! The questions that members ask each other about themselves. Tests implement the trait with members of their own.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use braid_host::transport::AddressBook;
@@ -8,10 +7,8 @@ use braid_proto::elections::reach;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::{ChronicleCopy, Domain, JoinRequest, JoinResponse, MemberRequest, MemberResponse};
+use braid_proto::pool::{Peer, Who};
 use braid_proto::service::BoxFuture;
-use braid_world::world;
-use parking_lot::Mutex;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::membership::roll::MemberConfig;
@@ -43,60 +40,48 @@ pub trait Others: Send + Sync + 'static {
     }
 }
 
-/// Reaches members over gRPC. Connections are kept.
+/// Reaches members over gRPC.
 pub struct GrpcOthers {
     cluster_id: ClusterId,
     addresses: AddressBook,
-    /// The connection to each member, and its address.
-    channels: Mutex<HashMap<u64, (String, Channel)>>,
 }
 
 impl GrpcOthers {
     /// The members of this cluster, at their addresses in `addresses`.
     pub fn new(cluster_id: ClusterId, addresses: AddressBook) -> Self {
-        Self { cluster_id, addresses, channels: Mutex::default() }
+        Self { cluster_id, addresses }
     }
 
-    fn client(&self, member: &MemberConfig) -> Result<MembersClient<Channel>, String> {
-        let addr = self.addr_of(member);
-        let mut channels = self.channels.lock();
-        if let Some((_, channel)) = channels.get(&member.id).filter(|(known, _)| *known == addr) {
-            return Ok(MembersClient::new(channel.clone()));
-        }
-        let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|error| error.to_string())?;
-        let channel = world::connect_lazily(endpoint.connect_timeout(reach(REPLY_TIMEOUT)).tcp_nodelay(true));
-        channels.insert(member.id, (addr, channel.clone()));
-        Ok(MembersClient::new(channel))
+    fn peer(&self, member: &MemberConfig) -> Peer {
+        Peer::at(&self.addr_of(member))
     }
 }
 
 impl Others for GrpcOthers {
     fn ask(&self, member: &MemberConfig) -> BoxFuture<Says> {
-        let (client, id) = (self.client(member), member.id);
+        let (peer, id) = (self.peer(member), member.id);
+        let mut client = MembersClient::new(peer.link().to(Who::Member(self.cluster_id, id)));
         let request = MemberRequest { cluster_id: self.cluster_id.0 };
         Box::pin(async move {
-            let mut client = client?;
             let answer = tokio::time::timeout(reach(REPLY_TIMEOUT), client.get_member(request)).await;
             let answer = answer.map_err(|_| "no answer".to_owned())?.map_err(message)?.into_inner();
-            match answer.member_id == id {
-                true => Ok(answer),
-                false => Err("another member answers at this address".to_owned()),
+            if answer.member_id != id {
+                // A process of 0.2.0 does not refuse calls for others.
+                peer.reconnect();
+                return Err("another member answers at this address".to_owned());
             }
+            Ok(answer)
         })
     }
 
     fn join(&self, member: &MemberConfig, request: JoinRequest) -> BoxFuture<Option<JoinResponse>> {
-        let client = self.client(member);
-        Box::pin(async move {
-            let mut client = client.ok()?;
-            Some(tokio::time::timeout(JOIN, client.join(request)).await.ok()?.ok()?.into_inner())
-        })
+        let mut client = MembersClient::new(self.peer(member).link());
+        Box::pin(async move { Some(tokio::time::timeout(JOIN, client.join(request)).await.ok()?.ok()?.into_inner()) })
     }
 
     fn share(&self, member: &MemberConfig, copy: ChronicleCopy) -> BoxFuture<Option<ChronicleCopy>> {
-        let client = self.client(member);
+        let mut client = MembersClient::new(self.peer(member).link());
         Box::pin(async move {
-            let mut client = client.ok()?;
             Some(tokio::time::timeout(reach(SHARE), client.share_chronicle(copy)).await.ok()?.ok()?.into_inner())
         })
     }

@@ -2,72 +2,40 @@
 //!
 //! Only addresses of this cluster's members and stores are dialled. Nothing is queued here: HTTP/2's flow control reaches through.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use braid_proto::elections::reach;
+use braid_proto::pool::Peer;
 use braid_proto::relay;
 use braid_proto::service::BoxFuture;
-use braid_world::world;
-use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::server::NamedService;
-use tonic::transport::{Channel, Endpoint};
-
-/// Time limit for connecting.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a connection with calls is probed. It is closed if a probe is not answered for as long.
-const PROBE: Duration = Duration::from_secs(2);
-/// Bytes that a target may send ahead for one call.
-const CALL_WINDOW_BYTES: u32 = 1 << 20;
-/// The same for all calls. It is much larger, so that callers that do not read hold up no others.
-const WINDOW_BYTES: u32 = 256 << 20;
 
 /// See the module's documentation.
 #[derive(Clone)]
 pub struct RelayService {
     is_known: Arc<dyn Fn(&str) -> bool + Send + Sync>,
-    channels: Arc<Mutex<BTreeMap<String, Channel>>>,
 }
 
 impl RelayService {
     /// Passes calls on to the addresses that `is_known` accepts.
     pub fn new(is_known: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
-        Self { is_known: Arc::new(is_known), channels: Arc::default() }
-    }
-
-    fn channel(&self, target: &str) -> Result<Channel, Status> {
-        if !(self.is_known)(target) {
-            return Err(Status::unavailable(format!("{target:?} is neither a member nor a store of this cluster")));
-        }
-        let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(target) {
-            return Ok(channel.clone());
-        }
-        let endpoint = Endpoint::from_shared(format!("http://{target}"))
-            .map_err(|error| Status::unavailable(format!("{target:?} is not an address: {error}")))?
-            .connect_timeout(reach(CONNECT_TIMEOUT))
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(PROBE)
-            .keep_alive_timeout(reach(PROBE))
-            .initial_stream_window_size(CALL_WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES);
-        channels.retain(|address, _| (self.is_known)(address));
-        Ok(channels.entry(target.to_owned()).or_insert(world::connect_lazily(endpoint)).clone())
+        Self { is_known: Arc::new(is_known) }
     }
 
     async fn pass_on(self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
         let target = relay::unwrap(&mut request);
         let target =
             target.ok_or_else(|| Status::invalid_argument("a call that is to be passed on names no target"))?;
-        let mut channel = self.channel(&target)?;
+        if !(self.is_known)(&target) {
+            return Err(Status::unavailable(format!("{target:?} is neither a member nor a store of this cluster")));
+        }
+        let mut channel = Peer::at(&target).link();
         let failed = |error| format!("a call could not be passed on to {target}: {error}");
         poll_fn(|context| channel.poll_ready(context)).await.map_err(|error| Status::unavailable(failed(error)))?;
         // Not "unavailable", which tells the caller that the call was certainly not executed.

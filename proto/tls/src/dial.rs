@@ -5,13 +5,15 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use braid_world::world::{self, Dial, Way, Wire};
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -67,13 +69,9 @@ impl Dialler {
     ) -> impl Service<Uri, Response = TokioIo<Dialled>, Error = io::Error, Future: Send> + Send + use<> {
         // Shorter than tonic's own limit, whose error does not say that it was the connection that failed.
         let limit = endpoint.get_connect_timeout().map(|limit| limit * 9 / 10);
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(limit);
         let dialler = self.clone();
         tower::service_fn(move |uri: Uri| {
-            let connecting = dialler.clone().dial(tcp.clone(), uri);
+            let connecting = dialler.clone().look_up_and_dial(uri, limit);
             async move {
                 let Some(limit) = limit else { return connecting.await };
                 let late = || io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {limit:?}"));
@@ -82,26 +80,54 @@ impl Dialler {
         })
     }
 
-    async fn dial(self, tcp: HttpConnector, uri: Uri) -> io::Result<TokioIo<Dialled>> {
-        let host = uri.host().unwrap_or_default().to_owned();
+    async fn look_up_and_dial(self, uri: Uri, limit: Option<Duration>) -> io::Result<TokioIo<Dialled>> {
+        let host = uri.host().unwrap_or_default();
+        let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
+        let addresses = match self.socket {
+            Some(_) => Vec::new(),
+            None => world::look_up(&format!("{host}:{port}")).await?,
+        };
+        self.open(&Way { host: host.to_owned(), addresses, limit, undelivered: None }).await.map(TokioIo::new)
+    }
+
+    async fn open(&self, way: &Way) -> io::Result<Dialled> {
         let connect = || async {
             Ok::<_, io::Error>(match &self.socket {
                 Some(path) => Socket::Unix(UnixStream::connect(path).await?),
-                None => Socket::Tcp(tcp.clone().oneshot(uri.clone()).await.map_err(refused)?.into_inner()),
+                None => Socket::Tcp(tcp(way.clone()).await?),
             })
         };
         let stream = connect().await?;
-        let Some(credentials) = &self.credentials else {
-            return Ok(TokioIo::new(Dialled::Plain { stream, has_read: false }));
-        };
-        Ok(TokioIo::new(match shake_hands(credentials, &host, stream).await {
-            Ok(stream) => Dialled::Tls(Box::new(stream)),
+        let Some(credentials) = &self.credentials else { return Ok(Dialled::Plain { stream, has_read: false }) };
+        match shake_hands(credentials, &way.host, stream).await {
+            Ok(stream) => Ok(Dialled::Tls(Box::new(stream))),
             Err(error) if self.takes_plain && error_text::speaks_none(&error) => {
-                Dialled::Plain { stream: connect().await?, has_read: false }
+                Ok(Dialled::Plain { stream: connect().await?, has_read: false })
             }
-            Err(error) => return Err(explained(error)),
-        }))
+            Err(error) => Err(explained(error)),
+        }
     }
+}
+
+impl Dial for Dialler {
+    fn dial(&self, way: Way) -> Pin<Box<dyn Future<Output = io::Result<Box<dyn Wire>>> + Send>> {
+        let dialler = self.clone();
+        Box::pin(async move { Ok(Box::new(dialler.open(&way).await?) as Box<dyn Wire>) })
+    }
+}
+
+async fn tcp(Way { addresses, limit, undelivered, .. }: Way) -> io::Result<TcpStream> {
+    let known = tower::service_fn(move |_| std::future::ready(Ok::<_, io::Error>(addresses.clone().into_iter())));
+    let mut tcp = HttpConnector::new_with_resolver(known);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(limit);
+    #[cfg(target_os = "linux")]
+    tcp.set_tcp_user_timeout(undelivered);
+    let stream = tcp.oneshot(Uri::from_static("http://known")).await.map_err(refused)?.into_inner();
+    if undelivered.is_some() {
+        stream.set_zero_linger()?;
+    }
+    Ok(stream)
 }
 
 /// The operating system's own error, which is the innermost cause.
@@ -247,5 +273,41 @@ impl AsyncWrite for Dialled {
             Self::Plain { stream, .. } => Pin::new(stream).poll_shutdown(context),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Both ends of a connection whose receiver has not read, and whose sender has filled its kernel's queue.
+    async fn clogged(undelivered: Duration) -> (Box<dyn Wire>, TcpStream, usize) {
+        let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = vec![port.local_addr().unwrap()];
+        let way = Way { host: String::new(), addresses, limit: None, undelivered: Some(undelivered) };
+        let (mut ours, mut written) = (Dialler::new(None).dial(way).await.unwrap(), 0);
+        while let Ok(Ok(bytes)) = timeout(Duration::from_millis(50), ours.write(&[0; 1 << 14])).await {
+            written += bytes;
+        }
+        (ours, port.accept().await.unwrap().0, written)
+    }
+
+    #[tokio::test]
+    async fn what_is_undelivered_goes_with_its_connection() {
+        let (ours, mut theirs, written) = clogged(Duration::from_secs(600)).await;
+        drop(ours);
+        let mut read = Vec::new();
+        assert_eq!(theirs.read_to_end(&mut read).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        assert!(read.len() < written);
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_delivers_nothing_breaks() {
+        let (mut ours, _theirs, _) = clogged(Duration::from_secs(1)).await;
+        let end = timeout(Duration::from_secs(30), ours.read_u8()).await.expect("the kernel gives up");
+        assert_eq!(end.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -93,7 +93,7 @@ impl Socket {
     /// The address that it comes from; `None`: it is a Unix socket, or has disconnected.
     pub fn address(&self) -> Option<IpAddr> {
         match self {
-            Self::Tcp(stream) => stream.peer_addr().ok().map(|address| address.ip()),
+            Self::Tcp(stream) => stream.peer_addr().ok().map(|address| address.ip().to_canonical()),
             Self::Unix(_) => None,
         }
     }

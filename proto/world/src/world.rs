@@ -14,6 +14,7 @@
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::panic::Location;
 use std::path::Path;
 use std::rc::Rc;
@@ -21,10 +22,12 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tonic::transport::{Channel, Endpoint, Error};
 
 use crate::rules::Rule;
 
@@ -36,11 +39,15 @@ pub trait Simulated {
     /// A random number, which depends only on the seed.
     fn draw(&self) -> u64;
 
-    /// Connects.
-    fn connect(&self, endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>>;
+    /// See [`look_up`]. `host` has no port.
+    fn look_up(&self, host: &str) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
+        Box::pin(ready(Err(io::Error::other(format!("this simulation has no name {host}")))))
+    }
 
-    /// Connects when the connection is first used.
-    fn connect_lazily(&self, endpoint: Endpoint) -> Channel;
+    /// See [`dial`].
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
+        Box::pin(ready(Err(io::Error::other(format!("this simulation has no way to {to}")))))
+    }
 
     /// See [`sync`].
     fn sync(&self, file: &File) -> io::Result<()> {
@@ -90,13 +97,28 @@ pub trait Simulated {
     }
 }
 
-/// Replaces plain connections between processes, for example by TLS.
-pub trait Dial: Send + Sync {
-    /// Connects.
-    fn connect(&self, endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>>;
+/// A connection.
+pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 
-    /// Connects when the connection is first used.
-    fn connect_lazily(&self, endpoint: Endpoint) -> Channel;
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
+
+/// Where and how to connect.
+#[derive(Clone, Debug)]
+pub struct Way {
+    /// The name that a certificate must have.
+    pub host: String,
+    /// Any of these will do.
+    pub addresses: Vec<SocketAddr>,
+    /// Time limit for connecting, of which each address gets a share.
+    pub limit: Option<Duration>,
+    /// If set, the connection breaks when bytes stay undelivered for so long, and discards those that are left when it is dropped (rule P4).
+    pub undelivered: Option<Duration>,
+}
+
+/// Makes a machine's connections to other processes of its cluster.
+pub trait Dial: Send + Sync {
+    /// See [`dial`].
+    fn dial(&self, way: Way) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
 }
 
 static DIAL: OnceLock<Box<dyn Dial>> = OnceLock::new();
@@ -158,25 +180,45 @@ pub fn draw() -> u64 {
     here().map_or_else(rand::random, |simulated| simulated.draw())
 }
 
-/// Connects. The future is boxed: the body of an async function is compiled in every crate that awaits it, and this one has all of HTTP/2.
+/// The addresses of "host:port". The resolver cannot be interrupted, so it gets a thread for which the end of the process does not wait.
+///
+/// # Errors
+/// If it is not an address, or the name is unknown, or no name server answers.
+pub fn look_up(address: &str) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
+    if let Ok(literal) = address.parse() {
+        return Box::pin(ready(Ok(vec![literal])));
+    }
+    if let Some(simulated) = here() {
+        let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+        let (found, port) = (simulated.look_up(host), port.parse::<u16>().map_err(io::Error::other));
+        return Box::pin(async move {
+            let port = port?;
+            Ok(found.await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
+        });
+    }
+    // An address with an interface, such as `[fe80::1%eth0]:2380`, is understood only without its brackets.
+    let (address, (reply, answer)) = (address.replace(['[', ']'], ""), oneshot::channel());
+    let resolve = move || _ = reply.send(address.to_socket_addrs().map(Vec::from_iter));
+    let started = std::thread::Builder::new().name("look-up".to_owned()).spawn(resolve);
+    Box::pin(async move {
+        started?;
+        answer.await.map_err(io::Error::other)?
+    })
+}
+
+/// Connects. Without [`dial_with`], as in tests, it is plain TCP.
 ///
 /// # Errors
 /// If nothing answers there.
-pub fn connect(endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
-    match (here(), DIAL.get()) {
-        (Some(simulated), _) => simulated.connect(endpoint),
-        (None, Some(dial)) => dial.connect(endpoint),
-        (None, None) => Box::pin(async move { endpoint.connect().await }),
+pub async fn dial(way: Way) -> io::Result<Box<dyn Wire>> {
+    let first = *way.addresses.first().ok_or_else(|| io::Error::other(format!("{} has no address", way.host)))?;
+    let simulated = here().map(|simulated| simulated.dial(first));
+    if let Some(dialling) = simulated.or_else(|| DIAL.get().map(|dial| dial.dial(way.clone()))) {
+        return dialling.await;
     }
-}
-
-/// Connects when the connection is first used.
-pub fn connect_lazily(endpoint: Endpoint) -> Channel {
-    match (here(), DIAL.get()) {
-        (Some(simulated), _) => simulated.connect_lazily(endpoint),
-        (None, Some(dial)) => dial.connect_lazily(endpoint),
-        (None, None) => endpoint.connect_lazy(),
-    }
+    let stream = TcpStream::connect(&way.addresses[..]).await?;
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
 }
 
 /// Syncs a file, or the names in a folder. In a simulation, a power failure may undo whatever was not synced with this function.

@@ -12,9 +12,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{FollowUsersResponse, TokenKey};
-use braid_proto::service::BoxFuture;
 use braid_world::world::{self, Simulated};
-use tonic::transport::{Channel, Endpoint, Error};
 
 use super::viewer::Viewer;
 use super::*;
@@ -64,14 +62,6 @@ impl Simulated for Machine {
 
     fn draw(&self) -> u64 {
         7
-    }
-
-    fn connect(&self, _: Endpoint) -> BoxFuture<Result<Channel, Error>> {
-        unreachable!("the test itself is placement")
-    }
-
-    fn connect_lazily(&self, _: Endpoint) -> Channel {
-        unreachable!("the test itself is placement")
     }
 }
 

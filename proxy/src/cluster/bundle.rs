@@ -13,11 +13,10 @@ use braid_proto::pb::bundle_server::Bundle;
 use braid_proto::pb::{
     DescribeRequest, DescribeResponse, HealthRequest, HealthResponse, KnownProcess, StoreListRequest, StoreState,
 };
+use braid_proto::pool::Peer;
 use braid_store_client::deadline::Patience;
-use braid_world::world;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::auth::RightsAge;
@@ -100,7 +99,7 @@ impl BundleService {
         for address in self.shared.placement.endpoints() {
             let request = self.with_cluster_id(HealthRequest {});
             asked.spawn(async move {
-                let mut client = AdminClient::new(channel(&address).ok()?);
+                let mut client = AdminClient::new(Peer::at(&address).link());
                 let answer = Box::pin(client.health(request)).await.ok()?.into_inner();
                 // A member that knows a leader only names it.
                 (!answer.members.is_empty()).then_some(answer)
@@ -128,16 +127,10 @@ impl BundleService {
             return Err(Status::not_found("braid: this server knows no process at that address"));
         }
         let ask = self.with_cluster_id(DescribeRequest { log_bytes_max: request.log_bytes_max, ..Default::default() });
-        let mut client = BundleClient::new(channel(address)?);
+        let mut client = BundleClient::new(Peer::at(address).link());
         let answer = timeout_at(patience.deadline, Box::pin(client.describe(ask))).await;
         answer.map_err(|_| Status::deadline_exceeded("braid: it does not answer"))?.map(Response::into_inner)
     }
-}
-
-/// A new connection to a cluster port.
-fn channel(address: &str) -> Result<Channel, Status> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    endpoint.map(world::connect_lazily).map_err(|error| Status::internal(format!("braid: {address}: {error}")))
 }
 
 #[tonic::async_trait]

@@ -6,8 +6,8 @@
 //! 3. When the connection ends, goes silent or cannot be made, the hub places every follow again. Until the pause before the next attempt
 //!    is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses double until a
 //!    connection has lasted for a while.
-//! 4. A store is silent if it has sent nothing for `SILENT` although it owes a response: a frozen process keeps its connections. Stores of
-//!    older versions do not answer everything, so for them only HTTP/2 pings detect that.
+//! 4. A store that owes a response and sends nothing is doubted: a frozen process keeps its connections. The stream ends if the pool finds
+//!    the store silent. Stores of older versions do not answer everything, so for them only pings detect that.
 //! 5. The connection also ends when a [detour](Detours) to the store begins or ends.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last
@@ -22,6 +22,7 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;
 use braid_proto::pb::{Joined, WatchFeed, WatchNews, WatchOrder, watch_news};
+use braid_proto::pool::{LOOK, MUTE, Peer, State, Who};
 use braid_proto::service::RegionService;
 use braid_store_client::stores::connection::{self, Down};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -29,11 +30,6 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
 
-/// Interval for checking whether a store is silent. Checks are counted instead of time: after this process itself was frozen, it reads what
-/// has arrived before the next check.
-const LOOK: Duration = Duration::from_millis(100);
-/// After this many checks without a message, a store that owes a response is silent. Soon after that, its regions have other leaders.
-const SILENT: u32 = 8;
 /// How long to pause after a store was silent.
 const REST: Duration = Duration::from_secs(1);
 
@@ -79,16 +75,16 @@ pub async fn run(
     // Whether an order was sent since the store's last message.
     let owes = Arc::new(AtomicBool::new(false));
     let opened = match &way {
-        Way::Here(service) => here(&**service, orders),
+        Way::Here(service) => here(&**service, orders).map(|feeds| (feeds, None)),
         Way::There(Some(address), detours) => {
             there(cluster_id, store, address, detours, orders, Arc::clone(&owes)).await
         }
         Way::There(None, _) => Err(Down::Unknown),
     };
     let (end, stood) = match opened {
-        Ok(feeds) => {
+        Ok((feeds, peer)) => {
             let begun = Instant::now();
-            (serve(&*listener, store, feeds, &owes).await, begun.elapsed())
+            (serve(&*listener, store, feeds, &owes, peer).await, begun.elapsed())
         }
         Err(why) => (End::Down(why), Duration::ZERO),
     };
@@ -126,9 +122,10 @@ async fn there(
     detours: &Arc<Detours>,
     mut orders: mpsc::UnboundedReceiver<WatchOrder>,
     owes: Arc<AtomicBool>,
-) -> Result<Feeds, Down> {
+) -> Result<(Feeds, Option<Peer>), Down> {
     let via = detours.via(address);
-    let channel = connection::link(address, via.as_deref()).await?;
+    let peer = Peer::through(address, via.as_deref());
+    let channel = peer.connect().await?.to(Who::Store(cluster_id, store));
     let mut client = RegionWatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut greeted = false;
     let orders = stream::poll_fn(move |context| {
@@ -146,28 +143,37 @@ async fn there(
     });
     let (address, detours) = (address.to_owned(), Arc::clone(detours));
     let rerouted = async move { detours.changed(&address, via.as_deref()).await };
-    Ok(connection::opened(client.follow(orders)).await?.take_until(rerouted).boxed())
+    Ok((connection::opened(client.follow(orders)).await?.take_until(rerouted).boxed(), Some(peer)))
 }
 
 /// Passes on the store's messages until the connection ends or goes silent. Returns the reason.
-async fn serve(listener: &dyn Listener, store: StoreId, mut feeds: Feeds, owes: &AtomicBool) -> End {
+async fn serve(
+    listener: &dyn Listener,
+    store: StoreId,
+    mut feeds: Feeds,
+    owes: &AtomicBool,
+    peer: Option<Peer>,
+) -> End {
     let mut looks = interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut answers, mut quiet) = (false, 0);
+    let (mut answers, mut quiet) = (false, Duration::ZERO);
     loop {
         let next = tokio::select! {
             // Reads everything that has arrived before concluding that nothing has.
             biased;
             next = feeds.next() => next,
             _ = looks.tick(), if answers => {
-                quiet = if owes.load(Ordering::Relaxed) && listener.listens(store) { quiet + 1 } else { 0 };
-                if quiet > SILENT {
-                    return End::Silent;
+                quiet = if owes.load(Ordering::Relaxed) && listener.listens(store) { quiet + LOOK } else { Duration::ZERO };
+                if let Some(peer) = peer.as_ref().filter(|_| quiet > LOOK) {
+                    if peer.state() == State::Silent || quiet > MUTE {
+                        return End::Silent;
+                    }
+                    peer.doubt();
                 }
                 continue;
             }
         };
-        quiet = 0;
+        quiet = Duration::ZERO;
         owes.store(false, Ordering::Relaxed);
         match next {
             Some(Ok(feed)) => {
@@ -272,7 +278,10 @@ mod tests {
                 asks.store(owes_it, Ordering::Relaxed);
                 std::future::pending().await
             });
-            let serving = serve(&Deaf, StoreId(3), first.chain(frozen).boxed(), &owes);
+            // Its machine still accepts connections.
+            let port = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+            let peer = Peer::at(&port.local_addr().expect("bound").to_string());
+            let serving = serve(&Deaf, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
             let end = tokio::time::timeout(Duration::from_secs(1), serving).await;
             assert_eq!(matches!(end, Ok(End::Silent)), is_silent, "answers {answers}, owes {owes_it}");
         }

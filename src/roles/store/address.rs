@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use anyhow::{Result, bail};
-use tokio::net::lookup_host;
+use braid_world::world;
 
 use crate::args::types::Url;
 use crate::listen::{ListenError, Ports};
@@ -20,7 +20,7 @@ const PORT_MAX: u16 = 2990;
 /// This machine's address on the route to the first of `members` that has one, as the host of a URL.
 pub async fn host_towards(members: &[String]) -> Result<String> {
     for member in members {
-        let mut addresses: Vec<SocketAddr> = lookup_host(member.as_str()).await.into_iter().flatten().collect();
+        let mut addresses: Vec<SocketAddr> = world::look_up(member).await.unwrap_or_default();
         // The same choice at every start.
         addresses.sort_unstable();
         if let Some(own) = addresses.into_iter().find_map(|address| source_for(address).ok()) {

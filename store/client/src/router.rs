@@ -174,7 +174,7 @@ impl Router {
         if !answer.not_ready.is_empty() {
             return Err(NoRoute::NotReady(answer.not_ready));
         }
-        self.stores.learn(&answer.stores);
+        self.stores.connect(&answer.stores);
         self.stores_version.store(answer.stores_version, Ordering::Relaxed);
         let mut regions = answer.routes.iter().filter_map(|route| route.region.as_ref());
         let first = regions.next().ok_or(NoRoute::Gap)?;

@@ -2,7 +2,6 @@
 
 pub mod connection;
 pub mod outbox;
-pub mod pulse;
 pub mod remote;
 
 use std::collections::HashMap;
@@ -110,6 +109,13 @@ impl Stores {
             return Some(Answering::Here(local.call(request)));
         }
         self.remote.read().get(&store).map(|remote| Answering::There(remote.ask(request)))
+    }
+
+    /// Learns the stores of routes, and connects to them: by the first request, DNS may be down or a certificate may have expired.
+    pub fn connect(&self, stores: &[Store]) {
+        self.learn(stores);
+        let remotes = self.remote.read();
+        stores.iter().filter_map(|store| remotes.get(&StoreId(store.id))).for_each(|remote| remote.connect());
     }
 
     /// Learns the addresses of stores. A store with a new address gets a new connection. Known stores that are not in the list are kept,

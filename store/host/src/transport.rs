@@ -29,11 +29,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
-use braid_proto::elections::reach;
 use braid_proto::pb::Domain;
-use tonic::transport::Endpoint;
 
 pub use address_book::AddressBook;
 pub use client::{GrpcTransport, TransportConfig, Unreachable};
@@ -49,22 +45,6 @@ pub const FRAME_BYTES: usize = 4 << 20;
 pub const SNAPSHOTS_AT_ONCE: usize = 4;
 
 const _: () = assert!(FRAME_BYTES * 4 <= MESSAGE_BYTES_MAX);
-
-/// Connecting takes a round trip; a host that needs longer is down as far as raft is concerned.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection without any response for twice this time is closed.
-const KEEPALIVE: Duration = Duration::from_secs(3);
-
-/// The settings of every connection to `address` (`host:port`).
-fn endpoint(address: &str) -> Result<Endpoint, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| format!("{address}: {error}"))?;
-    Ok(endpoint
-        .connect_timeout(reach(CONNECT_TIMEOUT))
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE)
-        .keep_alive_while_idle(true))
-}
 
 /// An error with its causes, on one line: tonic's own text says only "transport error".
 fn explain(error: &dyn std::error::Error) -> String {

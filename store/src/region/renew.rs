@@ -14,28 +14,26 @@
 //! database is replaced. Once the store has no peers left, it begins with an empty database at its next start. Where it may, the process
 //! restarts itself for that ([`braid_host::start_again`]).
 
-use braid_world::world;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_host::{Host, PeerHandle, goes_on_without, may_start_again, start_again};
-use braid_proto::elections::reach;
 use braid_proto::id::{PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
     ChangePeersRequest, ChangePeersResponse, ChangeVoters, EpochMismatch, LeaderCause, Peer, Refusal, Region, refusal,
 };
+use braid_proto::pool;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
 use braid_store_client::route::Route;
 use braid_store_core::pipeline::busy;
 use tokio::sync::{Semaphore, oneshot, watch};
-use tokio::time::{sleep, timeout};
-use tonic::transport::Endpoint;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{RegionPeer, Shared};
 
@@ -51,8 +49,6 @@ const HAND_OVER_PAUSE: Duration = Duration::from_millis(100);
 const HAND_OVER_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long a leader may take for a change, and a voter to take over leadership. This is longer than they take to give up themselves.
 const PATIENCE: Duration = Duration::from_secs(12);
-/// Connecting takes a round trip; a store that needs longer is down.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data of the peer behind `me` is damaged. Gives its leadership in `term` away, and then replaces the store's database. Returns early
 /// if another call is already doing that, or if the process may not restart itself.
@@ -288,10 +284,8 @@ async fn route_of(cluster: &RegionClient, known: &Region, patience: Patience) ->
 
 async fn ask(address: Option<String>, request: ChangePeersRequest) -> Result<ChangePeersResponse, String> {
     let address = address.ok_or("its address is not known")?;
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    let channel =
-        world::connect(endpoint.connect_timeout(reach(CONNECT_TIMEOUT))).await.map_err(|error| error.to_string())?;
-    let answer = timeout(PATIENCE, RegionStoreClient::new(channel).change_peers(request)).await;
+    let link = pool::Peer::at(&address).link().until(Instant::now() + PATIENCE);
+    let answer = timeout(PATIENCE, RegionStoreClient::new(link).change_peers(request)).await;
     let answer = answer.map_err(|_| "no answer in time".to_owned())?;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }

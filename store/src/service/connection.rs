@@ -13,8 +13,9 @@ use braid_proto::pb::{
 };
 use braid_proto::room::{Full, RESERVE, Reserve, Room};
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_store_core::pipeline::busy;
-use braid_world::{batch, world};
+use braid_store_core::pipeline::{busy, timed_out};
+use braid_world::clocks::Now;
+use braid_world::{batch, sabotage, world};
 use futures::stream::Stream;
 use futures::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
@@ -92,11 +93,14 @@ async fn answer(
                 let now = Instant::now();
                 in_progress.give_up(now);
                 in_progress.abandon(frame.abandoned);
+                let age_ms = age_ms(frame.sent_nanos);
                 batch::run(|| {
                     for TaggedRequest { id, request } in frame.requests {
-                        let request = request.unwrap_or_default();
-                        let timeout_ms = request.timeout_ms;
+                        let mut request = request.unwrap_or_default();
+                        let timeout_ms = request.timeout_ms.saturating_sub(age_ms);
+                        request.timeout_ms = timeout_ms;
                         let answer = match reserve.admit(&request, in_progress.len()) {
+                            _ if age_ms > 0 && timeout_ms == 0 => ready(refusal(timed_out("it has arrived too late"))),
                             Ok(None) => call(&*local, &budget, request),
                             Ok(Some(place)) => call(&*local, &budget, request).inspect(move |_| drop(place)).boxed(),
                             Err(Full) => ready(refusal(busy("too many requests of this connection are in progress"))),
@@ -110,6 +114,15 @@ async fn answer(
     }
     drop(sender);
     _ = writer.await;
+}
+
+/// For how long a frame was on its way. That time is taken from its requests, and those that have none left are not begun (rule P4).
+fn age_ms(sent_nanos: u64) -> u32 {
+    sabotage!(P4, return 0);
+    match sent_nanos {
+        0 => 0,
+        sent => u32::try_from(Now::monotonic().since(Now(sent)).as_millis()).unwrap_or(u32::MAX),
+    }
 }
 
 /// Starts a request. A client's write is paid for here, because its proxy has paid in another process.

@@ -210,7 +210,7 @@ async fn a_frozen_leader_is_left_as_soon_as_another_member_leads() {
     let call = client.get_status(Default::default(), within(LONG));
     // Without the election, the client would give up on the frozen member only after half of `LONG`.
     tokio::time::timeout(LONG / 4, call).await.expect("the election was noticed").unwrap();
-    assert_eq!(client.channel().unwrap().0, successor);
+    assert_eq!(client.channel().0, successor);
 }
 
 #[tokio::test]
@@ -285,6 +285,18 @@ async fn a_split_that_may_have_been_done_is_not_repeated() {
     assert_eq!((hanging.calls(), other.calls()), (1, 0));
 }
 
+/// A first copy that arrives last would undo a later setting.
+#[tokio::test]
+async fn a_setting_that_may_have_been_made_is_not_repeated() {
+    let (hanging, address) = Member::start(|| None).await;
+    let (other, other_address) = Member::start(leads).await;
+    let client = PlacementClient::new(vec![address, other_address]);
+    let store = client.store_set(Default::default(), within(2 * DOUBT)).await.map(drop);
+    let scheduler = client.scheduler_set(Default::default(), within(2 * DOUBT)).await.map(drop);
+    assert!(matches!((store, scheduler), (Err(ClientError::Refused(_)), Err(ClientError::Refused(_)))));
+    assert_eq!((hanging.calls(), other.calls()), (2, 0));
+}
+
 /// A member's machine is gone, and another cluster uses its address now.
 #[tokio::test]
 async fn a_leader_of_another_cluster_is_passed_over() {
@@ -296,7 +308,7 @@ async fn a_leader_of_another_cluster_is_passed_over() {
     for _ in 0..3 {
         let answer = client.register_store(Default::default(), within(LONG)).await.unwrap();
         assert_eq!(answer.header.unwrap().cluster_id, 7);
-        client.failed(&client.channel().unwrap().0);
+        client.failed(&client.channel().0);
     }
     let client = PlacementClient::new(vec![stranger.clone()]);
     client.belong_to(ClusterId(7));

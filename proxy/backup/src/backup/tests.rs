@@ -16,13 +16,11 @@ use braid_archive::chain::Chain;
 use braid_archive::name::Name;
 use braid_judges::seeds;
 use braid_proto::backups::announced;
-use braid_proto::service::BoxFuture;
 use braid_world::world::{self, Simulated};
 use futures::future::try_join_all;
 use object_store::memory::InMemory;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::{Channel, Endpoint, Error};
 
 use super::create::{self, CreateOutcome};
 use super::full::Work;
@@ -68,14 +66,6 @@ impl Simulated for Machine {
 
     fn draw(&self) -> u64 {
         self.dice.draw()
-    }
-
-    fn connect(&self, _: Endpoint) -> BoxFuture<Result<Channel, Error>> {
-        unreachable!("the cluster is dialled by hand")
-    }
-
-    fn connect_lazily(&self, _: Endpoint) -> Channel {
-        unreachable!("the cluster is dialled by hand")
     }
 }
 

@@ -1,27 +1,19 @@
-//! Makes connections to stores in other processes, with errors and pauses between attempts. Used for requests ([`super::remote`]), and for
-//! everything else that a process sends to a store.
+//! Opens streams to stores in other processes, with errors and pauses between attempts. Used for requests ([`super::remote`]) and watches.
 
 use std::future::Future;
 use std::time::Duration;
 
-use braid_placement_client::Link;
 use braid_proto::elections::reach;
-use braid_world::world;
 use thiserror::Error;
 use tokio::time::{error::Elapsed, timeout};
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
-/// Time limit for connecting, and for the first answer.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a connection is probed. It is closed if a probe is not answered for as long.
-const PROBE: Duration = Duration::from_secs(2);
+/// Time limit for the first answer.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first pause before another attempt to connect. It doubles up to the longest one.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How many bytes a store may send before this process has read them. Answers may be large, and many share one stream.
-const WINDOW_BYTES: u32 = 8 << 20;
 
 /// Why there is no connection.
 #[derive(Debug, Error)]
@@ -29,9 +21,6 @@ pub enum Down {
     /// The store's address is unknown.
     #[error("its address is unknown")]
     Unknown,
-    /// Its address is invalid.
-    #[error("{0} is not an address")]
-    Address(String),
     /// It cannot be reached.
     #[error("cannot connect: {0}")]
     Connect(#[from] tonic::transport::Error),
@@ -52,40 +41,12 @@ pub enum Down {
     Rerouted,
 }
 
-/// Connects to the store at `address` ("host:port").
-///
-/// # Errors
-/// If it cannot be reached in time.
-pub async fn connect(address: &str) -> Result<Channel, Down> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|_| Down::Address(address.to_owned()))?
-        .connect_timeout(reach(CONNECT_TIMEOUT))
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(PROBE)
-        .keep_alive_timeout(PROBE)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES);
-    Ok(timeout(reach(CONNECT_TIMEOUT), world::connect(endpoint)).await??)
-}
-
-/// The same through the placement member at `via`, if there is one.
-///
-/// # Errors
-/// If that cannot be reached in time.
-pub async fn link(address: &str, via: Option<&str>) -> Result<Link, Down> {
-    match via {
-        Some(via) => Link::relayed(connect(via).await?, address).ok_or_else(|| Down::Address(address.to_owned())),
-        None => connect(address).await.map(Link::direct),
-    }
-}
-
 /// Waits for the store's first answer, which opens a stream.
 ///
 /// # Errors
 /// If it refuses, or does not answer in time.
 pub async fn opened<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Down> {
-    Ok(timeout(reach(CONNECT_TIMEOUT), answer).await??.into_inner())
+    Ok(timeout(reach(OPEN_TIMEOUT), answer).await??.into_inner())
 }
 
 /// Pauses between attempts to reach one store.
@@ -126,10 +87,6 @@ mod tests {
 
     #[tokio::test]
     async fn it_says_why_there_is_none() {
-        let down = |address: &'static str| async move { connect(address).await.map(drop).expect_err(address) };
-        assert!(matches!(down("no address").await, Down::Address(_)));
-        // Port 1 of this machine: nobody listens.
-        assert!(matches!(down("127.0.0.1:1").await, Down::Connect(_)));
         let silent = opened(std::future::pending::<Result<Response<()>, Status>>()).await;
         assert!(matches!(silent, Err(Down::Silent(_))));
         let refused = opened(std::future::ready(Err::<Response<()>, _>(Status::unimplemented("no")))).await;

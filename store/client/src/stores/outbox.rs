@@ -15,7 +15,7 @@
 //! Answers are paid for as they arrive ([`braid_proto::budget`]). A client's read that finds no room ends with the refusal. It cannot wait,
 //! because it would hold up all others on the connection.
 //!
-//! While the store owes answers, it is monitored ([`super::pulse`]). If it falls silent, waiting requests are refused, and so are new ones
+//! While the store owes answers, it is monitored ([`super::remote`]). If it falls silent, waiting requests are refused, and so are new ones
 //! until it sends something again. Callers whose requests were already sent are notified, and get a receiver for the answer, in case it
 //! still comes.
 
@@ -38,7 +38,6 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::pulse::{Finding, Pulse};
 use super::{error_of, lost, not_sent, refusal_of};
 use crate::trouble::Trouble;
 
@@ -135,7 +134,8 @@ struct State {
     gate: Gate,
     /// How many connections have ended. Frames are refused to connections that have.
     ended: u64,
-    waiting: VecDeque<(RegionRequest, Reply, Option<Place>)>,
+    /// With the time since which they wait.
+    waiting: VecDeque<(RegionRequest, Reply, (Option<Place>, Instant))>,
     sent: BTreeMap<u64, SentRequest>,
     reserve: Reserve,
     /// The places in the reserve of requests that were sent.
@@ -149,7 +149,8 @@ struct State {
     last_id: u64,
     /// The task that writes, if it is waiting.
     writer: Option<Waker>,
-    pulse: Pulse,
+    /// The store has sent something since [`Outbox::is_quiet`] was last called.
+    heard: bool,
     /// The next frame asks for a sign of life.
     doubtful: bool,
     /// The task that monitors the store, if it is waiting because the store owes nothing.
@@ -194,7 +195,7 @@ impl Outbox {
                 return answer;
             }
         };
-        state.waiting.push_back((request, reply, place));
+        state.waiting.push_back((request, reply, (place, batch::now())));
         let writer = state.writer.take();
         drop(state);
         if let Some(writer) = writer {
@@ -257,7 +258,7 @@ impl Outbox {
         Poll::Pending
     }
 
-    /// Finds the requests whose callers have left, for the next frame. Call this every [`super::pulse::LOOK`] while the store owes answers.
+    /// Finds the requests whose callers have left, for the next frame. Call this regularly while the store owes answers.
     ///
     /// A client that fails fast and tries again can leave many times as many requests behind as it has in progress. If they wait for a
     /// lock, they would all be executed at once when it is released.
@@ -277,23 +278,28 @@ impl Outbox {
         }
     }
 
-    /// Checks the store, and reacts to what this finds. Call this every [`super::pulse::LOOK`] while it owes answers. The caller closes the
-    /// connection if the store is lost.
-    pub fn look(&self) -> Finding {
+    /// Whether the store owes answers, and has sent nothing since the last call.
+    pub fn is_quiet(&self) -> bool {
         let mut state = self.state.lock();
-        let owes = !state.sent.is_empty();
-        let finding = state.pulse.look(owes);
-        if matches!(finding, Finding::Well | Finding::Lost) || state.gate != Gate::Open {
-            return finding;
+        !std::mem::take(&mut state.heard) && !state.sent.is_empty()
+    }
+
+    /// Asks the store something that it answers at once, however busy it is.
+    pub fn ask_for_sign(&self) {
+        let mut state = self.state.lock();
+        state.doubtful = true;
+        let writer = state.writer.take();
+        drop(state);
+        if let Some(writer) = writer {
+            writer.wake();
         }
-        if finding == Finding::Doubtful {
-            state.doubtful = true;
-            let writer = state.writer.take();
-            drop(state);
-            if let Some(writer) = writer {
-                writer.wake();
-            }
-            return finding;
+    }
+
+    /// The store has fallen silent.
+    pub fn fall_silent(&self) {
+        let mut state = self.state.lock();
+        if state.gate != Gate::Open || state.heard {
+            return;
         }
         state.gate = Gate::Silent;
         self.trouble.unanswered(Instant::now());
@@ -306,7 +312,6 @@ impl Outbox {
         }
         waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
         put_off.into_iter().for_each(|(reply, answer)| _ = reply.send(Answer::Late(answer)));
-        finding
     }
 
     /// How long the store has answered nothing, although it was asked.
@@ -328,7 +333,7 @@ impl Outbox {
     pub fn answer(&self, responses: Vec<TaggedResponse>) {
         self.trouble.answered();
         let mut state = self.state.lock();
-        state.pulse.beat();
+        state.heard = true;
         if state.gate == Gate::Silent {
             state.gate = Gate::Open;
         }
@@ -374,7 +379,7 @@ impl Outbox {
         state.places.clear();
         state.unwanted.clear();
         state.abandoned.clear();
-        (state.pulse, state.doubtful) = (Pulse::default(), false);
+        (state.heard, state.doubtful) = (false, false);
         let writer = state.writer.take();
         drop(state);
         if let Some(writer) = writer {
@@ -412,7 +417,7 @@ impl State {
     }
 
     fn next_frame(&mut self) -> Next {
-        let mut bytes = 0;
+        let (mut bytes, mut now) = (0, None);
         let mut requests = Vec::with_capacity(self.waiting.len().min(FRAME_REQUESTS_MAX));
         if std::mem::take(&mut self.doubtful) {
             // It is for no region, so stores of every version answer it without any work.
@@ -421,10 +426,13 @@ impl State {
             requests.push(TaggedRequest { id: self.last_id, request: Some(RegionRequest::default()) });
         }
         while bytes < FRAME_BYTES && requests.len() < FRAME_REQUESTS_MAX {
-            let Some((request, reply, place)) = self.waiting.pop_front() else { break };
+            let Some((mut request, reply, (place, since))) = self.waiting.pop_front() else { break };
             if reply.is_closed() {
                 continue;
             }
+            let waited = now.get_or_insert_with(Instant::now).saturating_duration_since(since).as_millis() as u32;
+            // A store takes 0 as "no time at all".
+            request.timeout_ms -= waited.min(request.timeout_ms.saturating_sub(1));
             let size = request.encoded_len();
             if size > REQUEST_BYTES_MAX {
                 _ = reply.send(Answer::Whole(refusal_of(refusal::Reason::TooLarge(TooLarge {}))));

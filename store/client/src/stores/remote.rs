@@ -1,16 +1,15 @@
 //! A store in another process: a few connections, each with one bidirectional stream for requests. A stream is served by one task on either
 //! side, so it can keep one core busy. Each works by itself:
 //!
-//! 1. The first request starts a task. It connects, and opens the stream with an empty frame. The store's answer to that proves that it is
-//!    the right store.
+//! 1. A task connects, and opens the stream with an empty frame. The store's answer to that proves that it is the right store.
 //! 2. The connection's own task then writes frames from the [`Outbox`], and this task passes the answers on. Large answers arrive in
 //!    pieces, so that small ones do not wait behind them. A store of an older version sends them whole.
-//! 3. While the store owes answers, it is monitored. If it falls silent, callers are notified within half a second, and can send requests
-//!    that may be repeated to other stores.
+//! 3. If the store owes answers and sends nothing, it is asked for a sign of life. If the pool then finds it silent, callers are notified
+//!    within half a second, and can send requests that may be repeated to other stores.
 //! 4. If the connection ends, all requests in progress get an answer that says so. It also ends if HTTP/2 pings are not answered, or if the
 //!    store stays silent although they are. New requests are refused at once until the next attempt to connect. If that takes long,
 //!    requests that wait for it are refused, too, because another store most likely leads by then.
-//! 5. The pauses between attempts grow. There are attempts only while there is something to send.
+//! 5. The pauses between attempts grow. They are much longer while there is nothing to send.
 //! 6. A store that is silent or cannot be reached may get a [detour](Detours). The connection follows when that begins or ends.
 
 use std::pin::{Pin, pin};
@@ -27,6 +26,7 @@ use braid_proto::pb::region_request::Op;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Unknown, refusal};
 use braid_proto::pieces;
+use braid_proto::pool::{LOOK, MUTE, Peer, Who};
 use braid_proto::service::{BoxFuture, RegionService};
 use braid_world::world;
 use futures::Stream;
@@ -37,7 +37,6 @@ use tonic::Streaming;
 
 use super::connection::{self, Down, Pause};
 use super::outbox::{Answer, Next, Outbox};
-use super::pulse::{Finding, LOOK};
 use super::{error_of, lost, refusal_of};
 use crate::retry;
 use crate::trouble::Trouble;
@@ -48,6 +47,8 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const DRAIN: Duration = Duration::from_millis(200);
 /// The longest pause between two attempts to leave a detour that works.
 const DRAIN_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The longest pause between two attempts to connect while there is nothing to send.
+const IDLE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// So many reads in a row take the same connection, so that they still share frames.
 const READS_IN_A_ROW: usize = 32;
 
@@ -75,7 +76,7 @@ struct Shared {
 }
 
 impl Remote {
-    /// The store `store_id` at `address` ("host:port"). Each of its `streams` connects with its first request.
+    /// The store `store_id` at `address` ("host:port"). It is not connected yet.
     pub fn new(
         cluster_id: ClusterId,
         store_id: StoreId,
@@ -92,6 +93,11 @@ impl Remote {
         };
         let connections = (0..streams.max(1)).map(connection).collect();
         Self { connections, trouble, reads: AtomicUsize::new(0) }
+    }
+
+    /// Connects without waiting for a request.
+    pub fn connect(&self) {
+        self.connections.iter().for_each(Connection::start_once);
     }
 
     /// Its address.
@@ -195,14 +201,18 @@ impl Shared {
         let mut pause = Pause::default();
         // Why it could not be reached. This is logged only once, because a store may be down for days.
         let mut logged = String::new();
+        let mut idle = Duration::ZERO;
         loop {
-            std::future::poll_fn(|context| self.outbox.poll_waiting(context)).await;
+            let mut is_needed =
+                timeout(idle, std::future::poll_fn(|context| self.outbox.poll_waiting(context))).await.is_ok();
+            idle = (idle * 2).clamp(PATIENCE, IDLE_PAUSE_MAX);
             let mut stood = Duration::ZERO;
             let via = self.detours.via(&self.address);
             let via = via.as_deref();
+            let peer = Peer::through(&self.address, via);
             let connected = tokio::select! {
                 biased;
-                connected = self.connect_soon(via) => connected,
+                connected = self.connect_soon(&peer) => connected,
                 () = self.detours.changed(&self.address, via) => Err(Down::Rerouted),
             };
             match connected {
@@ -212,12 +222,12 @@ impl Shared {
                     let end = tokio::select! {
                         // Answers that have arrived are read first. Only then can the store count as silent.
                         biased;
-                        end = self.serve(answers, via) => end,
-                        end = self.look_after() => end,
+                        end = self.serve(answers, &peer) => end,
+                        end = self.look_after(&peer) => end,
                         () = self.leave(via) => Down::Rerouted,
                     };
                     tracing::info!(store = %self.store_id, address = self.address, why = %end, "lost a store's connection");
-                    stood = begun.elapsed();
+                    (stood, idle, is_needed) = (begun.elapsed(), PATIENCE, true);
                 }
                 Err(why) => {
                     self.detours.doubt(&self.address);
@@ -228,7 +238,7 @@ impl Shared {
                     }
                 }
             }
-            metrics::counter!("braid_proxy_store_disconnects_total").increment(1);
+            metrics::counter!("braid_proxy_store_disconnects_total").increment(is_needed.into());
             self.outbox.close();
             _ = timeout(pause.after(stood), self.detours.changed(&self.address, via)).await;
             self.outbox.wait();
@@ -236,8 +246,8 @@ impl Shared {
     }
 
     /// Connects. If this takes long, requests stop waiting, because the machine of a frozen process still accepts connections.
-    async fn connect_soon(self: &Arc<Self>, via: Option<&str>) -> Result<Streaming<ResponseFrame>, Down> {
-        let mut connecting = pin!(self.connect(via));
+    async fn connect_soon(self: &Arc<Self>, peer: &Peer) -> Result<Streaming<ResponseFrame>, Down> {
+        let mut connecting = pin!(self.connect(peer));
         match timeout(reach(PATIENCE), &mut connecting).await {
             Ok(connected) => connected,
             Err(_) => {
@@ -249,19 +259,30 @@ impl Shared {
     }
 
     /// Notices when callers leave, and when the store falls silent. Returns when it has been silent for too long.
-    async fn look_after(&self) -> Down {
-        loop {
-            std::future::poll_fn(|context| self.outbox.poll_owed(context)).await;
+    async fn look_after(&self, peer: &Peer) -> Down {
+        let is_quiet = || async move {
             sleep(LOOK).await;
             self.outbox.find_abandoned();
-            match self.outbox.look() {
-                Finding::Well | Finding::Doubtful => {}
-                Finding::Silent => {
-                    self.detours.doubt(&self.address);
-                    metrics::counter!("braid_proxy_store_silences_total").increment(1);
-                    tracing::info!(store = %self.store_id, address = self.address, "a store has fallen silent: requests go to others");
-                }
-                Finding::Lost => return Down::Mute,
+            self.outbox.is_quiet()
+        };
+        loop {
+            std::future::poll_fn(|context| self.outbox.poll_owed(context)).await;
+            if !is_quiet().await {
+                continue;
+            }
+            self.outbox.ask_for_sign();
+            let silence = async {
+                peer.silence().await;
+                self.outbox.fall_silent();
+                self.detours.doubt(&self.address);
+                metrics::counter!("braid_proxy_store_silences_total").increment(1);
+                tracing::info!(store = %self.store_id, address = self.address, "a store has fallen silent: requests go to others");
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                biased;
+                () = async { while is_quiet().await {} } => {}
+                _ = timeout(reach(MUTE), silence) => return Down::Mute,
             }
         }
     }
@@ -296,22 +317,21 @@ impl Shared {
         }
     }
 
-    async fn connect(self: &Arc<Self>, via: Option<&str>) -> Result<Streaming<ResponseFrame>, Down> {
-        let channel = connection::link(&self.address, via).await?;
+    async fn connect(self: &Arc<Self>, peer: &Peer) -> Result<Streaming<ResponseFrame>, Down> {
+        let channel = peer.connect().await?.to(Who::Store(self.cluster_id, self.store_id));
         let mut client = RegionStoreClient::new(channel).max_decoding_message_size(usize::MAX);
-        let frames = Frames { shared: Arc::clone(self), connection: self.outbox.ended(), greeted: false };
+        let frames =
+            Frames { shared: Arc::clone(self), peer: peer.clone(), connection: self.outbox.ended(), greeted: false };
         connection::opened(client.serve(frames)).await
     }
 
     /// Passes on answers until the connection ends. Returns why it did.
-    async fn serve(&self, mut answers: Streaming<ResponseFrame>, via: Option<&str>) -> Down {
+    async fn serve(&self, mut answers: Streaming<ResponseFrame>, peer: &Peer) -> Down {
         self.outbox.open();
         loop {
             match answers.message().await {
                 Ok(Some(frame)) => {
-                    if via.is_none() && self.outbox.is_refusing() {
-                        self.detours.answered(&self.address);
-                    }
+                    peer.heard();
                     self.outbox.answer(frame.responses);
                 }
                 Ok(None) => return Down::Closed,
@@ -324,6 +344,7 @@ impl Shared {
 /// The frames to send: first an empty one, which opens the stream, then those of the outbox.
 struct Frames {
     shared: Arc<Shared>,
+    peer: Peer,
     /// The outbox's number for this connection.
     connection: u64,
     greeted: bool,
@@ -340,7 +361,9 @@ impl Stream for Frames {
         let Some(Next { requests, unwanted, abandoned }) = next else { return Poll::Ready(None) };
         let takes_pieces = !std::mem::replace(&mut self.greeted, true);
         let (cluster_id, to_store) = (self.shared.cluster_id.0, self.shared.store_id.0);
-        Poll::Ready(Some(RequestFrame { cluster_id, to_store, requests, takes_pieces, unwanted, abandoned }))
+        let sent_nanos = self.peer.clock().unwrap_or_default().0;
+        let frame = RequestFrame { cluster_id, to_store, requests, takes_pieces, unwanted, abandoned, sent_nanos };
+        Poll::Ready(Some(frame))
     }
 }
 
@@ -365,7 +388,7 @@ mod tests {
         outbox.open();
         let _answer = outbox.push(read);
         assert!(outbox.poll_frame(0, &mut Context::from_waker(Waker::noop())).is_ready());
-        assert!((0..10).any(|_| outbox.look() == Finding::Silent));
+        outbox.fall_silent();
         assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (true, [1, 1]));
         outbox.answer(Vec::new());
         assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (false, [1, 0]));
@@ -397,7 +420,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_store_that_stays_silent_loses_its_connection() {
         let (shared, _answer) = asked();
-        let end = timeout(Duration::from_secs(60), shared.look_after()).await;
+        let end = timeout(Duration::from_secs(60), shared.look_after(&Peer::at("127.0.0.1:1"))).await;
         assert!(matches!(end, Ok(Down::Mute)));
     }
 }

@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId, Term};
 use braid_proto::pb::{Domain, Peer, RaftFrame, RaftMessage, Region};
-use braid_proto::service::BoxFuture;
 use braid_scripts::dice::Dice;
 use braid_world::world::{self, Simulated};
 use parking_lot::Mutex;
@@ -26,7 +25,6 @@ use raft::eraftpb::{Message, MessageType};
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::{Channel, Endpoint, Error};
 
 use super::changes::voters;
 use super::cluster::{Node, get, region, timing};
@@ -58,14 +56,6 @@ impl Simulated for World {
 
     fn draw(&self) -> u64 {
         self.dice.borrow_mut().draw()
-    }
-
-    fn connect(&self, _: Endpoint) -> BoxFuture<Result<Channel, Error>> {
-        unreachable!("hosts send by their transport")
-    }
-
-    fn connect_lazily(&self, _: Endpoint) -> Channel {
-        unreachable!("hosts send by their transport")
     }
 }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage, Support};
-use braid_world::world;
+use braid_proto::pool::Peer;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Notify;
@@ -26,7 +26,7 @@ use tokio_stream::Stream;
 use tracing::{debug, info, warn};
 
 use super::links::Link;
-use super::{AddressBook, FRAME_BYTES, MESSAGE_BYTES_MAX, endpoint, explain, name};
+use super::{AddressBook, FRAME_BYTES, MESSAGE_BYTES_MAX, explain, name};
 use crate::meters::SendMeters;
 
 /// Most messages that wait in a lane.
@@ -192,13 +192,9 @@ impl Lane {
 
     /// Connects and serves one `Stream` call to its end.
     async fn call(self: &Arc<Self>, address: &str) -> Ended {
-        let connected = match endpoint(address) {
-            Ok(endpoint) => world::connect(endpoint).await.map_err(|error| explain(&error)),
-            Err(why) => Err(why),
-        };
-        let channel = match connected {
+        let channel = match Peer::at(address).connect().await {
             Ok(channel) => channel,
-            Err(why) => return Ended::Failed(why),
+            Err(error) => return Ended::Failed(explain(&error)),
         };
         if !self.change(State::Up) {
             return Ended::Failed("closed".into());

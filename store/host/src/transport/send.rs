@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, SnapshotChunk};
+use braid_proto::pool::Peer;
 use braid_world::world;
 use bytes::Bytes;
 use metrics::counter;
@@ -16,7 +17,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::receive::{self, Intake};
-use super::{AddressBook, LocalRegistry, MESSAGE_BYTES_MAX, endpoint, explain, name};
+use super::{AddressBook, LocalRegistry, MESSAGE_BYTES_MAX, explain, name};
 use crate::meters::SendMeters;
 use crate::pace::Pace;
 
@@ -94,7 +95,7 @@ impl SendSnapshot {
     }
 
     async fn over_the_network(self, address: &str, sent: &SendMeters, is_repair: bool) -> Result<(), String> {
-        let channel = world::connect(endpoint(address)?).await.map_err(|error| explain(&error))?;
+        let channel = Peer::at(address).connect().await.map_err(|error| explain(&error))?;
         let (chunks, body) = mpsc::channel(2);
         let mut client = RaftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
         let call = client.snapshot(ReceiverStream::new(body));

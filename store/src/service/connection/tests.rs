@@ -209,7 +209,7 @@ async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_proxy_gets_whole_answers() {
-    let channel = braid_store_client::stores::connection::connect(&port().await).await.expect("a connection");
+    let channel = braid_proto::pool::Peer::at(&port().await).connect().await.expect("a connection");
     let mut client = RegionStoreClient::new(channel).max_decoding_message_size(usize::MAX);
     let request = |id| TaggedRequest { id, request: Some(values(id)) };
     let frames =
@@ -237,4 +237,26 @@ async fn a_region_whose_requests_wait_does_not_take_the_whole_connection() {
     tokio::spawn(serve(Arc::new(Blocked(begun)), Budget::default(), Some(frame), futures::stream::pending(), answers));
     let refused = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
     assert_eq!((requests.len(), refused.responses[0].id), (taken + 1, taken as u64 + 2));
+}
+
+#[tokio::test]
+async fn a_request_that_is_older_than_its_limit_is_not_begun() {
+    let (begun, requests) = mpsc::unbounded_channel();
+    let tagged = |id, timeout_ms| TaggedRequest { id, request: Some(RegionRequest { timeout_ms, ..values(1) }) };
+    let sent_nanos = Now::monotonic().minus(Duration::from_secs(2)).0.max(1);
+    let frame =
+        RequestFrame { requests: vec![tagged(1, u32::MAX), tagged(2, 1_000)], sent_nanos, ..Default::default() };
+    let (answers, mut outgoing) = mpsc::channel(FRAMES_READY);
+    tokio::spawn(serve(Arc::new(Blocked(begun)), Budget::default(), Some(frame), futures::stream::pending(), answers));
+    let refused = timeout(LIMIT, outgoing.recv()).await.expect("in time").expect("open").expect("a frame");
+    assert_eq!((requests.len(), refused.responses[0].id), (1, 2));
+}
+
+#[tokio::test]
+async fn the_store_of_a_route_is_connected_before_its_first_request() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let stores = braid_store_client::stores::Stores::new(ClusterId(1), Arc::default(), 1, Budget::default());
+    stores.connect(&[braid_proto::pb::Store { id: 1, peer_addr: address, ..Default::default() }]);
+    timeout(LIMIT, listener.accept()).await.expect("it connects").expect("a connection");
 }

@@ -6,11 +6,10 @@ use std::collections::BTreeMap;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Guard, Guards, MemberState};
+use braid_proto::pool::Peer;
 use braid_proto::{certificate, guards};
-use braid_world::world;
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
-use tonic::transport::Endpoint;
 
 use super::{Findings, Scene};
 use crate::leader::Shared;
@@ -49,8 +48,7 @@ async fn ask_at(addresses: Vec<String>) -> Asked {
 }
 
 async fn ask_one(address: String) -> Option<(String, Guards)> {
-    let channel = world::connect_lazily(Endpoint::from_shared(format!("http://{address}")).ok()?);
-    let guards = guards::ask(channel, guards::question(false)).await.ok()??;
+    let guards = guards::ask(Peer::at(&address).link(), guards::question(false)).await.ok()??;
     Some((address, guards))
 }
 

@@ -225,14 +225,6 @@ fn an_ended_connection_takes_nothing_from_the_next_one() {
     assert_eq!(regions(&frame(&outbox).expect("one waits")), [1]);
 }
 
-/// Checks until the store is asked for a sign of life, and then until it is silent.
-fn fall_silent(outbox: &Outbox) {
-    for look in 1..5 {
-        assert_ne!(outbox.look(), Finding::Silent, "look {look}");
-    }
-    assert_eq!(outbox.look(), Finding::Silent);
-}
-
 #[test]
 fn who_waits_for_a_silent_store_is_told_and_gets_the_answer_all_the_same() {
     let outbox = Outbox::default();
@@ -241,15 +233,13 @@ fn who_waits_for_a_silent_store_is_told_and_gets_the_answer_all_the_same() {
     let mut sent = outbox.push(request(7));
     let id = frame(&outbox).expect("one waits")[0].id;
     assert!(outbox.poll_owed(&mut Context::from_waker(Waker::noop())).is_ready());
-    assert_eq!(outbox.look(), Finding::Doubtful);
+    assert!(outbox.is_quiet());
+    outbox.ask_for_sign();
     let asked = frame(&outbox).expect("it is asked for a sign of life");
     assert_eq!(asked[0].request, Some(RegionRequest::default()));
     let mut waiting = outbox.push(request(8));
-    for _ in 0..3 {
-        assert_eq!(outbox.look(), Finding::Well);
-    }
     assert!(sent.try_recv().is_err(), "it has a moment to answer");
-    assert_eq!(outbox.look(), Finding::Silent);
+    outbox.fall_silent();
     let Ok(Answer::Late(mut late)) = sent.try_recv() else { panic!("the caller is notified") };
     let mut refused = outbox.push(request(9));
     for answer in [&mut waiting, &mut refused] {
@@ -273,7 +263,7 @@ fn a_store_that_was_silent_may_lose_its_connection_as_well() {
     outbox.open();
     let mut sent = outbox.push(request(7));
     assert!(frame(&outbox).is_some());
-    fall_silent(&outbox);
+    outbox.fall_silent();
     outbox.close();
     let Ok(Answer::Late(mut late)) = sent.try_recv() else { panic!("the caller is notified") };
     assert!(matches!(reason(late.try_recv().expect("answered")), refusal::Reason::Unknown(_)));
@@ -306,4 +296,14 @@ fn requests_that_wait_in_one_region_leave_room_for_keep_alives_and_other_regions
         let op = Some(region_request::Op::KeepLease(KeepLeaseRequest { id: 7, ids }));
         assert!(is_taken(RegionRequest { op, ..request(1) }));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_connection_counts_towards_a_limit() {
+    let outbox = Outbox::default();
+    let _answers = [1_000, 200].map(|timeout_ms| outbox.push(RegionRequest { timeout_ms, ..request(1) }));
+    tokio::time::advance(Duration::from_millis(300)).await;
+    outbox.open();
+    let left = frame(&outbox).expect("two wait").into_iter().map(|tagged| tagged.request.expect("one").timeout_ms);
+    assert_eq!(left.collect::<Vec<_>>(), [700, 1]);
 }

@@ -1,0 +1,267 @@
+//! Makes every connection between braid's processes, and knows whether each peer answers (rules P1 to P4).
+//!
+//! ```text
+//!   Peer: one for an address ─┬─ its name, which is looked up apart from connecting (`name`)
+//!                             ├─ one connection that calls share, and one for each stream that carries much ([`Link`])
+//!                             └─ its state, and its clock
+//! ```
+//!
+//! A connection ends when it fails or misses a ping, and the next call makes a new one. It is also replaced when the process at its
+//! other end is not the one that a call was for ([`door`]).
+
+pub mod door;
+mod link;
+mod name;
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock, Weak};
+use std::time::Duration;
+
+use braid_world::sabotage;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::runtime::{self, Handle};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tonic::transport::{Channel, Endpoint, Error, Uri};
+use tower::{Service, service_fn};
+
+use crate::elections::reach;
+pub use door::Who;
+pub use link::Link;
+use name::Name;
+
+/// Pause between two checks whether an answer has come. Checks are counted instead of time: if this process itself was suspended, it reads
+/// what has arrived before the next one.
+pub const LOOK: Duration = Duration::from_millis(100);
+/// A peer that owes an answer and sends none for this long is silent.
+const PATIENCE: Duration = Duration::from_millis(400);
+/// A stream that stays silent for this long is broken, even if its peer answers otherwise. A store of an older version needs this time for
+/// a large answer, which it sends whole.
+pub const MUTE: Duration = Duration::from_secs(10);
+/// A connection on which nothing arrives for this long is pinged.
+const PING: Duration = Duration::from_secs(1);
+/// Time limit for the answer to a ping.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between two probes of a peer that nobody doubts.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+/// A peer that nobody holds or asks for during so many of these pauses is forgotten.
+const UNUSED_MAX: u32 = 12;
+/// Bytes that a peer may send ahead: for one call on the shared connection, and for a stream with a connection of its own.
+const CALL_WINDOW_BYTES: u32 = 2 << 20;
+const STREAM_WINDOW_BYTES: u32 = 8 << 20;
+/// The same for a whole connection. It is much larger, so that calls that are not read hold up no others.
+const WINDOW_BYTES: u32 = 256 << 20;
+
+/// A runtime, the address of one of its peers, and that of the member through which the peer is called.
+type Key = (runtime::Id, String, Option<String>);
+
+/// A process has one runtime, and so has each computer of a simulation.
+static PEERS: LazyLock<Mutex<HashMap<Key, Weak<Shared>>>> = LazyLock::new(Mutex::default);
+
+/// What is known of a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    /// It owes nothing, or keeps answering.
+    Answers,
+    /// It owes an answer and sends none: it is frozen or cut off.
+    Silent,
+    /// There is no connection to it, or somebody else has its address.
+    Gone,
+}
+
+/// Another process. While it is held, there is a connection to it if there can be one.
+#[derive(Clone)]
+pub struct Peer(Arc<Shared>);
+
+struct Shared {
+    name: Arc<Name>,
+    /// The placement member that passes calls on to it (rule V3).
+    via: Option<Peer>,
+    channel: Mutex<Option<Channel>>,
+    state: watch::Sender<State>,
+    /// How many answers it has sent.
+    heard: AtomicU64,
+    doubted: Notify,
+    unused: AtomicU32,
+    /// Who it has last confirmed to be.
+    who: Mutex<Option<Who>>,
+    /// By how many nanoseconds its clock is ahead.
+    ahead: Mutex<Option<i64>>,
+}
+
+impl Peer {
+    /// The peer at `address` ("host:port").
+    pub fn at(address: &str) -> Self {
+        Self::through(address, None)
+    }
+
+    /// The same, called through the placement member at `via` if there is one.
+    pub fn through(address: &str, via: Option<&str>) -> Self {
+        let key = (Handle::current().id(), address.to_owned(), via.map(str::to_owned));
+        let via = via.map(Self::at);
+        let mut peers = PEERS.lock();
+        if let Some(known) = peers.get(&key).and_then(Weak::upgrade) {
+            known.unused.store(0, Relaxed);
+            return Self(known);
+        }
+        let shared = Arc::new(Shared {
+            name: Arc::new(Name::new(address)),
+            via,
+            channel: Mutex::default(),
+            state: watch::Sender::new(State::Answers),
+            heard: AtomicU64::default(),
+            doubted: Notify::new(),
+            unused: AtomicU32::default(),
+            who: Mutex::default(),
+            ahead: Mutex::default(),
+        });
+        peers.retain(|_, peer| peer.strong_count() > 0);
+        peers.insert(key, Arc::downgrade(&shared));
+        tokio::spawn(Self(Arc::clone(&shared)).look_after());
+        Self(shared)
+    }
+
+    /// This process itself, which advertises `address`. While the result is held, it is reached where it listens.
+    #[must_use]
+    pub fn own(address: &str, listens: Vec<SocketAddr>) -> Self {
+        let peer = Self::at(address);
+        peer.0.name.fix(listens);
+        peer
+    }
+
+    /// Its address.
+    pub fn address(&self) -> &str {
+        &self.0.name.address
+    }
+
+    /// For calls on the shared connection, which is made when it is needed.
+    pub fn link(&self) -> Link {
+        let dialled = self.dialled();
+        let connect = || dialled.endpoint(CALL_WINDOW_BYTES).connect_with_connector_lazy(dialled.connector());
+        let channel = dialled.0.channel.lock().get_or_insert_with(connect).clone();
+        Link::new(self.clone(), channel, true)
+    }
+
+    /// Makes a connection for one stream. When that is dropped, so is whatever has not been delivered.
+    ///
+    /// # Errors
+    /// If the peer cannot be reached in time.
+    pub fn connect(&self) -> crate::service::BoxFuture<Result<Link, Error>> {
+        let (peer, dialled) = (self.clone(), self.dialled());
+        let (endpoint, connector) = (dialled.endpoint(STREAM_WINDOW_BYTES), dialled.connector());
+        // Boxed, so that HTTP/2 is compiled here and not in every crate that awaits it.
+        Box::pin(async move { Ok(Link::new(peer, endpoint.connect_with_connector(connector).await?, false)) })
+    }
+
+    /// Somebody else has answered on the shared connection: later calls get a new one.
+    pub fn reconnect(&self) {
+        sabotage!(P2, return);
+        *self.0.channel.lock() = None;
+    }
+
+    /// What is known of it now.
+    pub fn state(&self) -> State {
+        *self.0.state.borrow()
+    }
+
+    /// Resolves as soon as it answers.
+    pub async fn answers(&self) {
+        _ = self.0.state.subscribe().wait_for(|state| *state == State::Answers).await;
+    }
+
+    /// It has answered something. Messages that it sends unasked do not count, because a link may be broken in one direction.
+    pub fn heard(&self) {
+        self.0.heard.fetch_add(1, Relaxed);
+        if self.state() != State::Answers {
+            self.0.state.send_replace(State::Answers);
+        }
+    }
+
+    /// Probes it now, in the background, and connects if that is needed.
+    pub fn doubt(&self) {
+        self.0.doubted.notify_one();
+    }
+
+    /// Probes it, and says after `time` whether it has answered anything meanwhile.
+    pub async fn is_heard_within(&self, time: Duration) -> bool {
+        let heard = self.0.heard.load(Relaxed);
+        self.doubt();
+        sleep(time).await;
+        self.0.heard.load(Relaxed) != heard
+    }
+
+    /// For a caller that has asked something that even a busy process answers at once. Resolves when the peer is silent. A peer that
+    /// answers anybody else in this process is not.
+    pub async fn silence(&self) {
+        let mut quiet = Duration::ZERO;
+        while quiet < reach(PATIENCE) {
+            let heard = self.0.heard.load(Relaxed);
+            sleep(LOOK).await;
+            match (self.0.heard.load(Relaxed) == heard, self.state()) {
+                (false, _) => quiet = Duration::ZERO,
+                (true, State::Silent) => return,
+                (true, _) => quiet += LOOK,
+            }
+        }
+        self.0.state.send_replace(State::Silent);
+    }
+
+    /// Probes the peer when it is doubted, and regularly while it is held.
+    async fn look_after(self) {
+        loop {
+            if timeout(PROBE_EVERY, self.0.doubted.notified()).await.is_err() {
+                let _peers = PEERS.lock();
+                if Arc::strong_count(&self.0) == 1 {
+                    if self.0.unused.fetch_add(1, Relaxed) == UNUSED_MAX {
+                        // Under the lock, so that nobody finds it now.
+                        return drop(self);
+                    }
+                    continue;
+                }
+            }
+            let heard = self.0.heard.load(Relaxed);
+            let silence = async {
+                self.silence().await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                _ = self.link().responds() => {}
+                () = silence => {}
+            }
+            if self.0.heard.load(Relaxed) == heard {
+                self.0.state.send_replace(State::Gone);
+            }
+        }
+    }
+
+    /// The peer at the other end of its connections.
+    fn dialled(&self) -> &Self {
+        self.0.via.as_ref().unwrap_or(self)
+    }
+
+    fn endpoint(&self, window_bytes: u32) -> Endpoint {
+        // If it is not an address, the look-up says so.
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.address()))
+            .unwrap_or_else(|_| Endpoint::from_static("http://invalid"))
+            .initial_stream_window_size(window_bytes)
+            .initial_connection_window_size(WINDOW_BYTES);
+        sabotage!(P1, return endpoint);
+        endpoint.http2_keep_alive_interval(PING).keep_alive_timeout(reach(PING_TIMEOUT)).keep_alive_while_idle(true)
+    }
+
+    fn connector(&self) -> impl Service<Uri, Response = name::Wire, Error = io::Error, Future: Send> + Send + use<> {
+        let name = Arc::clone(&self.0.name);
+        service_fn(move |uri| {
+            let dialling = Arc::clone(&name).dial(uri, PING + reach(PING_TIMEOUT));
+            async move { dialling.await.map(TokioIo::new) }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;
