@@ -3,19 +3,24 @@
 //! A name can have several addresses; `localhost`, for example, often has one for IPv4 and one for IPv6. Clients may dial any of them, so
 //! braid listens on all that belong to this machine.
 //!
+//! `0.0.0.0` means both families, as it does in Go, and so in etcd's manifests. IPv6 gets a socket of its own, so that IPv4 is served in
+//! the same way whether the machine has IPv6 or not.
+//!
 //! A process that was killed leaves its socket file behind. Such a file is replaced, because no process is listening on it. A socket in use
 //! is not replaced, nor is any other kind of file.
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use braid_tls::{Listener, SocketFile};
 use rustix::io::Errno;
-use tokio::net::{TcpListener, TcpSocket, UnixListener, UnixStream, lookup_host};
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpSocket, UnixListener, UnixStream};
+use tracing::warn;
 
 use super::ListenError;
 use crate::args::types::Url;
@@ -50,7 +55,7 @@ pub async fn bind(flag: &'static str, url: &Url, held: &[SocketAddr]) -> Result<
 }
 
 async fn port(addr: &str, held: &[SocketAddr]) -> io::Result<Vec<Listener>> {
-    let mut addresses: Vec<SocketAddr> = lookup_host(addr).await?.collect();
+    let mut addresses = braid_world::world::look_up(addr).await?;
     addresses.sort();
     addresses.dedup();
     all_here(&addresses, held)
@@ -61,12 +66,15 @@ fn all_here(addresses: &[SocketAddr], held: &[SocketAddr]) -> io::Result<Vec<Lis
     let (mut listeners, mut is_here) = (Vec::new(), false);
     let mut missing = io::Error::new(ErrorKind::AddrNotAvailable, "the name has no address");
     for address in addresses {
-        if held.contains(address) {
+        if held.iter().any(|held| covers(*held, *address)) {
             is_here = true;
             continue;
         }
-        match listen(*address) {
-            Ok(listener) => listeners.push(Listener::Tcp(listener)),
+        match socket_for(*address).and_then(|socket| listen(socket, *address)) {
+            Ok(listener) => {
+                let twin = if address.ip() == Ipv4Addr::UNSPECIFIED { all_of_ipv6(address.port()) } else { None };
+                listeners.extend([listener].into_iter().chain(twin).map(Listener::Tcp));
+            }
             Err(error) if is_elsewhere(&error) => missing = error,
             Err(error) => return Err(error),
         }
@@ -74,8 +82,29 @@ fn all_here(addresses: &[SocketAddr], held: &[SocketAddr]) -> io::Result<Vec<Lis
     if is_here || !listeners.is_empty() { Ok(listeners) } else { Err(missing) }
 }
 
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+/// Whether a socket that is bound to `held` gets the connections to `address`.
+fn covers(held: SocketAddr, address: SocketAddr) -> bool {
+    held == address
+        || held.ip().is_unspecified() && held.port() == address.port() && held.is_ipv4() == address.is_ipv4()
+}
+
+/// Listens at all IPv6 addresses, and at no others. `None` if the machine has no IPv6, or the port is taken there.
+fn all_of_ipv6(port: u16) -> Option<TcpListener> {
+    let bound = TcpSocket::new_v6().and_then(|socket| {
+        SockRef::from(&socket).set_only_v6(true)?;
+        listen(socket, (Ipv6Addr::UNSPECIFIED, port).into())
+    });
+    if let Some(error) = bound.as_ref().err().filter(|error| !is_elsewhere(error)) {
+        warn!(port, %error, "0.0.0.0 is served only with IPv4, because this port cannot be bound with IPv6");
+    }
+    bound.ok()
+}
+
+fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
+    if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+}
+
+fn listen(socket: TcpSocket, address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(SHARES_PORTS.load(Ordering::Relaxed))?;
     socket.bind(address)?;
@@ -128,6 +157,22 @@ mod tests {
         assert_eq!(count(all_here(&[one], &[])).unwrap_err().kind(), ErrorKind::AddrInUse);
         drop(listeners);
         assert_eq!(count(all_here(&[elsewhere], &[])).unwrap_err().kind(), ErrorKind::AddrNotAvailable);
+    }
+
+    #[tokio::test]
+    async fn the_wildcard_of_ipv4_means_both_families_where_that_is_possible() {
+        let port = braid_loadtest::process::free_port().unwrap();
+        let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), port);
+        let taken = TcpListener::bind(at("::1")).await;
+        let has_ipv6 = taken.is_ok();
+        assert_eq!(all_here(&[at("0.0.0.0")], &[]).expect("IPv4 is free").len(), 1);
+        drop(taken);
+
+        let _listeners = all_here(&[at("0.0.0.0")], &[]).expect("the port is free");
+        tokio::net::TcpStream::connect(at("127.0.0.1")).await.expect("it is listened on");
+        assert_eq!(tokio::net::TcpStream::connect(at("::1")).await.is_ok(), has_ipv6);
+        // Older versions needed a second URL for IPv6.
+        assert!(all_here(&[at("::1")], &[at("0.0.0.0"), at("::")]).expect("it is served already").is_empty());
     }
 
     #[tokio::test]

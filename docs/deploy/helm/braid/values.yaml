@@ -85,5 +85,5 @@ monitoring:
   labels: {}                 # by which Prometheus finds what is for it
   runbooks: ""               # address of this repository's files, in front of docs/operations/alerts.md
 
-ipv6: false                  # listen on [::] instead of 0.0.0.0
+ipv6: false                  # listen on [::]; only images up to 0.2.0 need it for IPv6
 token: ""                    # --initial-cluster-token; another one after all data was lost
