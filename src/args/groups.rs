@@ -269,7 +269,7 @@ impl LabelArgs {
 /// How a placement member reaches the others, and how the cluster starts.
 #[derive(Args, Clone, Debug)]
 pub struct MemberArgs {
-    /// This member's name in --initial-cluster
+    /// This member's name in --initial-cluster; a data folder keeps its first name
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub name: String,
 
@@ -281,11 +281,11 @@ pub struct MemberArgs {
     #[arg(long, value_name = "URLS", value_delimiter = ',', default_value = "http://localhost:2380")]
     pub listen_peer_urls: Vec<Url>,
 
-    /// Address at which other processes of the cluster reach this one; must be this member's URL in --initial-cluster
+    /// Address at which other processes of the cluster reach this one; the default is its URL in --initial-cluster, or in its data folder
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     pub initial_advertise_peer_urls: Vec<Url>,
 
-    /// All members that start the cluster: NAME=URL,NAME=URL,...; the default is this member alone
+    /// All members that start the cluster: NAME=URL,NAME=URL,...; the default is those in the data folder, or this member alone
     #[arg(long, value_name = "NAME=URL,...")]
     pub initial_cluster: Option<String>,
 
@@ -330,6 +330,7 @@ impl MemberArgs {
             discovery_token: self.discovery.discovery_token.clone(),
             discovery_srv: self.discovery.discovery_srv.clone(),
             discovery_srv_name: self.discovery.discovery_srv_name.clone(),
+            ..Settings::default()
         }
     }
 }

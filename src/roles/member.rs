@@ -50,9 +50,21 @@ pub fn layout(args: &BootstrapArgs, stores: Option<usize>) -> Result<Layout, Boo
     Ok(Layout { replicas, replicas_max, cuts })
 }
 
+/// The settings of a member: its flags, and what its data folder remembers. `args` get the folder's path and name.
+pub fn recall(args: &mut MemberArgs) -> Settings {
+    let (path, mut settings) = (path_of(args), args.settings());
+    settings.recall(&path);
+    (args.data_dir, args.name) = (Some(path), settings.name.clone());
+    settings
+}
+
+fn path_of(args: &MemberArgs) -> PathBuf {
+    args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.braid", args.name)))
+}
+
 /// The data folder of a member. A member that joins an existing cluster must have its folder, or know other members.
 pub fn data_dir(args: &MemberArgs, listed: &MemberList) -> Result<PathBuf> {
-    let path = args.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.braid", args.name)));
+    let path = path_of(args);
     if args.initial_cluster_state == ClusterState::New || Identity::read(&path)?.is_some() {
         return Ok(path);
     }

@@ -10,6 +10,7 @@ use braid_member::cluster::MemberList;
 use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::Role;
+use braid_proto::pool::Peer;
 
 use super::member::{self, Settled};
 use super::peer_port::PeerPort;
@@ -19,8 +20,8 @@ use crate::listen::Ports;
 use crate::security::Security;
 
 /// Runs until a signal or a failure.
-pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
-    let settings = args.member.settings();
+pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
+    let settings = member::recall(&mut args.member);
     let listed = MemberList::of(&settings)?;
     let layout = member::layout(&args.member.bootstrap, None)?;
     let auto_compaction = args.compaction.mode()?;
@@ -40,6 +41,7 @@ pub async fn run(args: PlacementArgs) -> Result<ExitCode> {
     let settled = member::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
     let Some(Settled { membership, ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
+    let _own = Peer::own(&membership.me().url.addr, ports.addresses());
     let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default()));
     let mut member =
         Member::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;

@@ -116,8 +116,12 @@ fn a_copy_of_a_server_ends_and_the_server_goes_on() {
     let mut args =
         texts(&["server", "--name", "n3", "--initial-cluster", &all.replace(&old, &url), "--data-dir", &copy]);
     args.extend(texts(&["--listen-peer-urls", &url, "--listen-client-urls", &free_url()]));
-    let line = refusal(&output(braid().args(&args), b""), 1);
-    assert!(line.contains(&format!("is running at {old}, so the data folder {copy} is a copy")), "{line}");
+    // Without flags for it, the copy has the original's address.
+    let bare = [&args[..1], &args[5..]].concat();
+    for args in [args, bare] {
+        let line = refusal(&output(braid().args(&args), b""), 1);
+        assert!(line.contains(&format!("is running at {old}, so the data folder {copy} is a copy")), "{line}");
+    }
     client.put("k", "2");
     assert_eq!(Etcdctl::at(&cluster.endpoints[2]).get("k"), ["k", "2"]);
 }

@@ -2,6 +2,7 @@
 //!
 //! - `startup`: what an operator gets wrong, and the one line that says so.
 //! - `as_etcd`: start lines, config files and sockets of etcd's.
+//! - `command_lines`: restarts without the `--initial-*` flags, and a single server in a container.
 //! - `tour`: the guided tour of the README, word for word.
 //! - `etcdctl`: etcd's client on eight regions over three store processes.
 //! - `applications`: the measurements that imitate JuiceFS, and the cache of an API server.
@@ -59,6 +60,7 @@ mod backup;
 mod backups_at_once;
 mod bucket;
 mod clients;
+mod command_lines;
 mod compaction;
 mod consistency;
 mod console;

@@ -127,7 +127,7 @@ fn a_folder_of_another_role_cluster_or_process_is_refused() {
 }
 
 #[test]
-fn a_folder_of_another_cluster_is_refused() {
+fn the_folder_of_a_single_server_is_refused_as_one_of_several() {
     let dir = tempdir().unwrap();
     let _turn = crate::harness::turn();
     let (peer, client) = (free_url(), free_url());
@@ -141,10 +141,10 @@ fn a_folder_of_another_cluster_is_refused() {
     });
     assert!(stop(&mut server).success());
 
-    args.extend(texts(&["--initial-cluster-token", "other"]));
+    args.extend(texts(&["--initial-cluster", &format!("default={peer},n2={}", free_url())]));
     let output = output(braid().args(&args), b"");
     let line = refusal(&output, 1);
-    assert!(line.contains("belongs to cluster") && line.contains("--initial-cluster-token"), "{line}");
+    assert!(line.contains("belongs to cluster") && line.contains("--initial-cluster has default, n2"), "{line}");
 }
 
 #[test]
@@ -155,4 +155,23 @@ fn a_damaged_identity_stops_the_start() {
     let line = refusal(&output, 1);
     assert!(line.contains("identity.toml is damaged"), "{line}");
     assert_eq!(fs::read_to_string(dir.path().join("identity.toml")).unwrap(), "format = 1\nrole = \"d");
+}
+
+/// The GNU resolver first reads the file that `RESOLV_HOST_CONF` names. Here that is a pipe, so every look-up hangs.
+#[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn sigterm_ends_a_process_whose_look_ups_hang() {
+    use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
+    use rustix::process::{Pid, Signal, kill_process};
+
+    let dir = tempdir().unwrap();
+    let pipe = dir.path().join("host.conf");
+    mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
+    let placement = free_url().replace("127.0.0.1", "localhost");
+    let args = ["proxy", "--placement-endpoints", &placement, "--listen-client-urls", &free_url()];
+    let mut proxy = braid().args(args).env("RESOLV_HOST_CONF", &pipe).spawn().unwrap();
+    let _unwritten =
+        wait_for("a look-up", || open(&pipe, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok());
+    kill_process(Pid::from_child(&proxy), Signal::TERM).unwrap();
+    assert!(wait_for("the end of the process", || proxy.try_wait().unwrap()).success());
 }

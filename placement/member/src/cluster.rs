@@ -3,7 +3,8 @@
 //!
 //! Names tell members apart, for ever; addresses may change. A cluster gets its id when it begins, and every member one
 //! that is a hash of what the flags said then. From then on folders remember who is who ([`Roster`]), and a member with
-//! a new folder learns it from the others (`meeting`), so that no id is ever made of flags again.
+//! a new folder learns it from the others (`meeting`), so that no id is ever made of flags again. What no flag says at a restart comes
+//! from the folder ([`restart`]).
 
 use std::fmt;
 
@@ -19,6 +20,7 @@ use crate::hash::stable;
 
 pub mod admission;
 pub mod names;
+pub mod restart;
 pub mod roster;
 pub mod source;
 
@@ -96,13 +98,13 @@ pub enum MembershipError {
     #[error("{0} cannot be dialled by other processes; give --initial-advertise-peer-urls http://HOST:PORT")]
     Wildcard(Url),
     #[error(
-        "the data folder belongs to cluster {cluster:016x} with the token {found:?}, not {given:?}; correct \
-         --initial-cluster-token or --data-dir"
+        "this member would announce {own}, where {other} cannot reach it from another machine; give \
+         --initial-advertise-peer-urls http://HOST:PORT, and the same in --initial-cluster"
     )]
-    Token { cluster: u64, found: String, given: String },
+    Loopback { own: Url, other: Url },
     #[error(
-        "the data folder belongs to cluster {cluster:016x} of {known}, but --initial-cluster has {given}; a cluster \
-         keeps its members and their names: correct --initial-cluster or --data-dir"
+        "the data folder belongs to cluster {cluster:016x} of {known}, but --initial-cluster has {given}; correct \
+         --initial-cluster or --data-dir, or let the cluster know of a new member first: etcdctl member add"
     )]
     Names { cluster: u64, known: Names, given: Names },
     #[error(
@@ -130,14 +132,25 @@ impl fmt::Display for Names {
 }
 
 impl MemberList {
-    /// Reads the flags of a placement member. Where they do not list the others, it is alone until those are found.
+    /// Reads the flags of a placement member. Where neither they nor its folder list the others, it is alone until those are found.
     pub fn of(settings: &Settings) -> Result<Self, MembershipError> {
         let are_first = Source::of(settings)? == Source::Flags;
-        let advertised = advertised(settings, are_first)?;
-        let mut members = match &settings.initial_cluster {
-            Some(text) => entries(text)?,
-            None => vec![(settings.name.clone(), advertised.clone())],
-        };
+        let mut members = entries(settings)?;
+        let given = advertised(settings, &members)?;
+        if let Some(roster) = &settings.roster {
+            return Ok(restart::members(settings, roster, given, &members));
+        }
+        let mut advertised = given.unwrap_or_else(|| settings.listen_peer_urls[0].clone());
+        if members.is_empty() {
+            members.push((settings.name.clone(), advertised.clone()));
+        }
+        // A member that is alone and everywhere is at home.
+        if let ([(_, only)], true) = (&mut members[..], are_first) {
+            (*only, advertised) = (dialled(only), dialled(&advertised));
+        }
+        if advertised.is_wildcard() {
+            return Err(MembershipError::Wildcard(advertised));
+        }
         // A running cluster may have grown further with an earlier version.
         if settings.is_new && members.len() > MEMBERS_MAX {
             return Err(MembershipError::Count(members.len()));
@@ -175,18 +188,6 @@ impl MemberList {
     pub fn at(mut self, own: &Url) -> Self {
         self.members[self.me].1.addr.clone_from(&own.addr);
         self
-    }
-
-    /// The same member among those that its folder knows, instead of being told by flags.
-    pub fn recalled(&self, roster: &Roster) -> Self {
-        let (name, own) = self.me();
-        let Some(me) = roster.members.iter().position(|known| known.name == *name) else { return self.clone() };
-        let member = |(at, known): (usize, &KnownMember)| {
-            let addr = if at == me { &own.addr } else { &known.url.addr };
-            (known.name.clone(), Url { addr: addr.clone(), ..own.clone() })
-        };
-        let members = roster.members.iter().enumerate().map(member).collect();
-        Self { token: self.token.clone(), members, are_first: !roster.has_changed, me }
     }
 
     /// How many members the cluster begins with, or has begun with, if that is known.
@@ -261,10 +262,6 @@ impl Membership {
         if roster.has_changed {
             return Self::changed(listed, roster);
         }
-        if listed.token != roster.token {
-            let (found, given) = (roster.token.clone(), listed.token.clone());
-            return Err(MembershipError::Token { cluster, found, given });
-        }
         let member = |(name, url): &(String, Url)| {
             let known = roster.members.iter().find(|known| known.name == *name)?;
             Some(Member { id: known.id, name: name.clone(), url: url.clone(), last: known.url.clone() })
@@ -274,7 +271,7 @@ impl Membership {
             return Err(MembershipError::Names { cluster, known: roster.names(), given: listed.names() });
         };
         refuse_exchanged(&members)?;
-        let (cluster_id, is_founded, token) = (roster.cluster_id, roster.is_founded, listed.token.clone());
+        let (cluster_id, is_founded, token) = (roster.cluster_id, roster.is_founded, roster.token.clone());
         Ok(Self { cluster_id, token, members, has_changed: false, is_first: false, is_founded, me: listed.me })
     }
 
@@ -385,28 +382,26 @@ fn refuse_exchanged(members: &[Member]) -> Result<(), MembershipError> {
     Ok(())
 }
 
-/// The URL that this member gives out: the flag, else its entry in `--initial-cluster`, else where it listens. A member
-/// that is alone and listens everywhere is at home, as in etcd. `is_listed`: it does not look for others.
-fn advertised(settings: &Settings, is_listed: bool) -> Result<Url, MembershipError> {
-    if settings.initial_advertise_peer_urls.len() > 1 {
-        return Err(MembershipError::OneUrl(settings.initial_advertise_peer_urls.len()));
+/// The URL that the flags tell this member to give out: the one for it alone, else its entry in `--initial-cluster`.
+fn advertised(settings: &Settings, entries: &[(String, Url)]) -> Result<Option<Url>, MembershipError> {
+    match &settings.initial_advertise_peer_urls[..] {
+        [] => Ok(entries.iter().find(|(name, _)| *name == settings.name).map(|(_, url)| url.clone())),
+        [url] => Ok(Some(url.clone())),
+        urls => Err(MembershipError::OneUrl(urls.len())),
     }
-    let listed = match (&settings.initial_advertise_peer_urls[..], &settings.initial_cluster) {
-        ([], Some(text)) => entries(text)?.into_iter().find(|(name, _)| *name == settings.name).map(|(_, url)| url),
-        _ => None,
-    };
-    let url = settings.initial_advertise_peer_urls.first().cloned().or(listed);
-    let listens = &settings.listen_peer_urls[0];
-    let url = url.unwrap_or_else(|| match listens.addr.rsplit_once(':') {
-        Some((_, port)) if listens.is_wildcard() && settings.initial_cluster.is_none() && is_listed => {
-            Url { addr: format!("localhost:{port}"), ..listens.clone() }
-        }
-        _ => listens.clone(),
-    });
-    if url.is_wildcard() { Err(MembershipError::Wildcard(url)) } else { Ok(url) }
 }
 
-fn entries(text: &str) -> Result<Vec<(String, Url)>, MembershipError> {
+/// Where a process on the same machine reaches `url`.
+fn dialled(url: &Url) -> Url {
+    match url.addr.rsplit_once(':') {
+        Some((_, port)) if url.is_wildcard() => Url { addr: format!("localhost:{port}"), ..url.clone() },
+        _ => url.clone(),
+    }
+}
+
+/// The entries of `--initial-cluster`; none without that flag.
+fn entries(settings: &Settings) -> Result<Vec<(String, Url)>, MembershipError> {
+    let Some(text) = &settings.initial_cluster else { return Ok(Vec::new()) };
     let mut entries: Vec<(String, Url)> = Vec::new();
     for entry in without_gaps(text).split(',') {
         let (name, url) = entry
@@ -445,7 +440,9 @@ mod tests {
     /// What a folder that was made with [`THREE`] says to these members.
     fn moved(members: &str) -> Result<Membership, MembershipError> {
         let roster = listed(&format!("--name n1 --initial-cluster {THREE}")).unwrap().begun(ClusterId(7));
-        Membership::new(&listed(&format!("--name n1 --initial-cluster {members}"))?, &roster)
+        let mut settings = Settings::of_flags(&format!("--name n1 --initial-cluster {members}"));
+        restart::continue_as(&mut settings, "n1", roster.clone());
+        Membership::new(&MemberList::of(&settings)?, &roster)
     }
 
     #[test]
@@ -510,9 +507,7 @@ mod tests {
         let cases = [
             ("n1=http://127.0.0.1:2,n2=http://127.0.0.1:1,n3=http://127.0.0.1:3", "the names are exchanged"),
             ("n1=http://127.0.0.1:2,n2=http://127.0.0.1:3,n3=http://127.0.0.1:1", "n1 the address http://127.0.0.1:2"),
-            ("n1=http://127.0.0.1:1,n2=http://127.0.0.1:2", "of n1, n2, n3, but --initial-cluster has n1, n2;"),
-            ("n1=http://127.0.0.1:1,n2=http://127.0.0.1:2,n4=http://127.0.0.1:3", "has n1, n2, n4; a cluster keeps"),
-            ("n1=http://127.0.0.1:1 --initial-cluster-token b", "with the token \"braid-cluster\", not \"b\""),
+            ("n1=http://127.0.0.1:1,n4=http://127.0.0.1:4", "of n1, n2, n3, but --initial-cluster has n1, n2, n3, n4;"),
         ];
         for (members, expect) in cases {
             let error = moved(members).unwrap_err().to_string();
@@ -527,6 +522,11 @@ mod tests {
         assert_eq!(alone.me().url.to_string(), "http://localhost:2380");
         let everywhere = of("--listen-peer-urls https://0.0.0.0:12380").unwrap();
         assert_eq!(everywhere.me().url.to_string(), "https://localhost:12380");
+        let (advertised, entry) =
+            ("--initial-advertise-peer-urls http://0.0.0.0:7", "--initial-cluster default=http://0.0.0.0:7");
+        for flags in [advertised, entry, &format!("{advertised} {entry}")] {
+            assert_eq!(of(flags).unwrap().me().url.to_string(), "http://localhost:7", "{flags}");
+        }
     }
 
     #[test]
@@ -537,16 +537,6 @@ mod tests {
         let others = listed_all.others().cloned().collect();
         assert_eq!(alone.with_others(others), listed_all);
         assert_eq!(listed_all.first_members(), Some(3));
-
-        // After a restart the folder says who the others are, and the flags where this one is.
-        let mut roster = listed_all.begun(ClusterId(7));
-        let moved = listed("--name n2 --initial-advertise-peer-urls http://127.0.0.1:9 --discovery-srv x").unwrap();
-        let recalled = moved.recalled(&roster);
-        let membership = Membership::new(&recalled, &roster).unwrap();
-        assert_eq!((membership.me().url.addr.as_str(), membership.members.len()), ("127.0.0.1:9", 3));
-        assert_eq!(recalled.first_members(), Some(3));
-        roster.has_changed = true;
-        assert_eq!(moved.recalled(&roster).first_members(), None, "members have come and gone");
     }
 
     #[test]
@@ -576,7 +566,7 @@ mod tests {
                 "--name n1 --initial-cluster n1=http://a:1 --initial-advertise-peer-urls http://a:2",
                 "advertises http://a:2; make the two equal",
             ),
-            ("--initial-advertise-peer-urls http://0.0.0.0:2380", "give --initial-advertise-peer-urls"),
+            ("--name n1 --initial-cluster n1=http://0.0.0.0:1,n2=http://a:1", "give --initial-advertise-peer-urls"),
             ("--discovery-srv x --listen-peer-urls http://0.0.0.0:2380", "give --initial-advertise-peer-urls"),
             (
                 "--initial-cluster default=http://a:1 --discovery-srv x",

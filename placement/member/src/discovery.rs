@@ -1,17 +1,21 @@
 //! A member whose flags do not list the others finds them, before it asks them anything: in a running etcd or braid
 //! ([`registry`]), or by SRV records.
 //!
-//! Only a member with a new folder looks for others. Any other knows them by its folder, whatever the flags say.
+//! Only a member with a new folder looks for others. Any other knows them by its folder, whatever the flags say. Either way, it does
+//! not go on with a loopback address if others are on other machines.
 
 use std::net::SocketAddr;
 
 use anyhow::Result;
 use braid_proto::url::Url;
 use futures::future::join_all;
+use tokio::net::UdpSocket;
 use tracing::{info, warn};
 
+use crate::cluster::restart::is_loopback;
+use crate::cluster::roster::Roster;
 use crate::cluster::source::Source;
-use crate::cluster::{MemberList, Names};
+use crate::cluster::{MemberList, MembershipError, Names};
 use crate::folder::Folder;
 use crate::folder::identity::Role;
 use crate::{Settings, meeting};
@@ -34,37 +38,67 @@ pub async fn complete(
     let source = Source::of(settings)?;
     // Before others hear of a name: it is for ever.
     folder.admit(meeting::claim(role, settings, None))?;
-    let found = match source {
-        Source::Flags => return Ok(listed),
-        _ if folder.identity().is_some() => return recall(listed, source, folder).await,
+    let all = match source {
+        _ if folder.identity().is_some() => recall(listed, settings, source, folder.roster()?).await,
+        Source::Flags => listed,
         Source::Registry { token } => {
             let members = register(token, listed.me()).await?;
-            listed.with_others(members.into_iter().filter(|member| member != listed.me()).collect())
+            log_found(listed.with_others(members.into_iter().filter(|member| member != listed.me()).collect()))
         }
-        Source::Records { domain, service } => look_up(&listed, &Resolver::of_machine()?, domain, service).await?,
+        Source::Records { domain, service } => {
+            log_found(look_up(&listed, &Resolver::of_machine()?, domain, service).await?)
+        }
     };
+    refuse_loopback(&all).await?;
+    Ok(all)
+}
+
+fn log_found(found: MemberList) -> MemberList {
     let known = |(name, url): &(String, Url)| if name.is_empty() { url.to_string() } else { format!("{name}={url}") };
     let members: Vec<String> = found.members.iter().map(known).collect();
     let members = Names::of(members.iter().map(String::as_str));
     info!(%members, "the members of the cluster have been found, and count as if --initial-cluster listed them");
-    Ok(found)
+    found
 }
 
-/// The members by the folder.
-async fn recall(listed: MemberList, source: Source<'_>, folder: &Folder) -> Result<MemberList> {
-    info!("the data folder says who the members of the cluster are; flags for discovery are passed over");
-    let Some(roster) = folder.roster()? else { return Ok(listed) };
-    let (name, own) = listed.me();
-    let known = roster.members.iter().find(|known| known.name == *name).map(|known| known.url.clone());
-    let recalled = listed.recalled(&roster);
+/// The members of a process that has its folder. Logs the flags that the folder overrides.
+async fn recall(listed: MemberList, settings: &Settings, source: Source<'_>, roster: Option<Roster>) -> MemberList {
+    let (name, own) = listed.me().clone();
+    if listed.token != settings.initial_cluster_token {
+        info!("the cluster keeps the token in the data folder; --initial-cluster-token counts only for an empty one");
+    }
+    if !settings.initial_advertise_peer_urls.contains(&own) {
+        info!(url = %own, "the member announces this address; --initial-advertise-peer-urls sets another one");
+    }
+    if source != Source::Flags {
+        info!("the data folder says who the members of the cluster are; flags for discovery are passed over");
+    }
+    let known = roster.and_then(|roster| roster.members.into_iter().find(|known| known.name == name));
     // DNS may call it otherwise than its flags do, and the others know it by that.
-    if let (Source::Records { .. }, Some(known)) = (source, known.filter(|known| known != own)) {
-        let (there, here) = (addresses(&known).await, addresses(own).await);
+    if let (Source::Records { .. }, Some(known)) = (source, known.filter(|known| known.url != own)) {
+        let (there, here) = (addresses(&known.url).await, addresses(&own).await);
         if there.is_empty() || there.iter().any(|address| here.contains(address)) {
-            return Ok(recalled.at(&known));
+            return listed.at(&known.url);
         }
     }
-    Ok(recalled)
+    listed
+}
+
+/// Refuses a loopback address for this member, unless all others are on this machine.
+async fn refuse_loopback(listed: &MemberList) -> Result<(), MembershipError> {
+    let own = &listed.me().1;
+    for (_, other) in listed.others() {
+        if is_loopback(own) && !is_loopback(other) && !is_here(other).await {
+            return Err(MembershipError::Loopback { own: own.clone(), other: other.clone() });
+        }
+    }
+    Ok(())
+}
+
+/// Whether the host of `url` is this machine: only its own addresses can be bound.
+async fn is_here(url: &Url) -> bool {
+    let bound = join_all(addresses(url).await.into_iter().map(|address| UdpSocket::bind((address.ip(), 0)))).await;
+    bound.iter().any(Result::is_ok)
 }
 
 /// The members whose hosts the records of `domain` name.
@@ -93,8 +127,8 @@ async fn look_up(listed: &MemberList, resolver: &Resolver, domain: &str, service
 
 /// What the host of `url` stands for; nothing if nobody knows.
 async fn addresses(url: &Url) -> Vec<SocketAddr> {
-    match tokio::net::lookup_host(&url.addr).await {
-        Ok(addresses) => addresses.collect(),
+    match braid_world::world::look_up(&url.addr).await {
+        Ok(addresses) => addresses,
         Err(error) => {
             warn!(%url, %error, "the host cannot be looked up");
             Vec::new()
@@ -109,6 +143,20 @@ mod tests {
 
     fn service(host: &str, port: u16) -> Service {
         Service { host: host.to_owned(), port }
+    }
+
+    #[tokio::test]
+    async fn a_loopback_address_is_announced_only_to_members_on_this_machine() {
+        let judge = async |own: &str, other: &str| {
+            let others = vec![("n2".to_owned(), Url::of_address(other.to_owned()))];
+            refuse_loopback(&MemberList::alone("n1", Url::of_address(own.to_owned())).with_others(others)).await
+        };
+        for own in ["localhost:1", "127.0.0.2:1", "[::1]:1"] {
+            assert!(matches!(judge(own, "192.0.2.1:1").await, Err(MembershipError::Loopback { .. })), "{own}");
+            assert_eq!(judge(own, "127.0.0.1:2").await, Ok(()));
+        }
+        assert_eq!(judge("localhost:1", "127.1:2").await, Ok(()), "a name that leads to this machine");
+        assert_eq!(judge("192.0.2.2:1", "192.0.2.1:1").await, Ok(()));
     }
 
     #[tokio::test]

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::identify::{self, IdentityService};
 use crate::Settings;
@@ -68,11 +68,17 @@ pub async fn settle(
     serve: impl AsyncFnOnce(Routes) -> Result<()>,
 ) -> Result<Option<Membership>> {
     folder.admit(claim(role, settings, None))?;
+    if let Some(ignored) = &settings.ignored_name {
+        warn!(
+            name = settings.name,
+            ignored, "the member keeps the name in its data folder; --name counts only for an empty one"
+        );
+    }
     let known = match folder.identity() {
         Some(_) => Some(folder.roster()?.unwrap_or_else(|| listed.derived())),
         None => None,
     };
-    let mut meeting = Meeting::new(listed, settings.is_new);
+    let mut meeting = Meeting::new(listed, settings);
     let found = match known {
         Some(roster) => {
             // First of all: if the flags contradict the folder, there is no point in waiting for others.
@@ -80,7 +86,7 @@ pub async fn settle(
             folder.admit(claim(role, settings, Some(&membership)))?;
             let current = listed.with_changes(&roster);
             let met = meeting.ask_all(&current, SHORT_TIMEOUT).await;
-            refuse_copy(listed, &membership, &met, folder.path()).await?;
+            refuse_copy(settings, listed, &membership, &met, folder.path()).await?;
             match majority_is_foreign(&current, roster.cluster_id, &met) {
                 None => Found::Roster(roster),
                 Some(_) => {
@@ -108,18 +114,29 @@ pub async fn settle(
     write(settings, role, &meeting.listed(), folder, &roster).map(Some)
 }
 
-/// Refuses a folder if its member answers at another address: the one in the folder, or one that the others have. Two processes with the
-/// same id could break each other's promises.
-async fn refuse_copy(listed: &MemberList, membership: &Membership, met: &[Reply], folder: &Path) -> Result<()> {
+/// Refuses a folder if another process answers as its member, at the address in the folder, or one that the others have. Two
+/// processes with the same id could break each other's promises.
+async fn refuse_copy(
+    settings: &Settings,
+    listed: &MemberList,
+    membership: &Membership,
+    met: &[Reply],
+    folder: &Path,
+) -> Result<()> {
     let (Member { id, name, url, last }, cluster) = (membership.me(), membership.cluster_id);
     let known = met.iter().filter_map(|met| match met {
         Reply::Member(answer) => answer.members.iter().find(|member| member.id == *id),
         _ => None,
     });
     let places: BTreeSet<&String> = known.map(|member| &member.last_addr).chain([&last.addr]).collect();
-    for addr in places.into_iter().filter(|addr| **addr != url.addr) {
+    // An address that only the folder has may be the original's. If it is this process's, nobody answers there yet.
+    let is_own = settings.listen_peer_urls.contains(url)
+        || settings.initial_advertise_peer_urls.contains(url)
+        || settings.initial_cluster.as_ref().is_some_and(|list| list.contains(&url.addr));
+    for addr in places.into_iter().filter(|addr| **addr != url.addr || !is_own) {
+        let timeout = if *addr == url.addr { SHORT_TIMEOUT } else { REPLY_TIMEOUT };
         let request = MeetRequest { name: name.clone(), ..MeetRequest::default() };
-        if is_duplicate(listed, cluster, &identify::ask(addr, request, cluster, REPLY_TIMEOUT).await) {
+        if is_duplicate(listed, cluster, &identify::ask(addr, request, cluster, timeout).await) {
             bail!(
                 "{name} of cluster {cluster} is running at {}, so the data folder {} is a copy of its folder; only one \
                  process may use a folder or a copy of it. To experiment, start a cluster with empty folders and restore \
@@ -184,6 +201,8 @@ struct Meeting {
     /// The members as they were found. Names that others tell are asked for again each time, because they may be corrected.
     found: MemberList,
     begins: bool,
+    /// Whether `--initial-cluster` is given. If not, it may have been dropped after the first start, with the token and the address.
+    is_listed: bool,
     shared: Arc<Mutex<SharedState>>,
     /// The reason for waiting and since when, and when it was last logged.
     waits: (String, Instant),
@@ -191,12 +210,13 @@ struct Meeting {
 }
 
 impl Meeting {
-    fn new(listed: &MemberList, begins: bool) -> Self {
+    fn new(listed: &MemberList, settings: &Settings) -> Self {
         let (informed, callers) = (BTreeSet::new(), BTreeSet::new());
         let state = SharedState { listed: listed.clone(), roster: None, informed, callers, is_expected: false };
         Self {
             found: listed.clone(),
-            begins,
+            begins: settings.is_new,
+            is_listed: settings.initial_cluster.is_some(),
             shared: Arc::new(Mutex::new(state)),
             waits: (String::new(), Instant::now()),
             logged_at: None,
@@ -257,7 +277,7 @@ impl Meeting {
         if self.listed().members.len() == 1 {
             return Ok(self
                 .await_callers()
-                .await
+                .await?
                 .unwrap_or_else(|| self.listed().begun(ClusterId(world::draw().max(1)))));
         }
         loop {
@@ -301,7 +321,7 @@ impl Meeting {
     }
 
     /// Waits for a cluster that expects this member. `None` if there is none.
-    async fn await_callers(&mut self) -> Option<Roster> {
+    async fn await_callers(&mut self) -> Result<Option<Roster>, JoinError> {
         let (listed, begun) = (self.listed(), Instant::now());
         let mut known = BTreeSet::new();
         loop {
@@ -318,14 +338,18 @@ impl Meeting {
                 let (cluster, found) = (ClusterId(response.cluster_id), cluster_of_caller(&listed, &response));
                 if found.is_some() {
                     info!(%cluster, by = response.name, "a cluster expects this member: rejoining it");
-                    return found;
+                    return Ok(found);
+                }
+                let me = &listed.me().0;
+                if !self.is_listed && cluster.is_valid() && response.members.iter().any(|member| member.name == *me) {
+                    return Err(JoinError::Expected { cluster, me: me.clone() });
                 }
                 info!(%cluster, by = response.name, "a cluster expects another member at this address");
                 known.insert(caller);
             }
             let is_open = is_expected && known.is_empty();
             if begun.elapsed() >= if is_open { EXPECTED_TIMEOUT } else { CALLER_TIMEOUT } {
-                return None;
+                return Ok(None);
             }
             if is_open {
                 self.log_wait("a cluster expects a member at this address: waiting for it to say which one");

@@ -1,6 +1,13 @@
 //! What a member is told about itself and the others.
 
+use std::path::Path;
+
 use braid_proto::url::Url;
+
+use crate::cluster::restart;
+use crate::cluster::roster::Roster;
+use crate::folder::identity::Identity;
+use crate::folder::members;
 
 /// The settings of a member. Errors name the flags that they come from.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +34,19 @@ pub struct Settings {
     pub discovery_srv: Option<String>,
     /// The name of the cluster in those records.
     pub discovery_srv_name: Option<String>,
+    /// The members by its data folder. Set only by [`Self::recall`], and then it has `name`.
+    pub roster: Option<Roster>,
+    /// `--name`, if the folder has another one.
+    pub ignored_name: Option<String>,
+}
+
+impl Settings {
+    /// Adds what the data folder at `path` remembers. A folder that cannot be read adds nothing: opening it says what is wrong.
+    pub fn recall(&mut self, path: &Path) {
+        if let (Ok(Some(identity)), Ok(Some(roster))) = (Identity::read(path), members::recall(path)) {
+            restart::continue_as(self, identity.name(), roster);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -44,11 +64,11 @@ impl Settings {
             initial_cluster: given("--initial-cluster"),
             initial_cluster_token: or("--initial-cluster-token", "braid-cluster"),
             is_new: or("--initial-cluster-state", "new") == "new",
-            force_new_cluster: false,
             has_discovery_endpoints: given("--discovery-endpoints").is_some(),
             discovery_token: given("--discovery-token"),
             discovery_srv: given("--discovery-srv"),
             discovery_srv_name: given("--discovery-srv-name"),
+            ..Self::default()
         }
     }
 }

@@ -76,6 +76,12 @@ pub enum JoinError {
          --peer-urls={given}"
     )]
     NotAdded { name: String, url: Url, me: String, given: Box<Url> },
+    #[error(
+        "cluster {cluster} looks for its member {me} here, and the data folder is empty; mount its disk, or rejoin with the \
+         --initial-cluster and --initial-cluster-token of that cluster. To begin another one, give --initial-cluster {me}=URL \
+         and another token"
+    )]
+    Expected { cluster: ClusterId, me: String },
     #[error("{name} at {url} says: {why}")]
     OldVersion { name: String, url: Url, why: String },
 }

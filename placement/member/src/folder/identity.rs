@@ -212,6 +212,11 @@ impl Identity {
         }
     }
 
+    /// The name of the folder's process.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// The cluster, if known.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id.map(|id| ClusterId(id.0))
