@@ -16,6 +16,7 @@ use braid_store_client::deadline::{Patience, in_time_for};
 use braid_store_client::locks::LockTerms;
 use braid_store_client::regions::Ask;
 use braid_store_core::pipeline::{Keep, LeaseWork, Pipeline, Registered, Woken, revocation_continues};
+use futures::FutureExt as _;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::region::{RegionPeer, Requester, Waker, refusal};
@@ -248,7 +249,8 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     let carried_out = async {
         let _turn = shared.turns.acquire().await;
         let patience = Patience::within(revoke_patience(elections::current())).naming_lost();
-        revoke::carry_out(&cluster, &shared.terms, &shared.large, id, &ranges, patience).await
+        let confirm = || is_revoking(Weak::clone(&region), id).boxed();
+        revoke::carry_out(&cluster, &shared.terms, &shared.large, id, &ranges, &confirm, patience).await
     };
     let ended = tokio::select! {
         biased;
@@ -264,6 +266,18 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
             pipeline.lease_keys_stay(id);
         }
     });
+}
+
+/// Whether this peer has the lease marked as revoking, and still leads afterwards (rule L5).
+async fn is_revoking(region: Weak<RegionPeer>, id: i64) -> bool {
+    let Some(region) = region.upgrade() else { return false };
+    let epoch = region.handle().region().region_epoch();
+    let seen = look(&region, id, epoch, |pipeline, _| {
+        Seen::Answer(pipeline.leases().get(id).is_some_and(|lease| lease.row.revoking))
+    });
+    let Ok((term, Seen::Answer(true))) = seen else { return false };
+    let judged = region.judged(term, epoch, region_response::Result::LeaseState(LeaseStateResponse::default())).await;
+    matches!(judged.result, Some(region_response::Result::LeaseState(_)))
 }
 
 #[cfg(test)]

@@ -110,7 +110,7 @@ async fn keys_of_three_regions_go_at_one_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_only_other_region_does_it_alone() {
+async fn keys_of_one_other_region_go_at_one_revision() {
     let cluster = Cluster::start().await;
     let world = &cluster.world;
     grant(world).await;
@@ -121,6 +121,30 @@ async fn the_only_other_region_does_it_alone() {
     assert_eq!(keys(world, before).await, ["n/1", "n/2", "n/3"]);
     assert_eq!(keys(world, revision).await, ["n/3"]);
     assert!(!is_there(world).await);
+}
+
+/// A request that is sent around a broken link arrives once more when the link works again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_copies_of_requests_spare_a_new_lease_with_the_same_id() {
+    let cluster = Cluster::start().await;
+    let world = &cluster.world;
+    for attached in [&["n/1"][..], &["a/1", "n/1", "u/1"]] {
+        let begin_lease = async || {
+            grant(world).await;
+            for key in attached {
+                put(world, &[key], LEASE).await;
+            }
+        };
+        world.faults.keep_copies();
+        begin_lease().await;
+        revoke(world).await;
+        begin_lease().await;
+        let late = world.faults.deliver_copies().await;
+        assert_eq!(keys(world, world.sequencer.bound().await).await, attached, "after {late:?}");
+        assert!(late.iter().any(|op| matches!(op, region_request::Op::AttachedKeys(_))), "{late:?}");
+        put(world, &["n/2"], LEASE).await;
+        assert_eq!(keys(world, revoke(world).await).await, [""; 0]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

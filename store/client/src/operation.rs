@@ -2,6 +2,7 @@
 
 use braid_proto::pb::region_request::Op;
 use braid_proto::span::txn_writes;
+use braid_world::sabotage;
 
 use crate::retry::Kind;
 
@@ -15,7 +16,7 @@ pub struct Rule {
 }
 
 const ANYWHERE: Rule = Rule { kind: Kind::Read, any_replica: true };
-/// Executing it twice has the same effect as once.
+/// A second copy does no harm, however late it arrives: the one that was sent first may come last, after anything else has happened.
 const LEADER: Rule = Rule { kind: Kind::Read, any_replica: false };
 const LEADER_ONCE: Rule = Rule { kind: Kind::Write, any_replica: false };
 
@@ -41,11 +42,16 @@ pub fn rule(op: &Op) -> Rule {
         Op::Release(_) | Op::Commit(_) | Op::Outcome(_) | Op::Hold(_) => LEADER,
         // They name the target's epoch, so they take effect only once.
         Op::Absorb(_) | Op::Frozen(_) => LEADER,
-        // If the first one arrives late, there may be a new lease with the same id.
+        // If the first one arrives late, there may be a new lease with the same id (rule L5).
         Op::GrantLease(_) | Op::RevokeLease(_) => LEADER_ONCE,
+        // Likewise. Only version 0.2.0 and older send it.
+        Op::DetachLease(_) => {
+            sabotage!(L5, return LEADER);
+            LEADER_ONCE
+        }
+        // A new lease with the same id only gets a range that it does not need, or a region asks once more whether it exists.
         Op::RegisterLease(_) | Op::AttachLease(_) | Op::AttachedKeys(_) => LEADER,
-        // The second time, it finds nothing.
-        Op::DetachLease(_) => LEADER,
+        // A late keep-alive only makes a lease end later.
         Op::KeepLease(_) | Op::LeaseState(_) | Op::ListLeases(_) => LEADER,
     }
 }

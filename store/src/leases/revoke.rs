@@ -2,12 +2,9 @@
 //! deleted later, when that region responds again.
 //!
 //! ```text
-//!   one region holds all the ranges ──► detach: it closes the lease and deletes the keys, in one entry ──► done
-//!                │ no, or too many for one entry
-//!                ▼
 //!   ┌─► 1. close   every region, all at once: it attaches nothing more, and lists the keys ── none ──────► done
 //!   │   2. lock    the keys, or if there are many, everything from the first to the last
-//!   │   3. decide  delete what still has the lease under the locks ──────────────────────────────────────► done
+//!   │   3. decide  if the lease is still being revoked, delete what has it under the locks ──────────────► done
 //!   └────── anything has moved or is in the way, or the outcome of 3 is not known
 //! ```
 //!
@@ -24,6 +21,9 @@
 //! A key is deleted only if it still has the lease when it is locked: between steps 1 and 2 others may have overwritten or deleted it. If
 //! no key is certainly left then, the regions are asked again: a decision that deletes nothing would leave a hole (rule R3), and the
 //! revision in the answer must not be older than those of the other writes.
+//!
+//! A lease's id may be granted again as soon as the lease is gone. So only a decision deletes keys, even in a single region: it names its
+//! locks, and a late copy finds them gone (rule L5).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -33,9 +33,10 @@ use braid_proto::error;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{
-    AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, DetachLeaseResponse, ListedKeys, LockRange,
-    LockRead, Share, Wipe, region_request, region_response,
+    AttachedKeysRequest, AttachedKeysResponse, Change, DetachLeaseRequest, ListedKeys, LockRange, LockRead, Share,
+    Wipe, region_request, region_response,
 };
+use braid_proto::service::BoxFuture;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::{Patience, lost_after};
 use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
@@ -44,13 +45,13 @@ use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
 use braid_store_client::route::Route;
 use braid_store_core::pipeline::lease_keys_at_once;
-use braid_world::world;
+use braid_world::{sabotage, world};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
 /// Up to this many keys of one region are locked one by one, so that others can use the keys between them.
@@ -82,6 +83,9 @@ pub struct NotDone {
     pub why: Status,
 }
 
+/// Finds out whether the lease's record says at this moment that it is being revoked. False if that is not certain.
+pub type IsRevoking<'a> = &'a (dyn Fn() -> BoxFuture<bool> + Sync);
+
 /// How an attempt failed.
 enum Failed {
     /// Start again. This has the reason for the metric, and the error for the caller if no time is left.
@@ -103,6 +107,7 @@ struct Revocation<'a> {
     large: &'a Semaphore,
     lease: i64,
     ranges: &'a [KeyRange],
+    is_revoking: IsRevoking<'a>,
     /// As it was when the revocation had just `begun`. See [`Self::patience`].
     patience: Patience,
     begun: Instant,
@@ -133,8 +138,7 @@ struct Closing {
 
 /// Deletes all keys of `lease` at one revision. They are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
 /// revision at which no key is left: the one at which they were deleted, if that is known. 0: there are no ranges, and no region was asked.
-/// The lease's record must say that it is being revoked. `terms`: what this store has heard so far. `large`: its
-/// [`LARGE_MAX`] turns. `patience` is for each step.
+/// `terms`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `patience` is for each step.
 ///
 /// # Errors
 /// See [`NotDone`].
@@ -144,16 +148,22 @@ pub async fn carry_out(
     large: &Semaphore,
     lease: i64,
     ranges: &[KeyRange],
+    is_revoking: IsRevoking<'_>,
     patience: Patience,
 ) -> Result<i64, NotDone> {
-    let Some(first) = ranges.first() else { return Ok(0) };
     let begun = Instant::now();
-    let revocation =
-        Revocation { cluster, terms, large, lease, ranges, patience, begun, progressed: Mutex::new(begun) };
+    let revocation = Revocation {
+        cluster,
+        terms,
+        large,
+        lease,
+        ranges,
+        is_revoking,
+        patience,
+        begun,
+        progressed: Mutex::new(begun),
+    };
     let not_done = |attempts, why| NotDone { lease, attempts, why };
-    if let Some(revision) = revocation.detach(first).await.map_err(|why| not_done(1, why))? {
-        return Ok(revision);
-    }
     let (mut attempts, mut wide, mut long_lists) = (0, false, Vec::new());
     loop {
         let was_wide = wide;
@@ -194,19 +204,6 @@ impl Revocation<'_> {
     /// The patience for the next step.
     fn patience(&self) -> Patience {
         Patience { deadline: self.patience.deadline + (*self.progressed.lock() - self.begun), ..self.patience }
-    }
-
-    /// Lets one region do everything. `None`: it does not hold all the ranges, or has more keys than fit in one entry.
-    async fn detach(&self, first: &KeyRange) -> Result<Option<i64>, Status> {
-        let op = region_request::Op::DetachLease(DetachLeaseRequest { lease: self.lease });
-        let within = |region: &KeyRange| self.ranges.iter().all(|range| region.contains_range(range));
-        let ask = Ask { anchor: &first.start, within, op: &op };
-        match self.cluster.ask(ask, self.patience).await {
-            Ok(region_response::Result::DetachLease(DetachLeaseResponse { revision })) => Ok(Some(revision)),
-            Ok(other) => Err(unexpected(other)),
-            Err(NoAnswer::Spread | NoAnswer::TooLarge) => Ok(None),
-            Err(NoAnswer::Failed(why)) => Err(why),
-        }
     }
 
     /// One attempt. `wide`: no keys are listed. If it only fails to get its locks, it leaves its `long_lists` for the next one.
@@ -258,6 +255,11 @@ impl Revocation<'_> {
         if !read.any(|kv| kv.lease == self.lease) && !self.has_keys_within(&parts).await {
             locks.release(self.patience()).await;
             return Err(Failed::Again("nothing_left", error::TIMEOUT.into()));
+        }
+        // A leader that was replaced may not know it yet. If the next one has ended the lease, these keys may belong to a new one.
+        if timeout_at(self.closing_patience().deadline, (self.is_revoking)()).await != Ok(true) {
+            locks.release(self.patience()).await;
+            return Err(Failed::Again("not_confirmed", error::TIMEOUT.into()));
         }
         Ok(locks.decide(shares, self.patience()).await?)
     }
@@ -337,6 +339,10 @@ impl Revocation<'_> {
         let within = |region: &KeyRange| piece.ranges.iter().all(|range| region.contains_range(range));
         let anchor = &piece.ranges[0].start;
         let ask = Ask { anchor, within, op: &op };
+        sabotage!(L5, {
+            let op = region_request::Op::DetachLease(DetachLeaseRequest { lease: self.lease });
+            _ = Box::pin(self.cluster.ask(Ask { anchor, within, op: &op }, patience)).await;
+        });
         match self.cluster.ask(ask, patience).await {
             Ok(region_response::Result::AttachedKeys(keys)) if keys.count <= 0 || bounded(&keys) => {
                 self.note_progress();

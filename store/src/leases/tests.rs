@@ -101,12 +101,20 @@ async fn a_revocation_ends_when_its_leader_does_not_lead_any_more() {
     // No revocation gets its turn, so none can end by itself.
     let revocations = Arc::clone(&peer.shared().errands.revocations);
     let turns = revocations.turns.acquire_many(REVOCATIONS_MAX as u32).await.expect("never closed");
+    assert!(!is_revoking(peer.weak(), LEASE).await, "it lives");
     let (reply, _revoked) = oneshot::channel();
     peer.work(LeaseWork::Revoke(LEASE).into(), epoch, true, reply);
+    let marked = async {
+        while !is_revoking(peer.weak(), LEASE).await {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(Duration::from_secs(60), marked).await.expect("its record is marked");
     let mut revocation = pin!(revoke(peer.weak(), LEASE, Vec::new()));
     assert!(poll!(&mut revocation).is_pending());
     peer.freeze();
     timeout(Duration::from_secs(60), revocation).await.expect("it has ended");
+    assert!(!is_revoking(peer.weak(), LEASE).await, "another peer may have ended it");
     drop((turns, peer));
     test_store.close().await;
 }

@@ -12,7 +12,8 @@ use braid_proto::pb::{
     region_request, region_response,
 };
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_store_client::retry::CONNECTION_LOST;
+use braid_store_client::operation::rule;
+use braid_store_client::retry::{CONNECTION_LOST, Kind};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -84,6 +85,8 @@ struct State {
     arrived: u64,
     /// Requests for locks that have reached a store.
     locks: u64,
+    /// Copies of the calls that may be sent twice, each with its store; `None`: none are kept.
+    copies: Option<Vec<(u64, RegionRequest)>>,
 }
 
 impl Faults {
@@ -224,6 +227,28 @@ impl Faults {
         self.until(|state| !matches!(state.stopping, Stopping::Stopped(..))).await;
     }
 
+    /// From now on, a copy is kept of every call that its sender might send twice.
+    pub fn keep_copies(&self) {
+        self.change(|state| state.copies = Some(Vec::new()));
+    }
+
+    /// Lets those copies arrive, and waits until they are served. Returns their operations.
+    pub async fn deliver_copies(&self) -> Vec<region_request::Op> {
+        let copies = self.state.lock().copies.take().expect("copies are kept");
+        for (to, request) in copies.clone() {
+            self.pass(to, request).await;
+        }
+        copies.into_iter().filter_map(|(_, request)| request.op).collect()
+    }
+
+    fn copy(&self, to: u64, request: &RegionRequest) {
+        if let Some(copies) = &mut self.state.lock().copies
+            && request.op.as_ref().is_some_and(|op| rule(op).kind == Kind::Read)
+        {
+            copies.push((to, request.clone()));
+        }
+    }
+
     /// How many shares have reached a store.
     pub fn arrived(&self) -> u64 {
         self.state.lock().arrived
@@ -328,6 +353,7 @@ impl RegionService for Link {
                 Ok(begun) => begun,
                 Err(failed) => return failed.answer(),
             };
+            faults.copy(to, &request);
             let stop = faults.stops(from, to, request.op.as_ref());
             let late = Arc::clone(&faults);
             let answer = async move {

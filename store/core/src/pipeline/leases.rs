@@ -90,7 +90,7 @@ pub enum LeaseWork {
         /// List only the page after these keys. `None`: all keys, for version 0.1.0.
         after: Option<ListedKeys>,
     },
-    /// Close it here, and delete the keys of this region that have it.
+    /// Close it here, and delete the keys of this region that have it. Only version 0.2.0 and older ask for this (rule L5).
     Detach(i64),
 }
 

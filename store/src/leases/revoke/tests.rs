@@ -3,6 +3,7 @@
 #[path = "tests/world.rs"]
 mod world;
 
+use std::future::{pending, ready};
 use std::time::Duration;
 
 use braid_proto::pb::{AttachedKeysResponse, DecideRequest, Refusal, TooLarge, Unknown, refusal};
@@ -23,11 +24,24 @@ fn too_large() -> region_response::Result {
     region_response::Result::Refusal(Refusal { reason: Some(refusal::Reason::TooLarge(TooLarge {})) })
 }
 
+fn is_revoking() -> BoxFuture<bool> {
+    Box::pin(ready(true))
+}
+
 impl World {
     async fn revoke_within(&self, ranges: &[(&str, &str)], patience: Duration) -> Result<i64, NotDone> {
         let ranges: Vec<KeyRange> = ranges.iter().map(|(start, end)| world::range(start, end)).collect();
         let large = Semaphore::new(LARGE_MAX);
-        carry_out(&self.cluster, &self.terms, &large, LEASE, &ranges, Patience::within(patience).naming_lost()).await
+        carry_out(
+            &self.cluster,
+            &self.terms,
+            &large,
+            LEASE,
+            &ranges,
+            &is_revoking,
+            Patience::within(patience).naming_lost(),
+        )
+        .await
     }
 
     async fn revoke(&self, ranges: &[(&str, &str)]) -> i64 {
@@ -41,23 +55,38 @@ fn two_regions() -> World {
 }
 
 #[tokio::test]
-async fn one_region_does_it_alone() {
+async fn keys_of_one_region_go_by_a_decision_too() {
     let world = World::new(&["m"], &[("a", LEASE), ("b", 0), ("c", LEASE), ("d", 9)]);
     assert_eq!(world.revoke(&[("a", "b"), ("c", "e")]).await, 101);
-    assert_eq!(world.log(), ["r1 detach"]);
+    assert_eq!(world.log(), ["r1 keys", "r1 lock wait a,c", "r1 decide a#0 c#1"]);
     assert_eq!(world.keys(), ["b", "d"]);
 }
 
 #[tokio::test]
 async fn an_answer_that_is_lost_is_asked_for_again() {
     let world = World::new(&[], &[("a", LEASE)]);
-    world.on("detach", |state, request| {
+    world.on("keys", |state, request| {
         state.serve(request);
         Some(unknown())
     });
     assert_eq!(world.revoke(&[("a", "b")]).await, 101);
-    assert_eq!(world.log(), ["r1 detach", "r1 detach"]);
+    assert_eq!(world.log(), ["r1 keys", "r1 keys", "r1 lock wait a", "r1 decide a#0"]);
     assert_eq!(world.keys(), [""; 0]);
+}
+
+/// Its leader was replaced, the next one has ended the lease, and the keys belong to a new lease with the same id.
+#[tokio::test(start_paused = true)]
+async fn nothing_is_deleted_unless_the_revocation_is_confirmed_under_the_locks() {
+    let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
+    let denied = || -> BoxFuture<bool> { Box::pin(ready(world.locked() < 2)) };
+    let unanswered = || -> BoxFuture<bool> { Box::pin(pending()) };
+    for is_revoking in [&denied as IsRevoking<'_>, &unanswered] {
+        let patience = Patience::within(PATIENCE);
+        let ended = carry_out(&world.cluster, &world.terms, &large, LEASE, &all, is_revoking, patience).await;
+        ended.expect_err("it is not confirmed");
+        assert_eq!((world.decisions(), world.locked()), (0, 0));
+    }
+    assert_eq!(world.keys(), ["a", "n", "o"]);
 }
 
 #[tokio::test]
@@ -84,7 +113,8 @@ async fn keys_of_several_regions_go_at_one_revision() {
 #[tokio::test(start_paused = true)]
 async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
     let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
-    let revoke = || carry_out(&world.cluster, &world.terms, &large, LEASE, &all, Patience::within(PATIENCE));
+    let revoke =
+        || carry_out(&world.cluster, &world.terms, &large, LEASE, &all, &is_revoking, Patience::within(PATIENCE));
     revoke().await.expect("two keys need no turn");
     for number in 0..=SMALL_KEYS_MAX {
         world.put(&format!("k{number}"), LEASE);
@@ -102,7 +132,15 @@ async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
 async fn a_revocation_that_is_held_up_passes_its_turn_on() {
     let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
     (0..=SMALL_KEYS_MAX).for_each(|number| world.put(&format!("k{number}"), LEASE));
-    let mut many = pin!(carry_out(&world.cluster, &world.terms, &large, LEASE, &all, Patience::within(4 * TURN_MAX)));
+    let mut many = pin!(carry_out(
+        &world.cluster,
+        &world.terms,
+        &large,
+        LEASE,
+        &all,
+        &is_revoking,
+        Patience::within(4 * TURN_MAX)
+    ));
     assert!(timeout(TURN_MAX, &mut many).await.is_err(), "it waits for a turn");
     world.state().lost.insert(2);
     large.add_permits(1);
@@ -152,10 +190,9 @@ async fn a_region_without_keys_is_closed_and_not_locked() {
 #[tokio::test]
 async fn a_region_with_more_than_an_entry_takes_wipes_its_own_keys() {
     let world = World::new(&[], &[("a", 0), ("b", LEASE), ("c", 9), ("d", LEASE), ("e", 0)]);
-    world.on("detach", |_, _| Some(too_large()));
     world.state().keys_named_max = 1;
     assert_eq!(world.revoke(&[("", "")]).await, 101);
-    assert_eq!(world.log(), ["r1 detach", "r1 keys", "r1 lock wait b..d count", "r1 decide wipe b..d#0 of lease 7"]);
+    assert_eq!(world.log(), ["r1 keys", "r1 lock wait b..d count", "r1 decide wipe b..d#0 of lease 7"]);
     assert_eq!(world.keys(), ["a", "c", "e"]);
 }
 
@@ -191,18 +228,6 @@ async fn a_region_that_is_split_before_it_is_closed_is_asked_as_two() {
     assert_eq!(world.closed(), [1, 2, 3]);
     assert_eq!(world.locks_asked(), ["r1 lock wait a", "r3 lock g", "r2 lock n"]);
     assert_eq!(world.keys(), ["o"]);
-}
-
-#[tokio::test]
-async fn a_region_that_is_split_before_it_does_it_alone_is_asked_as_two() {
-    let world = World::new(&[], &[("a", LEASE), ("g", LEASE)]);
-    world.on("detach", |state, _| {
-        state.split("f");
-        None
-    });
-    world.revoke(&[("", "")]).await;
-    assert_eq!(world.closed(), [1, 2]);
-    assert_eq!(world.keys(), [""; 0]);
 }
 
 #[tokio::test]

@@ -261,13 +261,6 @@ impl State {
             return refused(refusal::Reason::NotLeader(NotLeader { leader: None }));
         }
         match request.op.expect("an operation") {
-            Op::DetachLease(detach) => {
-                self.closed.insert(region.id);
-                let keys = self.attached(&region_range(&region), detach.lease);
-                self.revision += i64::from(!keys.is_empty());
-                self.keys.retain(|key, _| !keys.contains(key));
-                Answer::DetachLease(DetachLeaseResponse { revision: self.revision })
-            }
             Op::AttachedKeys(AttachedKeysRequest { lease, close, after }) => {
                 assert!(close, "the lease is being revoked");
                 self.closed.insert(region.id);
@@ -408,7 +401,6 @@ fn ends(start: &[u8], end: &[u8]) -> String {
 fn describe(request: &RegionRequest) -> (&'static str, String) {
     let region = request.region_id;
     match request.op.as_ref().expect("an operation") {
-        Op::DetachLease(_) => ("detach", format!("r{region} detach")),
         Op::AttachedKeys(_) => ("keys", format!("r{region} keys")),
         Op::Lock(lock) => {
             let wait = if lock.wait { " wait" } else { "" };
