@@ -16,15 +16,15 @@ pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
 ///
 /// The kind is `question`, `order` (its response has a text for people, `failed`), `diagnosis` (a question that members answer even if
 /// they know of no leader) or `recent` (a question about the last hour, whose answer depends on the caller's rights).
-/// `repeat` is `Freely` if executing the call twice has the same effect as once, otherwise `IfNotDone`.
+/// `repeat` is `Freely` if a second copy of the call does no harm, even if it arrives after later calls; otherwise `IfNotDone`.
 #[macro_export]
 macro_rules! admin_calls {
     ($then:ident) => {
         $then! {
             /// All stores.
             store_list(StoreListRequest) -> StoreListResponse: question, Freely;
-            /// Changes the settings of a store.
-            store_set(StoreSetRequest) -> StoreSetResponse: order, Freely;
+            /// Changes the settings of a store. A late copy would undo a later change.
+            store_set(StoreSetRequest) -> StoreSetResponse: order, IfNotDone;
             /// Removes a store for good. The second time it fails, because the store is already removed.
             store_remove(StoreRemoveRequest) -> StoreRemoveResponse: order, IfNotDone;
             /// All regions.
@@ -39,8 +39,8 @@ macro_rules! admin_calls {
             scatter(ScatterRequest) -> ScatterResponse: order, Freely;
             /// Schedulers and their settings.
             scheduler_list(SchedulerListRequest) -> SchedulerListResponse: question, Freely;
-            /// Pauses, resumes and configures schedulers.
-            scheduler_set(SchedulerSetRequest) -> SchedulerSetResponse: order, Freely;
+            /// Pauses, resumes and configures schedulers. A late copy would undo a later change.
+            scheduler_set(SchedulerSetRequest) -> SchedulerSetResponse: order, IfNotDone;
             /// Operators in progress, and those that have ended.
             operator_list(OperatorListRequest) -> OperatorListResponse: question, Freely;
             /// Cancels operators. The second time it fails, because there are none.

@@ -358,7 +358,7 @@ impl<'s> Restoring<'s> {
         let leases = std::mem::take(&mut self.leases);
         self.grant_all(leases).await?;
         let settings = std::mem::take(&mut self.settings);
-        let not_set = settings::set(self.shared, settings, patience()).await?;
+        let not_set = until_known(false, |_| settings::set(self.shared, settings.clone(), patience())).await?;
         if self.is_closed {
             mark_unfinished(self.shared, MembersChange::Lower).await?;
         }
@@ -505,9 +505,9 @@ async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest
 
 /// Makes a change, and repeats it if its outcome is unknown. `change` is told whether it may have been made before: then it must not fail
 /// because of that.
-async fn until_known<F>(mut again: bool, change: impl Fn(bool) -> F) -> Result<(), Status>
+async fn until_known<T, F>(mut again: bool, change: impl Fn(bool) -> F) -> Result<T, Status>
 where
-    F: Future<Output = Result<(), Status>>,
+    F: Future<Output = Result<T, Status>>,
 {
     let mut attempt = 1;
     loop {
@@ -655,7 +655,7 @@ mod tests {
         let asked = Mutex::new(0);
         let refused = |_: bool| {
             *asked.lock() += 1;
-            std::future::ready(Err(error::LEASE_EXISTS.into()))
+            std::future::ready(Err::<(), Status>(error::LEASE_EXISTS.into()))
         };
         let status = until_known(false, refused).await.expect_err("it is refused");
         assert!(range::is(&status, error::LEASE_EXISTS) && *asked.lock() == 1, "{status}");
