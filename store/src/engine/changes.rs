@@ -78,9 +78,9 @@ pub enum Completeness {
 }
 
 impl Snapshot {
-    /// Visits the changes that this region applied above revision `after`, also those of keys that a split has taken away since. Revisions
-    /// come in order, except for those of transactions over several regions, which may be applied late. Within a revision, changes come in
-    /// order of sub.
+    /// Visits the changes that this region applied above revision `after`, also those of keys that a split has taken away since. Only the
+    /// changes of one key are certain to come in order: those in memory come as they were applied. A transaction over several regions may
+    /// be applied late, and a large delete in parts, between other writes and not in order of sub.
     ///
     /// # Errors
     /// The events cannot be read.
