@@ -41,6 +41,8 @@ mod messenger;
 mod racer;
 mod rights;
 mod splitter;
+mod tenant;
+mod victim;
 mod watch_probe;
 mod witness;
 

@@ -31,6 +31,8 @@ use crate::net::{self, Address};
 pub type Outcome = Result<(), Box<dyn Error>>;
 type Program = Pin<Box<dyn Future<Output = Outcome>>>;
 
+/// The computer of all clients.
+pub const CLIENTS: Address = 0;
 /// A computer gets a turn after this many milliseconds even if nothing has arrived. What its timers send meanwhile leaves then.
 const PATROL: u64 = 5;
 

@@ -1,12 +1,14 @@
 //! Injects faults into a simulated cluster. One server is down at a time, except in outages, which take down most of them. When the faults
 //! end, everything is repaired, and the cluster must make progress.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_judges::Random;
 
+use crate::addresses::{self, Dns};
 use crate::ambush::Ambush;
 use crate::client::Book;
 use crate::computers::Computers;
@@ -17,8 +19,10 @@ use crate::server::{Folder, Machine, PLACEMENT_PORT, name, store_port};
 use crate::setup::Setup;
 
 mod handicap;
+mod mishap;
 
 pub use handicap::Handicap;
+pub use mishap::{Blow, Mishap};
 
 /// A fault that lasts for a while.
 enum Trouble {
@@ -38,6 +42,16 @@ enum Trouble {
     Stuck(Address),
     /// The server was asked to stop, and has not done so yet.
     Stopping(Address),
+    /// The server's machine has vanished. It comes back at this address.
+    Vanished(Address, IpAddr),
+    /// DNS does not know the server's new address.
+    Stale(Address),
+    /// The others may still wait for the server at its old address.
+    Missed(Address),
+    /// DNS is slow or dead.
+    Dns,
+    /// Some traffic comes late.
+    Late,
 }
 
 impl Trouble {
@@ -48,8 +62,15 @@ impl Trouble {
             | Self::Without(server, _)
             | Self::Frozen(server)
             | Self::Stuck(server)
-            | Self::Stopping(server) => Some(*server),
-            Self::Cut(_) | Self::Slow(..) | Self::Flaps(..) => None,
+            | Self::Stopping(server)
+            | Self::Vanished(server, _) => Some(*server),
+            Self::Cut(_)
+            | Self::Slow(..)
+            | Self::Flaps(..)
+            | Self::Stale(_)
+            | Self::Missed(_)
+            | Self::Dns
+            | Self::Late => None,
         }
     }
 
@@ -57,6 +78,7 @@ impl Trouble {
     fn servers(&self) -> Vec<Address> {
         match self {
             Self::Cut(Way { from, to, .. }) | Self::Slow(from, to) | Self::Flaps(from, to) => vec![*from, *to],
+            Self::Stale(server) | Self::Missed(server) => vec![*server],
             _ => self.server().into_iter().collect(),
         }
     }
@@ -68,7 +90,7 @@ impl Trouble {
 
     /// Whether it makes a server unavailable.
     fn takes_one(&self) -> bool {
-        matches!(self, Self::Down(_) | Self::Frozen(_) | Self::Stopping(_))
+        matches!(self, Self::Down(_) | Self::Frozen(_) | Self::Stopping(_) | Self::Vanished(..))
     }
 }
 
@@ -105,6 +127,10 @@ pub enum Kind {
     Sync,
     /// It is stopped like `braid server` by a signal, and hands over what it leads. Never combined with other faults.
     Stop,
+    /// Its machine vanishes in silence, and comes back at any unused address. DNS learns of that late.
+    Vanish,
+    /// DNS is slow or dead, for all servers.
+    Dns,
 }
 
 /// Faults that every setup allows.
@@ -115,6 +141,9 @@ pub const ALWAYS: [Kind; 9] =
 const FLAPS: u64 = 40;
 /// Faults that last are recorded again after this many milliseconds, because they also hit watches that have begun meanwhile.
 const REMINDER_MS: u128 = 20;
+
+/// Within this time, pings have found that a machine is gone, and its name was looked up again.
+const NOTICED: Duration = Duration::from_secs(5);
 
 /// Several servers are down at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,6 +217,7 @@ impl Faults {
         }
         kinds.extend(setup.interrupts.then_some(Kind::Interrupt));
         kinds.extend(setup.file_crashes.then_some(Kind::Sync));
+        kinds.extend([Kind::Vanish, Kind::Dns].into_iter().filter(|_| setup.pods));
         if let Some(only) = setup.only {
             kinds = vec![only];
         }
@@ -281,6 +311,9 @@ impl Faults {
         if let Some(handicap) = self.handicap.take_if(|_| began + Handicap::FROM <= now) {
             self.deal_handicap(&mut on, handicap);
         }
+        if let Some(blow) = on.book.scene.take_blow() {
+            self.deal_blow(&mut on, blow);
+        }
         for (_, trouble) in &self.troubles {
             if let Trouble::Flaps(one, other) = trouble
                 && self.random.below(FLAPS) == 0
@@ -332,6 +365,15 @@ impl Faults {
             self.disconnect(on, server, kind);
             return None;
         }
+        if kind == Kind::Dns {
+            let dns =
+                [Dns::Dead, Dns::Slow(Duration::from_millis(self.random.below(3_000)))][self.random.below(2) as usize];
+            return self
+                .troubles
+                .iter()
+                .all(|(_, trouble)| !matches!(trouble, Trouble::Dns))
+                .then(|| on.disturb_dns(dns));
+        }
         if down || struck {
             return None;
         }
@@ -344,6 +386,15 @@ impl Faults {
         match kind {
             Kind::Freeze => Some(on.freeze(server)),
             Kind::Stop => Some(on.stop(server)),
+            Kind::Vanish => {
+                on.vanish(server);
+                let unused = addresses::unused();
+                let ip = unused[random.below(unused.len() as u64) as usize];
+                let [away, stale] = [3_000, 5_000].map(|most| Duration::from_millis(random.below(most)));
+                let at = on.computers.elapsed() + away;
+                self.comes_back(on, (server, ip), at, stale);
+                None
+            }
             Kind::Midway => {
                 let (disk, writes, synced) = (random.below(2) as usize, 1 + random.below(30), random.below(2) == 0);
                 crash::arm(server, on.folder(server), Last { disk, after: None, writes, synced, kept });
@@ -368,6 +419,13 @@ impl Faults {
                 Some(if is_lost { on.lose_folder(server, self.dealt) } else { Trouble::Down(server) })
             }
         }
+    }
+
+    /// Plans that a server which has vanished is back `at` that time, and that DNS is `stale` for a while then.
+    fn comes_back(&mut self, on: &Struck<'_, '_>, (server, ip): (Address, IpAddr), at: Duration, stale: Duration) {
+        on.disturb(server, server);
+        self.add(at, Trouble::Vanished(server, ip));
+        self.troubles.extend([(at + stale, Trouble::Stale(server)), (at + stale + NOTICED, Trouble::Missed(server))]);
     }
 
     /// Injects a network fault between `server` and others. There may be any number of these at once.
@@ -479,6 +537,17 @@ impl Struck<'_, '_> {
         Trouble::Stuck(server)
     }
 
+    fn vanish(&mut self, server: Address) {
+        net::vanish(server);
+        self.kill(server, None);
+    }
+
+    fn disturb_dns(&self, dns: Dns) -> Trouble {
+        self.book.scene.falls_silent(true, self.computers.elapsed());
+        addresses::set_dns(dns);
+        Trouble::Dns
+    }
+
     /// Asks a server to stop.
     fn stop(&mut self, server: Address) -> Trouble {
         self.is_away(server);
@@ -555,6 +624,20 @@ impl Struck<'_, '_> {
     fn mend(&mut self, trouble: Trouble) {
         match trouble {
             Trouble::Down(server) => self.start(server),
+            Trouble::Vanished(server, ip) => {
+                addresses::give(server, Some(ip));
+                self.start(server);
+            }
+            Trouble::Stale(server) => addresses::publish(server),
+            Trouble::Missed(_) => self.book.scene.falls_silent(false, self.computers.elapsed()),
+            Trouble::Late => {
+                self.book.scene.falls_silent(false, self.computers.elapsed());
+                net::comes_late(None);
+            }
+            Trouble::Dns => {
+                self.book.scene.falls_silent(false, self.computers.elapsed());
+                addresses::set_dns(Dns::Works);
+            }
             Trouble::Stopping(server) => {
                 self.kill(server, None);
                 self.start(server);

@@ -8,11 +8,12 @@
 //! ```
 //!
 //! The production code runs, including the gRPC calls. Only the machine beneath it is replaced (`braid_world::world`): one clock that
-//! advances when no task has work, connections that are slow, cut or broken, rows and logs in memory that lose what was not synced, and
-//! host threads whose steps run in any order.
+//! advances when no task has work, connections that are slow, cut or broken, names that change their address, rows and logs in memory
+//! that lose what was not synced, and host threads whose steps run in any order.
 //!
 //! Every random choice follows from the seed, so a failure can be repeated at will, in a process that runs nothing else ([`apart`]).
 
+mod addresses;
 pub mod ambush;
 pub mod apart;
 mod chance;

@@ -1,9 +1,11 @@
-//! Implements [`braid_world::world`] for simulated machines: their clock, randomness and connections.
+//! Implements [`braid_world::world`] for simulated machines: their clock, randomness, look-ups and connections.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::future::pending;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::panic::Location;
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,16 +13,14 @@ use std::time::Duration;
 use braid_host::memory::MemoryDisk;
 use braid_judges::Random;
 use braid_proto::service::BoxFuture;
-use braid_world::world::{self, DiskBytes, Simulated};
-use hyper_util::rt::TokioIo;
+use braid_world::rules::Rule;
+use braid_world::world::{self, DiskBytes, Simulated, Wire};
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
-use tonic::transport::{Channel, Endpoint, Error, Uri};
-use tower::service_fn;
 
-use crate::net::{Address, Connection};
+use crate::net::{Address, Connection, Socket};
 use crate::setup::{MINUTE, Setup};
-use crate::{clock, computers, crash, files, server};
+use crate::{addresses, clock, computers, crash, files};
 
 /// The time at which a simulation begins: leases of earlier starts have long ended.
 const BEGIN_NANOS: u64 = 1_000_000_000_000;
@@ -111,6 +111,7 @@ pub fn enter(setup: &Setup) -> Guard {
     let Setup { seed, threads, small, minute, cpu, broken, .. } = *setup;
     let lists = setup.lists || setup.bulk;
     let dice = RefCell::new(SmallRng::seed_from_u64(seed));
+    addresses::begin();
     RATES.take();
     STUCK.take();
     SMALL_DISKS.take();
@@ -145,12 +146,19 @@ impl Simulated for Machines {
         self.dice.borrow_mut().next_u64()
     }
 
-    fn connect(&self, endpoint: Endpoint) -> BoxFuture<Result<Channel, Error>> {
-        Box::pin(async move { endpoint.connect_with_connector(service_fn(dial)).await })
+    fn look_up(&self, host: &str) -> BoxFuture<io::Result<Vec<IpAddr>>> {
+        Box::pin(addresses::look_up(host.to_owned()))
     }
 
-    fn connect_lazily(&self, endpoint: Endpoint) -> Channel {
-        endpoint.connect_with_connector_lazy(service_fn(dial))
+    /// The options of a socket are a part of the rules that they serve.
+    fn dial(&self, to: SocketAddr) -> BoxFuture<io::Result<Box<dyn Wire>>> {
+        let discards = !self.breaks(Rule::P4);
+        let socket = Socket { discards, times_out: discards && !self.breaks(Rule::P1) };
+        let own = computers::current().expect("only computers connect");
+        Box::pin(async move {
+            let Some(computer) = addresses::owner(to.ip()) else { return pending().await };
+            Ok(Box::new(Connection::to(own, computer, to.port(), socket).await?) as Box<dyn Wire>)
+        })
     }
 
     fn sync(&self, file: &File) -> io::Result<()> {
@@ -210,19 +218,11 @@ impl Simulated for Machines {
         }
     }
 
-    fn breaks(&self, rule: braid_world::rules::Rule) -> bool {
+    fn breaks(&self, rule: Rule) -> bool {
         self.broken == Some(rule.name())
     }
 
     fn span(&self, usual: Duration) -> Duration {
         usual.mul_f64(self.minute.as_secs_f64() / MINUTE.as_secs_f64())
     }
-}
-
-async fn dial(to: Uri) -> io::Result<TokioIo<Connection>> {
-    let computer =
-        to.host().and_then(server::number).ok_or_else(|| io::Error::other("an address without a computer"))?;
-    let port = to.port_u16().ok_or_else(|| io::Error::other("an address without a port"))?;
-    let own = computers::current().expect("only computers connect");
-    Connection::to(own, computer, port).await.map(TokioIo::new)
 }

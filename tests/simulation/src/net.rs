@@ -8,11 +8,15 @@
 //!
 //! Traffic that a cut holds up arrives when the cut ends, because TCP resends it; some connections do not live that long. A link can also
 //! be slow for half of its connections, or lose all of them at once, with everything in transit.
+//!
+//! A kernel forgets a connection without a word if its machine vanishes, or if its [`Socket`] gives up bytes that are held up. The other
+//! end learns of that only when it sends something, and some machine has that address.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -24,7 +28,8 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use crate::computers;
+use crate::addresses;
+use crate::computers::{self, CLIENTS};
 
 /// Number of a computer.
 pub type Address = u64;
@@ -76,6 +81,24 @@ impl Late {
     }
 }
 
+/// What the kernel of the computer that has dialled does with bytes that it cannot deliver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Socket {
+    /// It drops them when the socket is closed: `SO_LINGER` is 0.
+    pub discards: bool,
+    /// It drops them, and the connection, after [`UNDELIVERED_MAX`]: `TCP_USER_TIMEOUT`.
+    pub times_out: bool,
+}
+
+impl Socket {
+    /// Without options, it keeps sending them, also after the socket is closed.
+    pub const PLAIN: Self = Self { discards: false, times_out: false };
+}
+
+/// See [`Socket::times_out`]. In milliseconds.
+const UNDELIVERED_MAX: u64 = 4_000;
+/// The time at which something arrives that is lost.
+const NEVER: u64 = u64::MAX;
 /// The most bytes that are sent but not read yet. Beyond that, the writer waits.
 const WINDOW: usize = 1 << 18;
 
@@ -97,6 +120,8 @@ struct Net {
     sent: u64,
     /// Ways that are cut, and what they hold up.
     cuts: BTreeMap<Way, Vec<Arrival>>,
+    /// When the kernel looks whether these wires have delivered what was held up, in order.
+    timeouts: VecDeque<(u64, Arc<Wire>)>,
     /// Additional milliseconds for every second connection between two computers.
     slow: BTreeMap<(Address, Address), u64>,
     late: Option<Late>,
@@ -116,7 +141,7 @@ enum Arrival {
 }
 
 impl Arrival {
-    fn wire(&self) -> &Wire {
+    fn wire(&self) -> &Arc<Wire> {
         match self {
             Self::Bytes(wire) => wire,
             Self::Knock(_, theirs) => &theirs.end.from,
@@ -135,6 +160,8 @@ struct Wire {
     port: u16,
     /// The number of the connection.
     connection: u64,
+    /// The writer's socket.
+    socket: Socket,
     state: Mutex<State>,
 }
 
@@ -154,6 +181,10 @@ struct State {
     /// The reader has hung up and more bytes have arrived since, which the writer notices.
     unheard: bool,
     refused: bool,
+    /// Since when some bytes have not been delivered.
+    held_since: Option<u64>,
+    /// The reader's kernel has forgotten the connection. It had this address.
+    forgotten_at: Option<IpAddr>,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
@@ -168,6 +199,7 @@ impl Net {
             coming: BTreeMap::new(),
             sent: 0,
             cuts: BTreeMap::new(),
+            timeouts: VecDeque::new(),
             slow: BTreeMap::new(),
             late: None,
             listeners: BTreeMap::new(),
@@ -195,16 +227,31 @@ impl Net {
         self.cuts.get_mut(&cut)
     }
 
+    /// The end that writes to `wire`, unless both have hung up.
+    fn writer(&self, wire: &Arc<Wire>) -> Option<End> {
+        self.ends.get(&wire.connection)?.iter().find(|end| Arc::ptr_eq(&end.to, wire)).cloned()
+    }
+
+    /// Notes that `wire` has failed to deliver something. Returns whether its writer has already given that up.
+    fn fails(&mut self, wire: &Arc<Wire>) -> bool {
+        let mut state = wire.state.lock();
+        if state.held_since.is_none() && wire.socket.times_out {
+            self.timeouts.push_back((self.now + UNDELIVERED_MAX, Arc::clone(wire)));
+        }
+        state.held_since.get_or_insert(self.now);
+        wire.socket.discards && state.hung_up.is_some()
+    }
+
     fn send(&mut self, at: u64, what: Arrival) {
         self.sent += 1;
         self.coming.insert((at, self.sent), what);
     }
 
-    fn connect(&mut self, from: Address, to: Address, port: u16) -> Connection {
+    fn connect(&mut self, from: Address, to: Address, port: u16, socket: Socket) -> Connection {
         self.connections += 1;
         let number = self.connections;
-        let wire = |way| Arc::new(Wire { way, port, connection: number, state: Mutex::default() });
-        let (there, back) = (wire((from, to)), wire((to, from)));
+        let wire = |way, socket| Arc::new(Wire { way, port, connection: number, socket, state: Mutex::default() });
+        let (there, back) = (wire((from, to), socket), wire((to, from), Socket::PLAIN));
         let at = self.arrival(&there);
         let own = End { from: Arc::clone(&back), to: Arc::clone(&there) };
         let theirs = End { from: there, to: back };
@@ -232,6 +279,16 @@ pub fn next_arrival(awake: impl Fn(Address) -> bool) -> Option<u64> {
 
 /// Sets the time, in milliseconds since the start. Returns the computers at which something arrives.
 pub fn turn(now: u64) -> BTreeSet<Address> {
+    let due: Vec<(u64, Arc<Wire>)> = NET.with_borrow_mut(|net| {
+        let count = net.timeouts.partition_point(|(at, _)| *at <= now);
+        net.timeouts.drain(..count).collect()
+    });
+    for (_, wire) in due {
+        let is_overdue = wire.state.lock().held_since.is_some_and(|since| since + UNDELIVERED_MAX <= now);
+        if is_overdue {
+            give_up(&wire);
+        }
+    }
     NET.with_borrow_mut(|net| {
         net.now = now;
         net.coming.range(..(now + 1, 0)).map(|(_, what)| what.to()).collect()
@@ -240,33 +297,56 @@ pub fn turn(now: u64) -> BTreeSet<Address> {
 
 /// Gives `computer` what has arrived for it by now.
 pub fn arrive(computer: Address) {
-    let (now, arrived) = NET.with_borrow_mut(|net| {
+    let (now, arrived): (u64, Vec<Arrival>) = NET.with_borrow_mut(|net| {
         let due = net.coming.range(..(net.now + 1, 0)).filter(|(_, what)| what.to() == computer);
         let due: Vec<(u64, u64)> = due.map(|(at, _)| *at).collect();
-        let mut arrived = Vec::new();
-        for at in due {
-            let Some(what) = net.coming.remove(&at) else { continue };
-            match net.held_up(what.wire()) {
-                Some(held_up) => held_up.push(what),
-                None => arrived.push(what),
-            }
-        }
-        (net.now, arrived)
+        (net.now, due.iter().filter_map(|at| net.coming.remove(at)).collect())
     });
-    for what in arrived {
-        match what {
-            Arrival::Bytes(wire) => wire.arrive(now),
-            // If nothing listens there, the connection is dropped, which the other side notices.
-            Arrival::Knock(port, theirs) => {
-                let listener = NET.with_borrow(|net| net.listeners.get(&(computer, port)).cloned());
-                if let Some(listener) = listener {
-                    theirs.end.to.send(&[]);
-                    let mut waiting = listener.lock();
-                    waiting.connections.push_back(theirs);
-                    waiting.listener.take().inspect(Waker::wake_by_ref);
-                }
+    arrived.into_iter().for_each(|what| deliver(computer, what, now));
+}
+
+/// Delivers `what`, unless something keeps it from its reader.
+fn deliver(computer: Address, what: Arrival, now: u64) {
+    let wire = Arc::clone(what.wire());
+    if wire.is_given_up() {
+        return;
+    }
+    let forgotten_at = wire.state.lock().forgotten_at;
+    let is_cut = NET.with_borrow_mut(|net| net.held_up(&wire).is_some());
+    if is_cut || forgotten_at.is_some_and(|ip| addresses::owner(ip).is_none()) {
+        if NET.with_borrow_mut(|net| net.fails(&wire)) {
+            give_up(&wire);
+        } else if is_cut {
+            NET.with_borrow_mut(|net| net.held_up(&wire).expect("it is cut").push(what));
+        }
+        return;
+    }
+    match what {
+        // Whichever kernel has the address now answers with a reset.
+        _ if forgotten_at.is_some() => {
+            let end = NET.with_borrow(|net| net.writer(&wire));
+            end.iter().flat_map(|end| [&end.to, &end.from]).for_each(|wire| wire.lose());
+        }
+        Arrival::Bytes(wire) => wire.arrive(now),
+        // If nothing listens there, the connection is dropped, which the other side notices.
+        Arrival::Knock(port, theirs) => {
+            wire.state.lock().held_since = None;
+            let listener = NET.with_borrow(|net| net.listeners.get(&(computer, port)).cloned());
+            if let Some(listener) = listener {
+                theirs.end.to.send(&[]);
+                let mut waiting = listener.lock();
+                waiting.connections.push_back(theirs);
+                waiting.listener.take().inspect(Waker::wake_by_ref);
             }
         }
+    }
+}
+
+/// The kernel that writes to `wire` drops what it has not delivered, and forgets the connection.
+fn give_up(wire: &Arc<Wire>) {
+    match NET.with_borrow(|net| net.writer(wire)) {
+        Some(end) => end.forget(),
+        None => wire.drop_undelivered(),
     }
 }
 
@@ -280,7 +360,7 @@ pub fn is_cut(from: Address, to: Address) -> bool {
     NET.with_borrow(|net| net.cuts.keys().any(|way| (way.from, way.to) == (from, to)))
 }
 
-/// Slows this traffic down until the simulation ends.
+/// Slows this traffic down from now on, and no other.
 pub fn comes_late(late: Option<Late>) {
     NET.with_borrow_mut(|net| net.late = late);
 }
@@ -310,8 +390,8 @@ pub fn mend(way: Way) {
     NET.with_borrow_mut(|net| {
         for what in net.cuts.remove(&way).unwrap_or_default() {
             match what {
-                Arrival::Bytes(wire) if net.random.below(2) == 0 => {
-                    ends.extend(net.ends.values().flatten().filter(|end| Arc::ptr_eq(&end.to, &wire)).cloned());
+                Arrival::Bytes(wire) if wire.has_both_ends() && net.random.below(2) == 0 => {
+                    ends.extend(net.writer(&wire));
                     broken.push(wire);
                 }
                 what => {
@@ -323,7 +403,7 @@ pub fn mend(way: Way) {
     });
     ends.iter().for_each(End::hang_up);
     // Its reader need not wait for what was lost.
-    broken.iter().for_each(|wire| wire.arrive(u64::MAX));
+    broken.iter().for_each(|wire| wire.arrive(NEVER));
 }
 
 /// The process of a computer has ended: whatever its tasks still send goes nowhere.
@@ -357,8 +437,16 @@ pub fn kill(computer: Address) {
         let ends: Vec<End> = net.ends.values().flatten().filter(|end| end.to.way.0 == computer).cloned().collect();
         (listeners, ends)
     });
-    ends.iter().for_each(End::hang_up);
+    ends.iter().for_each(End::close);
     drop(listeners);
+}
+
+/// The machine of a computer is gone with its address, and no other server is told. Its process must be killed next.
+pub fn vanish(computer: Address) {
+    let is_own = |end: &&End| end.to.way.0 == computer && end.to.way.1 != CLIENTS;
+    let ends: Vec<End> = NET.with_borrow(|net| net.ends.values().flatten().filter(is_own).cloned().collect());
+    ends.iter().for_each(End::forget);
+    addresses::give(computer, None);
 }
 
 impl Wire {
@@ -367,13 +455,32 @@ impl Wire {
         let mut state = self.state.lock();
         let arrived = state.coming.iter().take_while(|(at, _)| *at <= now).count();
         state.there += state.coming.drain(..arrived).map(|(_, length)| length).sum::<usize>();
-        state.open = true;
+        (state.open, state.held_since) = (true, None);
         state.refused |= state.unheard;
         state.ended |= state.hung_up.is_some_and(|at| at <= now);
         if state.refused {
             state.writer.take().inspect(Waker::wake_by_ref);
         }
         state.reader.take().inspect(Waker::wake_by_ref);
+    }
+
+    /// Nothing more arrives, not even the end.
+    fn drop_undelivered(&self) {
+        let mut state = self.state.lock();
+        let there = state.there;
+        state.bytes.truncate(there);
+        state.coming.clear();
+        state.hung_up = Some(NEVER);
+        state.writer.take().inspect(Waker::wake_by_ref);
+    }
+
+    fn is_given_up(&self) -> bool {
+        self.state.lock().hung_up == Some(NEVER)
+    }
+
+    /// Whether both kernels still know the connection.
+    fn has_both_ends(&self) -> bool {
+        !self.is_given_up() && self.state.lock().forgotten_at.is_none()
     }
 
     /// The connection breaks: what is in transit never arrives.
@@ -436,6 +543,21 @@ impl End {
         self.to.hang_up();
         self.from.state.lock().unheard = true;
     }
+
+    /// Its socket is closed.
+    fn close(&self) {
+        let is_held_up = self.to.state.lock().held_since.is_some();
+        if is_held_up && self.to.socket.discards { self.forget() } else { self.hang_up() }
+    }
+
+    /// Its kernel forgets the connection, and the other end is not told.
+    fn forget(&self) {
+        self.to.drop_undelivered();
+        let mut from = self.from.state.lock();
+        from.forgotten_at = from.forgotten_at.or(addresses::of(self.to.way.0));
+        from.ended = true;
+        from.reader.take().inspect(Waker::wake_by_ref);
+    }
 }
 
 /// A connection with another computer, or within one.
@@ -449,11 +571,11 @@ impl Connection {
     ///
     /// # Errors
     /// Nothing listens there.
-    pub async fn to(from: Address, to: Address, port: u16) -> io::Result<Self> {
+    pub async fn to(from: Address, to: Address, port: u16, socket: Socket) -> io::Result<Self> {
         if NET.with_borrow(|net| net.silent.contains(&from)) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        let connection = NET.with_borrow_mut(|net| net.connect(from, to, port));
+        let connection = NET.with_borrow_mut(|net| net.connect(from, to, port, socket));
         let answered = poll_fn(|context| {
             let mut state = connection.end.from.state.lock();
             match (state.ended, state.open) {
@@ -471,7 +593,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.end.hang_up();
+        self.end.close();
         NET.with_borrow_mut(|net| {
             let ended = |end: &End| end.to.state.lock().hung_up.is_some();
             if net.ends.get(&self.number).is_some_and(|ends| ends.iter().all(ended)) {
@@ -595,9 +717,15 @@ mod tests {
 
     /// A connection from computer 1 to computer 2, with both ends.
     fn connected(seed: u64) -> (Connection, Connection) {
+        connected_with(seed, Socket::PLAIN)
+    }
+
+    fn connected_with(seed: u64, socket: Socket) -> (Connection, Connection) {
+        end();
+        addresses::begin();
         begin(seed, 3, 1);
         let mut incoming = Incoming::at(2, 80);
-        let mut connecting = Box::pin(Connection::to(1, 2, 80));
+        let mut connecting = Box::pin(Connection::to(1, 2, 80, socket));
         assert!(connecting.as_mut().now_or_never().is_none(), "that takes time");
         pass(10);
         let here = connecting.now_or_never().expect("long enough").expect("somebody listens");
@@ -636,6 +764,48 @@ mod tests {
             }
         }
         assert!((1..20).contains(&ended), "{ended} connections have not lived that long");
+    }
+
+    #[test]
+    fn a_socket_decides_what_becomes_of_bytes_that_are_held_up() {
+        let (discards, times_out) =
+            (Socket { discards: true, times_out: false }, Socket { discards: false, times_out: true });
+        for (socket, is_closed, length, arrives) in [
+            (Socket::PLAIN, true, 15_000, true),
+            (discards, true, 100, false),
+            (discards, false, 15_000, true),
+            (times_out, false, 3_000, true),
+            (times_out, false, 5_000, false),
+        ] {
+            let (mut here, mut there) = connected_with(1, socket);
+            cut(Way::between(1, 2));
+            here.write_all(b"a").now_or_never().expect("room").expect("open");
+            pass(50);
+            let _open = (!is_closed).then_some(here);
+            pass(length);
+            mend(Way::between(1, 2));
+            pass(length + 50);
+            let read = there.read(&mut [0]).now_or_never().map(|read| read.expect("no error"));
+            assert_eq!(read, arrives.then_some(1), "{socket:?} after {length} ms");
+        }
+        end();
+    }
+
+    #[test]
+    fn a_machine_that_has_vanished_is_silent_until_another_one_has_its_address() {
+        let (mut here, there) = connected(1);
+        let ip = addresses::of(2);
+        vanish(2);
+        kill(2);
+        drop(there);
+        here.write_all(b"a").now_or_never().expect("room").expect("open");
+        pass(10_000);
+        assert!(here.read(&mut [0]).now_or_never().is_none(), "nothing comes back");
+        addresses::give(3, ip);
+        here.write_all(b"b").now_or_never().expect("room").expect("open");
+        pass(10_050);
+        assert_eq!(here.read(&mut [0]).now_or_never().expect("it is reset").expect("an end"), 0);
+        end();
     }
 
     #[test]
@@ -691,7 +861,7 @@ mod tests {
         kill(2);
         pass(20);
         assert_eq!(here.read(&mut [0]).now_or_never().expect("it is known").expect("an end"), 0);
-        let mut connecting = Box::pin(Connection::to(1, 2, 80));
+        let mut connecting = Box::pin(Connection::to(1, 2, 80, Socket::PLAIN));
         assert!(connecting.as_mut().now_or_never().is_none());
         pass(30);
         assert!(connecting.now_or_never().expect("an answer").is_err());

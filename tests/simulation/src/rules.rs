@@ -1,10 +1,11 @@
 //! The rules of `docs/protocol.md`, each with the way in which simulated servers can be made to break it.
 
+use crate::faults::Mishap;
 use crate::planted::Bug;
 use crate::situations::{
     broken_connections, broken_link, changing_rights, crowded, cut_locks, cut_off, deposed, ended, hanging_disk, hasty,
     inherited_leases, late_leases, late_numbers, late_rows, late_shares, leases, long_reads, long_work, no_placement,
-    no_room, one_way, outage, overtaken, power_cuts, restarts, split_locks, stuck,
+    no_room, one_way, outage, overtaken, power_cuts, restarts, split_locks, stuck, unlucky,
 };
 use crate::{Setup, programs, run};
 
@@ -20,6 +21,7 @@ const WRONG: Symptoms =
 const HOLES: Symptoms = &["uncounted holes"];
 const WAITS: Symptoms = &["clients still wait"];
 const KEPT_WAITING: Symptoms = &["kept waiting"];
+const OUT_OF_REACH: Symptoms = &["out of reach"];
 const TWO_LEADERS: Symptoms = &["two leases"];
 /// A replica finds that a write was evaluated on other data than it has.
 const SUPERSEDES: Symptoms = &["supersedes"];
@@ -66,7 +68,7 @@ const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Sympt
 }
 
 /// All rules, each with its symptoms, and the first seed that has noticed its breach.
-pub const RULES: [Rule; 59] = [
+pub const RULES: [Rule; 64] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", Bug::NumbersAhead, &["real time"]).since(5),
     rare("R3", restarts, HOLES),
@@ -119,6 +121,7 @@ pub const RULES: [Rule; 59] = [
     rare("L2", late_leases, &["had ended at"]),
     rare("L3", leases, &["before its time"]).since(2),
     rare("L4", inherited_leases, &["before its time"]).since(3),
+    rare("L5", |setup| unlucky(Mishap::LateRevocation, setup), &["living lease"]),
     rare("C1", power_cuts, &["forgotten boundary"]),
     line("C2", &["compaction:", UNLIKE_ETCD]),
     line("C3", &[UNLIKE_ETCD]),
@@ -126,6 +129,10 @@ pub const RULES: [Rule; 59] = [
     rare("V1", no_placement, KEPT_WAITING),
     rare("V2", hanging_disk, KEPT_WAITING).since(2),
     rare("V3", broken_link, KEPT_WAITING),
+    rare("P1", |setup| unlucky(Mishap::FailedNode, setup), OUT_OF_REACH),
+    rare("P2", |setup| unlucky(Mishap::ReusedAddress, setup), OUT_OF_REACH),
+    rare("P3", |setup| unlucky(Mishap::SlowDns, setup), OUT_OF_REACH),
+    rare("P4", |setup| unlucky(Mishap::LateWrite, setup), &["late write"]),
 ];
 
 impl Rule {

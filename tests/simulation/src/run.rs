@@ -23,7 +23,7 @@ use crate::client::Book;
 use crate::computers::{Computers, Outcome};
 use crate::counters::Counters;
 use crate::destructions::Destructions;
-use crate::faults::{Faults, Handicap, Struck};
+use crate::faults::{Faults, Handicap, Mishap, Struck};
 use crate::identities::Identities;
 use crate::leases::Leases;
 use crate::scene::Scene;
@@ -136,7 +136,8 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let (mut faults, mut leases, mut destructions) = (Faults::new(&setup), Leases::default(), Destructions::default());
     let troubles = TROUBLES
         + setup.outage.map_or(Duration::ZERO, |outage| outage.length)
-        + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH);
+        + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH)
+        + setup.mishap.map_or(Duration::ZERO, |_| Mishap::LENGTH);
     let mut identities = Identities::default();
     let look = |computers: &Computers<'_>| {
         leases.look(computers, &machines);
@@ -243,18 +244,8 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         bug: setup.bug,
     };
     let clients = FuturesUnordered::<LocalBoxFuture<'static, Outcome>>::new();
-    if !setup.disks.is_empty() {
-        clients.push(Box::pin(book.clone().fill_disks(setup.clone())));
-        start(computers, clients);
-        return book;
-    }
-    if let Some(flood) = setup.flood {
-        clients.push(Box::pin(book.clone().flood(seed, flood)));
-        start(computers, clients);
-        return book;
-    }
-    if setup.rights {
-        clients.push(Box::pin(book.clone().change_rights(seed)));
+    if let Some(only) = only_client(book.clone(), setup) {
+        clients.push(only);
         start(computers, clients);
         return book;
     }
@@ -303,6 +294,19 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
     clients.push(Box::pin(book.clone().witness()));
     start(computers, clients);
     book
+}
+
+/// The client that runs without any other, if `setup` has one.
+fn only_client(book: Book, setup: &Setup) -> Option<LocalBoxFuture<'static, Outcome>> {
+    let seed = setup.seed;
+    match (setup.flood, setup.mishap) {
+        _ if !setup.disks.is_empty() => Some(Box::pin(book.fill_disks(setup.clone()))),
+        (Some(flood), _) => Some(Box::pin(book.flood(seed, flood))),
+        (_, Some(mishap)) => Some(Box::pin(book.meet(seed, mishap))),
+        _ if setup.rights => Some(Box::pin(book.change_rights(seed))),
+        _ if setup.reuses_ids => Some(Box::pin(book.reuse_lease_ids(seed))),
+        _ => None,
+    }
 }
 
 fn start(computers: &mut Computers<'_>, clients: FuturesUnordered<LocalBoxFuture<'static, Outcome>>) {

@@ -11,6 +11,7 @@ use braid_proto::pb::{Region, StoredLock};
 use braid_store::engine::LOCKS;
 use prost::Message as _;
 
+use crate::faults::Blow;
 use crate::machine;
 use crate::net::{self, Address};
 use crate::server::Machine;
@@ -41,6 +42,8 @@ pub struct Scene {
     troubled: Cell<Option<Address>>,
     /// The server that is most likely to be behind the others.
     behind: Cell<Option<Address>>,
+    /// A fault that a client has called for, until it is dealt.
+    blow: Cell<Option<Blow>>,
 }
 
 /// The time since which nothing has changed in a cluster. Servers may be down.
@@ -123,6 +126,16 @@ impl Scene {
     /// The store of a server, if it has registered.
     pub fn store_of(&self, server: Address) -> Option<u64> {
         self.servers_by_store().into_iter().find(|(_, other)| *other == server).map(|(store, _)| store)
+    }
+
+    /// Has this fault dealt after the current turn.
+    pub fn call_for(&self, blow: Blow) {
+        self.blow.set(Some(blow));
+    }
+
+    /// The fault that a client has called for. Only the first caller gets it.
+    pub fn take_blow(&self) -> Option<Blow> {
+        self.blow.take()
     }
 
     /// Notes that a process was killed.

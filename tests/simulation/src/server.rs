@@ -24,6 +24,7 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_server::RegionStoreServer;
 use braid_proto::pb::region_watch_server::RegionWatchServer;
 use braid_proto::pb::{Domain, Region, RegisterStoreRequest};
+use braid_proto::pool::Peer;
 use braid_proto::service::NumberService;
 use braid_proto::url::Url;
 use braid_proxy::auth::config::AuthConfig;
@@ -44,7 +45,7 @@ use tower::{ServiceExt, service_fn};
 use crate::computers::Outcome;
 use crate::net::{self, Address, Incoming};
 use crate::planted::{self, Bug};
-use crate::{files, machine, slow_disk, speed, work};
+use crate::{addresses, files, machine, slow_disk, speed, work};
 
 /// Where placement's members listen.
 pub const PLACEMENT_PORT: u16 = 2380;
@@ -56,6 +57,9 @@ const MOVED_PORT: u16 = 2382;
 pub const CLIENT_PORT: u16 = 2379;
 /// A store refuses puts if its disk has fewer free bytes.
 pub const FREE_BYTES_MIN: u64 = 512 << 10;
+/// How often a peer port pings its callers, and how long it waits for them.
+const PING_EVERY: Duration = Duration::from_secs(5);
+const PING_WAIT: Duration = Duration::from_secs(10);
 /// The lowest cost that bcrypt allows.
 const BCRYPT_COST: u32 = 4;
 
@@ -174,7 +178,8 @@ impl Machine {
         }
         self.is_member_open.store(false, Ordering::Relaxed);
         let mut folder = self.open_folder()?;
-        let Links { cluster, id, member, client, fabric, store_routes } = self.join_cluster(&mut folder).await?;
+        let Links { cluster, id, member, own: _own, client, fabric, store_routes } =
+            self.join_cluster(&mut folder).await?;
         let drawn = NumbersConfig::new(world::draw().max(1), cluster.0);
         let request = self.registration(cluster);
         let mut registered = None;
@@ -268,7 +273,15 @@ impl Machine {
             self.folder.lock().cluster = Some(cluster);
             client.belong_to(cluster);
             let fabric = Arc::new(Fabric::new(cluster, TransportConfig { snapshot_bytes_per_second: 0 }));
-            Links { cluster, id, member: None, client: Arc::new(client), fabric, store_routes: Arc::default() }
+            Links {
+                cluster,
+                id,
+                member: None,
+                own: None,
+                client: Arc::new(client),
+                fabric,
+                store_routes: Arc::default(),
+            }
         };
         if !self.has_member() {
             let endpoints: Vec<Url> = (1..=self.servers).map(|number| member_url(number, false)).collect();
@@ -289,6 +302,8 @@ impl Machine {
         let membership = self.settle(folder, has_moved, lend_port).await?;
         net::close(self.number, port);
         self.folder.lock().member_id = membership.me().id;
+        let ip = addresses::of(self.number).expect("a machine that runs has an address");
+        let own = Peer::own(&membership.me().url.addr, vec![(ip, port).into()]);
         let links = links(membership.cluster_id, membership.me().id, PlacementClient::new(membership.endpoints()));
         let layout = Layout { replicas: self.servers.min(3) as usize, replicas_max: 3, cuts: self.cuts.clone() };
         let (checks, fabric) = (CheckSchedule::default(), &links.fabric);
@@ -297,7 +312,7 @@ impl Machine {
         let routes = with_store(member.add_to(fabric.routes()), Arc::clone(&links.store_routes));
         serve(Incoming::at(self.number, port), fabric.guard(routes), pending());
         self.is_member_open.store(true, Ordering::Relaxed);
-        Ok(Links { member: Some(member), ..links })
+        Ok(Links { member: Some(member), own: Some(own), ..links })
     }
 
     /// Starts a second process of this server in `dir`, at the address that the first one does not have. It ends once it has its ids.
@@ -405,6 +420,8 @@ struct Links {
     /// Its id in the clients' member list.
     id: u64,
     member: Option<Member>,
+    /// Its member, which it reaches without DNS.
+    own: Option<Peer>,
     client: Arc<PlacementClient>,
     fabric: Arc<Fabric>,
     /// The services of its store at its member's port, once that is open.
@@ -459,6 +476,8 @@ fn serve(incoming: Incoming, routes: Routes, until: impl Future<Output = ()> + S
     let serving = GrpcServer::builder()
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_MAX))
         .http2_max_local_error_reset_streams(Some(STRAY_FRAMES_MAX))
+        .http2_keepalive_interval(Some(PING_EVERY))
+        .http2_keepalive_timeout(Some(PING_WAIT))
         .add_routes(routes)
         .serve_with_incoming_shutdown(incoming, until);
     tokio::spawn(async move {

@@ -7,12 +7,12 @@ use braid_judges::Random;
 
 use crate::ambush::Change;
 use crate::client::Flood;
-use crate::faults::{ALWAYS, Away, Handicap, Kind, Outage};
+use crate::faults::{ALWAYS, Away, Handicap, Kind, Mishap, Outage};
 use crate::machine::Cpu;
 use crate::net::{Address, Late};
 use crate::planted::Bug;
 use crate::server::{PLACEMENT_PORT, STORE_PORT};
-use crate::situations::{flooded, handicapped, long_outage, long_work, small_disks};
+use crate::situations::{flooded, handicapped, long_outage, long_work, reused_ids, small_disks, unlucky};
 
 /// Prefixes of the keys that clients use; the last third are accounts.
 const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
@@ -70,6 +70,12 @@ pub struct Setup {
     pub outage: Option<Outage>,
     /// One server is alive but cannot do all its work, for a long time.
     pub handicap: Option<Handicap>,
+    /// What the only client goes through.
+    pub mishap: Option<Mishap>,
+    /// Whether machines sometimes vanish and come back at another address, and DNS is stale, slow or dead.
+    pub pods: bool,
+    /// Whether the only client uses the ids of its leases again.
+    pub reuses_ids: bool,
     /// Whether a client deletes hundreds of keys at once, by their prefix or their lease.
     pub bulk: bool,
     /// Longest time that work waits for another thread.
@@ -164,6 +170,9 @@ impl Setup {
             crashes: random.below(2) == 0,
             outage: None,
             handicap: None,
+            mishap: None,
+            pods: false,
+            reuses_ids: false,
             bulk: false,
             threads: Duration::from_millis([0, 8, 400][random.below(3) as usize]),
             cpu: draw_cpu(seed),
@@ -228,6 +237,7 @@ impl Setup {
         self.file_crashes = random.below(5) == 0;
         self.range_compares = random.below(2) == 0;
         self.ambush = Change::ALL.get(random.below(8) as usize).copied().filter(|_| self.orders.is_some());
+        self.pods = Random::new(self.seed, 28_000).below(4) == 0;
         if self.seed.is_multiple_of(LONG_OUTAGES) {
             *self = long_outage(self.clone());
         } else if let Some(handicap) = Handicap::ALL.get(random.below(48) as usize) {
@@ -238,6 +248,10 @@ impl Setup {
             *self = small_disks(self.clone());
         } else if random.below(30) == 0 {
             *self = flooded(self.clone());
+        } else if let Some(mishap) = Mishap::ALL.get(random.below(120) as usize) {
+            *self = unlucky(*mishap, self.clone());
+        } else if random.below(30) == 0 {
+            *self = reused_ids(self.clone());
         }
     }
 
@@ -270,6 +284,7 @@ impl Setup {
         let calm =
             Self { ambush: None, handicap: None, bulk: false, disks: Vec::new(), cpu: None, flood: None, ..calm };
         let calm = Self { minute: MINUTE, slow_disks: Vec::new(), separate: false, file_crashes: false, ..calm };
+        let calm = Self { mishap: None, reuses_ids: false, ..calm };
         Self { bug: Some(bug), ..if bug.needs_outage() { long_outage(calm) } else { calm } }
     }
 

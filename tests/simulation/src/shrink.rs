@@ -35,6 +35,7 @@ fn smaller(setup: &Setup) -> Vec<Setup> {
         with(&|setup| setup.late = None),
         with(&|setup| setup.slow_disks.clear()),
         with(&|setup| setup.separate = false),
+        with(&|setup| setup.pods = false),
         with(&|setup| setup.interrupts = false),
         with(&|setup| setup.file_crashes = false),
         with(&|setup| setup.lost_folders = false),

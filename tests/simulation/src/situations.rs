@@ -6,7 +6,7 @@ use braid_judges::Random;
 
 use crate::Setup;
 use crate::client::Flood;
-use crate::faults::{Away, Handicap, Kind, Outage};
+use crate::faults::{Away, Handicap, Kind, Mishap, Outage};
 use crate::machine::Cpu;
 use crate::net::Late;
 use crate::server::{FREE_BYTES_MIN, PLACEMENT_PORT, STORE_PORT};
@@ -45,7 +45,8 @@ fn busy(setup: Setup) -> Setup {
     let calm = Setup { servers: 3, faults: None, only: None, outage: None, rights: false, ..setup };
     let calm = Setup { lists: false, small: false, threads: Duration::ZERO, late: None, favourite: None, ..calm };
     let calm = Setup { slow_disks: Vec::new(), separate: false, file_crashes: false, ambush: None, ..calm };
-    let calm = Setup { handicap: None, bulk: false, disks: Vec::new(), flood: None, ..calm };
+    let calm =
+        Setup { handicap: None, bulk: false, disks: Vec::new(), flood: None, mishap: None, reuses_ids: false, ..calm };
     Setup { clients: 4, requests: 60, rest: Duration::from_millis(20), cuts: vec!["b/", "c/", "x/"], ..calm }
 }
 
@@ -204,7 +205,7 @@ pub fn long_outage(setup: Setup) -> Setup {
     let setup = Setup { orders: setup.orders.or(Some(Duration::from_millis(100))), ..setup };
     let outage = Some(Outage { left: 3, from, length: Duration::from_secs(40) });
     let steady = Setup { faults: None, ambush: None, late: None, slow_disks: Vec::new(), rights: false, ..setup };
-    let steady = Setup { disks: Vec::new(), ..steady };
+    let steady = Setup { disks: Vec::new(), mishap: None, reuses_ids: false, ..steady };
     Setup { servers: 5, outage, separate: false, requests: 30, rest: Duration::from_millis(1_500), ..steady }
 }
 
@@ -228,6 +229,23 @@ pub fn hanging_disk(setup: Setup) -> Setup {
 /// A leader does not reach placement for long.
 pub fn no_placement(setup: Setup) -> Setup {
     handicapped(Handicap::NoPlacement, setup)
+}
+
+/// Three servers, each with one port, have this mishap, and nothing else fails.
+pub fn unlucky(mishap: Mishap, setup: Setup) -> Setup {
+    let cpu = Some(Cpu { percent: 30, saturated_from: None });
+    Setup { mishap: Some(mishap), cuts: vec!["x/"], cpu, minute: MINUTE, ..busy(setup) }
+}
+
+/// The ids of leases are used again, under the faults of the seed.
+pub fn reused_ids(setup: Setup) -> Setup {
+    Setup { reuses_ids: true, faults: setup.faults.or(Some(Duration::from_millis(1_500))), ..busy(setup) }
+}
+
+/// Machines vanish, and come back at each other's addresses.
+pub fn moving_pods(setup: Setup) -> Setup {
+    let few = Setup { clients: 2, requests: 20, rest: Duration::from_millis(700), races: false, ..busy(setup) };
+    Setup { faults: Some(Duration::from_millis(1_500)), only: Some(Kind::Vanish), relays: false, ..few }
 }
 
 /// Deletes and revocations take several seconds, because they are large, are done in tiny steps, and each step takes a long round trip.

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use braid_judges::seeds;
-use braid_simulation::faults::{Away, Handicap, Kind};
+use braid_simulation::faults::{Away, Handicap, Kind, Mishap};
 use braid_simulation::planted::{Bug, found};
 use braid_simulation::seen::Seen;
 use braid_simulation::server::FREE_BYTES_MIN;
 use braid_simulation::situations::{
-    crashed_founders, flooded, handicapped, long_outage, long_work, moved_server, no_folders, restarts, saturated,
-    small_disks,
+    crashed_founders, flooded, handicapped, long_outage, long_work, moved_server, moving_pods, no_folders, restarts,
+    reused_ids, saturated, small_disks, unlucky,
 };
 use braid_simulation::{Setup, apart, run};
 
@@ -126,6 +126,48 @@ fn a_server_that_is_alive_but_cannot_work_keeps_nobody_waiting() {
             Handicap::NoStores | Handicap::Frozen => "a store has fallen silent: requests go to others",
         };
         assert!(seen.has(reaction), "{handicap:?} with seed {seed} never came to: {reaction}");
+    });
+}
+
+#[test]
+fn no_mishap_leaves_anything_behind() {
+    let seeds = 1..=seeds::count(1, 6);
+    let setups: Vec<_> = seeds.flat_map(|seed| Mishap::ALL.map(|mishap| (seed, mishap))).collect();
+    apart::each(&setups, |(seed, mishap)| {
+        let seen = Seen::listen();
+        let report = run(unlucky(mishap, Setup::of(seed)));
+        assert!(report.faults > 0 && report.is_well(), "{report}");
+        let situation = match mishap {
+            Mishap::LateWrite => "a put has failed at a broken link",
+            Mishap::LateRevocation => "a lease was revoked and granted again while a request was on its way",
+            _ => return,
+        };
+        assert!(seen.has(situation), "{mishap:?} with seed {seed} never came to: {situation}");
+    });
+}
+
+#[test]
+fn every_mishap_is_found_without_its_rule() {
+    apart::each(&Mishap::ALL, |mishap| {
+        let (rule, symptom) = match mishap {
+            Mishap::FailedNode => ("P1", "out of reach"),
+            Mishap::ReusedAddress => ("P2", "out of reach"),
+            Mishap::SlowDns | Mishap::DeadDns => ("P3", "out of reach"),
+            Mishap::LateWrite => ("P4", "late write"),
+            Mishap::LateRevocation => ("L5", "living lease"),
+        };
+        let report = run(Setup { broken: Some(rule), ..unlucky(mishap, Setup::of(1)) });
+        assert!(report.faults > 0 && report.findings().contains(symptom), "{mishap:?} without {rule}: {report}");
+    });
+}
+
+#[test]
+fn machines_vanish_and_ids_are_used_again_at_any_moment() {
+    let seeds = 1..=seeds::count(1, 5);
+    let setups: Vec<_> = seeds.flat_map(|seed| [moving_pods, reused_ids].map(|situation| (seed, situation))).collect();
+    apart::each(&setups, |(seed, situation)| {
+        let report = run(Setup { pods: true, ..situation(Setup::of(seed)) });
+        assert!(report.faults > 0 && report.is_well(), "{report}");
     });
 }
 

@@ -3,14 +3,15 @@
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_world::world;
+use hyper_util::rt::TokioIo;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::transport::channel::ResponseFuture;
-use tonic::transport::{self, Endpoint};
-use tower::Service;
+use tonic::transport::{self, Endpoint, Uri};
+use tower::{Service, service_fn};
 
-use crate::net::Address;
+use crate::computers::CLIENTS;
+use crate::net::{Address, Connection, Socket};
 use crate::server::{CLIENT_PORT, number};
 
 /// A connection to the client port of a server.
@@ -21,11 +22,17 @@ pub struct Channel {
     inner: transport::Channel,
 }
 
-/// Connects to the server of this name when the connection is first used.
+/// Connects to the server of this name when the connection is first used. Clients need no DNS, and find a server at any address.
 pub fn connect_to(server: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{server}:{CLIENT_PORT}")).expect("an address");
-    let inner = world::connect_lazily(endpoint.connect_timeout(Duration::from_secs(1)));
-    Channel { server: number(server).expect("the name of a server"), inner }
+    let server = number(server).expect("the name of a server");
+    let dial = move |_: Uri| async move {
+        Connection::to(CLIENTS, server, CLIENT_PORT, Socket::PLAIN).await.map(TokioIo::new)
+    };
+    Channel {
+        server,
+        inner: endpoint.connect_timeout(Duration::from_secs(1)).connect_with_connector_lazy(service_fn(dial)),
+    }
 }
 
 impl Service<Request<Body>> for Channel {

@@ -1,0 +1,186 @@
+//! A client that meets a [`Mishap`]. Afterwards every server must reach every other one, whoever leads, and no failed put may come back.
+
+use std::time::Duration;
+
+use braid_judges::Random;
+use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
+use braid_proto::etcd::etcdserverpb::{MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest};
+use braid_proto::key::user_key;
+use braid_proto::pb::admin_client::AdminClient;
+use braid_proto::pb::{AdminTransferLeaderRequest, RegionListRequest, SchedulerSetRequest};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::{Request, Status};
+
+use super::{Book, PATIENCE, PAUSE};
+use crate::computers::Outcome;
+use crate::faults::{Blow, Mishap};
+use crate::net::Address;
+
+/// A key of the last region.
+pub(super) const KEY: &str = "z/key";
+/// Every step succeeds within this time, also if it needs a restart, an election and a few slow look-ups first.
+const REACHED: Duration = Duration::from_secs(20);
+/// How long a put may still happen after its deadline, and how long one that was held up needs to arrive and happen.
+pub(super) const SETTLED: Duration = Duration::from_secs(1);
+/// The deadline of a put, and for how long its link is broken. The sender's kernel gives up during the second break, not during the first.
+const BREAKS: [(Duration, Duration); 2] =
+    [(Duration::from_millis(500), Duration::from_millis(2_500)), (Duration::from_secs(3), Duration::from_secs(8))];
+
+/// A step has failed again and again. The text says which.
+pub(super) type Step<T = ()> = Result<T, String>;
+
+impl Book {
+    /// Runs as the only client of three servers.
+    pub async fn meet(self, seed: u64, mishap: Mishap) -> Outcome {
+        let servers = [0, 1, 2].map(|place| 1 + (seed + place) % 3);
+        match self.go_through(seed, mishap, servers).await {
+            Ok(()) => self.see_health(&mut Random::new(seed, 26_000)).await,
+            Err(text) => self.violated("out of reach", text),
+        }
+        *self.busy.borrow_mut() = 0;
+        Ok(())
+    }
+
+    async fn go_through(&self, seed: u64, mishap: Mishap, servers: [Address; 3]) -> Step {
+        let [first, second, third] = servers;
+        self.put_at(first, "first").await?;
+        *self.begun.borrow_mut() = true;
+        let pause = || SchedulerSetRequest { pause: vec!["all".to_owned()], ..SchedulerSetRequest::default() };
+        soon("pausing the schedulers", async || {
+            done(AdminClient::new(self.connect_at(first)).scheduler_set(pause()).await?.into_inner().failed)
+        })
+        .await?;
+        self.lead_placement(first).await?;
+        self.lead_region(KEY, second).await?;
+        match mishap {
+            Mishap::FailedNode => self.call_for(Blow::Vanish(second)).await,
+            Mishap::SlowDns => self.call_for(Blow::SlowDns(second)).await,
+            Mishap::DeadDns => self.call_for(Blow::DeadDns).await,
+            Mishap::ReusedAddress => {
+                self.call_for(Blow::Reuse(second)).await;
+                sleep(Mishap::STALE).await;
+            }
+            Mishap::LateWrite => {
+                self.fail_put(second, (first, third), BREAKS[0]).await?;
+                return self.fail_put(second, (third, first), BREAKS[1]).await;
+            }
+            Mishap::LateRevocation => return self.revoke_at_slow_link(seed, servers).await,
+        }
+        for leader in servers {
+            self.lead_placement(leader).await?;
+            self.reach_all(leader).await.map_err(|text| format!("while n{leader} leads placement, {text}"))?;
+        }
+        Ok(())
+    }
+
+    /// Lets every store lead and take an order from placement, and every proxy send it a put.
+    async fn reach_all(&self, first: Address) -> Step {
+        for store in (0..self.servers).map(|place| 1 + (first + place) % self.servers) {
+            self.lead_region(KEY, store).await?;
+            for proxy in 1..=self.servers {
+                self.put_at(proxy, "again").await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a put into the broken link from `near` to the `leader`, and a newer one through the `other` server. That one must stay
+    /// (rule P4).
+    async fn fail_put(
+        &self,
+        leader: Address,
+        (near, other): (Address, Address),
+        (deadline, broken): (Duration, Duration),
+    ) -> Step {
+        self.put_at(near, "before").await?;
+        self.call_for(Blow::Cut(near, leader, broken)).await;
+        let (sent, mut request) = (Instant::now(), Request::new(put("old")));
+        request.set_timeout(deadline);
+        if KvClient::new(self.connect_at(near)).put(request).await.is_err() {
+            tracing::info!("a put has failed at a broken link");
+        }
+        sleep_until(sent + deadline + SETTLED).await;
+        self.put_at(other, "new").await?;
+        sleep_until(sent + broken + SETTLED).await;
+        let get = || RangeRequest { key: KEY.into(), ..RangeRequest::default() };
+        let read = soon("a get", async || KvClient::new(self.connect_at(other)).range(get()).await).await?;
+        if read.get_ref().kvs.first().is_none_or(|kv| kv.value != "new") {
+            let text = format!("a put with a deadline of {deadline:?} has happened after a break of {broken:?}");
+            self.violated("late write", text);
+        }
+        Ok(())
+    }
+
+    /// Returns when the fault has begun.
+    pub(super) async fn call_for(&self, blow: Blow) {
+        self.scene.call_for(blow);
+        sleep(PAUSE).await;
+    }
+
+    async fn put_at(&self, server: Address, value: &'static str) -> Step {
+        let send = async || KvClient::new(self.connect_at(server)).put(put(value)).await.map(drop);
+        soon(&format!("a put at n{server}"), send).await
+    }
+
+    async fn lead_placement(&self, server: Address) -> Step {
+        let target_id = self.scene.machine(server).folder.lock().member_id;
+        soon(&format!("making n{server} placement's leader"), async || {
+            let status = MaintenanceClient::new(self.connect_at(server)).status(StatusRequest {}).await?.into_inner();
+            let leads = |other: &Address| self.scene.machine(*other).folder.lock().member_id == status.leader;
+            match (1..=self.servers).find(leads) {
+                Some(leader) if leader == server => return Ok(()),
+                Some(leader) => {
+                    MaintenanceClient::new(self.connect_at(leader)).move_leader(MoveLeaderRequest { target_id }).await?
+                }
+                None => return Err(Status::unavailable("it knows of no leader")),
+            };
+            Err(Status::unavailable("it does not lead yet"))
+        })
+        .await
+    }
+
+    /// Makes the store of `server` lead the region of `key`.
+    pub(super) async fn lead_region(&self, key: &str, server: Address) -> Step {
+        soon(&format!("making n{server} the leader of {key}"), async || {
+            let to_store = self.scene.store_of(server).ok_or_else(|| Status::unavailable("it has no store"))?;
+            let mut admin = AdminClient::new(self.connect_at(server));
+            let listed = admin.region_list(RegionListRequest::default()).await?.into_inner().regions;
+            let mut regions = listed.into_iter().filter_map(|state| Some((state.report?.region?, state.leader_store)));
+            let found = regions.find(|(region, _)| region.range().contains(&user_key(key.as_bytes())));
+            let (region, leader) = found.ok_or_else(|| Status::unavailable("the region is not listed"))?;
+            if leader == to_store {
+                return Ok(());
+            }
+            let transfer = AdminTransferLeaderRequest { region_id: region.id, to_store };
+            done(admin.region_transfer_leader(transfer).await?.into_inner().failed)?;
+            Err(Status::unavailable("it does not lead yet"))
+        })
+        .await
+    }
+}
+
+fn put(value: &'static str) -> PutRequest {
+    PutRequest { key: KEY.into(), value: value.into(), ..PutRequest::default() }
+}
+
+/// The outcome of an order, from the text in its response.
+fn done(failed: String) -> Result<(), Status> {
+    if failed.is_empty() { Ok(()) } else { Err(Status::unavailable(failed)) }
+}
+
+/// Repeats `call` until it succeeds, for [`REACHED`] at most.
+async fn soon<T>(what: &str, call: impl AsyncFn() -> Result<T, Status>) -> Step<T> {
+    let until = Instant::now() + REACHED;
+    loop {
+        let why = match timeout(PATIENCE, call()).await {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(status)) => status.message().to_owned(),
+            Err(_) => "no answer in time".to_owned(),
+        };
+        if Instant::now() > until {
+            return Err(format!("{what} fails for {REACHED:?}: {why}"));
+        }
+        sleep(PAUSE).await;
+    }
+}

@@ -1,0 +1,96 @@
+//! Troubles of a cluster in pods. A client arranges the leaders, calls for the fault at the right moment, and judges what follows.
+
+use std::time::Duration;
+
+use super::{Faults, Struck, Trouble};
+use crate::addresses::{self, Dns};
+use crate::net::{self, Address, Late, Way};
+use crate::server::store_port;
+
+/// What happens to a cluster of three servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mishap {
+    /// A follower vanishes in silence, and comes back at a new address.
+    FailedNode,
+    /// All servers come back at other addresses, one at that of its neighbour, and DNS is stale for ten seconds.
+    ReusedAddress,
+    /// A look-up takes longer than connecting may, and a server restarts.
+    SlowDns,
+    /// DNS dies, and all connections break once.
+    DeadDns,
+    /// A put is sent into a link that has just broken, and works again later.
+    LateWrite,
+    /// A revocation is sent into a link that has just become very slow, and its lease is granted again meanwhile.
+    LateRevocation,
+}
+
+impl Mishap {
+    /// All of them.
+    pub const ALL: [Self; 6] =
+        [Self::FailedNode, Self::ReusedAddress, Self::SlowDns, Self::DeadDns, Self::LateWrite, Self::LateRevocation];
+    /// The longest time that one lasts.
+    pub const LENGTH: Duration = Duration::from_secs(180);
+    /// How long DNS is stale if an address is reused.
+    pub const STALE: Duration = Duration::from_secs(10);
+}
+
+/// A fault that a client calls for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Blow {
+    /// See [`Mishap::FailedNode`].
+    Vanish(Address),
+    /// See [`Mishap::ReusedAddress`]. This server gets the address of the next one.
+    Reuse(Address),
+    /// See [`Mishap::SlowDns`]. This server restarts.
+    SlowDns(Address),
+    /// See [`Mishap::DeadDns`].
+    DeadDns,
+    /// Nothing passes between two servers for this long.
+    Cut(Address, Address, Duration),
+    /// For this long, what the first sends to the store of the second takes as long. It has left its kernel, so nobody can call it back.
+    Delay(Address, Address, Duration),
+}
+
+/// How long it takes until a pod is back.
+const AWAY: Duration = Duration::from_millis(500);
+
+impl Faults {
+    pub(super) fn deal_blow(&mut self, on: &mut Struck<'_, '_>, blow: Blow) {
+        tracing::info!(?blow, "a client has called for a fault");
+        let (now, servers) = (on.computers.elapsed(), on.machines.len() as u64);
+        match blow {
+            Blow::Vanish(server) => {
+                let ip = addresses::unused()[0];
+                on.vanish(server);
+                self.comes_back(on, (server, ip), now + AWAY, Duration::ZERO);
+            }
+            Blow::Reuse(heir) => {
+                let mut ips = addresses::unused();
+                ips.insert(heir as usize - 1, addresses::of(1 + heir % servers).expect("all servers are there"));
+                for (server, ip) in (1..=servers).zip(ips) {
+                    on.vanish(server);
+                    self.comes_back(on, (server, ip), now + AWAY, Mishap::STALE);
+                }
+            }
+            Blow::SlowDns(server) => {
+                let slow = Dns::Slow(Duration::from_millis(1_100 + self.random.below(2_000)));
+                self.add(now + Mishap::LENGTH, on.disturb_dns(slow));
+                on.kill(server, None);
+                self.add(now + AWAY, Trouble::Down(server));
+            }
+            Blow::DeadDns => {
+                self.add(now + Mishap::LENGTH, on.disturb_dns(Dns::Dead));
+                (1..=servers).for_each(|one| (one..=servers).for_each(|other| net::reset(one, other)));
+            }
+            Blow::Cut(one, other, length) => {
+                Way::around(one, [other].into_iter(), None).for_each(|way| self.add(now + length, on.cut(way)));
+            }
+            Blow::Delay(from, to, length) => {
+                let port = store_port(on.machines[0].has_one_port);
+                on.disturb(from, to);
+                net::comes_late(Some(Late { to, from: Some(from), port, by: length.as_millis() as u64 }));
+                self.add(now + length, Trouble::Late);
+            }
+        }
+    }
+}
