@@ -188,6 +188,26 @@ fn nothing_depends_on_a_learner_whose_promotion_has_failed() {
 }
 
 #[test]
+fn a_learner_of_an_empty_cluster_is_promoted_at_the_first_request() {
+    let mut cluster = Cluster::servers_of(1, &["--initial-regions", "24"]);
+    let (etcdctl, peer) = (Etcdctl::of(&cluster), free_url());
+    // Paced, the copies would take a second each, and the command waits for half of its timeout.
+    cluster.admin(&["scheduler", "set", "snapshots-receiving-max=1"]);
+    let said = etcdctl.lines(&["member", "add", "n2", "--learner", &format!("--peer-urls={peer}")]);
+    let all = said.iter().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).expect("it is printed");
+    cluster.server("n2", &peer, all.trim_matches('"'), &["--initial-cluster-state", "existing"]);
+    let learner = said[0].split_whitespace().nth(1).expect("an id");
+    // As in etcd, it is refused at once until it has placement's log.
+    wait_for("the promotion", || {
+        let promoted = etcdctl.output(&["member", "promote", learner, "--command-timeout=44s"], b"");
+        let log = cluster.process("n1").log_tail(1_000);
+        assert!(!log.contains("cannot be promoted yet"), "{log}");
+        promoted.status.success().then_some(())
+    });
+    wait_copies(&cluster, 2);
+}
+
+#[test]
 fn a_server_without_its_folder_is_found_when_all_others_in_its_flags_have_gone() {
     let mut cluster = Cluster::servers_of(1, &[]);
     for (name, copies) in [("n2", 2), ("n3", 3), ("n4", 3)] {

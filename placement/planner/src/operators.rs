@@ -7,7 +7,7 @@ use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
 
 use super::Config;
-use super::map::{Goal, RegionMap};
+use super::map::{Goal, RegionMap, RegionView};
 use super::operator::{Operator, OperatorId, Order, Progress};
 use super::plan::{By, Plan, Priority, receivers};
 use super::scheduler::Kind;
@@ -352,13 +352,16 @@ impl Operators {
         self.ids.iter().map(|(from, to)| to - from).sum()
     }
 
-    /// Tells the stores in the map which copies they still have to make, and which moves they take part in.
+    /// Tells the stores in the map which copies of data they still have to make, and which moves they take part in.
     fn count_copies(&self, map: &mut RegionMap) {
         let mut copies: BTreeMap<StoreId, (usize, usize, u64)> = BTreeMap::new();
         let mut moves: BTreeMap<StoreId, Vec<_>> = BTreeMap::new();
         for operator in self.active.values() {
-            let receiving: Vec<StoreId> = receivers(operator.left()).collect();
             let region = map.region(operator.plan.region);
+            if region.is_some_and(RegionView::has_no_data) {
+                continue;
+            }
+            let receiving: Vec<StoreId> = receivers(operator.left()).collect();
             if !receiving.is_empty() {
                 copies.entry(operator.sender).or_default().1 += 1;
             }

@@ -179,7 +179,7 @@ impl Plan {
         if self.steps.iter().any(|step| matches!(step, Step::ChangePeers { .. })) {
             config.namesakes.may_vote(region, &self.goal.stores)?;
         }
-        if !self.receivers().any(|_| true) {
+        if !self.receivers().any(|_| true) || region.has_no_data() {
             return Ok(());
         }
         let urgent = self.priority >= Priority::Repair;

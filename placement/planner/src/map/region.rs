@@ -13,6 +13,8 @@ use super::turnover::Turnover;
 /// The least that a region counts in sums of bytes. Even an empty region costs its store something, and empty regions should be spread,
 /// too.
 pub const REGION_BYTES_MIN: u64 = 1 << 20;
+/// An empty region may be reported with this size, because it shares blocks of files with its neighbours.
+const NO_DATA_BYTES_MAX: u64 = 64 << 10;
 
 /// Where a region will be when its operator has succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -175,6 +177,11 @@ impl RegionView {
     /// Whether its leader's disk has room to send a copy of this size. A tiny region is always worth a try.
     pub fn can_send(&self, map: &RegionMap, bytes: u64) -> bool {
         map.store(self.leader_store()).is_none_or(|leader| bytes <= leader.sendable_bytes.max(REGION_BYTES_MIN))
+    }
+
+    /// Whether its leader has reported that there is nothing to copy: no keys, and no history to speak of.
+    pub fn has_no_data(&self) -> bool {
+        self.news.leader.is_valid() && self.news.keys == 0 && self.news.bytes <= NO_DATA_BYTES_MAX
     }
 
     /// Its size in sums of bytes.

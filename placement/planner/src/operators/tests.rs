@@ -106,6 +106,26 @@ fn schedule_limits_copies_to_and_from_a_store_and_keeps_one_place_for_repair() {
 }
 
 #[test]
+fn copies_without_data_neither_wait_nor_take_the_places_of_others() {
+    let (mut map, config, mut operators) = (map(16), Config::default(), Operators::default());
+    operators.feed_ids(1_000, IDS_AT_HAND);
+    for id in (1..=9).chain([15, 16]) {
+        let news = map.region(RegionId(id)).unwrap().news.clone();
+        map.take(RegionNews { bytes: 0, keys: u64::from(id == 16), ..news }, 0);
+    }
+    let mut start = |region| {
+        let plan = moving(&map, region, 4, Priority::Repair);
+        operators.start(plan, &mut map, &config, 0)
+    };
+    // Nine without data, and four with nothing but history.
+    (1..=13).for_each(|region| _ = start(region).unwrap());
+    for with_data in [14, 16] {
+        assert_eq!(start(with_data).unwrap_err(), "s1 sends 4 replicas, as many as it may (snapshots-sending-max)");
+    }
+    start(15).unwrap();
+}
+
+#[test]
 fn schedule_paces_the_bytes_that_a_store_receives() {
     let (mut map, mut config, mut operators) = (map(3), Config::default(), Operators::default());
     config.move_bytes_per_second = 32 << 20;
