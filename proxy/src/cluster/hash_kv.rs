@@ -20,7 +20,7 @@ use braid_store_client::bound;
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
-use braid_store_core::hash::RangeHash;
+use braid_store_core::hash::{RangeHash, never_zero};
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::metadata::MetadataMap;
@@ -62,7 +62,7 @@ pub async fn hash_kv(
             Ok(hash) => {
                 return Ok(HashKvResponse {
                     header: Some(ResponseHeader { revision: bound.revision, ..ResponseHeader::default() }),
-                    hash: hash.crc,
+                    hash: never_zero(hash.crc),
                     compact_revision,
                     hash_revision: revision,
                 });

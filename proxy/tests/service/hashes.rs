@@ -39,6 +39,14 @@ fn other_hash() -> Script {
 }
 
 #[tokio::test]
+async fn the_hash_of_an_empty_store_is_etcds_and_not_zero() {
+    let cluster = Cluster::local(&["c"]).await;
+    let mut client = MaintenanceClient::new(cluster.channel().await);
+    let plain = client.hash(braid_proto::etcd::etcdserverpb::HashRequest {}).await.expect("served").into_inner();
+    assert_eq!([plain.hash, hash(&mut client, 0).await.expect("served").hash], [1_084_519_789; 2]);
+}
+
+#[tokio::test]
 async fn the_hash_is_that_of_the_whole_wherever_regions_are_cut() {
     let (cluster, mut client) = filled().await;
     let found = hash(&mut client, 0).await.expect("served");

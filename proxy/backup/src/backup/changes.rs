@@ -23,6 +23,7 @@ use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use braid_proto::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use braid_proto::pb::RestoredChange;
+use braid_store_core::hash::never_zero;
 use prost::Message as _;
 use thiserror::Error;
 use tokio::sync::mpsc;
@@ -370,7 +371,7 @@ pub async fn since(work: &Work, last: Name, known: Option<&Manifest>, with_hash:
         return Ok(Since::Gap(Gap::Compacted));
     }
     if let Some(&Manifest { last: None, hash: Some(then), .. }) = known.filter(|_| with_hash)
-        && full::hash(&work.reach, last.revision).await?.is_some_and(|now| now != then)
+        && full::hash(&work.reach, last.revision).await?.is_some_and(|now| never_zero(now) != never_zero(then))
     {
         return Ok(Since::Gap(Gap::OtherHistory));
     }

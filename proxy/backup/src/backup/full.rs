@@ -23,6 +23,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{KeyVersion, ReadVersionsRequest, RestoredChange};
 use braid_proxy::backup::spool::{Spool, Spooled};
+use braid_store_core::hash::EMPTY_HASH;
 use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
@@ -318,5 +319,7 @@ async fn end(
 
 /// The cluster's hash of its keys at `revision`; `None` if that has been compacted in the meantime.
 pub async fn hash(reach: &Reach, revision: i64) -> Result<Option<u32>> {
-    reach.hash(revision).await.context("the cluster cannot hash its keys; use --no-hash to skip this")
+    let hash = reach.hash(revision).await.context("the cluster cannot hash its keys; use --no-hash to skip this")?;
+    // Version 0.2.0 verifies a backup without keys against 0.
+    Ok(hash.map(|hash| if hash == EMPTY_HASH { 0 } else { hash }))
 }

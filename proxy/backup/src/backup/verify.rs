@@ -13,7 +13,7 @@ use braid_archive::hash::Keys;
 use braid_archive::manifest::Manifest;
 use braid_archive::merge::Merge;
 use braid_archive::name::Name;
-use braid_store_core::hash::RangeHash;
+use braid_store_core::hash::{RangeHash, never_zero};
 
 use super::place::{Listing, Place, State};
 use super::read::Past;
@@ -74,7 +74,7 @@ async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Resu
     let past = Past::to(place.clone(), name.cluster, &|whole| Chain::to(whole, name.revision)).await?;
     let place = place.clone();
     let hash = tokio::task::spawn_blocking(move || hash(&place, &past)).await??;
-    if hash != said {
+    if never_zero(hash) != never_zero(said) {
         bail!("its keys have the hash {hash:08x}, but those of the cluster had {said:08x}");
     }
     Ok(format!("{changes} changes, and the keys have the same hash as in the cluster"))

@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::user_key;
-use braid_store_core::hash::RangeHash;
+use braid_store_core::hash::{RangeHash, never_zero};
 use braid_store_core::record::Head;
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -53,7 +53,7 @@ pub async fn are_the_same(old: (&Reach, i64), new: (&Reach, i64), before: &Same)
     let (here, there) = tokio::join!(read_and_hash(old, before), new.0.hash(new.1));
     let (here, marks) = here.context(OLD)?;
     let there = there.context(NEW)?.with_context(|| format!("{NEW}: revision {} was compacted meanwhile", new.1))?;
-    if here.crc == there {
+    if never_zero(here.crc) == never_zero(there) {
         return Ok(Same { keys: here.keys, marks });
     }
     let [mut old, mut new] = [old, new].map(Keys::all);
