@@ -32,7 +32,7 @@ const SLOW_MACHINE: [&str; 6] = [
 ];
 
 /// What dashboards made for etcd show of a server that has had something to do, and what administrators ask for besides.
-const SHOWN: [&str; 25] = [
+const SHOWN: [&str; 26] = [
     "etcd_disk_backend_commit_duration_seconds_count",
     "etcd_disk_wal_fsync_duration_seconds_count",
     "etcd_mvcc_db_total_size_in_bytes",
@@ -43,6 +43,7 @@ const SHOWN: [&str; 25] = [
     "etcd_network_peer_received_bytes_total",
     "etcd_network_peer_round_trip_time_seconds_count",
     "etcd_network_peer_sent_bytes_total",
+    "etcd_server_client_requests_total",
     "etcd_server_has_leader",
     "etcd_server_id",
     "etcd_server_leader_changes_seen_total",

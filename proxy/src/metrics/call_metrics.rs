@@ -1,7 +1,7 @@
 //! Counts gRPC calls by service, method and code, with the metric names that etcd's dashboards use, and with the names of codes in Go's
 //! gRPC. If the client cancels a call, its code is `Canceled`. Messages are counted as well.
 //!
-//! - Counters are looked up once and kept, so a call costs one map lookup and two atomic additions. Calls of unknown methods share their
+//! - Counters are looked up once and kept, so a call costs two map lookups and a few atomic additions. Calls of unknown methods share their
 //!   counters, so that clients cannot fill the memory with invented names.
 //! - Durations are also counted in place, because there could be millions of samples between two scrapes.
 //! - A rate does not show a counter that appears with the value 1. So the counters in alert rules exist from the start, with 0: the codes
@@ -12,6 +12,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use braid_insight::calls::{CallKind, CallRecorder};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::{Counter, Label};
 use prometheus::{Histogram, HistogramVec, register_histogram_vec};
 use tokio::time::Instant;
@@ -24,6 +25,12 @@ const HANDLED: &str = "grpc_server_handled_total";
 /// Messages from clients and to clients. A call without streams has one of each, unless it fails.
 const RECEIVED: &str = "grpc_server_msg_received_total";
 const SENT: &str = "grpc_server_msg_sent_total";
+/// Calls that were started, by whether they have streams, and by the version of the client.
+const BY_CLIENT: &str = "etcd_server_client_requests_total";
+/// The metadata in which etcd's Go client sends its version.
+static CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+/// The values of its label. etcd takes any text, with which clients can fill its memory.
+const VERSIONS: [&str; 11] = ["unknown", "3.0", "3.1", "3.2", "3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.9"];
 /// Duration of calls, from their headers to the end of the response. The buckets are the same as etcd's.
 static HANDLING: LazyLock<HistogramVec> = LazyLock::new(|| {
     let text = "Seconds from a call's headers to the end of its answer.";
@@ -156,6 +163,8 @@ pub struct CallMetrics {
     methods: Vec<Method>,
     /// Indexes into `methods`, by path.
     paths: HashMap<String, usize>,
+    /// By the index into [`VERSIONS`], and by whether the call has streams.
+    by_client: [[OnceLock<Counter>; 2]; VERSIONS.len()],
     /// The current step of the last hour.
     pub recent: CallRecorder,
 }
@@ -204,7 +213,9 @@ impl CallMetrics {
             }
         }
         methods.iter().filter(|method| method.is_usual()).for_each(Method::show);
-        Self { methods, paths, recent: CallRecorder::default() }
+        let all = Self { methods, paths, by_client: Default::default(), recent: CallRecorder::default() };
+        [false, true].into_iter().for_each(|streams| all.by_client(None, streams).increment(0));
+        all
     }
 
     /// The same, but no call goes into the last hour unless `is_recorded`.
@@ -219,14 +230,26 @@ impl CallMetrics {
     }
 
     /// Counts the start of a call of `path`.
-    pub fn start(self: &Arc<Self>, path: &str) -> Call {
+    pub fn start(self: &Arc<Self>, path: &str, headers: &HeaderMap) -> Call {
         let index = self.paths.get(path).copied().unwrap_or(UNKNOWN);
         let method = &self.methods[index];
         method.started().increment(1);
+        self.by_client(headers.get(&CLIENT_VERSION), method.kind != Kind::Unary).increment(1);
         if method.kind != Kind::BothStream {
             method.received().increment(1);
         }
         Call { all: Arc::clone(self), method: index, begun: Instant::now(), ended: false }
+    }
+
+    fn by_client(&self, version: Option<&HeaderValue>, streams: bool) -> &Counter {
+        let version = match version.map(HeaderValue::as_bytes) {
+            Some([b'3', b'.', minor @ b'0'..=b'9']) => 1 + usize::from(minor - b'0'),
+            _ => 0,
+        };
+        self.by_client[version][usize::from(streams)].get_or_init(|| {
+            let kind = if streams { "stream" } else { "unary" };
+            metrics::counter!(BY_CLIENT, "client_api_version" => VERSIONS[version], "type" => kind)
+        })
     }
 }
 
@@ -452,7 +475,7 @@ mod tests {
     fn knows_the_methods_and_shares_one_counter_for_the_rest() {
         let calls = Arc::new(CallMetrics::new());
         let name = |path| {
-            let method = &calls.methods[calls.start(path).method];
+            let method = &calls.methods[calls.start(path, &HeaderMap::new()).method];
             (method.service, method.name)
         };
         assert_eq!(name("/etcdserverpb.KV/Put"), ("etcdserverpb.KV", "Put"));
@@ -464,10 +487,10 @@ mod tests {
     fn the_last_hour_counts_timeouts_as_errors_but_not_refusals_or_ends_of_watches() {
         let calls = Arc::new(CallMetrics::new());
         for code in [Code::Ok, Code::PermissionDenied, Code::Unavailable, Code::Cancelled] {
-            calls.start("/etcdserverpb.KV/Put").end(code);
+            calls.start("/etcdserverpb.KV/Put", &HeaderMap::new()).end(code);
         }
-        drop(calls.start("/etcdserverpb.Watch/Watch"));
-        calls.start("/braid.Admin/Calls").end(Code::Ok);
+        drop(calls.start("/etcdserverpb.Watch/Watch", &HeaderMap::new()));
+        calls.start("/braid.Admin/Calls", &HeaderMap::new()).end(Code::Ok);
         let counted = calls.recent.take().into_iter().map(|it| (it.requests, it.errors, it.buckets.is_empty()));
         assert_eq!(counted.collect::<Vec<_>>(), [(4, 2, false), (1, 0, true)]);
     }
@@ -487,11 +510,11 @@ mod tests {
         let rendered = recorder.handle();
         metrics::with_local_recorder(&recorder, || {
             let calls = Arc::new(CallMetrics::new());
-            let put = calls.start("/etcdserverpb.KV/Put");
+            let put = calls.start("/etcdserverpb.KV/Put", &HeaderMap::new());
             assert!(put.received().is_none());
             put.end(Code::Ok);
-            calls.start("/etcdserverpb.KV/Put").end(Code::Unavailable);
-            let watch = calls.start("/etcdserverpb.Watch/Watch");
+            calls.start("/etcdserverpb.KV/Put", &HeaderMap::new()).end(Code::Unavailable);
+            let watch = calls.start("/etcdserverpb.Watch/Watch", &HeaderMap::new());
             watch.received().expect("it is a stream").increment(3);
             watch.sent().increment(4);
             watch.end(Code::Ok);
@@ -509,14 +532,37 @@ mod tests {
     }
 
     #[test]
+    fn calls_are_counted_by_the_version_of_their_client() {
+        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        metrics::with_local_recorder(&recorder, || {
+            let calls = Arc::new(CallMetrics::new());
+            for (method, version) in [("KV/Put", "3.5"), ("KV/Range", "3.5"), ("Watch/Watch", "3.7"), ("KV/Put", "x")] {
+                let headers = HeaderMap::from_iter([(CLIENT_VERSION.clone(), HeaderValue::from_static(version))]);
+                calls.start(&format!("/etcdserverpb.{method}"), &headers).end(Code::Ok);
+            }
+            calls.start("/etcdserverpb.KV/Put", &HeaderMap::new()).end(Code::Ok);
+        });
+        let page = recorder.handle().render();
+        let mut series: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix(BY_CLIENT)).collect();
+        series.sort_unstable();
+        let expect = [
+            r#"{client_api_version="3.5",type="unary"} 2"#,
+            r#"{client_api_version="3.7",type="stream"} 1"#,
+            r#"{client_api_version="unknown",type="stream"} 0"#,
+            r#"{client_api_version="unknown",type="unary"} 2"#,
+        ];
+        assert_eq!(series, expect);
+    }
+
+    #[test]
     fn what_alerts_look_at_is_there_before_it_happens() {
         let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
         let rendered = recorder.handle();
         let text = metrics::with_local_recorder(&recorder, || {
             let calls = Arc::new(CallMetrics::new());
             let before = rendered.render();
-            calls.start("/etcdserverpb.KV/Put").end(Code::Unavailable);
-            drop(calls.start("/etcdserverpb.KV/Put"));
+            calls.start("/etcdserverpb.KV/Put", &HeaderMap::new()).end(Code::Unavailable);
+            drop(calls.start("/etcdserverpb.KV/Put", &HeaderMap::new()));
             [before, rendered.render()]
         });
         let put = |code: &str, count: u32| {

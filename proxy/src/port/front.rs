@@ -161,7 +161,8 @@ impl Front {
         B: hyper::body::Body<Data = Bytes> + Unpin + Send + 'static,
         B::Error: Into<BoxError> + Send + 'static,
     {
-        let (shared, counted) = (&self.services.shared, self.call_metrics.start(request.uri().path()));
+        let (shared, counted) =
+            (&self.services.shared, self.call_metrics.start(request.uri().path(), request.headers()));
         let place = match self.place(&counted) {
             Ok(place) => place,
             Err(status) => return FrontFuture::refusing(counted, request, status.into_http()),
@@ -320,7 +321,7 @@ impl shed::Judge for Front {
             return false;
         }
         limits_reached::turned_away(ClientBound::Time);
-        self.call_metrics.start(path).end(Code::ResourceExhausted);
+        self.call_metrics.start(path, headers).end(Code::ResourceExhausted);
         true
     }
 
