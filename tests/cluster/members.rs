@@ -189,13 +189,15 @@ fn nothing_depends_on_a_learner_whose_promotion_has_failed() {
 
 #[test]
 fn a_learner_of_an_empty_cluster_is_promoted_at_the_first_request() {
-    let mut cluster = Cluster::servers_of(1, &["--initial-regions", "24"]);
+    // The request waits for half of the servers' time limit, which grows with this.
+    const PATIENT: &str = "--election-timeout=20000";
+    let mut cluster = Cluster::servers_of(1, &["--initial-regions", "32", PATIENT]);
     let (etcdctl, peer) = (Etcdctl::of(&cluster), free_url());
-    // Paced, the copies would take a second each, and the command waits for half of its timeout.
+    // Paced, the copies would take a second each, and so longer than that.
     cluster.admin(&["scheduler", "set", "snapshots-receiving-max=1"]);
     let said = etcdctl.lines(&["member", "add", "n2", "--learner", &format!("--peer-urls={peer}")]);
     let all = said.iter().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).expect("it is printed");
-    cluster.server("n2", &peer, all.trim_matches('"'), &["--initial-cluster-state", "existing"]);
+    cluster.server("n2", &peer, all.trim_matches('"'), &["--initial-cluster-state", "existing", PATIENT]);
     let learner = said[0].split_whitespace().nth(1).expect("an id");
     // As in etcd, it is refused at once until it has placement's log.
     wait_for("the promotion", || {
