@@ -30,6 +30,11 @@ pub fn continue_as(settings: &mut Settings, name: &str, roster: Roster) {
         if is_member(&settings.name) || is_listed(&settings.name) && is_listed(name) {
             return;
         }
+        // These flags describe another cluster.
+        let is_known = |(name, url): &(String, Url)| is_member(name) || roster.members.iter().any(|it| it.url == *url);
+        if entries.len() > 1 && !entries.iter().any(is_known) {
+            return;
+        }
         // Its entry is under the name that is ignored.
         let Ok(own) = advertised(settings, &entries) else { return };
         settings.initial_advertise_peer_urls = Vec::from_iter(own);
@@ -188,7 +193,11 @@ mod tests {
 
     #[test]
     fn flags_of_another_member_do_not_take_over_the_folder() {
-        for flags in ["--name n2", "--name n4 --initial-cluster n1=http://10.0.0.1:1,n4=http://10.0.0.4:1"] {
+        for flags in [
+            "--name b1 --initial-cluster b1=http://10.0.1.1:1,b2=http://10.0.1.2:1",
+            "--name n2",
+            "--name n4 --initial-cluster n1=http://10.0.0.1:1,n4=http://10.0.0.4:1",
+        ] {
             let mut settings = Settings::of_flags(flags);
             continue_as(&mut settings, "n1", folder(THREE));
             assert!(settings.name != "n1" && settings.roster.is_none(), "{flags}");
