@@ -174,7 +174,9 @@ impl Router {
         if !answer.not_ready.is_empty() {
             return Err(NoRoute::NotReady(answer.not_ready));
         }
-        self.stores.connect(&answer.stores);
+        self.stores.learn(&answer.stores);
+        let peers = answer.routes.iter().flat_map(|route| &route.region).flat_map(|region| &region.peers);
+        self.stores.connect(peers.map(|peer| StoreId(peer.store_id)));
         self.stores_version.store(answer.stores_version, Ordering::Relaxed);
         let mut regions = answer.routes.iter().filter_map(|route| route.region.as_ref());
         let first = regions.next().ok_or(NoRoute::Gap)?;

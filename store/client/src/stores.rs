@@ -111,11 +111,10 @@ impl Stores {
         self.remote.read().get(&store).map(|remote| Answering::There(remote.ask(request)))
     }
 
-    /// Learns the stores of routes, and connects to them: by the first request, DNS may be down or a certificate may have expired.
-    pub fn connect(&self, stores: &[Store]) {
-        self.learn(stores);
+    /// Connects to the stores of routes: by the first request, DNS may be down or a certificate may have expired.
+    pub fn connect(&self, stores: impl Iterator<Item = StoreId>) {
         let remotes = self.remote.read();
-        stores.iter().filter_map(|store| remotes.get(&StoreId(store.id))).for_each(|remote| remote.connect());
+        stores.filter_map(|store| remotes.get(&store)).for_each(|remote| remote.connect());
     }
 
     /// Learns the addresses of stores. A store with a new address gets a new connection. Known stores that are not in the list are kept,

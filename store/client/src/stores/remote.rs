@@ -47,7 +47,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const DRAIN: Duration = Duration::from_millis(200);
 /// The longest pause between two attempts to leave a detour that works.
 const DRAIN_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The longest pause between two attempts to connect while there is nothing to send.
+/// After a pause this long between two attempts to connect, only a request leads to the next: the store may have been removed.
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// So many reads in a row take the same connection, so that they still share frames.
 const READS_IN_A_ROW: usize = 32;
@@ -205,7 +205,7 @@ impl Shared {
         loop {
             let mut is_needed =
                 timeout(idle, std::future::poll_fn(|context| self.outbox.poll_waiting(context))).await.is_ok();
-            idle = (idle * 2).clamp(PATIENCE, IDLE_PAUSE_MAX);
+            idle = if idle < IDLE_PAUSE_MAX { (idle * 2).max(PATIENCE) } else { Duration::MAX };
             let mut stood = Duration::ZERO;
             let via = self.detours.via(&self.address);
             let via = via.as_deref();

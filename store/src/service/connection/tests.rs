@@ -257,6 +257,7 @@ async fn the_store_of_a_route_is_connected_before_its_first_request() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
     let stores = braid_store_client::stores::Stores::new(ClusterId(1), Arc::default(), 1, Budget::default());
-    stores.connect(&[braid_proto::pb::Store { id: 1, peer_addr: address, ..Default::default() }]);
+    stores.learn(&[braid_proto::pb::Store { id: 1, peer_addr: address, ..Default::default() }]);
+    stores.connect([braid_proto::id::StoreId(1)].into_iter());
     timeout(LIMIT, listener.accept()).await.expect("it connects").expect("a connection");
 }
