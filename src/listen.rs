@@ -106,7 +106,13 @@ impl Ports {
     /// Binds every address of `flag`, each only once. `tls` does the handshakes for URLs with TLS.
     pub async fn bind(flag: &'static str, urls: &[Url], tls: Option<Acceptor>) -> Result<Self, ListenError> {
         let mut bound: Vec<Port> = Vec::with_capacity(urls.len());
-        for url in urls {
+        // 0.0.0.0 takes its port in IPv6 too, unless that is in use.
+        let is_beside_wildcard = |url: &Url| {
+            let wildcard = format!("0.0.0.0{}", &url.addr[url.addr.rfind(':').unwrap_or(0)..]);
+            url.addr.starts_with('[') && urls.iter().any(|other| other.addr == wildcard && other.scheme != url.scheme)
+        };
+        let (first, others): (Vec<_>, Vec<_>) = urls.iter().partition(|url| is_beside_wildcard(url));
+        for url in first.into_iter().chain(others) {
             let tls = match (url.has_tls(), &tls) {
                 (false, _) => None,
                 (true, Some(tls)) => Some(tls.clone()),
@@ -120,6 +126,7 @@ impl Ports {
             let listeners = bind::bind(flag, url, &held.collect::<Vec<_>>()).await?;
             bound.push(Port { url: url.clone(), listeners, tls });
         }
+        bound.sort_by_key(|port| urls.iter().position(|url| *url == port.url));
         Ok(Self { kind: paths::Port::of(flag), bound })
     }
 

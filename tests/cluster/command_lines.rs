@@ -114,6 +114,19 @@ fn a_single_server_at_the_wildcard_of_ipv4_serves_ipv6_if_the_machine_has_it() {
 }
 
 #[test]
+fn the_wildcard_of_ipv4_leaves_its_port_to_a_url_that_names_an_ipv6_address() {
+    let host = if TcpListener::bind("[::1]:0").is_ok() { "[::1]" } else { "0.0.0.0" };
+    let (mut cluster, client) = (Cluster::empty(), free_url());
+    let urls = format!("{},{}", on_wildcard(&client), client.replace("http://127.0.0.1", &format!("https://{host}")));
+    let mut args = texts(&["server", "--data-dir", &cluster.path("s"), "--listen-peer-urls", &free_url()]);
+    args.extend(texts(&["--listen-client-urls", &urls, "--advertise-client-urls", &client, "--auto-tls"]));
+    cluster.spawn("s", args);
+    cluster.endpoints.push(client);
+    cluster.wait_healthy();
+    all_take_puts(&cluster);
+}
+
+#[test]
 fn a_single_server_serves_although_dns_does_not_have_its_name() {
     // Too long for DNS, so no name server is asked.
     alone(|peer| peer.replace("127.0.0.1", &format!("{}.invalid", "x".repeat(64))));
