@@ -32,7 +32,7 @@ use crate::port::poll_budget::PollBudget;
 use crate::shared::Shared;
 
 /// How long requests take at full load, without their time in the queue. A shorter time makes batches smaller, and each request costlier.
-const TARGET: Duration = Duration::from_millis(100);
+const TARGET: Duration = Duration::from_millis(130);
 /// A connection catches up when its backlog is older than this part of a request's time.
 const BACKLOG_SHARE: u32 = 4;
 /// How long a refused call may take to send its message.

@@ -26,8 +26,12 @@ use tokio::time::Instant;
 
 /// In one poll, a connection and its requests alternate at most this many times if they keep waking each other.
 const ROUNDS_MAX: usize = 4;
-/// A poll that has lasted this long ends no further request. Reads from a store in this process never wait, and each makes room for the next.
+/// A poll that has lasted this long begins no further round.
 const POLL_TIME_MAX: Duration = Duration::from_millis(2);
+/// After this time it ends no further request. Reads from a store in this process never wait, and each makes room for the next.
+const REQUESTS_TIME_MAX: Duration = Duration::from_millis(5);
+/// It reads the clock after every so many of them.
+const REQUESTS_PER_CHECK: usize = 4;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -62,8 +66,10 @@ impl ConnectionExecutor {
                 if wake_flags.was_raised(WORKS) || fresh {
                     let context = &mut Context::from_waker(&works_waker);
                     batch::run(|| {
+                        let mut ended = 0;
                         while let Poll::Ready(Some(())) = works.poll_next_unpin(context) {
-                            if begun.elapsed() >= POLL_TIME_MAX {
+                            ended += 1;
+                            if ended % REQUESTS_PER_CHECK == 0 && begun.elapsed() >= REQUESTS_TIME_MAX {
                                 return wake_flags.raise(WORKS);
                             }
                         }
@@ -259,12 +265,12 @@ mod tests {
             let (sender, ended) = (sender.clone(), Arc::clone(&ended));
             executor.execute(async move {
                 let begun = Instant::now();
-                while begun.elapsed() < POLL_TIME_MAX {}
+                while begun.elapsed() < REQUESTS_TIME_MAX {}
                 sender.send(ended.fetch_add(1, Ordering::Relaxed)).expect("heard");
             });
         }
         executor.run(&TURNS, receiver.recv()).await;
-        assert_eq!(ended.load(Ordering::Relaxed), 1);
+        assert_eq!(ended.load(Ordering::Relaxed), REQUESTS_PER_CHECK);
     }
 
     #[tokio::test]

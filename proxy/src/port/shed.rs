@@ -34,7 +34,7 @@ const CHUNK: usize = 16 << 10;
 const ANSWERS_MAX: usize = 256 << 10;
 /// While calls wait for their turn anyway, a connection that has been read to its end rests this long. Each read costs system calls, a
 /// packet and a stand-in, so it should be shared by many calls.
-const REST: Duration = Duration::from_millis(20);
+const REST: Duration = Duration::from_millis(40);
 
 /// A connection without the calls that its judge refuses.
 pub struct Shedding<S, J> {
