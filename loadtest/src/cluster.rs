@@ -56,6 +56,10 @@ pub struct Setup {
     pub users: usize,
     /// Each member's data is on a small disk of its own, `<its folder>/disk`.
     pub disks: Option<Medium>,
+    /// Each member's port for other processes. With these, the folder may hold a cluster that had the same ones, which then continues.
+    pub peer_ports: Option<Vec<u16>>,
+    /// The folder of the control group that each member starts in, if any.
+    pub groups: Vec<PathBuf>,
 }
 
 impl Default for Setup {
@@ -74,6 +78,8 @@ impl Default for Setup {
             secure: false,
             users: 0,
             disks: None,
+            peer_ports: None,
+            groups: Vec::new(),
         }
     }
 }
@@ -122,14 +128,15 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a new cluster in a folder, which must not hold one yet.
+    /// Starts a new cluster in a folder, which must not hold one yet, except with `Setup::peer_ports`.
     pub fn start(binary: &Binary, setup: &Setup, folder: &Path) -> anyhow::Result<Self> {
         ensure!(setup.members > 0, "a cluster has at least one member");
         let may_separate = binary.system == System::Braid && !setup.secure;
         ensure!(!setup.separate_roles || may_separate, "separate roles can only be started for braid without TLS");
         let roles = setup.roles();
         let ports = || roles.iter().map(|_| free_port()).collect::<anyhow::Result<Vec<u16>>>();
-        let (clients, listening) = (ports()?, ports()?);
+        let (clients, listening) = (ports()?, setup.peer_ports.clone().map_or_else(ports, Ok)?);
+        ensure!(listening.len() == roles.len(), "{} members cannot have {} ports", roles.len(), listening.len());
         ensure!(!setup.secure || setup.stores == 0, "extra stores can only be started without TLS");
         let (tls, secure) = setup.secure.then(|| secure::certificates(folder)).transpose()?.unzip();
         let url = |port| if setup.secure { format!("https://127.0.0.1:{port}") } else { url(port) };
@@ -145,7 +152,9 @@ impl Cluster {
         let mut members = Vec::new();
         for (number, (role, name)) in roles.into_iter().enumerate() {
             let home = folder.join(&name);
-            fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
+            if setup.peer_ports.is_none() || !home.is_dir() {
+                fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
+            }
             let data_dir = match setup.disks {
                 Some(medium) if role != Role::Proxy => {
                     disks.insert(number, Disk::mount(&home.join("disk"), medium)?);
@@ -165,13 +174,17 @@ impl Cluster {
                 placement: &peers,
                 token: &token,
             };
-            let process = Process::start(Spec {
+            let spec = Spec {
                 name: format!("{} {name}", binary.system),
                 program: binary.path.clone(),
                 args: [flags.args(binary.system, &data_dir, setup), secure.clone().unwrap_or_default()].concat(),
                 env: setup.env.clone(),
                 env_hidden_prefixes: vec!["ETCD_".into(), "BRAID_".into()],
                 log: home.join("log"),
+            };
+            let process = Process::start(match setup.groups.get(number) {
+                Some(group) => spec.in_group(group),
+                None => spec,
             })?;
             let client = match &tls {
                 Some(tls) => Address::secure(client, Arc::clone(tls)),

@@ -1,209 +1,233 @@
-//! Steady overwrites of the same keys with automatic compaction. Does disk usage stay constant, and do clients notice when history is
-//! deleted?
+//! The long run: keys are loaded, and then overwritten and read, with automatic compaction and a memory limit. Do memory and disk usage
+//! stay constant, what does a request cost when the data is far larger than the memory, and do clients notice when history is deleted?
 //!
 //! ```text
-//!  clients ── a put each at its scheduled time ──► three braid servers with --auto-compaction-retention
-//!                   │ latency since that time                │ folders, /metrics
-//!                   └────────────► windows ◄─────────────────┘      one line each, then two figures
+//!  traffic ── load, then each phase ──► servers, each in its control group
+//!     │ latencies, errors                  │ /proc, folders, /metrics
+//!     └─────────────► windows ◄────────────┘      and a total for each phase
 //! ```
 //!
-//! Puts come at a fixed rate, and latency counts from the moment a put was scheduled. So if a server is stuck for a second, every put that
-//! was scheduled then shows it, not only those that were in flight.
+//! Work that servers put off counts in the phase in which they do it, so short phases look too cheap.
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, ensure};
-use braid_judges::Random;
-use braid_proto::etcd::etcdserverpb::PutRequest;
-use serde::Serialize;
-use tokio::sync::Mutex;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use anyhow::ensure;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::client::Address;
-use crate::cluster::{Binary, Cluster, Setup};
-use crate::histogram::{Latencies, Summary};
-use crate::metrics::Page;
-use crate::resources;
+use crate::cluster::Binary;
+use crate::histogram::Latencies;
 
-/// Longest time for one put. If it takes longer, the run fails.
-const PUT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the cluster may take to start.
-const READY: Duration = Duration::from_secs(60);
+pub mod chart;
+mod contents;
+mod phase;
+mod records;
+mod report;
+mod servers;
+pub mod table;
+mod traffic;
+
+use contents::Contents;
+pub use phase::{Length, Phase};
+pub use records::Records;
+pub use report::{Report, Total, Window};
+use servers::Servers;
+use traffic::{Job, Operation, Progress, Tally, Traffic};
+
+/// Transactions in flight during the load.
+const LOADERS: usize = 32;
+/// How often the heaps are read.
+const LOOK: Duration = Duration::from_secs(1);
 
 /// What to run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Length of the run.
-    pub time: Duration,
-    /// Length of a window.
-    pub window: Duration,
-    /// Puts per second of all clients together.
-    pub rate: u32,
-    /// Clients, each with one put in flight.
-    pub clients: u32,
-    /// Keys that are overwritten in random order.
-    pub keys: u64,
-    /// Bytes of a value; random, so that compression does not reduce disk usage.
-    pub value_bytes: usize,
+    /// Servers; each holds all keys if they are at most three.
+    pub servers: usize,
+    /// The memory limit of each.
+    pub memory_bytes: Option<u64>,
     /// `--auto-compaction-retention`.
     pub retention: String,
-    /// Additional flags of each server.
+    /// Additional flags of braid's servers.
     pub flags: Vec<String>,
+    /// Keys to load.
+    pub keys: u64,
+    /// Their values.
+    pub records: Records,
+    /// The load ends after this time, and the phases use the keys that it has reached.
+    pub load_time: Option<Duration>,
+    /// What follows the load.
+    pub phases: Vec<Phase>,
+    /// Clients that update, and as many that read.
+    pub clients: usize,
+    /// Keys that one request updates.
+    pub batch: u64,
+    /// Updates per second in a steady phase.
+    pub rate: u32,
+    /// Gets per second in a steady phase.
+    pub get_rate: u32,
+    /// Length of a window.
+    pub window: Duration,
 }
 
-/// The results of one window.
-#[derive(Debug, Clone, Serialize)]
-pub struct Window {
-    /// When it ended, in seconds since the run began.
-    pub end_seconds: f64,
-    /// Latencies of the puts that were scheduled in it.
-    pub puts: Summary,
-    /// Bytes of the servers' RocksDB folders at its end.
-    pub kv_bytes: u64,
-    /// Bytes of their data folders, including raft logs.
-    pub disk_bytes: u64,
-    /// Rows of history that all servers together deleted in it.
-    pub rows_dropped: u64,
-    /// Passes over a server's history that ended in it.
-    pub passes: u64,
-    /// Compacted revision at its end.
-    pub compacted: u64,
-}
-
-/// The results of the run.
-#[derive(Debug, Clone, Serialize)]
-pub struct Report {
-    /// All windows.
-    pub windows: Vec<Window>,
-    /// Latencies in windows in which history was deleted.
-    pub while_dropping: Summary,
-    /// Latencies in the other windows, from the first put on.
-    pub otherwise: Summary,
-    /// The median of the windows' 99th percentiles in microseconds, in windows in which history was deleted and in the others. Because it
-    /// is a median, a few seconds of other work on the machine do not change it.
-    pub p99_medians_us: (f64, f64),
-    /// The most bytes in the RocksDB folders in the second quarter of the run, and in the last one.
-    pub kv_bytes_max: (u64, u64),
-}
-
-/// Starts three servers in `folder`, overwrites the keys, and reports. `progress` is called at the end of each window.
-pub async fn run(
-    binary: &Binary,
-    plan: &Plan,
-    folder: &Path,
-    mut progress: impl FnMut(&Window),
-) -> anyhow::Result<Report> {
-    ensure!(plan.clients > 0 && plan.rate > 0 && plan.keys > 0, "clients, rate and keys must be above 0");
-    ensure!(!plan.window.is_zero() && plan.time >= plan.window * 4, "the run must last for at least four windows");
-    let mut flags = vec!["--auto-compaction-retention".to_owned(), plan.retention.clone()];
-    flags.extend(plan.flags.iter().cloned());
-    let mut cluster = Cluster::start(binary, &Setup { flags, ..Setup::default() }, folder)?;
-    cluster.ready(READY).await?;
-    let endpoints = cluster.endpoints();
-    let begin = Instant::now();
-    let end = begin + plan.time;
-    let shared = Arc::new(Mutex::new(Latencies::new()));
-    let mut clients = JoinSet::new();
-    for number in 0..plan.clients {
-        let address = &endpoints[number as usize % endpoints.len()];
-        clients.spawn(client(plan.clone(), number, address.clone(), begin, end, Arc::clone(&shared)));
+/// Starts servers in `folder`, loads the keys that an earlier run has not left there, and runs the phases. `tell` receives lines of text
+/// as windows and phases end. Once the servers have started, there is a report: see `Report::check`.
+pub async fn run(binary: &Binary, plan: &Plan, folder: &Path, tell: impl FnMut(&str)) -> anyhow::Result<Report> {
+    ensure!(
+        plan.clients > 0 && plan.rate > 0 && plan.keys > 0 && plan.batch > 0,
+        "clients, rate, keys and batch must be above 0"
+    );
+    ensure!(!plan.window.is_zero(), "a window must be longer than 0");
+    let report = Report { program: binary.path.display().to_string(), version: binary.version()?, ..Report::default() };
+    let contents = Contents::open(folder, plan)?;
+    let servers = Servers::start(binary, plan, folder, contents.peer_ports.clone()).await?;
+    let (origin, dropping, otherwise) = (Instant::now(), Latencies::new(), Latencies::new());
+    let mut run = Run { plan, folder, tell, contents, servers, report, origin, dropping, otherwise };
+    if let Err(error) = run.all().await {
+        run.report.error = Some(format!("{:#}", run.servers.explain(error)));
     }
-    let mut windows = Vec::new();
-    let (mut dropping, mut otherwise) = (Latencies::new(), Latencies::new());
-    let mut before = Counters::default();
-    let mut next = begin + plan.window;
-    while next <= end {
-        sleep_until(next).await;
-        if let Some(failed) = clients.try_join_next() {
-            failed??;
+    let (while_dropping, otherwise) = (run.dropping.summary(), run.otherwise.summary());
+    let mut report = Report { keys: run.contents.keys, while_dropping, otherwise, ..run.report };
+    report.sum_up();
+    Ok(report)
+}
+
+/// A run in progress.
+struct Run<'a, T> {
+    plan: &'a Plan,
+    folder: &'a Path,
+    tell: T,
+    contents: Contents,
+    servers: Servers,
+    report: Report,
+    /// The times of windows count from here.
+    origin: Instant,
+    /// Latencies of updates in windows in which history was deleted.
+    dropping: Latencies,
+    otherwise: Latencies,
+}
+
+impl<T: FnMut(&str)> Run<'_, T> {
+    async fn all(&mut self) -> anyhow::Result<()> {
+        let (Report { program, version, .. }, keys) = (&self.report, self.contents.keys);
+        (self.tell)(&format!("{program} ({version}) has started in {}, with {keys} keys", self.folder.display()));
+        if keys < self.plan.keys {
+            self.measure(None).await?;
         }
-        let puts = std::mem::take(&mut *shared.lock().await);
-        let counters = Counters::read(&endpoints).await?;
-        let kv = cluster.members.iter().map(|member| resources::disk_bytes(&member.data_dir.join("store/kv")));
-        let window = Window {
-            end_seconds: (next - begin).as_secs_f64(),
-            puts: puts.summary(),
-            kv_bytes: kv.sum::<anyhow::Result<u64>>()?,
-            disk_bytes: cluster.disk_bytes()?,
-            rows_dropped: counters.rows.saturating_sub(before.rows),
-            passes: counters.passes.saturating_sub(before.passes),
-            compacted: counters.compacted,
+        self.origin = Instant::now();
+        for phase in &self.plan.phases {
+            self.measure(Some(*phase)).await?;
+        }
+        self.servers.check_count(self.contents.keys).await
+    }
+
+    /// Runs a phase; without one, the load.
+    async fn measure(&mut self, phase: Option<Phase>) -> anyhow::Result<()> {
+        let name = phase.map_or_else(|| "load".to_owned(), |phase| phase.to_string());
+        (self.tell)(&format!("\n{name}\n{}", table::HEAD));
+        let time = phase.map_or(self.plan.load_time, Phase::time);
+        let first = self.servers.sample().await?;
+        let progress = Arc::new(Progress::default());
+        let mut clients = self.start_clients(phase, time, Arc::clone(&progress))?;
+        let (mut before, mut whole, mut heap_max) = (first.clone(), Tally::default(), 0);
+        let outcome = loop {
+            let mut until = before.at + self.plan.window;
+            // The clients end a little after their time, which must not leave a sliver of a window.
+            if time.is_some_and(|time| (until - first.at).abs_diff(time) < self.plan.window / 2) {
+                until += self.plan.window / 2;
+            }
+            let (ended, heap) = match self.watch(&mut clients, until).await {
+                Ok(seen) => seen,
+                Err(error) => break Err(error),
+            };
+            let tally = progress.take();
+            let after = match self.servers.sample().await {
+                Ok(after) => after,
+                Err(error) => break Err(error),
+            };
+            let window = Window::new(self.origin, &before, &after, &tally, heap);
+            (self.tell)(&table::line(&window));
+            whole.merge(&tally);
+            (before, heap_max) = (after, heap_max.max(heap));
+            if phase.is_some() {
+                if window.rows_dropped > 0 { &mut self.dropping } else { &mut self.otherwise }.merge(&tally.puts);
+                self.report.windows.push(window);
+            } else {
+                self.report.load_windows.push(window);
+                self.contents.keys = self.contents.keys.max(progress.loaded.load(Ordering::Relaxed));
+                self.contents.save(self.folder)?;
+            }
+            if ended {
+                break Ok(());
+            }
         };
-        let side = if window.rows_dropped > 0 { &mut dropping } else { &mut otherwise };
-        side.merge(&puts);
-        progress(&window);
-        windows.push(window);
-        before = counters;
-        next += plan.window;
-    }
-    while let Some(ended) = clients.join_next().await {
-        ended??;
-    }
-    let quarter = windows.len() / 4;
-    let most = |windows: &[Window]| windows.iter().map(|window| window.kv_bytes).max().unwrap_or(0);
-    let kv_bytes_max = (most(&windows[quarter..2 * quarter]), most(&windows[windows.len() - quarter..]));
-    let p99_medians_us = (median_p99(&windows, true), median_p99(&windows, false));
-    let (while_dropping, otherwise) = (dropping.summary(), otherwise.summary());
-    Ok(Report { windows, while_dropping, otherwise, p99_medians_us, kv_bytes_max })
-}
-
-/// The median 99th percentile of the windows in which history was deleted, or of the others; 0 without any.
-fn median_p99(windows: &[Window], dropping: bool) -> f64 {
-    let side = windows.iter().filter(|window| (window.rows_dropped > 0) == dropping);
-    let mut p99s: Vec<f64> = side.map(|window| window.puts.p99_us).collect();
-    p99s.sort_unstable_by(f64::total_cmp);
-    p99s.get(p99s.len() / 2).copied().unwrap_or(0.0)
-}
-
-/// One client. It sends a put at each scheduled time until the end.
-async fn client(
-    plan: Plan,
-    number: u32,
-    address: Address,
-    begin: Instant,
-    end: Instant,
-    latencies: Arc<Mutex<Latencies>>,
-) -> anyhow::Result<()> {
-    let mut kv = address.connect().await?;
-    let mut random = Random::new(1, u64::from(number));
-    let period = Duration::from_secs_f64(f64::from(plan.clients) / f64::from(plan.rate));
-    // Clients take turns within a period.
-    let mut due = begin + period.mul_f64(f64::from(number) / f64::from(plan.clients));
-    while due < end {
-        sleep_until(due).await;
-        let key = format!("overwrite/{:08}", random.below(plan.keys));
-        let value = random.bytes(plan.value_bytes);
-        let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-        let answer = timeout(PUT_TIMEOUT, kv.put(put)).await;
-        answer
-            .with_context(|| format!("{address}: no answer within {PUT_TIMEOUT:?}"))?
-            .map_err(|status| anyhow::anyhow!("{address}: a put failed: {}", status.message()))?;
-        latencies.lock().await.record(due.elapsed());
-        due += period;
-    }
-    Ok(())
-}
-
-/// The sum over the servers' metrics pages; of the compacted revision, the highest.
-#[derive(Debug, Default, Clone, Copy)]
-struct Counters {
-    rows: u64,
-    passes: u64,
-    compacted: u64,
-}
-
-impl Counters {
-    async fn read(endpoints: &[Address]) -> anyhow::Result<Self> {
-        let mut all = Self::default();
-        for endpoint in endpoints {
-            let page = Page::read(endpoint).await.with_context(|| format!("{endpoint} has no metrics page"))?;
-            all.rows += page.sum("braid_history_rows_dropped_total");
-            all.passes += page.sum("braid_history_passes_total");
-            all.compacted = all.compacted.max(page.sum("braid_store_compaction_boundary"));
+        // After an error, the windows up to it still count.
+        if before.at > first.at {
+            let whole = Window::new(self.origin, &first, &before, &whole, heap_max);
+            let total = Total::new(name, self.plan, whole, &first, &before);
+            (self.tell)(&table::total(&total));
+            self.report.phases.push(total);
         }
-        Ok(all)
+        outcome
+    }
+
+    /// Waits for the clients, at most until `until`. Returns whether they have ended, and the largest heap meanwhile.
+    async fn watch(&self, clients: &mut Clients, until: Instant) -> anyhow::Result<(bool, u64)> {
+        let mut heap = 0;
+        loop {
+            let ended = match timeout_at(until.min(Instant::now() + LOOK), &mut *clients).await {
+                Ok(outcome) => outcome?.map(|()| true)?,
+                Err(_) => false,
+            };
+            heap = heap.max(self.servers.heap_bytes()?);
+            if ended || Instant::now() >= until {
+                return Ok((ended, heap));
+            }
+        }
+    }
+
+    /// If the run is given up, the clients end with the servers' connections.
+    fn start_clients(
+        &self,
+        phase: Option<Phase>,
+        time: Option<Duration>,
+        progress: Arc<Progress>,
+    ) -> anyhow::Result<Clients> {
+        let Plan { clients, batch, rate, get_rate, records, .. } = *self.plan;
+        let keys = self.contents.keys;
+        let closed = |operation, length| {
+            let count = if let Length::Keys(count) = length { count } else { u64::MAX };
+            vec![Job { operation, clients, rate: None, left: 0..count }]
+        };
+        let jobs = match phase {
+            None => vec![Job { operation: Operation::Load, clients: LOADERS, rate: None, left: keys..self.plan.keys }],
+            Some(Phase::Updates(length)) => closed(Operation::Update(batch), length),
+            Some(Phase::Gets(length)) => closed(Operation::Get, length),
+            Some(Phase::Steady(seconds)) => {
+                let rates = [(Operation::Update(batch), rate), (Operation::Get, get_rate)];
+                let job = |(operation, rate)| Job {
+                    operation,
+                    clients,
+                    rate: Some(rate),
+                    left: 0..u64::from(rate) * u64::from(seconds),
+                };
+                rates.into_iter().filter(|(_, rate)| *rate > 0).map(job).collect()
+            }
+            Some(Phase::Idle(seconds)) => {
+                return Ok(tokio::spawn(async move {
+                    sleep(Duration::from_secs(seconds.into())).await;
+                    Ok(())
+                }));
+            }
+        };
+        // With a fixed seed, each phase would find the keys of the one before it in the caches.
+        let seed = SystemTime::UNIX_EPOCH.elapsed()?.as_nanos() as u64;
+        let traffic = Traffic { endpoints: self.servers.cluster.endpoints(), records, keys, jobs, time, seed };
+        Ok(spawn_blocking(move || traffic.run(&progress)))
     }
 }
+
+type Clients = JoinHandle<anyhow::Result<()>>;

@@ -9,7 +9,7 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr as UnixAddress, UnixDatagram};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -36,6 +36,15 @@ pub struct Spec {
     pub env_hidden_prefixes: Vec<String>,
     /// Its standard output and standard error are appended to this file.
     pub log: PathBuf,
+}
+
+impl Spec {
+    /// Starts in the control group with this folder. Moving it there afterwards is too late: a server reads its limits at once.
+    pub fn in_group(self, group: &Path) -> Self {
+        let script = r#"echo $$ > "$0/cgroup.procs" && exec "$@""#;
+        let shell = ["-c".into(), script.into(), group.display().to_string(), self.program.display().to_string()];
+        Self { program: "sh".into(), args: shell.into_iter().chain(self.args).collect(), ..self }
+    }
 }
 
 /// A process that is killed when this is dropped.

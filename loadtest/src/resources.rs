@@ -1,4 +1,4 @@
-//! Resource usage of local processes and folders: CPU time, resident memory, disk space. Linux only, because it reads `/proc`.
+//! Resource usage of local processes and folders: CPU time, memory, disk space and traffic. Linux only, because it reads `/proc`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::io::Errno;
 use serde::Serialize;
 
@@ -121,12 +121,31 @@ pub fn peak_resident_bytes(pid: u32) -> anyhow::Result<u64> {
     status_bytes(pid, "VmHWM")
 }
 
+/// The resident memory of a process that no file backs, and that the kernel therefore cannot take away.
+pub fn heap_bytes(pid: u32) -> anyhow::Result<u64> {
+    status_bytes(pid, "RssAnon")
+}
+
+/// Bytes that a process has had written to disks since its start. A page counts again each time it is changed after a sync.
+pub fn bytes_to_disk(pid: u32) -> anyhow::Result<u64> {
+    proc_number(pid, "io", "write_bytes")
+}
+
+/// Bytes that a process has read from disks since its start, without those from the kernel's cache.
+pub fn bytes_from_disk(pid: u32) -> anyhow::Result<u64> {
+    proc_number(pid, "io", "read_bytes")
+}
+
 fn status_bytes(pid: u32, field: &str) -> anyhow::Result<u64> {
-    let path = format!("/proc/{pid}/status");
+    Ok(proc_number(pid, "status", field)? * 1024)
+}
+
+fn proc_number(pid: u32, file: &str, field: &str) -> anyhow::Result<u64> {
+    let path = format!("/proc/{pid}/{file}");
     let status = fs::read_to_string(&path).with_context(|| format!("cannot read {path}: is process {pid} alive?"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    let kib = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
-    Ok(kib.with_context(|| format!("{path} has no {field}"))? * 1024)
+    let number = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
+    number.with_context(|| format!("{path} has no {field}"))
 }
 
 /// Resident memory of local servers together.
@@ -160,6 +179,18 @@ pub fn disk_bytes(folder: &Path) -> anyhow::Result<u64> {
 /// etcd does for its log.
 pub fn written_bytes(folder: &Path) -> anyhow::Result<u64> {
     sum(folder, &|path, metadata| if metadata.is_file() { data_bytes(path) } else { Ok(0) })
+}
+
+/// Removes the files of a folder from the kernel's cache.
+pub fn evict(folder: &Path) -> anyhow::Result<()> {
+    let evict = |path: &Path| {
+        let file = File::open(path)?;
+        // The kernel keeps pages that it has yet to write.
+        file.sync_data()?;
+        fadvise(&file, 0, None, Advice::DontNeed)?;
+        Ok(0)
+    };
+    sum(folder, &|path, metadata| if metadata.is_file() { evict(path) } else { Ok(0) }).map(drop)
 }
 
 /// Adds up `size` over everything in a folder. What disappears meanwhile counts as 0.

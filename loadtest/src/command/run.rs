@@ -140,7 +140,7 @@ enum Case {
     Moves(Moves),
     /// Offer braid and etcd more requests than they bear, with deadlines; count what is served, refused and timed out
     Overload(overload::Overload),
-    /// Overwrite the same keys on servers with automatic compaction; measure disk usage and latency while history is deleted
+    /// Load keys, then update and read them for long, with compaction and a memory limit; measure latency, CPU, memory and disk
     Overwrite(Overwrite),
     /// Measure the store of a Kubernetes control plane: lease renewals of many nodes, pods that come and go, API servers that watch
     ControlPlane(ControlPlane),

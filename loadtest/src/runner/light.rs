@@ -145,14 +145,18 @@ impl Crew {
     /// Sends what is to be sent, and waits for responses, for the next worker that continues, or until `end`. Returns the connections that
     /// are ready.
     fn wait(&mut self, end: Instant) -> anyhow::Result<Vec<usize>> {
-        self.lines.iter_mut().try_for_each(Line::send)?;
-        let until = self.resting.front().map_or(end, |(until, _)| end.min(*until));
-        let timeout = timespec(until.saturating_duration_since(Instant::now()));
-        let mut sockets: Vec<_> = self.lines.iter().map(Line::awaited).collect();
-        retry_on_intr(|| poll(&mut sockets, Some(&timeout))).context("cannot wait for the connections")?;
-        let ready = sockets.iter().enumerate().filter(|(_, socket)| !socket.revents().is_empty());
-        Ok(ready.map(|(line, _)| line).collect())
+        exchange(&mut self.lines, self.resting.front().map_or(end, |(until, _)| end.min(*until)))
     }
+}
+
+/// Sends what is to be sent, and waits for responses, at most until `until`. Returns the connections that are ready.
+pub(crate) fn exchange(lines: &mut [Line], until: Instant) -> anyhow::Result<Vec<usize>> {
+    lines.iter_mut().try_for_each(Line::send)?;
+    let timeout = timespec(until.saturating_duration_since(Instant::now()));
+    let mut sockets: Vec<_> = lines.iter().map(Line::awaited).collect();
+    retry_on_intr(|| poll(&mut sockets, Some(&timeout))).context("cannot wait for the connections")?;
+    let ready = sockets.iter().enumerate().filter(|(_, socket)| !socket.revents().is_empty());
+    Ok(ready.map(|(line, _)| line).collect())
 }
 
 fn timespec(time: Duration) -> Timespec {
@@ -160,18 +164,18 @@ fn timespec(time: Duration) -> Timespec {
 }
 
 /// One connection with its socket.
-pub(super) struct Line {
+pub(crate) struct Line {
     /// The endpoint, for errors.
     name: String,
     socket: TcpStream,
-    pub(super) http: Connection,
+    pub(crate) http: Connection,
     input: Vec<u8>,
     /// How many bytes of `input` have arrived but not been read.
     arrived: usize,
 }
 
 impl Line {
-    pub(super) fn open(address: &Address, path: &str) -> anyhow::Result<Self> {
+    pub(crate) fn open(address: &Address, path: &str) -> anyhow::Result<Self> {
         let host =
             address.open_host().with_context(|| format!("{address}: this client needs plain HTTP without users"))?;
         let socket = TcpStream::connect(host).with_context(|| format!("cannot connect to {address}"))?;
@@ -188,7 +192,7 @@ impl Line {
     }
 
     /// Sends as much as the socket takes.
-    pub(super) fn send(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn send(&mut self) -> anyhow::Result<()> {
         while !self.http.out.is_empty() {
             match self.socket.write(&self.http.out) {
                 Ok(bytes) => {
@@ -203,7 +207,7 @@ impl Line {
     }
 
     /// Reads what has arrived, and adds the calls that have ended to `ended`. Returns whether more has arrived than there was room for.
-    pub(super) fn receive(&mut self, ended: &mut Vec<Ended>) -> anyhow::Result<bool> {
+    pub(crate) fn receive(&mut self, ended: &mut Vec<Ended>) -> anyhow::Result<bool> {
         match self.socket.read(&mut self.input[self.arrived..]) {
             Ok(0) => bail!("{} closed the connection", self.name),
             Ok(bytes) => self.arrived += bytes,

@@ -1,4 +1,4 @@
-//! Gives a process an equal share of a CPU, with its own control group.
+//! Gives a process an equal share of a CPU, with its own control group. `memory` limits its memory.
 //!
 //! This uses version 1 (`cpu.cfs_quota_us` under the `cpu` controller) or version 2 (`cpu.max`), whichever the machine has. Periods are
 //! short, so that a process that has used its share is stopped for some milliseconds instead of a tenth of a second, and can still send its
@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
+
+pub mod memory;
 
 /// Where control groups are mounted.
 pub const ROOT: &str = "/sys/fs/cgroup";

@@ -1,115 +1,168 @@
-//! `loadtest run overwrite`: steadily overwrites the same keys on three braid servers with automatic compaction, and shows disk usage and
-//! latency while history is deleted.
+//! `loadtest run overwrite`: loads keys, and then overwrites and reads them for long, on one program after the other.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use anyhow::Context;
+use clap::{Args, value_parser};
 
 use crate::cluster::{Binary, System, disk_folder};
-use crate::command::{Output, mebibytes};
-use crate::histogram::Summary;
-use crate::overwrite::{Plan, Report, Window, run};
+use crate::command::Output;
+use crate::command::compare::write;
+use crate::overwrite::{Phase, Plan, Records, Report, chart, run, table};
 use crate::scale::unless_interrupted;
+
+const PHASES: &str = "\
+Phases, which follow the load:
+  updates:60s, updates:1000000   as fast as the clients can, for a time or for a number of keys
+  gets:60s, gets:1000000         the same with gets
+  steady:60s                     updates at --rate, and gets at --get-rate
+  idle:60s                       no requests
+
+Example:
+  loadtest run overwrite --servers 1 --memory-mib 1024 --keys 42000000 --value-bytes 72 --compressible-percent 50 \\
+    --retention 120s --phases updates:240s,steady:360s,gets:30s --rate 3000 --get-rate 1000 --keep large";
 
 /// Flags of `run overwrite`.
 #[derive(Debug, Args)]
+#[command(after_help = PHASES)]
 pub struct Overwrite {
-    /// The braid binary
-    #[arg(long, value_name = "FILE", default_value = "target/release/braid")]
-    braid: PathBuf,
-    /// Duration of the run
-    #[arg(long, value_name = "S", default_value_t = 240)]
-    seconds: u64,
-    /// Duration of a window; each one prints a line
-    #[arg(long, value_name = "S", default_value_t = 5)]
-    window: u64,
-    /// Puts per second
-    #[arg(long, value_name = "N", default_value_t = 1_000)]
-    rate: u32,
-    /// Clients, each with one put in flight
-    #[arg(long, value_name = "N", default_value_t = 64)]
-    clients: u32,
-    /// Keys
+    /// The braid binary; may be repeated to compare builds [default: target/release/braid, unless --etcd-bin is given]
+    #[arg(long, alias = "braid-bin", value_name = "FILE")]
+    braid: Vec<PathBuf>,
+    /// An etcd binary, which is measured last
+    #[arg(long, value_name = "FILE")]
+    etcd_bin: Option<PathBuf>,
+    /// Servers
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u8).range(1..=3))]
+    servers: u8,
+    /// Memory of each server, including the kernel's cache of its files; needs root [default: no limit]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    memory_mib: Option<u32>,
+    /// Keys, of 24 bytes
     #[arg(long, value_name = "N", default_value_t = 2_000)]
     keys: u64,
     /// Bytes of a value
     #[arg(long, value_name = "N", default_value_t = 4_096)]
     value_bytes: usize,
-    /// The servers' --auto-compaction-retention
+    /// The part of a value that is zeros; the rest is random
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u8).range(..=100))]
+    compressible_percent: u8,
+    /// Stop loading after this time, and continue with the keys that are there
+    #[arg(long, value_name = "S", value_parser = value_parser!(u32).range(1..))]
+    load_seconds: Option<u32>,
+    /// What follows the load: see below [default: steady, for --seconds]
+    #[arg(long, value_name = "PHASE,..", value_delimiter = ',', conflicts_with = "seconds")]
+    phases: Vec<Phase>,
+    /// Duration of the run after the load
+    #[arg(long, value_name = "S", default_value_t = 240, value_parser = value_parser!(u32).range(1..))]
+    seconds: u32,
+    /// Duration of a window; each one prints a line
+    #[arg(long, value_name = "S", default_value_t = 5)]
+    window: u32,
+    /// Updates per second in a steady phase
+    #[arg(long, value_name = "N", default_value_t = 1_000)]
+    rate: u32,
+    /// Gets per second in a steady phase
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    get_rate: u32,
+    /// Keys that one request updates, by a transaction if they are several. Rates still count keys
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u8).range(1..=128))]
+    batch: u8,
+    /// Clients that update, and as many that read; each has one request in flight
+    #[arg(long, value_name = "N", default_value_t = 64)]
+    clients: u32,
+    /// The servers' --auto-compaction-retention; 0 keeps all history
     #[arg(long, value_name = "RETENTION", default_value = "20s")]
     retention: String,
-    /// Additional flag of the servers, as --flag=value; may be repeated
+    /// Additional flag of braid's servers, as --flag=value; may be repeated
     #[arg(long = "server-flag", value_name = "FLAG", allow_hyphen_values = true)]
     flags: Vec<String>,
-    /// Folder for the servers' data
+    /// Folder for the servers' data, which is removed at the end [default: the system's temporary folder]
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
-    /// Format of the result
+    /// Keep data and logs in this folder, and load only the keys that it lacks. All braid binaries use the same data, in turn
+    #[arg(long, value_name = "DIR", conflicts_with = "work_dir")]
+    keep: Option<PathBuf>,
+    /// Format of the result. With several programs, JSON is a list
     #[arg(long, value_enum, default_value_t = Output::Human)]
     output: Output,
+    /// Also write the JSON to this file
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// Draw rate, latency, heap and disk over time into this file, as SVG
+    #[arg(long, value_name = "FILE")]
+    chart: Option<PathBuf>,
 }
 
 impl Overwrite {
     pub async fn run(self) -> anyhow::Result<()> {
-        let plan = Plan {
-            time: Duration::from_secs(self.seconds),
-            window: Duration::from_secs(self.window),
-            rate: self.rate,
-            clients: self.clients,
-            keys: self.keys,
-            value_bytes: self.value_bytes,
-            retention: self.retention,
-            flags: self.flags,
-        };
-        let binary = Binary::new(System::Braid, self.braid)?;
-        let folder = disk_folder(self.work_dir.as_deref())?;
-        let human = self.output == Output::Human;
-        if human {
-            println!(
-                "   end     puts     p50 ms     p99 ms     max ms     kv MiB   disk MiB  dropped  passes  compacted"
-            );
-        }
-        let report = run(&binary, &plan, folder.path(), |window| {
-            if human {
-                line(window);
+        let (plan, binaries) = (self.plan(), self.binaries()?);
+        // Better to fail now than after the run.
+        [&self.json, &self.chart].into_iter().try_for_each(|path| write(path.as_deref(), ""))?;
+        let (mut reports, mut json) = (Vec::new(), String::new());
+        for binary in &binaries {
+            let report = unless_interrupted(self.measure(binary, &plan)).await?;
+            self.tell(&format!("\n{}\n", table::history(&report)));
+            if let Some(error) = &report.error {
+                self.tell(&format!("ENDED EARLY: {error}\n"));
             }
-        });
-        self.output.print(&unless_interrupted(report).await?, summary)
+            reports.push(report);
+            json = match binaries.len() {
+                1 => serde_json::to_string_pretty(&reports[0])?,
+                _ => serde_json::to_string_pretty(&reports)?,
+            };
+            write(self.json.as_deref(), &json)?;
+            write(self.chart.as_deref(), &chart::svg(&reports))?;
+        }
+        if reports.len() > 1 {
+            self.tell(&table::side_by_side(&reports));
+        }
+        if self.output == Output::Json {
+            println!("{json}");
+        }
+        reports.iter().try_for_each(Report::check)
     }
-}
 
-fn line(window: &Window) {
-    let Window { end_seconds, puts, kv_bytes, disk_bytes, rows_dropped, passes, compacted } = window;
-    let [p50, p99, max] = [puts.p50_us, puts.p99_us, puts.max_us].map(|micros| micros / 1e3);
-    let [kv, disk] = [*kv_bytes, *disk_bytes].map(mebibytes);
-    println!(
-        "{end_seconds:>5.0}s {:>8} {p50:>10.2} {p99:>10.2} {max:>10.2} {kv:>10.1} {disk:>10.1} {rows_dropped:>8} \
-         {passes:>7} {compacted:>10}",
-        puts.count
-    );
-}
+    async fn measure(&self, binary: &Binary, plan: &Plan) -> anyhow::Result<Report> {
+        if let Some(keep) = &self.keep {
+            std::fs::create_dir_all(keep).with_context(|| format!("cannot create the folder {}", keep.display()))?;
+        }
+        // This also refuses a folder to keep that is in memory.
+        let temporary = disk_folder(self.keep.as_deref().or(self.work_dir.as_deref()))?;
+        let folder = self.keep.as_deref().unwrap_or(temporary.path()).join(binary.system.to_string());
+        run(binary, plan, &folder, |text| self.tell(text)).await
+    }
 
-fn summary(report: &Report) {
-    let show = |what: &str, puts: &Summary| {
-        let [p50, p99, p999, max] = [puts.p50_us, puts.p99_us, puts.p999_us, puts.max_us].map(|micros| micros / 1e3);
-        println!(
-            "{what:<28} {:>8} puts   p50 {p50:>7.2}   p99 {p99:>7.2}   p99.9 {p999:>7.2}   max {max:>7.2} ms",
-            puts.count
-        );
-    };
-    show("while history was dropped", &report.while_dropping);
-    show("otherwise", &report.otherwise);
-    let (dropping, otherwise) = report.p99_medians_us;
-    println!(
-        "median p99 of a window: {:.2} ms while history was dropped, {:.2} ms otherwise",
-        dropping / 1e3,
-        otherwise / 1e3
-    );
-    let (early, late) = report.kv_bytes_max;
-    println!(
-        "most in the kv folders: {:.1} MiB in the second quarter, {:.1} MiB in the last",
-        mebibytes(early),
-        mebibytes(late)
-    );
+    /// Standard output has nothing but the JSON, if that is asked for.
+    fn tell(&self, text: &str) {
+        match self.output {
+            Output::Human => println!("{text}"),
+            Output::Json => eprintln!("{text}"),
+        }
+    }
+
+    fn binaries(&self) -> anyhow::Result<Vec<Binary>> {
+        let usual = (self.braid.is_empty() && self.etcd_bin.is_none()).then_some(Path::new("target/release/braid"));
+        let braids = self.braid.iter().map(PathBuf::as_path).chain(usual).map(|path| Binary::new(System::Braid, path));
+        braids.chain(self.etcd_bin.iter().map(|path| Binary::new(System::Etcd, path))).collect()
+    }
+
+    fn plan(&self) -> Plan {
+        Plan {
+            servers: self.servers.into(),
+            memory_bytes: self.memory_mib.map(|mib| u64::from(mib) << 20),
+            retention: self.retention.clone(),
+            flags: self.flags.clone(),
+            keys: self.keys,
+            records: Records { value_bytes: self.value_bytes, compressible_percent: self.compressible_percent },
+            load_time: self.load_seconds.map(|seconds| Duration::from_secs(seconds.into())),
+            phases: if self.phases.is_empty() { vec![Phase::Steady(self.seconds)] } else { self.phases.clone() },
+            clients: self.clients as usize,
+            batch: self.batch.into(),
+            rate: self.rate,
+            get_rate: self.get_rate,
+            window: Duration::from_secs(self.window.into()),
+        }
+    }
 }

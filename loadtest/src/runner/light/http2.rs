@@ -111,6 +111,12 @@ pub struct Ended {
 }
 
 impl Ended {
+    /// A call that has ended with an empty message, or with an error.
+    #[cfg(test)]
+    pub fn with(caller: usize, status: Result<(), Status>) -> Self {
+        Self { caller, response: status.map(|()| request(|_| ())).map_err(Arc::new) }
+    }
+
     /// The response, if the call succeeded.
     pub fn message(&self) -> Result<&[u8], Status> {
         let response = self.response.as_ref().map_err(|status| Status::clone(status))?;

@@ -1,0 +1,63 @@
+//! A note in a cluster's folder that says what it holds, so that a later run can continue with it.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::Plan;
+use super::records::Records;
+use crate::process::free_port;
+
+const FILE: &str = "contents.json";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Contents {
+    /// The members know each other by these.
+    pub peer_ports: Vec<u16>,
+    records: Records,
+    /// All keys below this number have been acknowledged. After an interrupted load, there may be some more.
+    pub keys: u64,
+}
+
+impl Contents {
+    /// Those of a folder, which must fit the plan. A folder that is missing or empty gets a note without keys.
+    pub fn open(folder: &Path, plan: &Plan) -> anyhow::Result<Self> {
+        let path = folder.join(FILE);
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Self::create(folder, plan),
+            text => text.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        let found: Self = serde_json::from_str(&text).with_context(|| format!("cannot read {}", path.display()))?;
+        ensure!(
+            found.peer_ports.len() == plan.servers && found.records == plan.records && found.keys <= plan.keys,
+            "{} holds other data: give another folder, or --servers {} --value-bytes {} --compressible-percent {} and \
+             at least --keys {}",
+            folder.display(),
+            found.peer_ports.len(),
+            found.records.value_bytes,
+            found.records.compressible_percent,
+            found.keys
+        );
+        Ok(found)
+    }
+
+    /// Replaces the note in one step, because the run may be killed.
+    pub fn save(&self, folder: &Path) -> anyhow::Result<()> {
+        let (path, new) = (folder.join(FILE), folder.join("contents.new"));
+        let saved = fs::write(&new, serde_json::to_string(self)?).and_then(|()| fs::rename(&new, &path));
+        saved.with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    fn create(folder: &Path, plan: &Plan) -> anyhow::Result<Self> {
+        let files = fs::create_dir_all(folder).and_then(|()| fs::read_dir(folder));
+        let mut files = files.with_context(|| format!("cannot create the folder {}", folder.display()))?;
+        ensure!(files.next().is_none(), "{} has files of something else: give another folder", folder.display());
+        let peer_ports = (0..plan.servers).map(|_| free_port()).collect::<anyhow::Result<_>>()?;
+        let contents = Self { peer_ports, records: plan.records, keys: 0 };
+        contents.save(folder)?;
+        Ok(contents)
+    }
+}
