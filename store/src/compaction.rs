@@ -1,60 +1,48 @@
-//! Drops compacted history, and what deletes have left in files, in the background.
+//! The thread that follows the compaction boundary, and frees disk space at a pace that clients do not notice.
 //!
 //! ```text
 //!  heartbeat ─► look(compacted, drop_below, newest) ─► thread: 1. raise the boundary
 //!                                                              2. after a while, or at once up to the revision that
 //!                                                                 somebody waits for: raise the floor, durably (rule C1)
-//!                                                              3. if it is worth it, or somebody waits: rewrite `history`
-//!                                                                 and `events`, slice by slice
-//!  heartbeat ◄─ dropped_below() ◄───────────────────────────── 4. record the floor for which that was done
+//!                                                              3. make the rewrite that frees the most (`reclaim`), and rest
+//!  heartbeat ◄─ dropped_below() ◄───────────────────────────── 4. record the floor for which all history was rewritten
 //! ```
-//!
-//! A delete moves the record to history, where a compaction removes it. What is left in the files of live records could be dropped at any
-//! time, but only if these files are rewritten. RocksDB does that when more is written, which may never happen. So these files are
-//! rewritten here as well, once much of them belongs to deleted keys.
 //!
 //! The delay in step 2 is for open watches: if a region has just lost its leader, they have not received its latest events yet, and etcd
 //! takes nothing away from an open watch. A backup in progress makes the delay longer. Both are ignored for a compaction whose disk space
-//! somebody waits for.
+//! somebody waits for, and in a full store.
 //!
-//! RocksDB drops what is below the floor whenever it compacts files anyway, through `engine/compaction_filter.rs`. That reaches only
-//! files in ranges that are written to; a pass reaches the rest. It runs when at least a quarter of the history is below the floor. So the
-//! disk holds at most a third more than it must, and a row that stays is rewritten a few times in its life, not at every compaction.
-//!
-//! Clients must not notice a pass. RocksDB compacts one slice of a few files at a time. Its own compactions run between two slices, where
-//! the pass also rests longer than it worked. There are never two passes at once. All stores hear of a boundary in the same second, so each
-//! waits for a different time before it begins: a write needs only a majority of the replicas, and is not delayed if one of them is busy.
+//! RocksDB's own compactions run between two rewrites, where the thread also rests longer than it worked. All stores hear of a boundary in
+//! the same second, so each waits for a different time before it begins: a write needs only a majority of the replicas, and is not delayed
+//! if one of them is busy.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use braid_proto::elections::Elections;
+use braid_proto::pb::Shortage;
 use braid_rows::DB;
 use braid_world::world;
 use parking_lot::{Condvar, Mutex};
 use tokio::time::Instant;
 
-use crate::engine::{Boundary, EVENTS, HISTORY, LATEST};
+use crate::engine::Boundary;
+use crate::reclaim::{Failure, Need, Reclaimer, Want};
+use crate::regions::Regions;
 
-mod rewrite;
-pub use rewrite::{AFTER_ALL_KEYS, End, rewrite, rewrite_dead, rewrite_file, rewriting_bytes};
-
-/// A pass is worth it if at least one part in this many of the history is below the floor. The same holds for deleted records in the files
-/// of live ones.
-const SHARE_MIN: i64 = 4;
-/// Minimum number of bytes that a pass must free. Less is left to RocksDB.
-const FREED_BYTES_MIN: u64 = 32 << 20;
-/// Rest after a slice, as a multiple of the time that it took.
+/// Longest time between two looks for work. Heartbeats may fail, and a full disk cannot wait for them.
+const LOOK: Duration = Duration::from_secs(1);
+/// Rest after a rewrite, as a multiple of the time that it took.
 const REST: u32 = 4;
-/// The same while somebody waits for the pass.
+/// The same while somebody waits for it, or space is short. A full store does not rest.
 const REST_AWAITED: u32 = 1;
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_secs(30);
 /// Time between two steps in a simulation, where there is no thread.
 const STEP: Duration = Duration::from_millis(500);
-/// Longest rest. If other work has delayed a slice, its time says nothing about its own cost.
+/// Longest rest. If other work has delayed a rewrite, its time says nothing about its own cost.
 const REST_MAX: Duration = Duration::from_secs(5);
 
 /// How long events below a new boundary are kept with the default election timeout. See [`grace`].
@@ -85,14 +73,15 @@ pub struct Compaction {
 }
 
 struct Inner {
-    db: Arc<DB>,
     boundary: Arc<Boundary>,
+    /// See [`Compaction::serve`].
+    regions: OnceLock<Weak<Regions>>,
     /// Boundaries that were raised and whose events are kept for a while, and when they were raised.
     waiting: Mutex<VecDeque<(Instant, i64)>>,
     state: Mutex<State>,
     /// Notified when `state` changes.
     changed: Condvar,
-    /// How long a pass is delayed if nobody waits for it.
+    /// How long rewrites are delayed if nobody waits for them.
     delay: Duration,
     /// How long events below a new boundary are kept.
     grace: Duration,
@@ -108,9 +97,18 @@ struct State {
     stopped: bool,
 }
 
+/// What only the thread knows.
+struct Work {
+    reclaimer: Reclaimer,
+    /// When puts were last refused.
+    full_at: Option<Instant>,
+    /// Since when there is something to rewrite.
+    due_since: Option<Instant>,
+}
+
 impl Compaction {
-    /// Starts the thread. Events below a new boundary are kept for `grace`, passes begin after `delay`, and `done` is called when one has
-    /// ended.
+    /// Starts the thread. Events below a new boundary are kept for `grace`, rewrites begin after `delay`, and `done` is called when a pass
+    /// over the history has ended.
     ///
     /// # Errors
     /// The system cannot start another thread.
@@ -123,14 +121,20 @@ impl Compaction {
         done: impl Fn() + Send + Sync + 'static,
     ) -> std::io::Result<Self> {
         let (waiting, state, changed, done) = (Mutex::default(), Mutex::default(), Condvar::new(), Box::new(done));
-        let inner = Arc::new(Inner { db, boundary, waiting, state, changed, delay, grace, done });
+        let work = Work { reclaimer: Reclaimer::new(db, Arc::clone(&boundary)), full_at: None, due_since: None };
+        let inner = Arc::new(Inner { boundary, regions: OnceLock::new(), waiting, state, changed, delay, grace, done });
         let worker = Arc::clone(&inner);
         if world::is_simulated() {
-            tokio::spawn(worker.run_in_steps());
+            tokio::spawn(worker.run_in_steps(work));
             return Ok(Self { inner, thread: Mutex::default() });
         }
-        let thread = std::thread::Builder::new().name("compaction".to_owned()).spawn(move || worker.run())?;
+        let thread = std::thread::Builder::new().name("compaction".to_owned()).spawn(move || worker.run(work))?;
         Ok(Self { inner, thread: Mutex::new(Some(thread)) })
+    }
+
+    /// From now on, it also follows the store's disk space, and what its `regions` delete.
+    pub fn serve(&self, regions: &Arc<Regions>) {
+        _ = self.inner.regions.set(Arc::downgrade(regions));
     }
 
     /// Takes what the store has heard. Values that are lower than before are ignored. Returns at once.
@@ -151,7 +155,7 @@ impl Compaction {
         self.inner.boundary.dropped()
     }
 
-    /// Ends the thread after its current slice.
+    /// Ends the thread after its current rewrite.
     pub fn stop(&self) {
         self.inner.state.lock().stopped = true;
         self.inner.changed.notify_one();
@@ -170,58 +174,70 @@ impl Drop for Compaction {
 }
 
 impl Inner {
-    fn run(&self) {
-        let mut looks = 0;
-        // The deleted bytes that had been counted when the files of live records were last rewritten.
-        let mut swept = 0;
-        let mut pause: Option<Instant> = None;
-        let failed = |why: String| tracing::error!(why, "history could not be dropped; will try again");
-        while let Some(heard) = self.next(&mut looks) {
-            if let Err(why) = self.raise() {
-                failed(why);
+    fn run(&self, mut work: Work) {
+        let (mut looks, mut resume) = (0, None);
+        while self.wait(&mut looks, resume) {
+            // Also during a rest or after a failure, because that may be what frees space.
+            let need = self.raise(&mut work).inspect_err(failed);
+            if need.is_err() {
                 self.rest(RETRY);
-            } else if pause.is_none_or(|until| until <= Instant::now())
-                && let Err(why) = self.drop_what_may_go(heard, &mut swept)
+            }
+            if let Ok(need) = need
+                && resume.is_none_or(|resume| resume <= Instant::now())
             {
-                failed(why);
-                // Boundaries are still raised, because that may be what frees space.
-                pause = Some(Instant::now() + RETRY);
+                let rest = self.free(&mut work, need).inspect_err(failed).unwrap_or(Some(RETRY));
+                resume = rest.map(|rest| Instant::now() + rest);
             }
         }
     }
 
-    /// The same for a simulation, where no thread may wait and no delay is useful.
-    async fn run_in_steps(self: Arc<Self>) {
+    /// The same for a simulation, where no thread may wait and every pass is worth it.
+    async fn run_in_steps(self: Arc<Self>, mut work: Work) {
         while !self.state.lock().stopped {
-            let failed = |why: String| tracing::error!(why, "history could not be dropped; will try again");
-            let dropped = self.boundary.dropped();
-            let due =
-                |()| is_awaited(self.state.lock().heard, self.boundary.get(), dropped) || self.floor_is_above(dropped);
-            match self.raise().map(due) {
-                Ok(true) => self.pass(0).unwrap_or_else(failed),
-                Ok(false) => {}
-                Err(why) => failed(why),
-            }
+            let freed = self.raise(&mut work).and_then(|need| {
+                self.free(&mut work, Need { is_awaited: self.boundary.floor() > self.boundary.dropped(), ..need })
+            });
+            drop(freed.inspect_err(failed));
             tokio::time::sleep(STEP).await;
         }
     }
 
-    fn floor_is_above(&self, dropped: i64) -> bool {
-        self.boundary.floor() > dropped
-    }
-
-    /// Waits for the next call of [`Compaction::look`], and returns what has been heard. `None`: stopped.
-    fn next(&self, looks: &mut u64) -> Option<ClusterRevisions> {
+    /// Waits for the next call of [`Compaction::look`], or until it is time to `resume` or to look again. False: stopped.
+    fn wait(&self, looks: &mut u64, resume: Option<Instant>) -> bool {
+        let look = Instant::now() + LOOK;
+        let until = resume.map_or(look, |resume| resume.min(look)).into_std();
         let mut state = self.state.lock();
-        while !state.stopped && state.looks == *looks {
-            self.changed.wait(&mut state);
-        }
+        while !state.stopped && state.looks == *looks && !self.changed.wait_until(&mut state, until).timed_out() {}
         *looks = state.looks;
-        (!state.stopped).then_some(state.heard)
+        !state.stopped
     }
 
-    /// Raises the boundary to what has been heard. The floor follows when its time has come, or if somebody waits for that.
-    fn raise(&self) -> Result<(), String> {
+    fn regions(&self) -> Option<Arc<Regions>> {
+        self.regions.get()?.upgrade()
+    }
+
+    /// How badly the store needs space, and whether it has reached its quota.
+    fn want(&self, full_at: &mut Option<Instant>) -> (Want, bool) {
+        let Some(regions) = self.regions() else { return (Want::Nothing, false) };
+        let space = &regions.shared().space;
+        let admission = space.admission();
+        let want = match admission.host.shortage {
+            Shortage::Deletes => Want::Stuck,
+            Shortage::Puts | Shortage::ReplicatedPuts => Want::Full,
+            Shortage::None if full_at.is_some_and(|at| at.elapsed() < GRACE) => Want::WasFull,
+            Shortage::None if admission.leaders => Want::Nothing,
+            Shortage::None => Want::Short,
+        };
+        if want >= Want::Full {
+            *full_at = Some(Instant::now());
+        }
+        (want, space.is_short())
+    }
+
+    /// Raises the boundary to what has been heard. The floor follows when its time has come, or if somebody waits for that. Returns what
+    /// the store needs now.
+    fn raise(&self, work: &mut Work) -> Result<Need, Failure> {
+        let (want, is_at_quota) = self.want(&mut work.full_at);
         let let_go = |boundary| self.boundary.let_go(boundary).map_err(|damage| damage.0);
         let (heard, now, mut waiting) = (self.state.lock().heard, Instant::now(), self.waiting.lock());
         if self.boundary.announce(heard.compacted) {
@@ -232,8 +248,12 @@ impl Inner {
             waiting.push_back((now, self.boundary.get()));
         }
         // Not up to the boundary: nobody waits for what was compacted later, and a large pass may take hours.
-        if is_awaited(heard, self.boundary.get(), self.boundary.dropped()) {
+        let is_awaited = is_awaited(heard, self.boundary.get(), self.boundary.dropped());
+        if is_awaited {
             let_go(heard.drop_below)?;
+        }
+        if want >= Want::WasFull {
+            let_go(self.boundary.get())?;
         }
         while let Some((since, boundary)) = waiting.front().copied().filter(|(since, _)| now - *since >= self.grace) {
             let free = self.boundary.up_to_held(boundary, now);
@@ -245,131 +265,45 @@ impl Inner {
             let_go(boundary)?;
             waiting.pop_front();
         }
-        Ok(())
+        Ok(Need { want, is_awaited, is_at_quota, newest: heard.newest })
     }
 
-    /// Rewrites the files from which enough can be dropped, or for which somebody waits.
-    fn drop_what_may_go(&self, heard: ClusterRevisions, swept: &mut u64) -> Result<(), String> {
-        let dropped = self.boundary.dropped();
-        let is_awaited = is_awaited(heard, self.boundary.get(), dropped);
-        let rest = if is_awaited { REST_AWAITED } else { REST };
-        if self.is_littered(*swept) && self.put_off(dropped) {
-            self.sweep(rest, swept)?;
+    /// Looks for work, and makes one rewrite if it is this store's turn. Returns how long to rest after it.
+    fn free(&self, work: &mut Work, need: Need) -> Result<Option<Duration>, Failure> {
+        let (reclaimer, now) = (&mut work.reclaimer, Instant::now());
+        if reclaimer.look(need, self.regions().as_deref(), now)? {
+            (self.done)();
         }
-        let is_worth_it = || is_worth_it(self.bytes(&PAST), dropped, self.boundary.floor(), heard.newest);
-        if (is_awaited || is_worth_it()) && self.put_off(dropped) {
-            return self.pass(rest);
+        if reclaimer.is_idle() {
+            work.due_since = None;
+            return Ok(None);
         }
-        Ok(())
+        let has_turn = now >= *work.due_since.get_or_insert(now) + self.delay;
+        let rest = match need.want {
+            Want::Full | Want::Stuck => 0,
+            Want::Short | Want::WasFull => REST_AWAITED,
+            Want::Nothing if need.is_awaited => REST_AWAITED,
+            Want::Nothing if has_turn || reclaimer.reads_wait() => REST,
+            Want::Nothing => return Ok(None),
+        };
+        Ok(Some(REST_MAX.min(reclaimer.step(need.want)? * rest)))
     }
 
-    fn is_littered(&self, swept: u64) -> bool {
-        is_littered(self.bytes(&[LATEST]), self.boundary.deleted_bytes() - swept)
-    }
-
-    /// Rewrites the files of live records once.
-    fn sweep(&self, rest: u32, swept: &mut u64) -> Result<(), String> {
-        let (deleted, before) = (self.boundary.deleted_bytes(), self.bytes(&[LATEST]));
-        if self.go_through(&[LATEST], rest)? {
-            *swept = deleted;
-            tracing::info!(before, after = self.bytes(&[LATEST]), "dropped what deletes had left in files");
-        }
-        Ok(())
-    }
-
-    fn bytes(&self, families: &[&str]) -> u64 {
-        let families = families.iter().filter_map(|family| self.db.cf_handle(family));
-        let below = |family| SIZES.iter().filter_map(move |size| self.db.property_int_value_cf(family, size).ok()?);
-        families.map(|family| self.db.buffered(family).bytes + below(family).sum::<u64>()).sum()
-    }
-
-    /// Rewrites all history once, unless it is stopped. Rests `rest` times as long as it works.
-    fn pass(&self, rest: u32) -> Result<(), String> {
-        let begin = Instant::now();
-        // From here on, filters use at least this floor.
-        let boundary = self.boundary.floor();
-        let before = self.bytes(&PAST);
-        if !self.go_through(&PAST, rest)? {
-            return Ok(());
-        }
-        self.boundary.note_dropped(boundary).map_err(|damage| damage.0)?;
-        let (spent, after) = (begin.elapsed(), self.bytes(&PAST));
-        metrics::counter!("braid_history_passes_total").increment(1);
-        metrics::histogram!("braid_history_pass_seconds").record(spent.as_secs_f64());
-        metrics::gauge!("braid_store_dropped_below").set(boundary as f64);
-        tracing::info!(boundary, before, after, ?spent, "history below the boundary is dropped");
-        (self.done)();
-        Ok(())
-    }
-
-    /// Rewrites all files of `families` from which something can be dropped. Rests `rest` times as long as it works. False: it was stopped.
-    fn go_through(&self, families: &[&str], rest: u32) -> Result<bool, String> {
-        let errors = self.engine_errors();
-        for family in families {
-            // A pass may take hours. A boundary that is heard meanwhile takes effect at once.
-            let mut go_on = |worked: Duration| self.rest((worked * rest).min(REST_MAX)) && self.raise().is_ok();
-            match rewrite(&self.db, family, self.boundary.floor(), &mut go_on).map_err(|error| error.to_string())? {
-                End::Through => {}
-                End::Stopped => return Ok(false),
-                End::NoRoom => return Err(format!("the disk has no room to rewrite the files of {family}")),
-            }
-        }
-        // RocksDB does not say how a compaction ended, but counts those that failed.
-        if self.engine_errors() != errors {
-            return Err("a compaction failed: the engine's LOG file in the kv folder says why".to_owned());
-        }
-        Ok(true)
-    }
-
-    /// Lets other stores go first, unless somebody waits for the pass. False: stopped.
-    fn put_off(&self, dropped: i64) -> bool {
-        let until = Instant::now() + self.delay;
-        let mut state = self.state.lock();
-        while !state.stopped
-            && !is_awaited(state.heard, self.boundary.get(), dropped)
-            && !self.changed.wait_until(&mut state, until.into_std()).timed_out()
-        {}
-        !state.stopped
-    }
-
-    /// Waits. False: stopped.
-    fn rest(&self, time: Duration) -> bool {
+    /// Waits, unless it is stopped.
+    fn rest(&self, time: Duration) {
         let until = Instant::now() + time;
         let mut state = self.state.lock();
         while !state.stopped && !self.changed.wait_until(&mut state, until.into_std()).timed_out() {}
-        !state.stopped
-    }
-
-    fn engine_errors(&self) -> u64 {
-        self.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0)
     }
 }
 
-/// The column families with history and events.
-const PAST: [&str; 2] = [HISTORY, EVENTS];
-/// The size of a column family, in files and in memory.
-const SIZES: [&str; 2] = ["rocksdb.live-sst-files-size", "rocksdb.cur-size-all-mem-tables"];
+fn failed(why: &Failure) {
+    tracing::error!(%why, "history could not be dropped; will try again");
+}
 
 /// Whether somebody waits for a pass that is possible now.
 fn is_awaited(heard: ClusterRevisions, boundary: i64, dropped: i64) -> bool {
     dropped < heard.drop_below && heard.drop_below <= boundary
-}
-
-/// Whether enough of the history can be dropped. It is assumed to grow evenly with the revisions. So what can be dropped is estimated from
-/// the revisions since the last pass: how many of them are below the floor.
-fn is_worth_it(bytes: u64, dropped: i64, boundary: i64, newest: i64) -> bool {
-    let (gone, all) = (boundary - dropped, newest.max(boundary) - dropped);
-    if gone <= 0 || gone.saturating_mul(SHARE_MIN) < all {
-        return false;
-    }
-    u128::from(bytes) * gone.unsigned_abs() as u128 / u128::from(all.unsigned_abs().max(1))
-        >= u128::from(FREED_BYTES_MIN)
-}
-
-/// Whether deleted keys take enough of the files of live records. `latest`: bytes of these files and of what is still in memory; `deleted`:
-/// bytes of the records that deletes have ended there.
-fn is_littered(latest: u64, deleted: u64) -> bool {
-    deleted >= FREED_BYTES_MIN && deleted.saturating_mul(SHARE_MIN.unsigned_abs()) >= latest
 }
 
 #[cfg(test)]

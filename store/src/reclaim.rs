@@ -1,243 +1,296 @@
-//! Frees space in a store whose quota or disk is used up.
+//! Frees disk space: decides which files are rewritten, and rewrites first what has the most dead bytes. [`crate::compaction`] runs the loop.
 //!
-//! 1. What is in memory is written to files, where it takes less space, because overwritten values are left out.
-//! 2. If the files alone reach the quota, or the disk has no room, puts are refused. Deleted keys and compacted history still take space
-//!    until RocksDB rewrites their files. It does that when more is written, but a full store accepts nothing more, and so would stay full.
-//!    Therefore these files are rewritten here.
+//! RocksDB drops dead rows whenever it compacts their files, but it does that only where more is written. There are two kinds:
 //!
-//! The second step is much work for the disk. It is repeated only if something has changed since: at once after a compaction of revisions,
-//! which may have been made for this purpose, otherwise after a rest that is long compared with the work.
+//! - **Compacted history.** The filter needs nothing but the row, so a *pass* rewrites each file by itself, in its own level. What stays is
+//!   written once.
+//! - **Rows that a delete hides.** The delete has to meet them, so a range of keys is compacted through all levels (`ranges`). That is
+//!   done for replicas that have left, for deletes that are compacted, and for deletes that hold up reads. In a full store it is done for
+//!   all keys, because such a store accepts nothing that would make RocksDB compact.
+//!
+//! Files are listed when new work is found, and when the last list is done. Looking for work does not list them.
+//!
+//! A rewrite changes no row that a reader may ask for, so a range may come back into use meanwhile. Deleting whole files would be cheaper,
+//! but would take rows from engine snapshots.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use braid_host::DataRange;
 use braid_rows::DB;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::compaction::{End, rewrite};
-use crate::engine::{ATTACHED, Boundary, EVENTS, HISTORY, LATEST};
-use crate::space::free_bytes;
+use crate::engine::{ATTACHED, Boundary, EVENTS, HISTORY, LATEST, data_ranges};
+use crate::regions::Regions;
 
-mod dead;
-mod deletes;
-mod keep;
-pub use dead::sweep;
-pub use keep::keep;
+mod pass;
+mod ranges;
+mod rewrite;
+#[cfg(test)]
+mod tests;
+
+use pass::Passes;
+use ranges::Job;
+pub use rewrite::rewriting_bytes;
+use rewrite::{Outcome, write_down};
 
 /// The column families that take space.
 const FAMILIES: [&str; 4] = [LATEST, HISTORY, EVENTS, ATTACHED];
-const ROWS_IN_MEMORY: &str = "rocksdb.num-entries-active-mem-table";
-const BYTES_IN_MEMORY: &str = "rocksdb.cur-size-all-mem-tables";
-/// Minimum rest between two rewrites.
-const REST_MIN: Duration = Duration::from_secs(2);
-/// Rest, as a multiple of the time for the last rewrite.
-const REST: u32 = 5;
+/// Time between two surveys of the regions.
+const SURVEY: Duration = Duration::from_secs(5);
+/// While no replica comes or goes, the files between them are checked in ever fewer surveys, down to one in so many.
+const SKIPPED_MAX: u32 = 64;
+/// A store with room that uses this many per cent of its CPU postpones so many surveys in a row: ten minutes. It is giving replicas away
+/// to get relief, and would flush and rewrite after each.
+const SATURATED_PERCENT: u32 = 90;
+const POSTPONED_MAX: u32 = 120;
+/// Fewer dead bytes are left to RocksDB.
+const DEAD_BYTES_MIN: u64 = 1 << 20;
+/// A full store rests between two rewrites of all keys for so many times as long as it has worked, and at least for [`FULL_REST_MIN`].
+const FULL_REST: u32 = 5;
+const FULL_REST_MIN: Duration = Duration::from_secs(2);
+/// Pause before files that were busy or too large are tried again. It doubles while nothing succeeds.
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(8);
 
-/// Frees space in one store.
-#[derive(Default)]
-pub struct Reclaimer {
-    state: Mutex<State>,
-    stopped: AtomicBool,
+/// Why no space could be freed.
+pub type Failure = Box<dyn std::error::Error>;
+
+/// How badly a store needs space. Each level includes those before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Want {
+    /// It has room.
+    #[default]
+    Nothing,
+    /// It gives its leaders away.
+    Short,
+    /// It refused puts a moment ago. As long as it keeps what was compacted, it is full again after a few puts.
+    WasFull,
+    /// It refuses puts.
+    Full,
+    /// Even deletes wait.
+    Stuck,
 }
 
-/// What is known of the last rewrite.
+/// What decides how much is freed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Need {
+    /// How badly the store needs space.
+    pub want: Want,
+    /// Whether somebody waits until compacted history is gone.
+    pub is_awaited: bool,
+    /// Whether files and memory together have reached the quota.
+    pub is_at_quota: bool,
+    /// The newest revision of all.
+    pub newest: i64,
+}
+
+/// What is left to do in one store.
+pub struct Reclaimer {
+    db: Arc<DB>,
+    boundary: Arc<Boundary>,
+    passes: Passes,
+    /// The ranges to compact; the last one is next.
+    jobs: Vec<Job>,
+    /// Ranges with dead rows that have no job yet, or whose job has found no room.
+    dead: Vec<DataRange>,
+    /// The floor at the last look.
+    floor: i64,
+    survey: Survey,
+    /// When all keys were last found to be due, and the database's count of writes then.
+    all_keys: Option<(Instant, u64)>,
+    /// Time spent on rewrites since then.
+    worked: Duration,
+    /// What is left over is listed again from this time on. `None`: at once.
+    retry: Option<Instant>,
+    pause: Duration,
+    /// Whether a rewrite has found no room since the last one that succeeded.
+    lacks_room: bool,
+}
+
+/// What is remembered between two surveys of the regions.
 #[derive(Default)]
-struct State {
-    under_way: bool,
-    /// Files are not rewritten before this time.
-    next: Option<Instant>,
-    /// The compaction boundary and RocksDB's last write at that time.
-    seen: Option<(i64, u64)>,
+struct Survey {
+    last: Option<Instant>,
+    /// The keys without a replica here. What has left is not recorded otherwise, so a restart forgets nothing.
+    gaps: Vec<DataRange>,
+    /// Surveys since they have changed.
+    unchanged: u32,
+    /// Surveys that were postponed in a row.
+    postponed: u32,
+    /// The compaction boundary when deletes were last taken out of the way of reads.
+    boundary: i64,
 }
 
 impl Reclaimer {
-    /// Frees space in a store that refuses puts. All compacted history is dropped, even what is otherwise kept for open watches. See
-    /// [`Self::reclaim`].
-    pub fn reclaim_in_full(&self, db: &DB, boundary: &Boundary) -> bool {
-        let value = boundary.get();
-        let gone = boundary.let_go(value);
-        if let Err(why) = &gone {
-            tracing::warn!(why = why.0, "a full store could not drop compacted history; will try again");
+    /// Begins without work.
+    pub fn new(db: Arc<DB>, boundary: Arc<Boundary>) -> Self {
+        Self {
+            floor: boundary.floor(),
+            db,
+            boundary,
+            passes: Passes::default(),
+            jobs: Vec::new(),
+            dead: Vec::new(),
+            survey: Survey::default(),
+            all_keys: None,
+            worked: Duration::ZERO,
+            retry: None,
+            pause: RETRY_MIN,
+            lacks_room: false,
         }
-        self.reclaim(db, gone.is_ok().then_some(value))
     }
 
-    /// Frees space in `db`. `full` is set if puts are refused: to the compaction boundary, which is the floor as well. Blocks on the disk.
-    /// Returns whether files were rewritten.
-    pub fn reclaim(&self, db: &DB, full: Option<i64>) -> bool {
-        if std::mem::replace(&mut self.state.lock().under_way, true) {
-            return false;
+    /// Looks for work. Returns whether a pass over the history has ended. Blocks on the disk.
+    ///
+    /// # Errors
+    /// Memory cannot be written to files, or the files cannot be listed.
+    pub fn look(&mut self, need: Need, regions: Option<&Regions>, now: Instant) -> Result<bool, Failure> {
+        let floor_rose = std::mem::replace(&mut self.floor, self.boundary.floor()) < self.floor;
+        let known = self.dead.len();
+        let takes_all = self.takes_all_keys(need.want, floor_rose, now);
+        // At the quota too: in files, rows take less space, because overwritten values are left out.
+        if takes_all || need.is_at_quota && self.is_idle() {
+            write_down(&self.db, &FAMILIES)?;
         }
-        let made = write_down(db).and_then(|()| match full {
-            Some(boundary) if self.is_worth_it(db, boundary) => self.rewrite(db, boundary).map(|()| true),
-            _ => Ok(false),
-        });
-        self.state.lock().under_way = false;
-        made.unwrap_or_else(|error| {
-            tracing::warn!(%error, "no space was freed in a full store; will try again");
-            false
-        })
-    }
-
-    fn is_worth_it(&self, db: &DB, boundary: i64) -> bool {
-        let (seen, now) = (Some((boundary, db.latest_sequence_number())), Instant::now());
-        let mut state = self.state.lock();
-        let compacted = state.seen.is_none_or(|(before, _)| before != boundary);
-        let is_worth_it = compacted || (state.seen != seen && state.next.is_none_or(|next| next <= now));
-        if is_worth_it {
-            state.seen = seen;
+        if takes_all {
+            (self.all_keys, self.worked) = (Some((now, self.db.latest_sequence_number())), Duration::ZERO);
+            self.dead.extend(FAMILIES.map(|cf| DataRange { cf, start: Vec::new(), end: Vec::new() }));
         }
-        is_worth_it
-    }
-
-    /// Lets the next rewrite begin without a rest, because deletes wait for it.
-    fn end_rest(&self) {
-        self.state.lock().next = None;
-    }
-
-    /// Ends a rewrite in progress after its current slice.
-    pub fn stop(&self) {
-        self.stopped.store(true, Ordering::Relaxed);
-    }
-
-    fn rewrite(&self, db: &DB, boundary: i64) -> Result<(), braid_rows::Error> {
-        let began = Instant::now();
-        let mut has_room = true;
-        for name in FAMILIES {
-            match rewrite(db, name, boundary, &mut |_| !self.stopped.load(Ordering::Relaxed))? {
-                End::Through => {}
-                End::NoRoom => has_room = false,
-                End::Stopped => return Ok(()),
+        let mut littered = None;
+        // With each new floor, so that a pass that begins now covers the deletes below it.
+        let is_due = floor_rose || self.survey.last.is_none_or(|last| now >= last + SURVEY);
+        if let Some(regions) = regions.filter(|_| is_due && self.db.disk().is_some()) {
+            self.survey.last = Some(now);
+            let busy_percent = regions.shared().busy_percent_max.swap(0, Ordering::Relaxed);
+            if floor_rose || !self.survey.postpones(busy_percent, need.want) {
+                self.survey_regions(regions)?;
             }
+            littered = self.in_the_way_of_reads(regions)?;
         }
-        let mut state = self.state.lock();
-        state.next = Some(Instant::now() + (began.elapsed() * REST).max(REST_MIN));
-        if !has_room {
-            // Files that were left as they are may fit later, even if nothing is written until then.
-            state.seen = Some((boundary, 0));
+
+        let is_retry = self.retry.is_none_or(|retry| retry <= now);
+        let has_leftovers = self.jobs.is_empty() && !self.dead.is_empty();
+        if is_retry && (has_leftovers || self.passes.has_leftovers()) {
+            (self.retry, self.pause) = (Some(now + self.pause), RETRY_MAX.min(self.pause * 2));
         }
+        if self.dead.len() > known || is_retry && has_leftovers {
+            // Jobs are made anew, so that no range is in two of them.
+            self.dead.extend(self.jobs.drain(..).map(|job| job.range));
+            self.jobs = ranges::jobs(&self.db, &self.dead, need.want >= Want::WasFull)?;
+            self.dead.clear();
+        }
+        self.jobs.extend(littered);
+        self.passes.look(&self.db, &self.boundary, need, is_retry)
+    }
+
+    /// Whether there is nothing to rewrite now.
+    pub fn is_idle(&self) -> bool {
+        self.jobs.is_empty() && self.passes.next_dead_bytes().is_none()
+    }
+
+    /// Whether reads wait for the next rewrite.
+    pub fn reads_wait(&self) -> bool {
+        self.jobs.last().is_some_and(Job::is_for_reads)
+    }
+
+    /// Makes the rewrite that frees the most, and returns how long it took.
+    ///
+    /// # Errors
+    /// The files cannot be read or written.
+    pub fn step(&mut self, want: Want) -> Result<Duration, Failure> {
+        let Some(files) = self.db.disk() else { return Ok(Duration::ZERO) };
+        let (begun, floor, of_pass) = (Instant::now(), self.boundary.floor(), self.passes.next_dead_bytes());
+        let (outcome, frees) = match self.jobs.pop_if(|job| Some(job.dead_bytes) >= of_pass) {
+            Some(job) => {
+                let outcome = rewrite::through_levels(files, &job.range, floor)?;
+                if outcome == Outcome::NoRoom {
+                    self.dead.push(job.range);
+                }
+                (outcome, job.dead_bytes > 0)
+            }
+            None => match self.passes.take_file() {
+                Some(file) => (rewrite::in_place(files, &file, floor)?, true),
+                None => return Ok(Duration::ZERO),
+            },
+        };
+        match outcome {
+            Outcome::Done => (self.retry, self.pause, self.lacks_room) = (None, RETRY_MIN, false),
+            // Only if nothing else has fitted in several tries. Otherwise that may make the room.
+            Outcome::NoRoom if frees && self.pause >= RETRY_MAX / 2 => {
+                if !std::mem::replace(&mut self.lacks_room, true) {
+                    tracing::warn!(
+                        "the disk has no room to rewrite files with dead data: remove other files, or enlarge it"
+                    );
+                }
+                if want == Want::Stuck {
+                    braid_host::ask_for_reserve();
+                }
+            }
+            Outcome::NoRoom | Outcome::Taken => {}
+        }
+        self.worked += begun.elapsed();
+        Ok(begun.elapsed())
+    }
+
+    /// Whether all keys are due. That is much work for the disk, so it is repeated only if something has changed: at once after a compaction
+    /// of revisions, which may have been made for this purpose, otherwise after a rest.
+    fn takes_all_keys(&self, want: Want, floor_rose: bool, now: Instant) -> bool {
+        let rest = match want {
+            Want::Nothing | Want::Short => return false,
+            Want::WasFull => return floor_rose,
+            Want::Full => FULL_REST_MIN.max(self.worked * (1 + FULL_REST)),
+            Want::Stuck => RETRY_MIN,
+        };
+        let has_changed = |(at, writes)| now >= at + rest && writes != self.db.latest_sequence_number();
+        floor_rose || self.jobs.is_empty() && self.all_keys.is_none_or(has_changed)
+    }
+
+    /// Finds the ranges of replicas that have left, and of regions whose deletes are compacted.
+    fn survey_regions(&mut self, regions: &Regions) -> Result<(), Failure> {
+        let (mut held, mut deleted) = (Vec::new(), Vec::new());
+        for region in regions.all() {
+            let ranges = data_ranges(&region.handle().region());
+            if region.data().take_compacted_deletes() {
+                deleted.extend_from_slice(&ranges);
+            }
+            held.extend(ranges);
+        }
+        let gaps = [LATEST, HISTORY, EVENTS].map(|family| ranges::gaps(&held, family)).concat();
+        let has_moved = std::mem::replace(&mut self.survey.gaps, gaps) != self.survey.gaps;
+        let unchanged = if has_moved { 0 } else { self.survey.unchanged + 1 };
+        self.survey.unchanged = unchanged;
+        if has_moved || !deleted.is_empty() {
+            write_down(&self.db, &FAMILIES)?;
+        }
+        let bytes = |range: &DataRange| ranges::bytes(&self.db, range);
+        // A reader's snapshot may have kept the rows, or their delete may have come later.
+        let is_due = has_moved || unchanged.is_power_of_two() || unchanged.is_multiple_of(SKIPPED_MAX);
+        if is_due && self.survey.gaps.iter().map(bytes).sum::<u64>() >= DEAD_BYTES_MIN {
+            self.dead.extend_from_slice(&self.survey.gaps);
+        }
+        self.passes.count_deleted(deleted.iter().filter(|range| range.cf == HISTORY).map(bytes).sum());
+        self.dead.extend(deleted.into_iter().filter(|range| range.cf == LATEST));
         Ok(())
     }
+
+    /// The job that takes deleted keys out of the way of reads, if one has stumbled over them or revisions were compacted.
+    fn in_the_way_of_reads(&mut self, regions: &Regions) -> Result<Option<Job>, Failure> {
+        let shared = regions.shared();
+        if !shared.space.admission().compactions {
+            return Ok(None);
+        }
+        let is_compacted = std::mem::replace(&mut self.survey.boundary, self.boundary.get()) < self.survey.boundary;
+        let stumbles = shared.reads_stumble.swap(false, Ordering::Relaxed);
+        Ok(if stumbles || is_compacted { ranges::most_littered(&self.db)? } else { None })
+    }
 }
 
-/// Writes what is in memory to files.
-fn write_down(db: &DB) -> Result<(), braid_rows::Error> {
-    db.spill()?;
-    for name in FAMILIES {
-        let family = db.cf_handle(name).expect("a family of the engine");
-        let bytes = db.property_int_value_cf(family, BYTES_IN_MEMORY)?.unwrap_or(0);
-        // After a flush that has failed, RocksDB takes no writes until it succeeds.
-        let fits = free_bytes(db.path()).is_none_or(|free| free > bytes);
-        if fits && db.property_int_value_cf(family, ROWS_IN_MEMORY)?.is_some_and(|rows| rows > 0) {
-            db.flush_cf(family)?;
-        }
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
-    use braid_proto::pb::store_stats::Full;
-    use braid_proto::pb::{region_request, region_response};
-    use braid_scripts::dice::Dice;
-
-    use super::*;
-    use crate::engine::{Boundary, EngineOptions, Memtables, column_families};
-    use crate::space::{Space, SpaceLimits};
-    use crate::test_store::TestStore;
-
-    const LIMIT: Duration = Duration::from_secs(60);
-
-    /// Bytes that cannot be compressed.
-    fn noise(bytes: usize) -> Vec<u8> {
-        Dice::new(1).bytes(bytes)
-    }
-
-    #[test]
-    fn what_was_deleted_gives_its_bytes_back_though_nothing_more_is_written() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let mut options = braid_rows::Options::default();
-        options.create_if_missing(true);
-        options.create_missing_column_families(true);
-        let engine = EngineOptions { block_cache_bytes: 4 << 20, memtable_bytes: 1 << 20 };
-        let families = column_families(&engine, &Boundary::default());
-        let db = DB::open_cf_descriptors(&options, dir.path(), families).expect("a database");
-        let (memtables, reclaimer) = (Memtables::default(), Reclaimer::default());
-        let files = || db.live_files().expect("readable").iter().map(|file| file.size as u64).sum::<u64>();
-        assert_eq!(memtables.bytes(&db), 0, "empty memtables have no data, though they take memory");
-        let latest = db.cf_handle(LATEST).expect("a family");
-        let value = noise(100 << 10);
-        for n in 0..4u8 {
-            db.put_cf(latest, [n], &value).expect("written");
-        }
-        let held = memtables.bytes(&db);
-        assert!((400 << 10..600 << 10).contains(&held), "{held} bytes for four times 100 KiB");
-        assert!(!reclaimer.reclaim(&db, None), "only memory is in the way");
-        assert_eq!(memtables.bytes(&db), 0, "it is in files now");
-        assert!(files() >= 400 << 10);
-
-        assert!(reclaimer.reclaim(&db, Some(0)));
-        for n in 0..3u8 {
-            db.delete_cf(latest, [n]).expect("written");
-        }
-        assert!(!reclaimer.reclaim(&db, Some(0)), "it rests");
-        reclaimer.state.lock().next = None;
-        assert!(reclaimer.reclaim(&db, Some(0)));
-        assert!(files() < 150 << 10, "{} bytes for one value", files());
-        assert!(reclaimer.reclaim(&db, Some(7)), "history below @7 may go now, and nobody waits for that");
-        reclaimer.state.lock().next = None;
-        assert!(!reclaimer.reclaim(&db, Some(7)), "nothing has changed");
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_full_quota_is_left_by_a_delete_and_a_compaction_of_its_revision() {
-        let store = TestStore::open(1);
-        let dir = tempfile::tempdir().expect("a folder");
-        let space = Space::new(dir.path().into(), SpaceLimits { quota_bytes: 4 << 20, free_bytes_min: 0 });
-        let (reclaimer, db, boundary) = (Reclaimer::default(), store.host.db(), &store.shared.boundary);
-        // As the heartbeat does.
-        let look = || {
-            space.refresh(space.measure(&store.host));
-            if space.is_short() {
-                match space.full() {
-                    Full::Quota => reclaimer.reclaim_in_full(&db, boundary),
-                    _ => reclaimer.reclaim(&db, None),
-                };
-            }
-            space.takes_puts()
-        };
-        let value = noise(256 << 10);
-        let put = async |key: usize| {
-            let put = PutRequest { key: format!("k{key}").into(), value: value.clone().into(), ..Default::default() };
-            let answer = store.call(1, region_request::Op::Put(put)).await;
-            matches!(answer.result, Some(region_response::Result::Put(_)))
-        };
-        let begun = Instant::now();
-        while !put(0).await {
-            assert!(begun.elapsed() < LIMIT, "it does not lead");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        for _ in 0..2 {
-            let mut puts = 0;
-            while look() {
-                assert!(put(puts).await && puts < 100);
-                puts += 1;
-            }
-            assert!(puts > 8, "full after {puts} puts");
-            // One by one, because a region reads no more than some megabytes for one request.
-            let mut revision = 0;
-            for key in 0..puts {
-                let delete = DeleteRangeRequest { key: format!("k{key}").into(), ..Default::default() };
-                let deleted = store.call(1, region_request::Op::DeleteRange(delete)).await.result;
-                let Some(region_response::Result::DeleteRange(deleted)) = deleted else { panic!("{deleted:?}") };
-                revision = deleted.header.expect("a header").revision;
-            }
-            assert!(boundary.announce(revision));
-            let looks = (0..10).take_while(|_| !look()).count();
-            assert!(looks < 3, "puts are refused after {looks} looks");
-        }
-        store.close().await;
+impl Survey {
+    fn postpones(&mut self, busy_percent: u32, want: Want) -> bool {
+        let postpones = busy_percent >= SATURATED_PERCENT && want == Want::Nothing && self.postponed < POSTPONED_MAX;
+        self.postponed = if postpones { self.postponed + 1 } else { 0 };
+        postpones
     }
 }

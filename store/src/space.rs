@@ -1,4 +1,4 @@
-//! What a store has room for. Its quota and the disk's free space are checked once a second, and while entries are applied (`applying`).
+//! What a store has room for. Its quota and the disk's free space are checked once a second (`keep`), and while entries are applied (`applying`).
 //! The result is one value, [`Admission`], which says what the store accepts.
 //!
 //! A region refuses puts with etcd's no-space error unless its leader and a majority of its voters have room. Reads and deletes continue.
@@ -30,15 +30,21 @@ use braid_host::{Allowance, Host, PeerHandle};
 use braid_proto::etcd::EMPTY_BYTES;
 use braid_proto::pb::Shortage;
 use braid_proto::pb::store_stats::Full;
+use braid_rows::DB;
 use braid_world::world::{self, DiskBytes};
 use parking_lot::Mutex;
+use rocksdb::properties::LIVE_SST_FILES_SIZE;
 
-use crate::compaction::rewriting_bytes;
-use crate::engine::Memtables;
+use crate::engine::{ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS, Memtables};
+use crate::reclaim::rewriting_bytes;
 
 mod applying;
 mod headroom;
-pub use headroom::{headroom, let_compact};
+mod keep;
+pub use keep::keep;
+
+/// The column families of regions' data.
+const FAMILIES: [&str; 6] = [LATEST, HISTORY, EVENTS, LOCKS, LEASES, ATTACHED];
 
 /// Puts are refused if the disk has fewer free bytes than this, in addition to what compactions need.
 const FREE_BYTES_MIN: u64 = 256 << 20;
@@ -47,7 +53,7 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 const LOG_SHARE: u64 = 20;
 const LOG_BYTES_MAX: u64 = 16 << 30;
 /// With this many free bytes, compactions have room in any case.
-const FREE_BYTES_PLENTY: u64 = 8 << 30;
+pub const FREE_BYTES_PLENTY: u64 = 8 << 30;
 /// Free bytes that a rewrite of files leaves to everything else. Less than deletes leave, because it is what lets them go on.
 pub const FREE_BYTES_KEPT: u64 = FREE_BYTES_MIN / 32 * 3;
 
@@ -100,6 +106,8 @@ pub struct Space {
     /// The data as last measured.
     size: Mutex<DataSize>,
     applying: applying::State,
+    /// [`DataSize::headroom`] when the files were last listed.
+    headroom: AtomicU64,
     used: AtomicU64,
     available: AtomicU64,
     capacity: AtomicU64,
@@ -117,6 +125,7 @@ impl Space {
             memtables: Memtables::default(),
             size: Mutex::default(),
             applying: applying::State::default(),
+            headroom: AtomicU64::new(0),
             used: AtomicU64::new(0),
             available: AtomicU64::new(u64::MAX),
             capacity: AtomicU64::new(0),
@@ -147,6 +156,14 @@ impl Space {
     /// Passes all later measurements on to `host`.
     pub fn attach(&self, host: &Host) {
         _ = self.support.set(Arc::clone(host.support()));
+        self.list_files(&host.db());
+    }
+
+    /// Finds the headroom, and returns the number of files. With thousands of them, this takes too long for a thread that serves requests.
+    fn list_files(&self, db: &DB) -> usize {
+        let files = db.live_files().unwrap_or_default();
+        self.headroom.store(headroom::headroom(&files), Ordering::Relaxed);
+        files.len()
     }
 
     /// What the region of `peer` has no room for while it is led here. Takes no lock while all stores have room.
@@ -169,11 +186,12 @@ impl Space {
 
     /// The size of the data of `host`. The raft log has limits of its own.
     pub fn measure(&self, host: &Host) -> DataSize {
-        let files = host.db().live_files().unwrap_or_default();
+        let db = host.db();
+        let bytes = |family| db.property_int_value_cf(db.cf_handle(family)?, LIVE_SST_FILES_SIZE.as_str()).ok()?;
         DataSize {
-            files: files.iter().map(|file| file.size as u64).sum(),
-            memory: self.memtables.bytes(&host.db()),
-            headroom: headroom(&files),
+            files: FAMILIES.into_iter().filter_map(bytes).sum(),
+            memory: self.memtables.bytes(&db),
+            headroom: self.headroom.load(Ordering::Relaxed),
             rewriting: rewriting_bytes(),
         }
     }

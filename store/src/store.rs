@@ -31,12 +31,11 @@ use crate::heartbeat::{CpuMeter, Heartbeat, Times, Unled};
 use crate::machine::Machine;
 use crate::multi;
 use crate::orders::Orders;
-use crate::reclaim;
 use crate::region::{Busy, Ended, Shared, StoreRounds, Unrest, renew};
 use crate::regions::Regions;
 use crate::reports::Reports;
 use crate::service::{LocalRegions, RegionStoreService};
-use crate::space::{Space, SpaceLimits};
+use crate::space::{self, Space, SpaceLimits};
 use crate::vitals::VitalsMeter;
 use crate::watch::{self, Following, Publisher, RegionWatchService};
 use braid_world::world;
@@ -67,6 +66,8 @@ pub struct StoreConfig {
     pub record_cache_bytes: usize,
     /// RocksDB memtable size in bytes.
     pub memtable_bytes: usize,
+    /// The size up to which memtables grow with the data.
+    pub memtable_bytes_max: usize,
     /// Files that the database may keep open beyond its usual share of the process's limit. The caller has reserved them.
     pub more_open_files: u64,
     /// Bytes of raft log after which old files are purged.
@@ -160,15 +161,10 @@ impl Store {
         cluster.add_local(config.store_id, Arc::clone(&local) as Arc<dyn RegionService>);
         let news = Arc::new(Notify::new());
         let compaction = Arc::new(start_compaction(config.store_id, &host, &shared, Arc::clone(&news))?);
+        compaction.serve(&regions);
         let (stop, stopped) = signal::channel(false);
         let flow = tokio::spawn(flow::run(Arc::clone(&host), Arc::clone(&shared.flow), stopped.clone()));
-        let disk_check = tokio::spawn(reclaim::keep(Arc::clone(&host), Arc::clone(&shared), stopped.clone()));
-        let sweep = tokio::spawn(reclaim::sweep(
-            Arc::clone(&host),
-            Arc::clone(&regions),
-            rewrite_delay(config.store_id),
-            stopped.clone(),
-        ));
+        let disk_check = tokio::spawn(space::keep(Arc::clone(&host), Arc::clone(&shared), stopped.clone()));
         tokio::spawn(renew::missed(Arc::downgrade(&host), Arc::clone(&shared), stopped.clone()));
         let fitness =
             tokio::spawn(fitness::run(Arc::clone(&host), Arc::clone(&shared), Arc::clone(&placement), stopped.clone()));
@@ -186,7 +182,6 @@ impl Store {
             placement: Arc::clone(&placement),
             addresses,
             reports: Reports::default(),
-            reclaimer: Arc::default(),
             beats: 0,
             unled: Unled::default(),
             times: Times::default(),
@@ -197,7 +192,8 @@ impl Store {
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
         let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
-        let mut tasks = vec![heartbeat, ticker, rounds, flow, disk_check, sweep, fitness, counts, wait];
+        let mut tasks = vec![heartbeat, ticker, rounds, flow, disk_check, fitness, counts, wait];
+        tasks.push(follow_data(&config, &host, Arc::clone(&space), stopped.clone()));
         if config.snapshot_bytes_per_second.is_none() {
             tasks.push(tokio::spawn(crate::copy_rate::run(Arc::clone(&host), stopped)));
         }
@@ -365,17 +361,23 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
     })
 }
 
-/// How long a store lets others rewrite their files first.
-fn rewrite_delay(store: StoreId) -> Duration {
-    COMPACTION_STAGGER * (store.0 % COMPACTION_TURNS) as u32
-}
-
-/// Starts the thread that drops history. It notifies `news` when a pass has ended.
+/// Starts the thread that frees disk space. It notifies `news` when a pass has ended.
 fn start_compaction(store: StoreId, host: &Host, shared: &Shared, news: Arc<Notify>) -> Result<Compaction, OpenError> {
-    let delay = rewrite_delay(store);
+    let delay = COMPACTION_STAGGER * (store.0 % COMPACTION_TURNS) as u32;
     let grace = world::span(compaction::grace(elections::current()));
     let started = Compaction::start(host.db(), Arc::clone(&shared.boundary), grace, delay, move || news.notify_one());
     started.map_err(OpenError::Thread)
+}
+
+/// Starts the task that adapts RocksDB's settings to the size of the data.
+fn follow_data(config: &StoreConfig, host: &Host, space: Arc<Space>, stop: signal::Receiver<bool>) -> JoinHandle<()> {
+    let memory = engine::shape::Memory {
+        block_cache: config.block_cache_bytes as u64,
+        record_cache: config.record_cache_bytes as u64,
+        memtable: config.memtable_bytes as u64,
+        memtable_max: config.memtable_bytes_max as u64,
+    };
+    tokio::spawn(engine::shape::follow(host.db(), memory, move || space.sizes().1, stop))
 }
 
 fn host_config(config: &StoreConfig) -> HostConfig {

@@ -56,6 +56,24 @@ fn a_delete_of_more_than_is_free_ends_after_its_compaction() {
 }
 
 #[test]
+fn the_reserve_for_a_start_is_released_if_deleted_keys_cannot_be_freed_otherwise() {
+    with_server(150, |disk, data, server, etcdctl| {
+        let reserve = || data.join("RESERVE").metadata().map_or(0, |file| file.len() >> 20);
+        wait_for("the reserve", || (reserve() == 160).then_some(()));
+        disk.fill(30 << 20).expect("filled");
+        wait_for("its release", || (reserve() < 160).then_some(()));
+        // The filler takes most of that too.
+        disk.fill(52 << 20).expect("filled again");
+        succeed(server, etcdctl, &["del", "k/", "--prefix"], b"");
+        let revision = etcdctl.json(&["get", "other"])["header"]["revision"].to_string();
+        etcdctl.lines(&["compaction", &revision]);
+        wait_for("the space of the keys", || {
+            (etcdctl.json(&["endpoint", "status"])[0]["Status"]["dbSize"].as_u64()? < 50 << 20).then_some(())
+        });
+    });
+}
+
+#[test]
 fn without_a_free_byte_a_server_goes_on_and_starts_again() {
     with_server(20, |disk, data, server, etcdctl| {
         let reserve = || data.join("RESERVE").metadata().map_or(0, |file| file.len() >> 20);

@@ -84,7 +84,7 @@ mod worker;
 pub use braid_rows::writes_wait_for_space;
 pub use change::{ChangeRefused, Changed, PeerChange, votes_new, votes_old};
 pub use damage::{end_damaged, is_damage, let_start_again, may_start_again, note_damage, start_again};
-pub use data_loss::{ASIDE, goes_on_without};
+pub use data_loss::{ASIDE, LOST, goes_on_without};
 pub use error::OpenError;
 pub use force::{LEAP, has_leapt};
 pub use handle::{Burst, PROPOSAL_BYTES_MAX, PeerHandle, Transferred};
@@ -95,7 +95,7 @@ pub use merge::Frozen;
 pub use pace::Pace;
 pub use reads::Confirmed;
 pub use recover::{StoppedFolder, begin_use, is_used, owner};
-pub use room::{Allowance, Claim, Room};
+pub use room::{Allowance, Claim, Room, ask_for_reserve, take_reserve_request};
 pub use split::SplitSpec;
 
 /// The meaning of the entries of a host's regions. One value serves all regions of a host.
@@ -135,6 +135,12 @@ pub trait StateMachine: Send + Sync + 'static {
     fn started(&self, db: &DB, last: Option<u64>, incarnation: u64) -> Result<(), String> {
         _ = (db, last, incarnation);
         Ok(())
+    }
+
+    /// Entries with this data, of any regions, will probably be applied next, and reads wait for the disk. Brings what they need into the
+    /// caches, and changes nothing. Called on an apply thread.
+    fn read_ahead(&self, db: &DB, entries: &[&Bytes]) {
+        _ = (db, entries);
     }
 
     /// What a receiver of a raft snapshot must know about all data of this host; 0 if nothing. Requested after the files are written, so

@@ -5,9 +5,23 @@
 //! for each of them alone.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use braid_proto::pb::Shortage;
 use parking_lot::Mutex;
+
+/// See [`ask_for_reserve`].
+static RESERVE_IS_WANTED: AtomicBool = AtomicBool::new(false);
+
+/// Asks for the disk space that this process holds back for its next start, because without it no more can be freed.
+pub fn ask_for_reserve() {
+    RESERVE_IS_WANTED.store(true, Ordering::Relaxed);
+}
+
+/// Whether [`ask_for_reserve`] was called since the last time.
+pub fn take_reserve_request() -> bool {
+    RESERVE_IS_WANTED.swap(false, Ordering::Relaxed)
+}
 
 /// What a disk has room for, as last measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

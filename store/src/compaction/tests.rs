@@ -9,24 +9,10 @@ use braid_scripts::dice::Dice;
 use tempfile::TempDir;
 
 use super::*;
-use crate::engine::{Ahead, EngineOptions, Page, RegionData, Unread, column_families};
+use crate::engine::{Ahead, EVENTS, EngineOptions, HISTORY, Page, RegionData, Unread, column_families};
 
 const LIMIT: Duration = Duration::from_secs(20);
 const MB: u64 = 1 << 20;
-
-#[test]
-fn a_pass_is_worth_it_when_a_quarter_may_go_and_that_is_not_little() {
-    assert!(!is_worth_it(200 * MB, 0, 0, 1_000), "nothing is compacted");
-    assert!(!is_worth_it(200 * MB, 0, 249, 1_000));
-    assert!(is_worth_it(200 * MB, 0, 250, 1_000));
-    assert!(!is_worth_it(127 * MB, 0, 250, 1_000), "less than 32 MiB");
-    assert!(is_worth_it(128 * MB, 0, 250, 1_000));
-    assert!(!is_worth_it(200 * MB, 500, 500, 1_000), "done before");
-    assert!(!is_worth_it(200 * MB, 500, 600, 1_000));
-    assert!(is_worth_it(200 * MB, 500, 625, 1_000));
-    assert!(is_worth_it(200 * MB, 0, 250, 0), "an idle store may know a boundary and nothing newer");
-    assert!(is_worth_it(u64::MAX, 0, i64::MAX, i64::MAX));
-}
 
 #[test]
 fn events_are_kept_for_longer_than_an_election_may_take() {
@@ -158,15 +144,6 @@ fn what_is_deleted_is_free_once_that_revision_is_compacted() {
     scene.compaction.look(ClusterRevisions { compacted: newest, drop_below: 0, newest });
     scene.passes.recv_timeout(LIMIT).expect("a pass");
     assert!(files() < MB, "{} bytes are left", files());
-}
-
-#[test]
-fn deletes_call_for_a_pass_over_live_records_when_they_are_a_quarter_and_not_little() {
-    assert!(!is_littered(0, 0));
-    assert!(!is_littered(100 * MB, 31 * MB));
-    assert!(is_littered(100 * MB, 32 * MB));
-    assert!(!is_littered(200 * MB, 49 * MB));
-    assert!(is_littered(200 * MB, 50 * MB));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The compaction boundary of a store: the revision below which history may be gone.
 //!
 //! ```text
-//!  announce(C) ──► value = C       let_go(C) ──► row in `events`, synced ──► floor = C ──► filters of compactions that
-//!                    ▲                                                          ▲            begin from now on
+//!  announce(C) ──► value = C       let_go(C) ──► row in `events`, synced ──► floor = C ──► filters of compactions
+//!                    ▲                                                          ▲
 //!  reader:  read rows at R ... then, R < value? refused                         │
 //!  watch:   read events after F ... then ───────────────────────────────────────┘  F + 1 < floor? some may be gone
 //! ```
@@ -45,8 +45,6 @@ pub struct Boundary {
     /// Rows of live records that the store's regions have written since the start: see `size`. This has nothing to do with the boundary,
     /// but all regions of a store share this struct.
     written: AtomicU64,
-    /// Bytes of live records deleted since the start. Here for the same reason.
-    deleted: AtomicU64,
     /// The series of stored counts that are valid. Here for the same reason.
     pub(super) series: OnceLock<u64>,
     /// See [`Self::hold_compactions`].
@@ -83,16 +81,6 @@ impl Boundary {
     /// Rows of live records that the store's regions have written since the start.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
-    }
-
-    /// Counts live records of `bytes` in total that a region has deleted.
-    pub(super) fn deleted(&self, bytes: u64) {
-        self.deleted.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// Bytes of live records deleted since the start, in all regions of the store.
-    pub fn deleted_bytes(&self) -> u64 {
-        self.deleted.load(Ordering::Relaxed)
     }
 
     /// Called before the database is opened on a disk that may lack the space for compactions. None starts by itself until the space has

@@ -73,7 +73,7 @@ impl CompactionFilterFactory for Filters {
     type Filter = Filter;
 
     fn create(&mut self, _: CompactionFilterContext) -> Filter {
-        Filter { floor: self.floor.load(Ordering::SeqCst), family: self.family, dropped: 0 }
+        Filter { floor: Arc::clone(&self.floor), family: self.family, dropped: 0 }
     }
 
     fn name(&self) -> &CStr {
@@ -83,14 +83,15 @@ impl CompactionFilterFactory for Filters {
 
 /// Drops history below the floor, in one compaction.
 pub(super) struct Filter {
-    floor: i64,
+    /// Read for each row, so that a compaction that is in progress when the floor rises begins no more files by the old one.
+    floor: Arc<AtomicI64>,
     family: &'static str,
     dropped: u64,
 }
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _: u32, key: &[u8], value: &[u8]) -> Decision {
-        match fate(self.family, key, value, self.floor) {
+        match fate(self.family, key, value, self.floor.load(Ordering::SeqCst)) {
             Fate::Stays => Decision::Keep,
             Fate::Shrinks(left) => change_to(left),
             Fate::Goes => {

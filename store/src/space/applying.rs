@@ -11,7 +11,7 @@ use braid_rows::DB;
 use braid_world::world;
 
 use super::{DataSize, Space};
-use crate::compaction::rewriting_bytes;
+use crate::reclaim::rewriting_bytes;
 
 /// Bytes that are applied between two measurements.
 const MEASURE_BYTES: u64 = 4 << 20;

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use braid_rows::{DB, LiveFile};
 
-use crate::engine::{ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS};
+use super::FAMILIES;
 
 /// Each level is this many times as large as the one above. So a file overlaps about as many in the next level.
 const LEVEL_RATIO: u64 = 10;
@@ -49,12 +49,13 @@ pub fn let_compact(db: &DB, may: bool) -> Result<(), braid_rows::Error> {
     let setting = [("disable_auto_compactions", if may { "false" } else { "true" })];
     let tell = |family| db.set_options_cf(db.cf_handle(family).expect("a family of the engine"), &setting);
     // For all of them, even if one fails: on a full disk a setting takes effect although it cannot be stored.
-    [LATEST, HISTORY, EVENTS, LOCKS, LEASES, ATTACHED].map(tell).into_iter().collect()
+    FAMILIES.map(tell).into_iter().collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::{HISTORY, LATEST};
 
     const MIB: u64 = 1 << 20;
 

@@ -1,7 +1,8 @@
 //! A file that holds disk space back for the day when other programs fill the disk.
 //!
 //! It is made once the disk begins to run short. When even deletes have no room, a part of it is released, so that the process can delete
-//! and move replicas away. Whatever has filled the disk may take that too, so the rest is released only for a start.
+//! and move replicas away. Whatever has filled the disk may take that too, so the rest is kept for a start. Most of it is also released
+//! if deleted data cannot be freed without it.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -76,7 +77,8 @@ pub fn release_for_start(dir: &Path) -> io::Result<()> {
 fn adjust(dir: &Path, was_full: bool) -> io::Result<bool> {
     let disk = world::disk(dir)?;
     let is_full = disk.available < RELEASE_BELOW_BYTES || braid_host::writes_wait_for_space();
-    resize(dir, wanted(size(dir), disk, is_full))?;
+    let kept = if braid_host::take_reserve_request() { START_BYTES } else { u64::MAX };
+    resize(dir, wanted(size(dir), disk, is_full).min(kept))?;
     if is_full && !was_full {
         report_full(dir);
     }

@@ -3,30 +3,23 @@
 //! 1. Check the disk, even if placement cannot be reached.
 //! 2. Let RocksDB start compactions by itself only as long as there is room for them beside the raft log.
 //! 3. Keep the write buffer small compared with the free space.
-//! 4. On a full disk, reclaim what deletes and compactions of revisions have freed. Do the same in a store that was full a moment ago, for
-//!    whatever reason: as long as it keeps what was compacted, it is full again after a few puts. (While its quota is used up, the
-//!    heartbeat does this.)
+//! 4. List the files for the headroom if they have changed: on another thread, and the less often the more there are.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::Host;
-use braid_proto::pb::Shortage;
-use braid_proto::pb::store_stats::Full;
+use braid_world::world;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::Reclaimer;
-use super::deletes::Deletes;
-use crate::compaction::GRACE;
-use crate::engine::level0;
+use super::headroom::let_compact;
 use crate::region::Shared;
-use crate::space::let_compact;
-use braid_world::world;
 
 /// Time between two checks of the disk.
 const LOOK: Duration = Duration::from_secs(1);
+/// Time between two listings, for each file. The headroom of a small store follows its size, but that of a large one hardly changes.
+const LISTING_PAUSE: Duration = Duration::from_millis(5);
 
 /// The write buffer takes at most one part in so many of the free space, which does not show what a spill will write.
 const BUFFER_SHARE: u64 = 64;
@@ -34,38 +27,32 @@ const BUFFER_BYTES_MIN: usize = 64 << 10;
 
 /// Checks the disk until `stop` is set.
 pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
-    let reclaimer = Arc::new(Reclaimer::default());
     // Whether RocksDB starts compactions by itself, if that is known.
     let mut compacts = (!shared.boundary.compactions_wait()).then_some(true);
-    let mut level0_files = level0::FILES_MIN;
-    let mut full_at: Option<Instant> = None;
-    // The task that frees space, and the boundary for which it last ran.
-    let mut making: Option<JoinHandle<bool>> = None;
-    let mut made_for = 0;
-    let mut deletes = Deletes::default();
+    // Bytes of files at the last listing, and the earliest time for the next one.
+    let (mut listed, mut next_listing) = (0, Instant::now());
     let mut ticks = tokio::time::interval(LOOK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;
-            _ = stop.changed() => {
-                reclaimer.stop();
-                shared.space.stop_waiting();
-                return deletes.end().await;
-            }
+            _ = stop.changed() => return shared.space.stop_waiting(),
             _ = ticks.tick() => {}
         }
         let space = &shared.space;
+        let files = space.measure(&host).files;
+        if files != listed && next_listing <= Instant::now() {
+            let (space, db) = (Arc::clone(space), host.db());
+            // Otherwise the runtime ends.
+            let Ok(count) = world::off_thread(move || space.list_files(&db)).await else { return };
+            (listed, next_listing) = (files, Instant::now() + LISTING_PAUSE * count as u32);
+        }
         space.refresh(space.measure(&host));
         let admission = space.admission();
         host.db().limit_buffer(
             usize::try_from(admission.host.snapshot_bytes / BUFFER_SHARE).unwrap_or(usize::MAX).max(BUFFER_BYTES_MIN),
         );
         let may = admission.compactions;
-        if may {
-            deletes.look(host.db(), &shared);
-            level0::adapt(host.db(), &mut level0_files).await;
-        }
         if compacts != Some(may) {
             let db = host.db();
             match world::off_thread(move || let_compact(&db, may)).await {
@@ -76,20 +63,6 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
                 // The runtime ends.
                 Err(_) => return,
             }
-        }
-        let (full, boundary) = (admission.full, shared.boundary.get());
-        if full != Full::NotFull {
-            full_at = Some(Instant::now());
-        }
-        let was_full = full == Full::NotFull && full_at.is_some_and(|at| at.elapsed() < GRACE);
-        if admission.host.shortage == Shortage::Deletes {
-            reclaimer.end_rest();
-        }
-        let is_idle = making.as_ref().is_none_or(JoinHandle::is_finished);
-        if is_idle && (full == Full::Disk || was_full && made_for < boundary) {
-            made_for = boundary;
-            let (reclaimer, db, boundary) = (Arc::clone(&reclaimer), host.db(), Arc::clone(&shared.boundary));
-            making = Some(world::off_thread(move || reclaimer.reclaim_in_full(&db, &boundary)));
         }
     }
 }

@@ -1,0 +1,284 @@
+//! That dead rows give their space back, and what that costs.
+
+use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use braid_proto::id::RegionId;
+use braid_proto::key::user_key;
+use braid_proto::pb::{Change, TxnEffect, region_request, region_response};
+use braid_rows::{Hindrance, IteratorMode, LiveFile, WriteBatch, briefly};
+use braid_scripts::dice::Dice;
+use braid_store_core::record::put_varint;
+use rocksdb::perf;
+
+use super::*;
+use crate::engine::{EngineOptions, Memtables, StoredKey, column_families};
+use crate::space::{Space, SpaceLimits};
+use crate::test_store::TestStore;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+pub fn file(level: i32, start: &str, end: &str, size: usize) -> LiveFile {
+    LiveFile {
+        column_family_name: HISTORY.to_owned(),
+        name: String::new(),
+        size,
+        level,
+        start_key: Some(start.into()),
+        end_key: Some(end.into()),
+        num_entries: 1,
+        num_deletions: 0,
+    }
+}
+
+pub fn range(start: &str, end: &str) -> DataRange {
+    DataRange { cf: LATEST, start: start.into(), end: end.into() }
+}
+
+/// A database in which RocksDB starts no compaction by itself.
+pub fn open(dir: &tempfile::TempDir) -> (Arc<DB>, Arc<Boundary>) {
+    let mut options = braid_rows::Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    let (engine, boundary) =
+        (EngineOptions { block_cache_bytes: 4 << 20, memtable_bytes: 1 << 20 }, Boundary::default());
+    boundary.hold_compactions();
+    let db = DB::open_cf_descriptors(&options, dir.path(), column_families(&engine, &boundary));
+    let db = Arc::new(db.expect("a database"));
+    boundary.open(&db).expect("readable");
+    (db, Arc::new(boundary))
+}
+
+/// Bytes that cannot be compressed.
+fn noise(bytes: usize) -> Vec<u8> {
+    Dice::new(1).bytes(bytes)
+}
+
+fn wanting(want: Want) -> Need {
+    Need { want, ..Need::default() }
+}
+
+/// Does all that is due at `now`, and returns the number of rewrites.
+fn work(reclaimer: &mut Reclaimer, need: Need, regions: Option<&Regions>, now: Instant) -> usize {
+    let mut step = || {
+        reclaimer.look(need, regions, now).expect("readable");
+        (!reclaimer.is_idle()).then(|| reclaimer.step(need.want).expect("rewritten"))
+    };
+    std::iter::from_fn(&mut step).count()
+}
+
+/// Does what a store with room does after its start. Returns the mebibytes in files.
+fn swept(store: &TestStore) -> u64 {
+    let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(&store.shared.boundary));
+    work(&mut reclaimer, Need::default(), Some(&store.regions), Instant::now());
+    store.host.data_bytes() >> 20
+}
+
+#[test]
+fn a_pass_writes_what_it_keeps_once_while_clients_write() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (db, boundary) = open(&dir);
+    let (history, mut dice) = (db.cf_handle(HISTORY).expect("a family"), Dice::new(1));
+    let mut supersede = |revision: i64| {
+        let mut row = Vec::new();
+        put_varint(&mut row, revision.unsigned_abs());
+        row.extend_from_slice(&[0, 0, 1, 0, 1]);
+        row.extend(dice.bytes(4 << 10));
+        let key = StoredKey::History { key: user_key(&dice.bytes(8)), revision: 1, sub: 0 };
+        db.put_cf(history, key.encode(), row).expect("written");
+    };
+    // Several files in the last level, and several in level 0 that span all of them.
+    db.set_options_cf(history, &[("target_file_size_base", "131072")]).expect("an option");
+    for revision in 1..=600 {
+        supersede(revision);
+        match revision {
+            300 => db.compact_range_cf(history, None::<&[u8]>, None::<&[u8]>),
+            100 | 400 | 500 => db.flush_cf(history).expect("flushed"),
+            _ => {}
+        }
+    }
+    let files = || db.live_files().expect("readable").into_iter().filter(|file| file.column_family_name == HISTORY);
+    assert!(files().count() > 8);
+    boundary.raise(201).expect("written");
+
+    let mut reclaimer = Reclaimer::new(Arc::clone(&db), Arc::clone(&boundary));
+    let (need, mut written) = (Need { is_awaited: true, ..Need::default() }, 0);
+    while !reclaimer.look(need, None, Instant::now()).expect("readable") {
+        let before: Vec<String> = files().map(|file| file.name).collect();
+        supersede(601);
+        reclaimer.step(need.want).expect("rewritten");
+        written += files().filter(|file| !before.contains(&file.name)).map(|file| file.size).sum::<usize>();
+    }
+    let (kept, left) = (400 * (4 << 10), files().map(|file| file.size).sum::<usize>());
+    assert!((kept..kept * 11 / 10).contains(&left), "{left} bytes are left of {kept}");
+    assert_eq!((written, boundary.dropped()), (left, 201));
+}
+
+#[test]
+fn what_was_deleted_gives_its_bytes_back_though_nothing_more_is_written() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let ((db, boundary), memtables) = (open(&dir), Memtables::default());
+    let (mut reclaimer, begun) = (Reclaimer::new(Arc::clone(&db), Arc::clone(&boundary)), Instant::now());
+    let mut rewrites = |need, minutes: u32| work(&mut reclaimer, need, None, begun + LIMIT * minutes) > 0;
+    let files = || db.live_files().expect("readable").iter().map(|file| file.size as u64).sum::<u64>();
+    assert_eq!(memtables.bytes(&db), 0, "empty memtables have no data, though they take memory");
+    let latest = db.cf_handle(LATEST).expect("a family");
+    let value = noise(100 << 10);
+    for n in 0..4u8 {
+        db.put_cf(latest, [n], &value).expect("written");
+    }
+    let held = memtables.bytes(&db);
+    assert!((400 << 10..600 << 10).contains(&held), "{held} bytes for four times 100 KiB");
+    assert!(!rewrites(Need { is_at_quota: true, ..Need::default() }, 0), "only memory is in the way");
+    assert_eq!(memtables.bytes(&db), 0, "it is in files now");
+    assert!(files() >= 400 << 10);
+
+    let full = wanting(Want::Full);
+    assert!(rewrites(full, 0));
+    for n in 0..3u8 {
+        db.delete_cf(latest, [n]).expect("written");
+    }
+    assert!(!rewrites(full, 0), "it rests");
+    assert!(rewrites(full, 1));
+    assert!(files() < 150 << 10, "{} bytes for one value", files());
+    boundary.raise(7).expect("written");
+    assert!(rewrites(full, 1), "history below @7 may go now, and nobody waits for that");
+    // The pass has recorded its end.
+    rewrites(full, 2);
+    assert!(!rewrites(full, 3), "nothing has changed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_quota_is_left_by_a_delete_and_a_compaction_of_its_revision() {
+    let store = TestStore::open(1);
+    let dir = tempfile::tempdir().expect("a folder");
+    let space = Space::new(dir.path().into(), SpaceLimits { quota_bytes: 4 << 20, free_bytes_min: 0 });
+    let boundary = &store.shared.boundary;
+    let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(boundary));
+    let mut look = || {
+        space.refresh(space.measure(&store.host));
+        let want = if space.takes_puts() { Want::Nothing } else { Want::Full };
+        work(&mut reclaimer, Need { is_at_quota: space.is_short(), ..wanting(want) }, None, Instant::now());
+        space.takes_puts()
+    };
+    let value = noise(256 << 10);
+    let put = async |key: usize| {
+        let put = PutRequest { key: format!("k{key}").into(), value: value.clone().into(), ..Default::default() };
+        let answer = store.call(1, region_request::Op::Put(put)).await;
+        matches!(answer.result, Some(region_response::Result::Put(_)))
+    };
+    let begun = Instant::now();
+    while !put(0).await {
+        assert!(begun.elapsed() < LIMIT, "it does not lead");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    for _ in 0..2 {
+        let mut puts = 0;
+        while look() {
+            assert!(put(puts).await && puts < 100);
+            puts += 1;
+        }
+        assert!(puts > 8, "full after {puts} puts");
+        // One by one, because a region reads no more than some megabytes for one request.
+        let mut revision = 0;
+        for key in 0..puts {
+            let delete = DeleteRangeRequest { key: format!("k{key}").into(), ..Default::default() };
+            let deleted = store.call(1, region_request::Op::DeleteRange(delete)).await.result;
+            let Some(region_response::Result::DeleteRange(deleted)) = deleted else { panic!("{deleted:?}") };
+            revision = deleted.header.expect("a header").revision;
+        }
+        assert_eq!(boundary.raise(revision), Ok(true));
+        let looks = (0..10).take_while(|_| !look()).count();
+        assert!(looks < 3, "puts are refused after {looks} looks");
+    }
+    drop(reclaimer);
+    store.close().await;
+}
+
+#[test]
+fn a_saturated_store_with_room_sweeps_seldom() {
+    let surveys = |busy_percent, want| {
+        let mut survey = Survey::default();
+        (0..300).filter(|_| !survey.postpones(busy_percent, want)).count()
+    };
+    assert_eq!([surveys(100, Want::Nothing), surveys(100, Want::Short), surveys(50, Want::Nothing)], [2, 300, 300]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_space_of_a_replica_that_has_left_comes_back() {
+    let store = TestStore::open(0);
+    let (db, value) = (store.host.db(), noise(1 << 20));
+    let latest = db.cf_handle(LATEST).unwrap();
+    (0..4).for_each(|key| db.put_cf(latest, [b'a', key], &value).unwrap());
+    assert_eq!(swept(&store), 4, "rows that are not deleted stay, as those of an arriving replica must");
+    let mut batch = WriteBatch::new();
+    batch.delete_range_cf(latest, vec![b'a'], vec![b'a', 3]);
+    db.write(batch).unwrap();
+    assert_eq!(swept(&store), 1);
+    store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_space_of_a_delete_comes_back_with_its_compaction() {
+    let store = TestStore::open(1);
+    let apply = |revision, keys: u8, change: Change| {
+        let changes = (0..keys).map(|key| Change { key: user_key(&[b'a', key]), ..change.clone() }).collect();
+        let txns = [TxnEffect { revision, changes, subs: Vec::new() }];
+        store.regions.get(RegionId(1)).unwrap().data().apply(&txns, &[], &[], WriteBatch::new()).unwrap();
+        write_down(&store.host.db(), &FAMILIES).unwrap();
+    };
+    apply(2, 4, Change { value: noise(1 << 20).into(), create_revision: 2, version: 1, ..Change::default() });
+    apply(3, 3, Change { supersedes: 2, delete: true, ..Change::default() });
+    assert!(swept(&store) >= 4);
+    store.shared.boundary.raise(3).unwrap();
+    assert_eq!(swept(&store), 1);
+    store.close().await;
+}
+
+/// The rows that RocksDB steps over to find the head of a queue: on the thread of the connections, and once deletes are dropped.
+async fn steps_after(jobs: u32) -> [u64; 2] {
+    let store = TestStore::open(1);
+    let db = store.host.db();
+    let latest = db.cf_handle(LATEST).unwrap();
+    (0..=jobs).for_each(|key| db.put_cf(latest, key.to_be_bytes(), "job").unwrap());
+    db.flush_cf(latest).unwrap();
+    (0..jobs).for_each(|key| db.delete_cf(latest, key.to_be_bytes()).unwrap());
+    db.spill().unwrap();
+    let steps = || {
+        perf::set_perf_stats(perf::PerfStatsLevel::EnableCount);
+        let mut counted = perf::PerfContext::default();
+        counted.reset();
+        _ = briefly(false, || db.iterator_cf(latest, IteratorMode::Start).next());
+        counted.metric(perf::PerfMetric::InternalDeleteSkippedCount)
+            + counted.metric(perf::PerfMetric::InternalKeySkippedCount)
+    };
+    let littered = steps();
+    store.shared.reads_stumble.store(true, Ordering::Relaxed);
+    swept(&store);
+    let found = [littered, steps()];
+    store.close().await;
+    found
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ten_times_as_many_deleted_rows_cost_a_read_the_same() {
+    let (few, many) = (steps_after(3_000).await, steps_after(30_000).await);
+    assert!(few == many && few[1] < few[0] / 100, "{few:?}, {many:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_gives_up_among_many_deletes_until_they_are_dropped() {
+    let store = TestStore::open(1);
+    let db = store.host.db();
+    let latest = db.cf_handle(LATEST).unwrap();
+    (0..10_000_u32).for_each(|key| db.delete_cf(latest, key.to_be_bytes()).unwrap());
+    db.spill().unwrap();
+    let read = || briefly(false, || db.iterator_cf(latest, IteratorMode::Start).count());
+    assert_eq!(read(), Err(Hindrance::Deletes));
+    store.shared.reads_stumble.store(true, Ordering::Relaxed);
+    swept(&store);
+    let begun = Instant::now();
+    while read() != Ok(0) {
+        assert!(begun.elapsed() < LIMIT, "they are still there");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    store.close().await;
+}
