@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use braid_host::{Host, PeerHandle};
 use braid_planner::RegionMap;
+use braid_proto::generation::{Generation, Generations};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};
@@ -146,6 +147,12 @@ pub struct Shared {
     pub folder: OwnFolder,
     /// Whether this start has to make the member the only one. Set before other members can ask.
     pub is_forced: AtomicBool,
+    /// Whether its log may lack entries that were committed, and it has not made up for them yet ([`crate::alone`]).
+    pub has_lost: watch::Sender<bool>,
+    /// The newest generation that its process has heard of.
+    pub generations: Generations,
+    /// Set when it has to end, because placement has gone on without it.
+    pub is_left_behind: watch::Sender<bool>,
     /// Asks the other members.
     pub others: Arc<dyn Others>,
     /// The raft host, once it is open.
@@ -185,6 +192,7 @@ impl Shared {
         orders: Arc<dyn StoreOrders>,
         folder: OwnFolder,
         others: Arc<dyn Others>,
+        generations: Generations,
     ) -> Self {
         let memory = Memory::new(Term::INVALID, &setup, Vec::new());
         Self {
@@ -202,6 +210,9 @@ impl Shared {
             orders,
             folder,
             is_forced: AtomicBool::default(),
+            has_lost: watch::Sender::default(),
+            generations,
+            is_left_behind: watch::Sender::default(),
             others,
             host: OnceLock::new(),
             joining: tokio::sync::Mutex::default(),
@@ -232,11 +243,27 @@ impl Shared {
         self.host.get()?.upgrade()?.handle(REGION)
     }
 
+    /// The generation of this member's copy of the state.
+    pub fn generation(&self) -> Generation {
+        self.replica.read(State::generation)
+    }
+
+    /// Whether placement's group was recovered without the copy that this member has. It then takes no part in anything (rule G3).
+    pub fn is_outdated(&self) -> bool {
+        let is_past = |state: &State| state.cluster_id().is_valid() && self.generations.is_past(state.generation());
+        self.replica.read(is_past) && self.peer().is_some()
+    }
+
+    /// Whether it may act as the leader if it is elected.
+    pub fn may_lead(&self) -> bool {
+        !*self.has_lost.borrow() && !self.is_outdated()
+    }
+
     /// The id of the local peer, if it is a voter, or a learner that should be one, as far as it knows.
     pub fn taking_part(&self, host: &Host) -> Option<u64> {
         let voter = host.handle(REGION).map(|handle| handle.peer()).filter(|peer| !peer.learner).map(|peer| peer.id);
         let learner = || host.handle(REGION).map(|handle| handle.peer().id).filter(|_| self.only_learns(self.member));
-        voter.or_else(learner)
+        voter.or_else(learner).filter(|_| !self.is_outdated())
     }
 
     /// Whether the group's leader is this member, or has just answered it. A follower that hears nobody holds no election, so it still
@@ -251,7 +278,9 @@ impl Shared {
     pub fn says(&self) -> MemberResponse {
         let peer_id = self.peer().map_or(0, |handle| handle.peer().id);
         let has_leader = self.peer().is_some_and(|handle| !handle.peer().learner) && self.hears_leader();
-        let takes_part = self.host.get().and_then(Weak::upgrade).is_some_and(|host| self.taking_part(&host).is_some());
+        let host = self.host.get().and_then(Weak::upgrade);
+        let takes_part = host.as_ref().is_some_and(|host| self.taking_part(host).is_some());
+        let log = host.and_then(|host| host.held(Duration::MAX).pop()).unwrap_or_default();
         MemberResponse {
             peer_id,
             knows_users: true,
@@ -259,6 +288,9 @@ impl Shared {
             knows_recovery: true,
             knows_pieces: true,
             knows_readmission: true,
+            generation: self.generation().0,
+            log_term: log.term,
+            log_index: log.last_index,
             takes_part,
             has_leader,
             leader: self.peer().and_then(|handle| handle.leader()).map_or(0, |leader| leader.store_id),
@@ -291,7 +323,7 @@ impl Shared {
     pub fn leading(&self) -> Option<Term> {
         let handle = self.replica.handle()?;
         let Role::Leads(term) = *self.replica.role().borrow() else { return None };
-        handle.lease(term).then_some(term)
+        (handle.lease(term) && self.may_lead()).then_some(term)
     }
 
     /// Whether this member still leads in `term`, as far as it knows.
@@ -301,7 +333,8 @@ impl Shared {
 
     /// The header of an answer, and the term in which this member leads. Without the leader lease the header is a refusal.
     pub fn header(&self) -> (PlacementHeader, Option<Term>) {
-        let header = PlacementHeader { cluster_id: self.cluster_id.0, member: self.member, ..Default::default() };
+        let (cluster_id, generation) = (self.cluster_id.0, self.generation().0);
+        let header = PlacementHeader { cluster_id, member: self.member, generation, ..Default::default() };
         match self.leading() {
             Some(term) => (PlacementHeader { leader: self.member, ..header }, Some(term)),
             None => {

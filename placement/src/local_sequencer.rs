@@ -225,7 +225,13 @@ impl LocalSequencer {
         self.sequencer.lock().status()
     }
 
-    /// A store reports what it has heard, outside a numbering request (rule N3).
+    /// See [`Sequencer::stores_heard`].
+    pub fn stores_heard(&self) {
+        self.sequencer.lock().stores_heard();
+        self.pump();
+    }
+
+    /// A store reports the newest revision that it holds or has heard, outside a numbering request (rule N3).
     pub fn hear(&self, heard: Revision) {
         let mut sequencer = self.sequencer.lock();
         let prepared = sequencer.prepare_report(heard);

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::Host;
+use braid_proto::generation::Generation;
 use braid_proto::id::RegionId;
 use braid_proto::pb::{JoinRequest, JoinResponse, MemberFolder, MemberResponse, Region};
 use braid_world::world;
@@ -47,6 +48,7 @@ mod gate;
 pub mod join;
 pub mod leave;
 pub mod others;
+pub mod outdated;
 pub mod own_folder;
 pub mod roll;
 mod trust;
@@ -103,11 +105,21 @@ pub async fn keep(shared: Arc<Shared>, host: Arc<Host>, gate: Arc<Gate>, group: 
         begin_if_due(&shared, &host, &gate, &group, new, &mut log).await;
     }
     loop {
-        while shared.taking_part(&host).is_some() {
-            shared.has_taken_part.send_replace(true);
-            tokio::time::sleep(CHECK_INTERVAL).await;
+        let takes_part = async {
+            while shared.taking_part(&host).is_some() {
+                shared.has_taken_part.send_replace(true);
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let joins = async {
+            takes_part.await;
+            join_anew(&shared, &host, &gate, id, &mut log).await;
+        };
+        tokio::select! {
+            biased;
+            () = outdated::noticed(&shared) => outdated::give_way(&shared, &host, &gate).await,
+            () = joins => {}
         }
-        join_anew(&shared, &host, &gate, id, &mut log).await;
     }
 }
 
@@ -218,17 +230,8 @@ async fn join_anew(shared: &Arc<Shared>, host: &Arc<Host>, gate: &Gate, group: R
     }
     loop {
         gate.admit_only(peer_id);
-        let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
-        let me = shared.founders.iter().find(|member| member.id == member_id);
-        let name = me.map(|me| me.name.clone()).unwrap_or_default();
-        match ask_leader(shared, JoinRequest { cluster_id, member_id, peer_id, name }).await {
-            Some(answer) if answer.removed => {
-                if !shared.removed.send_replace(true) {
-                    tracing::warn!("this member has been removed from the cluster; let its process run until it ends");
-                }
-                // It is taken back if placement had only forgotten its store.
-                tokio::time::sleep(REPEAT).await;
-            }
+        match ask_leader(shared, peer_id).await {
+            Some(answer) if answer.removed => is_removed(shared).await,
             Some(answer) if answer.joined && own(host, group) == peer_id => break,
             Some(answer) if answer.peer_id != 0 => peer_id = answer.peer_id,
             Some(answer) if !answer.waits.is_empty() => log.say(format!("taking part anew waits: {}", answer.waits)),
@@ -259,11 +262,26 @@ async fn mark(shared: &Arc<Shared>, peer_id: u64) -> std::io::Result<()> {
     marked.await.map_err(std::io::Error::other).flatten()
 }
 
-async fn ask_leader(shared: &Shared, request: JoinRequest) -> Option<JoinResponse> {
+/// Notes that the member is removed, and pauses. It is taken back if placement had only forgotten its store.
+async fn is_removed(shared: &Shared) {
+    if !shared.removed.send_replace(true) {
+        tracing::warn!("this member has been removed from the cluster; let its process run until it ends");
+    }
+    tokio::time::sleep(REPEAT).await;
+}
+
+/// Asks the leader of the newest generation for the next step of this member, whose peer is `peer_id`.
+async fn ask_leader(shared: &Shared, peer_id: u64) -> Option<JoinResponse> {
+    let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
+    let me = shared.founders.iter().find(|member| member.id == member_id);
+    let name = me.map(|me| me.name.clone()).unwrap_or_default();
+    let request = JoinRequest { cluster_id, member_id, peer_id, name };
     for member in others(shared) {
-        let answer = shared.others.join(&member, request.clone()).await;
-        if answer.as_ref().is_some_and(|answer| answer.header.as_ref().is_some_and(|header| !header.refused)) {
-            return answer;
+        let Some(answer) = shared.others.join(&member, request.clone()).await else { continue };
+        let Some(header) = &answer.header else { continue };
+        shared.generations.hear(Generation(header.generation));
+        if !header.refused && !shared.generations.is_past(Generation(header.generation)) {
+            return Some(answer);
         }
     }
     None

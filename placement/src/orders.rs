@@ -1,8 +1,10 @@
 //! Orders from placement to stores. Tests implement the trait with stores of their own.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::generation::{Generations, Signed};
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
@@ -10,10 +12,13 @@ use braid_proto::pb::{
     MergeRegionResponse, RegionRequest, RegionResponse, RequestFrame, SplitRegionRequest, SplitRegionResponse, Store,
     TaggedRequest, TransferLeaderRequest, TransferLeaderResponse,
 };
-use braid_proto::pool::{Link, Peer, Who};
+use braid_proto::pool::{Peer, Who};
 use braid_proto::service::BoxFuture;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
+
+use crate::machine::Replica;
+use crate::state::State;
 
 /// The first regions of a large cluster exceed gRPC's default of 4 MiB. So can a response with two regions whose boundaries are very long.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -92,16 +97,29 @@ pub trait StoreOrders: Send + Sync + 'static {
 
     /// Serve one request at the store's replica, within the request's own time.
     fn ask_replica(&self, store: &Store, cluster: ClusterId, request: RegionRequest) -> Answer<RegionResponse>;
+
+    /// Calls a store without an order. If it follows a newer placement, this process hears of that (rule G3).
+    fn greet(&self, _: &Store, _patience: Duration) -> BoxFuture<()> {
+        Box::pin(async {})
+    }
 }
 
 /// Orders over gRPC, to the stores of this cluster.
-#[derive(Debug)]
-pub struct GrpcOrders(pub ClusterId);
+pub struct GrpcOrders {
+    /// The cluster.
+    pub cluster_id: ClusterId,
+    /// Orders state the generation of this state.
+    pub replica: Arc<Replica>,
+    /// Learns from their refusals.
+    pub generations: Generations,
+}
 
 impl GrpcOrders {
-    fn client(&self, store: &Store, patience: Duration) -> RegionStoreClient<Link> {
-        let link = Peer::at(&store.peer_addr).link().to(Who::Store(self.0, StoreId(store.id)));
-        let client = RegionStoreClient::new(link.until(Instant::now() + patience));
+    fn client(&self, store: &Store, patience: Duration) -> RegionStoreClient<Signed> {
+        let link = Peer::at(&store.peer_addr).link().to(Who::Store(self.cluster_id, StoreId(store.id)));
+        let generation = self.replica.read(State::generation);
+        let client =
+            RegionStoreClient::new(self.generations.sign_as(generation, link.until(Instant::now() + patience)));
         client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
@@ -131,11 +149,17 @@ impl StoreOrders for GrpcOrders {
         let frame = RequestFrame { cluster_id: cluster.0, to_store: id.0, requests, ..Default::default() };
         Box::pin(async move { in_time(id, patience, serve_one(client, frame)).await })
     }
+
+    fn greet(&self, store: &Store, patience: Duration) -> BoxFuture<()> {
+        let request = RegionRequest { timeout_ms: patience.as_millis() as u32, ..RegionRequest::default() };
+        let answer = self.ask_replica(store, self.cluster_id, request);
+        Box::pin(async move { _ = answer.await })
+    }
 }
 
 /// Opens a stream for a frame with one request. Reads it to its end, so that it need not be reset.
 async fn serve_one(
-    mut client: RegionStoreClient<Link>,
+    mut client: RegionStoreClient<Signed>,
     frame: RequestFrame,
 ) -> Result<Response<RegionResponse>, Status> {
     let mut frames = client.serve(futures::stream::iter([frame])).await?.into_inner();

@@ -11,6 +11,7 @@ use braid_host::config::{HostConfig, Timing};
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, Transport};
 use braid_planner::REPLICAS_MAX;
+use braid_proto::generation::Generations;
 use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
 use braid_proto::pb::insight_server::InsightServer;
@@ -40,7 +41,7 @@ use crate::membership::alone;
 use crate::membership::others::{GrpcOthers, Others};
 use crate::membership::own_folder::OwnFolder;
 use crate::membership::roll::{MEMBERS_MAX, MemberConfig};
-use crate::membership::{self, Gate};
+use crate::membership::{self, Gate, outdated};
 use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::planning::Planning;
 use crate::replica_check;
@@ -113,7 +114,6 @@ pub struct Placement {
     host: Arc<Host>,
     shared: Arc<Shared>,
     gate: Arc<Gate>,
-    dir: PathBuf,
     planning: Planning,
     leader: JoinHandle<()>,
     /// Keeps the member in its group.
@@ -123,7 +123,7 @@ pub struct Placement {
 impl Placement {
     /// Opens the member's folder and takes part in its group: at once if the folder says that it does, otherwise in the background, as soon
     /// as it is known how (`membership`). The member's services must be served meanwhile, because the other members ask it. `addresses` has
-    /// the other members' addresses, which may change.
+    /// the other members' addresses, which may change, and `generations` what the process knows of recoveries.
     ///
     /// # Errors
     /// The folder belongs to another cluster or member, is in use, or is damaged; or the configuration is wrong.
@@ -131,17 +131,20 @@ impl Placement {
         config: PlacementConfig,
         transport: Arc<dyn Transport>,
         addresses: AddressBook,
+        generations: Generations,
     ) -> Result<Self, PlacementError> {
         let others = Arc::new(GrpcOthers::new(config.cluster_id, addresses));
-        let orders = Arc::new(GrpcOrders(config.cluster_id));
-        Self::open_with(config, transport, orders, others, Tuning::default()).await
+        let (cluster_id, heard) = (config.cluster_id, generations.clone());
+        let orders = |replica| Arc::new(GrpcOrders { cluster_id, replica, generations: heard }) as Arc<dyn StoreOrders>;
+        Self::open_with(config, transport, orders, others, generations, Tuning::default()).await
     }
 
     async fn open_with(
         config: PlacementConfig,
         transport: Arc<dyn Transport>,
-        orders: Arc<dyn StoreOrders>,
+        orders: impl FnOnce(Arc<Replica>) -> Arc<dyn StoreOrders>,
         others: Arc<dyn Others>,
+        generations: Generations,
         tuning: Tuning,
     ) -> Result<Self, PlacementError> {
         let plan = check(&config)?;
@@ -160,10 +163,12 @@ impl Placement {
             setup,
             Arc::clone(&replica),
             sequencer,
-            orders,
+            orders(Arc::clone(&replica)),
             folder,
             others,
+            generations,
         ));
+        alone::announce(&shared)?;
         let observed = Arc::downgrade(&shared);
         replica.set_observer(Box::new(move |role| {
             if let Some(shared) = observed.upgrade() {
@@ -181,11 +186,11 @@ impl Placement {
             )));
         }
         let gate = Arc::new(Gate::new(host.inbound()));
-        alone::announce(&shared, &config.dir)?;
+        shared.generations.hear(shared.generation());
         let keeping = begin(&config, &shared, &host, &gate).await?;
         let planning = Planning::start();
         let leader = tokio::spawn(lead_when_elected(Arc::clone(&shared), planning.clone(), config.auto_compaction));
-        Ok(Self { host, shared, gate, dir: config.dir, planning, leader, keeping })
+        Ok(Self { host, shared, gate, planning, leader, keeping })
     }
 
     /// Makes the member the only one of its group, if that was requested ([`alone::want`]). Its services must be served meanwhile, so that
@@ -197,7 +202,7 @@ impl Placement {
         &self,
         stop: impl Future<Output = ()>,
     ) -> Result<ControlFlow<()>, PlacementError> {
-        alone::fulfil(&self.shared, &self.host, &self.dir, stop).await
+        alone::fulfil(&self.shared, &self.host, stop).await
     }
 
     /// Adds its services to `routes`, which must be served on the peer port.
@@ -242,6 +247,15 @@ impl Placement {
     /// Resolves when the member has been removed from the cluster.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
         is_set(self.shared.removed.subscribe())
+    }
+
+    /// Resolves with the reason when the member has to end, because placement's group was recovered without it.
+    pub fn left_behind(&self) -> impl Future<Output = &'static str> + Send + use<> {
+        let is_left = is_set(self.shared.is_left_behind.subscribe());
+        async move {
+            is_left.await;
+            outdated::LEFT_BEHIND
+        }
     }
 
     /// Says that the group has existed, even if the member's folder is empty. Then no other member creates it again. Must be called before
@@ -457,7 +471,8 @@ fn group(members: &[MemberConfig]) -> Region {
 /// Reacts to a new role of this member, on the thread that learns of it, so that nothing can happen in between.
 fn observe(shared: &Shared, role: Role) {
     match role {
-        Role::Leads(term) => shared.sequencer.begin(term),
+        Role::Leads(term) if shared.may_lead() => shared.sequencer.begin(term),
+        Role::Leads(_) => {}
         Role::Follows(term, leader) => {
             let addr = leader.filter(|leader| *leader != shared.member).map(|leader| shared.addr_of(leader));
             shared.sequencer.step_down(term, addr.unwrap_or_default());
@@ -508,6 +523,9 @@ async fn take_roles(shared: &Shared) {
                 }
             }
             Role::Follows(term, leader) => {
+                if leader.is_some_and(|leader| leader != shared.member) {
+                    alone::is_made_up_for(shared);
+                }
                 let fetch = share::follow(shared, leader);
                 let leader = leader.map(|leader| format!("{leader:016x}"));
                 tracing::info!(%term, leader, "this member follows in placement's group");
@@ -525,7 +543,10 @@ async fn take_roles(shared: &Shared) {
 }
 
 async fn lead(shared: &Shared, term: Term) {
+    alone::make_up(shared, term).await;
     tokio::join!(
+        alone::hear_stores(shared, term),
+        outdated::ask_stores(shared, term),
         keep_chronicle(shared, term),
         founding::found(shared, term),
         dispatch::run::run(shared, term),

@@ -15,6 +15,7 @@
 //! 1. `begin`: this member leads and has applied the first entry of its term, and the previous leader's lease has expired: before
 //!    that, no member could be elected (rule N4). The sequencer answers nothing yet. Its first effect is a window for a new epoch.
 //! 2. `on_window`: that window is committed. The counter starts at the end of all earlier windows, or higher if a store has heard more.
+//!    After a recovery, the first window waits for `stores_heard`, and lies far above all that the stores hold (rule G2).
 //! 3. `prepare` takes a request, compares what its sender has heard with the counter, and assigns a block.
 //! 4. The caller checks the leader lease *afterwards*: only then is it certain that the counter was the newest one.
 //! 5. `release` creates the answer, or withholds it if the lease had expired or another member has taken over since (rule N3).
@@ -26,6 +27,7 @@
 
 use std::time::Duration;
 
+use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::{NumberAnswer, NumberRequest};
@@ -37,7 +39,7 @@ mod window;
 pub use clients::{Block, LastAnswer};
 use clients::{Clients, Standing};
 use window::WindowLength;
-pub use window::{WINDOW_MAX, WINDOW_MIN, WindowRecord};
+pub use window::{SKIPPED, WINDOW_MAX, WINDOW_MIN, WindowRecord};
 
 #[cfg(test)]
 mod chaos;
@@ -219,9 +221,22 @@ struct Start {
     /// The highest end of those windows whose epoch became too low because of a report. The record may have accepted one of them; then it
     /// accepts a window of the epoch tried now only if that ends higher.
     passed: Revision,
+    /// Entries of placement's log are lost, so only the stores know how far revisions have come.
+    awaits_stores: bool,
 }
 
 impl Start {
+    fn after(before: (SequencerEpoch, Revision), given: Revision, awaits_stores: bool) -> Self {
+        let none = Revision::INITIAL;
+        Self { before, given, heard: (SequencerEpoch::INVALID, none), proposed: none, passed: none, awaits_stores }
+    }
+
+    /// Goes on far above `revision`, because clients may have seen more than any store that is left. These are not counted as holes.
+    fn skip(&mut self, revision: Revision) {
+        self.given = self.before.1.max(Revision(revision.0.saturating_add(SKIPPED)));
+        (self.before.1, self.awaits_stores) = (self.given, false);
+    }
+
     /// The bound to start at: above every earlier window and everything that a client has heard.
     fn base(&self) -> Revision {
         sabotage!(N4, return self.given);
@@ -262,10 +277,7 @@ impl Sequencer {
     /// This member leads in `term` and has applied the term's first entry; `record` is the applied record. Forgets everything from
     /// earlier terms: a block that was prepared while another member led must never be sent.
     pub fn begin(&mut self, term: Term, record: &WindowRecord, now: Duration) {
-        let heard = (SequencerEpoch::INVALID, Revision::INITIAL);
-        let (proposed, passed) = (Revision::INITIAL, Revision::INITIAL);
-        let before = (record.epoch, record.end);
-        self.phase = Phase::Starting(Start { before, given: record.given, heard, proposed, passed });
+        self.phase = Phase::Starting(Start::after((record.epoch, record.end), record.given, record.follows_a_loss()));
         self.term = term;
         self.epoch = SequencerEpoch::INVALID;
         self.counter = record.end;
@@ -277,6 +289,15 @@ impl Sequencer {
         (self.stalled_since, self.now) = (Some(now), now);
         self.length = WindowLength::new(record.end.0 - record.given.0, record.end, now);
         self.clients = Clients::from_handover(&record.answers, now);
+    }
+
+    /// Every store has reported its newest revision, or is silent.
+    pub fn stores_heard(&mut self) {
+        if let Phase::Starting(start) = &mut self.phase
+            && start.awaits_stores
+        {
+            start.skip(start.heard.1);
+        }
     }
 
     /// Another member leads in `term`, or none does: stops at once. `leader` is the leader's address, empty if unknown.
@@ -305,8 +326,8 @@ impl Sequencer {
 
     /// Whether [`Self::next_window`] may return a window.
     pub fn wants_window(&self) -> bool {
-        match self.phase {
-            Phase::Starting(_) => !self.asked,
+        match &self.phase {
+            Phase::Starting(start) => !self.asked && !start.awaits_stores,
             Phase::Serving => !self.asked && self.is_window_short(),
             _ => false,
         }
@@ -471,6 +492,7 @@ impl Sequencer {
 
     fn stalled(&self) -> Option<(Duration, &'static str)> {
         let why = match &self.phase {
+            Phase::Starting(start) if start.awaits_stores => "placement was recovered, and waits for the stores",
             Phase::Starting(_) => "placement has not committed the first window of the member that leads now",
             Phase::Serving => "placement has not committed the next window",
             Phase::HandedOver => "the leading member has handed over to another one, which does not lead yet",
@@ -520,17 +542,30 @@ impl Sequencer {
 
     /// Rule N3: no client can have heard more than the newest sequencer has assigned.
     fn compare_heard(&mut self, epoch: SequencerEpoch, revision: Revision) -> Result<(), Refusal> {
+        let generation = |epoch: SequencerEpoch| Generation::of_epoch(epoch.0);
         match &mut self.phase {
             Phase::Idle { leader } => Err(Refusal::NotLeader(leader.clone())),
             Phase::HandedOver => Err(Refusal::Busy("handing over to another member".into())),
             Phase::Behind(why) => Err(Refusal::Behind(why.clone())),
+            // Starting above it would make this placement pass for the recovered one (rule G3).
+            Phase::Starting(start) if generation(epoch) > generation(start.before.0) => {
+                Err(Refusal::Behind("a client follows a placement that was recovered without this one".into()))
+            }
             Phase::Starting(start) => {
                 start.heard = (start.heard.0.max(epoch), start.heard.1.max(revision));
                 Err(Refusal::Busy("elected, committing the first window".into()))
             }
+            // It was silent during the recovery (rule G2).
+            Phase::Serving if revision > self.counter && generation(epoch) < generation(self.epoch) => {
+                let mut start = Start::after((self.epoch, self.end), self.counter, false);
+                start.skip(revision);
+                (self.phase, self.asked, self.stalled_since) = (Phase::Starting(start), false, Some(self.now));
+                Err(Refusal::Busy("skipping revisions from before a recovery".into()))
+            }
             Phase::Serving if epoch > self.epoch || revision > self.counter => Err(Refusal::Behind(format!(
                 "a client has heard {revision} of {epoch}, this sequencer is {} at {}: placement's state was restored \
-                 from an old copy or belongs to another cluster",
+                 from an old copy or belongs to another cluster; put its newest folders back, or start one member with \
+                 --force-new-cluster",
                 self.epoch, self.counter
             ))),
             Phase::Serving => Ok(()),

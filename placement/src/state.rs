@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use braid_auth::Book;
 use braid_proto::error::EtcdStatus;
+use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, Revision, SequencerEpoch, StoreId};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
@@ -155,6 +156,11 @@ impl State {
     /// The committed record about numbering.
     pub fn window(&self) -> &WindowRecord {
         &self.window
+    }
+
+    /// The generation that this state belongs to.
+    pub fn generation(&self) -> Generation {
+        Generation::of_epoch(self.window.epoch.0)
     }
 
     /// What every answer of the sequencer contains.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// The page's path from the root of the repository.
 const PAGE: &str = "docs/protocol.md";
 /// The first letters of rules' names.
-const LETTERS: &str = "RNOQMFSKLCAVP";
+const LETTERS: &str = "RNOQMFSKGLCAVP";
 
 /// The root of the repository, relative to the package, where cargo runs tests. It is not a path from compile time, because the test may
 /// have been compiled in another checkout.

@@ -10,6 +10,7 @@ use braid_member::cluster::MemberList;
 use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::Role;
+use braid_proto::generation::Generations;
 use braid_proto::pool::Peer;
 
 use super::member::{self, Settled};
@@ -42,7 +43,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let Some(Settled { membership, ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let _own = Peer::own(&membership.me().url.addr, ports.addresses());
-    let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default()));
+    let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default(), Generations::default()));
     let mut member =
         Member::open(&membership, settings.is_new, layout, auto_compaction, checks, &folder, &fabric).await?;
     member::follow_guards(guards, &fabric);
@@ -56,6 +57,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
         tokio::select! {
             () = process.stop.wanted() => Ok(ExitCode::SUCCESS),
             () = member.removed() => Ok(member::say_removed()),
+            error = member.left_behind() => Err(error),
             error = peers.failed() => Err(error),
         }
     };

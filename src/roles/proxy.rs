@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use braid_member::hash::stable;
 use braid_member::registration::{cluster_of, placement_client};
 
@@ -51,10 +51,16 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         peer_urls: Vec::new(),
     };
     let proxy = ProxyPart::start(identity, &args.client, &links, Beside::default(), ports, &process);
-    process.stop.wanted().await;
+    let result = tokio::select! {
+        () = process.stop.wanted() => Ok(()),
+        () = links.placement.is_left_behind() => Err(anyhow!(
+            "placement's group was recovered without the members that this proxy reaches: give --placement-endpoints the \
+             addresses of the recovered placement"
+        )),
+    };
     proxy.stop().await;
     links.numbers.stop();
-    Ok(())
+    result
 }
 
 /// A proxy stores nothing, so its id is derived from its name and client URLs.

@@ -79,7 +79,9 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let Some(Settled { membership, ports: peer_ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
     let _own = Peer::own(&membership.me().url.addr, peer_ports.addresses());
-    let fabric = Arc::new(Fabric::new(membership.cluster_id, args.storage.transport()));
+    let placement = Arc::new(PlacementClient::new(membership.endpoints()));
+    let fabric =
+        Arc::new(Fabric::new(membership.cluster_id, args.storage.transport(), placement.generations().clone()));
     let mut server = Server { args, membership, client_urls, process, folder, fabric, store: DeferredStore::default() };
     let mut member = Member::open(
         &server.membership,
@@ -95,7 +97,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     member.remember_in(server.folder.path(), server.membership.roster());
     let routes = server.store.add_to(member.add_to(server.fabric.routes()));
     let mut peers = PeerPort::serve(&server.fabric, peer_ports, routes, &server.process);
-    let result = server.serve(&member, client_ports, &mut peers).await;
+    let result = server.serve(&member, placement, client_ports, &mut peers).await;
     member.shutdown().await;
     peers.stop().await;
     result
@@ -103,11 +105,16 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
 
 impl Server {
     /// Opens the store and the proxy, with the placement member running. Returns after a signal or a failure.
-    async fn serve(&mut self, member: &Member, ports: Waiting, peers: &mut PeerPort) -> Result<ExitCode> {
+    async fn serve(
+        &mut self,
+        member: &Member,
+        placement: Arc<PlacementClient>,
+        ports: Waiting,
+        peers: &mut PeerPort,
+    ) -> Result<ExitCode> {
         if member.continue_alone_if_wanted(self.process.stop.wanted()).await?.is_break() {
             return Ok(ExitCode::SUCCESS);
         }
-        let placement = Arc::new(PlacementClient::new(self.membership.endpoints()));
         placement.belong_to(self.membership.cluster_id);
         let me = &self.membership.me().url;
         let request =
@@ -118,6 +125,7 @@ impl Server {
             admitted = registration::admit(&placement, request.clone(), &mut self.folder, claim) => admitted?,
             () = self.process.stop.wanted() => return Ok(ExitCode::SUCCESS),
             error = peers.failed() => return Err(error),
+            error = member.left_behind() => return Err(error),
         };
         neighbours::recall(self.folder.path(), &self.fabric.addresses);
         let remember = neighbours::remember(Arc::from(self.folder.path()), self.fabric.addresses.clone());
@@ -166,6 +174,7 @@ impl Server {
             biased;
             () = self.process.stop.wanted() => Ok(ExitCode::SUCCESS),
             error = peers.failed() => Err(error),
+            error = member.left_behind() => Err(error),
             error = copied(&links.placement) => Err(error),
             () = gone => Ok(member::say_removed()),
             // If a removed server is started again, it first learns that its store was removed.

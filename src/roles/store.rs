@@ -9,8 +9,7 @@ use anyhow::{Result, anyhow, bail};
 use braid_member::fabric::Fabric;
 use braid_member::folder::contacts::{self, Contacts};
 use braid_member::folder::identity::{Claim, Role};
-use braid_member::folder::neighbours;
-use braid_member::folder::{Folder, STORE};
+use braid_member::folder::{Folder, STORE, generation, neighbours};
 use braid_member::registration::{self, placement_client, refused};
 
 use super::links::Links;
@@ -77,7 +76,9 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
     let members = Arc::clone(&placement);
     guards.follow(move || members.endpoints());
-    let fabric = Arc::new(Fabric::new(registered.cluster_id, args.storage.transport()));
+    let fabric =
+        Arc::new(Fabric::new(registered.cluster_id, args.storage.transport(), placement.generations().clone()));
+    let _generation = generation::follow(&folder, &fabric.generations)?;
     neighbours::recall(folder.path(), &fabric.addresses);
     let remembering = tokio::spawn(neighbours::remember(Arc::from(folder.path()), fabric.addresses.clone()));
     let saving = tokio::spawn(contacts::remember(Arc::from(folder.path()), chosen_port, Arc::clone(&placement)));

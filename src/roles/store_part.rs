@@ -61,8 +61,6 @@ impl StorePart {
             appliers: apply_threads,
             ..
         } = config;
-        #[cfg(target_os = "linux")]
-        crate::memory::huge_pages::use_while_busy(block_cache_bytes);
         let (placement, numbers) = (Arc::clone(&links.placement), Arc::clone(&links.numbers));
         let regions = Arc::clone(&links.regions);
         let store =
@@ -115,6 +113,7 @@ fn config(dir: PathBuf, registered: Registered, storage: &StorageArgs, stores: u
         block_cache_bytes: bytes("block-cache-bytes", storage.block_cache_bytes.unwrap_or(sizes.block_cache))?,
         record_cache_bytes: bytes("record-cache-bytes", storage.record_cache_bytes.unwrap_or(sizes.record_cache))?,
         memtable_bytes: bytes("memtable-bytes", storage.memtable_bytes.unwrap_or(sizes.memtable))?,
+        memtable_bytes_max: bytes("memtable-bytes", storage.memtable_bytes.unwrap_or(sizes.memtable_max))?,
         more_open_files: open_files::for_large_stores(open_files::limit()) / u64::from(stores.max(1)),
         log_purge_bytes: LOG_PURGE_BYTES,
         log_keep_entries: storage.raft_log_keep_entries,

@@ -8,7 +8,6 @@ use braid_host::Host;
 use braid_host::transport::AddressBook;
 use braid_placement_client::PlacementClient;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId};
-use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{
     Domain, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
     StorePace, StoreStats, UnledReplica,
@@ -22,7 +21,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::compaction::{ClusterRevisions, Compaction};
 use crate::force;
-use crate::reclaim::Reclaimer;
 use crate::region::Shared;
 use crate::regions::Regions;
 use crate::reports::{self, Reports};
@@ -82,8 +80,6 @@ pub struct Heartbeat {
     pub addresses: AddressBook,
     /// What placement has been told about the regions.
     pub reports: Reports,
-    /// Frees disk space when the quota is used up.
-    pub reclaimer: Arc<Reclaimer>,
     /// Number of heartbeats, including those that failed.
     pub beats: u64,
     /// The regions without a leader: what placement has been told, and what it has asked.
@@ -109,12 +105,8 @@ pub struct Unled {
     holdings: Holdings,
     /// Whether placement wants a list of all replicas.
     wants_census: bool,
-}
-
-impl Drop for Heartbeat {
-    fn drop(&mut self) {
-        self.reclaimer.stop();
-    }
+    /// Compares leases with their records after a recovery.
+    leases: force::LeaseCheck,
 }
 
 impl Heartbeat {
@@ -179,6 +171,7 @@ impl Heartbeat {
             times: self.times.say(Instant::now()),
             stores_version: self.stores_version,
             unused: !self.reports.is_used(),
+            generation: self.placement.generations().newest().0,
             ..Default::default()
         };
         self.send(reports::parts(beat, leaders)).await
@@ -213,6 +206,7 @@ impl Heartbeat {
         force::retire(&self.host, &answer.superseded);
         self.destroy(&answer.gone);
         force::obey(&self.host, &answer.forced);
+        self.unled.leases.begin(answer.check_leases, &self.host, &self.regions);
         self.look(answer.compacted, answer.drop_below);
         crate::readiness::hear(self.store_id, answer.readiness.as_ref());
         self.times.hear(answer.times, Instant::now());
@@ -267,19 +261,10 @@ impl Heartbeat {
         free_bytes(self.host.db().path()).unwrap_or_default()
     }
 
-    /// Checks how full the store is. If the quota is reached, this frees space in the background.
+    /// Checks how full the store is.
     fn look_for_room(&self) {
         let space = &self.shared.space;
         space.refresh(space.measure(&self.host));
-        if space.is_short() {
-            let (reclaimer, db, boundary) =
-                (Arc::clone(&self.reclaimer), self.host.db(), Arc::clone(&self.shared.boundary));
-            let is_full = space.full() == Full::Quota;
-            world::off_thread(move || match is_full {
-                true => reclaimer.reclaim_in_full(&db, &boundary),
-                false => reclaimer.reclaim(&db, None),
-            });
-        }
     }
 
     /// Peers that may have been removed while they were down.
@@ -308,7 +293,7 @@ impl Heartbeat {
             }
             let census = wants_census.then(|| force::census(&host, &regions, elections::outlast(UNLED)));
             let aside = crate::aside::sweep(host.db().path(), world::unix_ms());
-            (unled, Holdings { census, missed: missed(&host), aside, fenced: 0 })
+            (unled, Holdings { census, missed: missed(&host), aside, ..Holdings::default() })
         }));
         let found = search.await;
         self.unled.search = None;
@@ -327,7 +312,8 @@ impl Heartbeat {
     fn holdings(&mut self) -> Holdings {
         let found = &mut self.unled.holdings;
         let (census, missed) = (found.census.take(), std::mem::take(&mut found.missed));
-        Holdings { census, missed, aside: found.aside.clone(), fenced: self.host.fenced().len() as u32 }
+        let (fenced, leases_checked) = (self.host.fenced().len() as u32, Some(self.unled.leases.done()));
+        Holdings { census, missed, aside: found.aside.clone(), fenced, leases_checked }
     }
 
     /// Destroys peers that no longer belong to a region. Placement's own word is not enough: it must come from a member of the region, or

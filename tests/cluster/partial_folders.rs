@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+use crate::recover::restart_with;
 
 /// Starts a stopped process, which must refuse to run. Returns its last line.
 fn refusal(cluster: &mut Cluster, name: &str) -> String {
@@ -144,7 +145,13 @@ fn an_old_copy_of_placement_beside_newer_data_is_not_healthy() {
     cluster.process("n1").restart().unwrap();
     let health = wait_for("health to name the newer data", || {
         let output = cluster.admin_output(&["health"]);
-        String::from_utf8_lossy(&output.stdout).contains("but placement has only assigned").then_some(output)
+        String::from_utf8_lossy(&output.stdout).contains("the sequencer has stopped").then_some(output)
     });
     assert_eq!(health.status.code(), Some(2));
+
+    // The way on that `health` names.
+    restart_with(&mut cluster, "n1", "--force-new-cluster");
+    cluster.wait_healthy();
+    assert_eq!(Etcdctl::of(&cluster).get("key"), ["key", "newer"]);
+    Etcdctl::of(&cluster).put("key", "newest");
 }

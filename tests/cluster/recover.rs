@@ -12,6 +12,9 @@ use crate::kill::{prefixes, wait_whole};
 use crate::members::{add, wait_copies};
 
 mod copies;
+mod placement;
+mod export;
+mod ranges;
 
 /// Regions of the cluster.
 const REGIONS: usize = 8;
@@ -46,7 +49,7 @@ fn check(endpoint: &str) {
 }
 
 /// Starts a process again with one flag more.
-fn restart_with(cluster: &mut Cluster, name: &str, flag: &str) {
+pub fn restart_with(cluster: &mut Cluster, name: &str, flag: &str) {
     let process = cluster.process(name);
     process.kill().expect("it can be killed");
     let mut spec = process.spec().clone();

@@ -12,6 +12,7 @@
 mod client;
 mod detours;
 mod faces;
+mod generations;
 pub mod holes;
 mod members;
 mod numbers;

@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use braid_host::Transport;
 use braid_host::transport::{AddressBook, GrpcTransport, LocalRegistry, RaftService, TransportConfig};
+use braid_proto::generation::{Generation, Generations};
 use braid_proto::id::ClusterId;
 use braid_proto::pool::door;
+use braid_proto::relay;
+use futures::StreamExt as _;
 use tokio::runtime::Handle;
 use tonic::service::Routes;
 
@@ -18,6 +22,8 @@ pub struct Fabric {
     pub registry: LocalRegistry,
     /// Where its parts save the addresses of hosts in other processes.
     pub addresses: AddressBook,
+    /// What the process knows of recoveries.
+    pub generations: Generations,
     cluster_id: ClusterId,
     /// Receives from other processes.
     pub raft: RaftService,
@@ -26,9 +32,9 @@ pub struct Fabric {
 
 impl Fabric {
     /// A transport for hosts of cluster `cluster_id`, in this process and others.
-    pub fn new(cluster_id: ClusterId, config: TransportConfig) -> Self {
+    pub fn new(cluster_id: ClusterId, config: TransportConfig, generations: Generations) -> Self {
         let addresses = AddressBook::default();
-        Self::with(cluster_id, config, addresses.clone(), addresses)
+        Self { generations, ..Self::with(cluster_id, config, addresses.clone(), addresses) }
     }
 
     /// A transport for a cluster whose hosts are all in this process. Addresses are ignored, so a host that is not open yet is not looked
@@ -42,7 +48,7 @@ impl Fabric {
         let runtime = Handle::current();
         let transport = Arc::new(GrpcTransport::new(runtime, cluster_id, reached, registry.clone(), config));
         let raft = RaftService::new(cluster_id, registry.clone());
-        Self { registry, addresses, cluster_id, raft, transport }
+        Self { registry, addresses, generations: Generations::default(), cluster_id, raft, transport }
     }
 
     /// For a host to send with.
@@ -55,17 +61,37 @@ impl Fabric {
         Routes::new(self.raft.clone().into_server())
     }
 
-    /// Makes `routes` refuse calls that are meant for another process, or come too late.
+    /// Makes `routes` refuse calls that are meant for another process, come too late, or follow another generation of placement.
     pub fn guard(&self, routes: Routes) -> Routes {
-        let (ours, hosts) = (self.cluster_id, self.registry.clone());
-        let refuse = middleware::from_fn(move |request, next| checked(ours, hosts.clone(), request, next));
+        let (ours, hosts, generations) = (self.cluster_id, self.registry.clone(), self.generations.clone());
+        let refuse =
+            middleware::from_fn(move |request, next| checked(ours, hosts.clone(), generations.clone(), request, next));
         Routes::from(routes.into_axum_router().layer(refuse))
     }
 }
 
-async fn checked(ours: ClusterId, hosts: LocalRegistry, request: Request, next: Next) -> Response {
+async fn checked(
+    ours: ClusterId,
+    hosts: LocalRegistry,
+    generations: Generations,
+    request: Request,
+    next: Next,
+) -> Response {
     match door::refusal(&request, ours, |domain, id| hosts.get(domain, id).is_some()) {
         Some(refusal) => refusal,
-        None => door::stamped(next.run(request).await),
+        None => door::stamped(in_its_generation(&generations, request, next).await),
     }
+}
+
+/// Serves a call that states a generation only while that is the newest one (rule G3).
+async fn in_its_generation(generations: &Generations, request: Request, next: Next) -> Response {
+    let Some(theirs) = Generation::stated(request.headers()).filter(|_| !relay::is_wrapped(&request)) else {
+        return next.run(request).await;
+    };
+    if let Some(refusal) = generations.refusal(theirs) {
+        return refusal;
+    }
+    // Streams last for days. What is in progress is answered, and the caller then connects again.
+    let is_over = generations.after(theirs);
+    next.run(request.map(|body| Body::from_stream(body.into_data_stream().take_until(is_over)))).await
 }

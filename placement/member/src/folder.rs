@@ -22,6 +22,7 @@ use tracing::info;
 
 pub mod contacts;
 pub mod founded;
+pub mod generation;
 pub mod guards;
 pub mod identity;
 pub mod members;

@@ -4,19 +4,19 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use braid_placement::{AutoCompaction, CheckSchedule, MemberConfig, Placement, PlacementConfig};
 use braid_proto::pb::{Domain, ProxyMember};
 use braid_proto::service::NumberService;
 use bytes::Bytes;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tonic::service::Routes;
 use tracing::info;
 
 use crate::cluster::Membership;
 use crate::cluster::roster::Roster;
 use crate::fabric::Fabric;
-use crate::folder::{Folder, PLACEMENT, founded};
+use crate::folder::{Folder, PLACEMENT, founded, generation};
 use crate::member_addresses::{self, MemberAddresses};
 
 /// The initial configuration of an empty cluster.
@@ -59,6 +59,7 @@ pub struct Member {
     member_addresses: MemberAddresses,
     /// Marks the data folder once the member takes part in the group.
     marking: JoinHandle<()>,
+    _remembering: JoinSet<()>,
 }
 
 impl Member {
@@ -93,7 +94,9 @@ impl Member {
             auto_compaction,
             replica_check,
         };
-        let placement = Placement::open(config, fabric.transport(), fabric.addresses.clone()).await?;
+        let remembering = generation::follow(folder, &fabric.generations)?;
+        let (addresses, generations) = (fabric.addresses.clone(), fabric.generations.clone());
+        let placement = Placement::open(config, fabric.transport(), addresses, generations).await?;
         if membership.is_founded || folder.knows_cluster() {
             placement.has_existed();
         }
@@ -106,7 +109,7 @@ impl Member {
             "the placement member is open"
         );
         let marking = tokio::spawn(founded::mark_after(placement.takes_part(), Arc::from(folder.path())));
-        Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses, marking })
+        Ok(Self { placement, id, fabric: Arc::clone(fabric), member_addresses, marking, _remembering: remembering })
     }
 
     /// Carries out `--force-new-cluster`, if it was given. The cluster port must be served meanwhile. Breaks if `stop` has come in
@@ -125,6 +128,11 @@ impl Member {
         self.placement.removed()
     }
 
+    /// Resolves when the process has to end, because placement's group was recovered without this member.
+    pub async fn left_behind(&self) -> anyhow::Error {
+        anyhow!(self.placement.left_behind().await)
+    }
+
     /// Adds its services to a cluster port.
     pub fn add_to(&self, routes: Routes) -> Routes {
         self.placement.add_to(routes).add_service(self.member_addresses.service())
@@ -133,6 +141,11 @@ impl Member {
     /// The proxies in the clients' member list, as far as this member knows.
     pub fn proxies(&self) -> Vec<ProxyMember> {
         self.placement.proxies()
+    }
+
+    /// Whether this member leads.
+    pub fn leads(&self) -> bool {
+        self.placement.leads()
     }
 
     /// The sequencer, for parts of the same process.

@@ -2,11 +2,12 @@
 //!
 //! 1. The request is a file in the member's folder. So if the flag is never removed, it has no effect a second time. A start without the
 //!    flag withdraws it.
-//! 2. Nothing happens if this member and those that respond are a majority, if one of them knows a leader, or if one has the same request.
-//!    A member reports its request before it asks the others, so of two members at least one learns of the other's.
-//! 3. The member's log is taken as the truth, and some entries are added at once (`braid_host`'s `force`): they skip the revisions and ids
-//!    that the others may have assigned, take every store for one that has peers, and leave only this member in the roll and in the
-//!    configuration. Other servers rejoin as long as their stores are not given up (`membership::join`).
+//! 2. Nothing happens if this member and those that respond are a majority, if one of them knows a leader, has the same request, or has a
+//!    newer log (rule G1). A member reports its request before it asks the others, so of two members at least one learns of the other's.
+//! 3. The member notes in its folder that entries are lost, and takes its log as the truth (`braid_host`'s `force`). `ACCEPT-LOSS` leaves
+//!    the same note.
+//! 4. A leader with that note answers nobody until it has made up for the lost entries ([`make_up`]). A crash before that only repeats it.
+//! 5. Other servers rejoin as long as their stores are not given up (`membership::outdated`, `membership::join`).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,20 +18,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::{Host, LEAP, PeerHandle};
+use braid_proto::alarm;
+use braid_proto::generation::Generation;
+use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, OpenWindow, PlacementCommand, RegionEpoch, Roll};
-use braid_world::durable;
-use bytes::Bytes;
+use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, OpenWindow, RegionEpoch, Roll};
+use braid_world::{durable, sabotage, world};
 use futures::future::join_all;
-use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::change;
 use crate::error::PlacementError;
-use crate::leader::Shared;
+use crate::leader::{CommitError, Shared};
 use crate::machine::REGION;
 use crate::membership::roll::MemberConfig;
+use crate::sequencer::SKIPPED;
 use crate::state::{IDS_MAX, State};
 
 /// Contains [`WANTED`] or [`DONE`].
@@ -38,8 +41,16 @@ const FILE: &str = "FORCE-NEW-CLUSTER";
 const WANTED: &str = "wanted\n";
 const DONE: &str = "done\n";
 const REMOVED: &str = "this member has been removed from the cluster";
-/// How many revisions are skipped: as many as etcd's documentation recommends for a restore.
-const REVISIONS: i64 = 1_000_000_000;
+/// The note that entries are lost. Empty.
+const LOST: &str = "ENTRIES-LOST";
+/// A person has the host go on with a damaged log by this file, which the host removes.
+const ACCEPT_LOSS: &str = "ACCEPT-LOSS";
+/// Far more sequencers than can have started in the part of a log that a disk loses.
+const EPOCHS_LOST: u64 = 1_000;
+/// Generations count the seconds from here, in November 2023, so that epochs stay exact in JSON.
+const SECONDS_FROM: u64 = 1_700_000_000;
+/// So many members can begin different generations in one second.
+const RANKS: u64 = 8;
 /// The other members are asked for this many election timeouts, because they may be starting too.
 const LISTENS: u32 = 5;
 /// After so many attempts to lead, the member starts anyway, and campaigns by itself later.
@@ -80,17 +91,41 @@ fn read(dir: &Path) -> io::Result<Option<String>> {
 }
 
 fn unusable(dir: &Path, error: &io::Error) -> PlacementError {
-    PlacementError::Data(format!("{}: {error}", dir.join(FILE).display()))
+    PlacementError::Data(format!("{FILE} or {LOST} in {}: {error}", dir.display()))
 }
 
-/// From now on the member reports the request in `dir`, if there is one.
+/// From now on the member reports its request, if there is one, and knows whether entries are lost. Must be called before its host opens.
 ///
 /// # Errors
-/// The folder cannot be read.
-pub(crate) fn announce(shared: &Shared, dir: &Path) -> Result<(), PlacementError> {
-    let request = read(dir).map_err(|error| unusable(dir, &error))?;
-    shared.is_forced.store(request.as_deref() == Some(WANTED), Ordering::Relaxed);
+/// The folder cannot be read or written.
+pub(crate) fn announce(shared: &Shared) -> Result<(), PlacementError> {
+    let dir = shared.folder.dir();
+    let is_forced = read(dir).map_err(|error| unusable(dir, &error))?.as_deref() == Some(WANTED);
+    shared.is_forced.store(is_forced, Ordering::Relaxed);
+    // It may be the only member already, which leads as soon as it opens.
+    shared.has_lost.send_replace(is_forced);
+    if dir.join(ACCEPT_LOSS).exists() || dir.join(LOST).exists() {
+        note_loss(shared)?;
+    }
     Ok(())
+}
+
+fn note_loss(shared: &Shared) -> Result<(), PlacementError> {
+    let dir = shared.folder.dir();
+    durable::replace(dir, LOST, &format!("{LOST}.tmp"), b"").map_err(|error| unusable(dir, &error))?;
+    shared.has_lost.send_replace(true);
+    Ok(())
+}
+
+/// Removes the note that entries are lost: this member has made up for them, or follows one that was elected for its newer log.
+pub(crate) fn is_made_up_for(shared: &Shared) {
+    let dir = shared.folder.dir();
+    if dir.join(LOST).exists()
+        && let Err(error) = fs::remove_file(dir.join(LOST)).and_then(|()| durable::sync_dir(dir))
+    {
+        tracing::warn!(%error, file = LOST, "cannot remove this file, so the next start skips revisions again");
+    }
+    shared.has_lost.send_replace(false);
 }
 
 /// Fulfils the announced request, if there is one, before anything relies on the member. Breaks if `stop` has come while it asked the
@@ -101,7 +136,6 @@ pub(crate) fn announce(shared: &Shared, dir: &Path) -> Result<(), PlacementError
 pub(crate) async fn fulfil(
     shared: &Shared,
     host: &Host,
-    dir: &Path,
     stop: impl Future<Output = ()>,
 ) -> Result<ControlFlow<()>, PlacementError> {
     if !shared.is_forced.load(Ordering::Relaxed) {
@@ -114,18 +148,27 @@ pub(crate) async fn fulfil(
         )
     })?;
     if !is_alone(&handle) {
+        // The others may still elect it.
+        shared.has_lost.send_replace(shared.folder.dir().join(LOST).exists());
         tokio::select! {
             biased;
             () = stop => return Ok(ControlFlow::Break(())),
             heard = listen(shared, host, &handle) => heard.map_err(|why| refused(&why))?,
         }
+        if shared.members().iter().all(|member| member.id != shared.member) {
+            return Err(refused(REMOVED));
+        }
+        note_loss(shared)?;
         go_on(shared, &handle).await.map_err(|why| refused(&why))?;
     }
+    _ = shared.has_lost.subscribe().wait_for(|has_lost| !has_lost).await;
     tracing::warn!(
         "this member is now the only one of placement's group; keep all other servers that are left running with their \
          folders, and they rejoin"
     );
+    let dir = shared.folder.dir();
     write(dir, DONE).map_err(|error| unusable(dir, &error))?;
+    shared.is_forced.store(false, Ordering::Relaxed);
     Ok(ControlFlow::Continue(()))
 }
 
@@ -143,7 +186,7 @@ pub(crate) async fn listen(shared: &Shared, host: &Host, handle: &PeerHandle) ->
         let ask = |member: MemberConfig| async move { Some((shared.ask(member.id).await.ok()?, member.name)) };
         let others = shared.members().into_iter().filter(|member| member.id != shared.member);
         let answers: Vec<_> = join_all(others.map(ask)).await.into_iter().flatten().collect();
-        if let Some(why) = objection(shared.member, &voters, &answers).filter(|_| !is_alone(handle)) {
+        if let Some(why) = objection(&shared.says(), &voters, &answers).filter(|_| !is_alone(handle)) {
             return Err(why);
         }
         tokio::time::sleep(PAUSE).await;
@@ -151,8 +194,9 @@ pub(crate) async fn listen(shared: &Shared, host: &Host, handle: &PeerHandle) ->
     Ok(())
 }
 
-/// Why the member `own` must not continue alone. `answers` are those of other members, with their names.
-fn objection(own: u64, voters: &BTreeSet<u64>, answers: &[(MemberResponse, String)]) -> Option<String> {
+/// Why the member that says `me` must not continue alone. `answers` are those of other members, with their names.
+fn objection(me: &MemberResponse, voters: &BTreeSet<u64>, answers: &[(MemberResponse, String)]) -> Option<String> {
+    let own = me.member_id;
     // A follower still names a leader that has been restarted, and does not lead any more.
     let denies = |id: u64| id == own || answers.iter().any(|(says, _)| says.member_id == id && !says.has_leader);
     if let Some((_, name)) = answers.iter().find(|(says, _)| says.has_leader && !denies(says.leader)) {
@@ -164,8 +208,20 @@ fn objection(own: u64, voters: &BTreeSet<u64>, answers: &[(MemberResponse, Strin
     let up = answers.iter().filter(|(says, _)| says.takes_part && voters.contains(&says.member_id));
     let up: Vec<&str> = up.map(|(_, name)| name.as_str()).collect();
     let votes = up.len() + usize::from(voters.contains(&own));
-    (votes * 2 > voters.len())
-        .then(|| format!("the cluster has its majority with {}; start without the flag", up.join(", ")))
+    if votes * 2 > voters.len() {
+        return Some(format!("the cluster has its majority with {}; start without the flag", up.join(", ")));
+    }
+    sabotage!(G1, return None);
+    let copies = || answers.iter().filter(|(says, _)| says.peer_id != 0);
+    if let Some((_, name)) = copies().find(|(says, _)| says.generation == 0) {
+        return Some(format!("{name} runs an older version, which does not say how new its log is: upgrade it first"));
+    }
+    let age = |says: &MemberResponse| (says.generation, says.log_term, says.log_index);
+    let (_, name) = copies().filter(|(says, _)| age(says) > age(me)).max_by_key(|(says, _)| age(says))?;
+    Some(format!(
+        "{name} has a newer log, so changes of users and settings could be lost: start {name} with the flag, and this \
+         member without it"
+    ))
 }
 
 async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
@@ -173,7 +229,7 @@ async fn go_on(shared: &Shared, handle: &PeerHandle) -> Result<(), String> {
         let conf_ver = handle.region().region_epoch().conf_ver + LEAP;
         let (sender, receiver) = oneshot::channel();
         let epoch = RegionEpoch { conf_ver, version: 0 };
-        handle.force(epoch, entries(shared)?, Box::new(move |ended| _ = sender.send(ended)));
+        handle.force(epoch, Box::new(move |ended| _ = sender.send(ended)));
         match receiver.await {
             Ok(Ok(())) => break,
             ended => tracing::info!(?ended, "this member is not the only one of its group yet"),
@@ -203,25 +259,80 @@ async fn campaign(handle: &PeerHandle) {
     tracing::info!("this member does not lead its group yet; it campaigns again by itself within half a minute");
 }
 
-/// The entries that change placement's state.
-fn entries(shared: &Shared) -> Result<Vec<Bytes>, String> {
-    let (mut ops, mut roll) = shared.replica.read(|state| (after_the_lost(state), state.roll().clone()));
-    change::begin(shared, &mut roll);
-    keep_only(&mut roll, shared.member);
-    if roll.members.is_empty() {
-        return Err(REMOVED.to_owned());
+/// If entries are lost, the leader of `term` makes up for them, and only then begins to work. The only member also begins a generation.
+pub(crate) async fn make_up(shared: &Shared, term: Term) {
+    if !*shared.has_lost.borrow() {
+        return;
     }
-    let entry = |op| PlacementCommand { op: Some(op), ..PlacementCommand::default() }.encode_to_vec().into();
-    ops.push(Op::SetRoll(roll));
-    Ok(ops.into_iter().map(entry).collect())
+    while let Err(error) = commit_entries(shared, term).await {
+        tracing::warn!(%error, "cannot make up for the entries that placement's log has lost; will try again");
+        tokio::time::sleep(PAUSE * 10).await;
+    }
+    shared.generations.hear(shared.generation());
+    is_made_up_for(shared);
+    if shared.leads(term) && shared.may_lead() {
+        shared.sequencer.begin(term);
+    }
 }
 
-/// What makes up for entries that only the lost members had.
-fn after_the_lost(state: &State) -> Vec<Op> {
-    let window = state.window();
-    let end = window.end.0 + REVISIONS;
+async fn commit_entries(shared: &Shared, term: Term) -> Result<(), CommitError> {
+    let is_alone = shared.peer().is_some_and(|handle| is_alone(&handle));
+    sabotage!(
+        G2,
+        if shared.members().len() == 1 {
+            return Ok(());
+        }
+    );
+    let members = shared.members();
+    let rank = shared.peer().map_or(0, |handle| handle.peer().id);
+    let generation = next_generation(shared.generations.newest().max(shared.generation()), world::unix_ms(), rank);
+    let (mut ops, mut roll) = shared.replica.read(|state| {
+        let epoch = if is_alone { generation.first_epoch() } else { state.window().epoch.0 + EPOCHS_LOST };
+        (after_the_lost(state, epoch), state.roll().clone())
+    });
+    if is_alone && members.len() > 1 {
+        change::begin(shared, &mut roll);
+        keep_only(&mut roll, shared.member);
+        ops.push(Op::SetRoll(roll));
+    }
+    for op in ops {
+        shared.commit(term, op).await?;
+    }
+    Ok(())
+}
+
+/// A generation after `known`. Members that are recovered without knowing of each other get different ones by `rank`, their peer id (rule G4). Any
+/// order of these is safe; the time of day only makes the later one count.
+fn next_generation(known: Generation, unix_ms: u64, rank: u64) -> Generation {
+    sabotage!(G4, return Generation(known.0 + 1));
+    let second = (unix_ms / 1_000).saturating_sub(SECONDS_FROM).max(known.0 / RANKS + 1);
+    Generation(second * RANKS + rank % RANKS)
+}
+
+/// After lost entries, lets the sequencer of `term` start once every store has reported its newest revision or is silent (rule G2). It
+/// waits for one store at least: that of a server opens after its member, and nothing is served without any.
+pub(crate) async fn hear_stores(shared: &Shared, term: Term) {
+    while shared.replica.read(|state| state.window().follows_a_loss()) {
+        let (stores, now) = (shared.stores(), Instant::now());
+        let are_heard = {
+            let memory = shared.memory(term);
+            let ids = || stores.iter().map(|store| StoreId(store.id));
+            let is_heard = |id| memory.presence.stats(id).is_some();
+            (stores.is_empty() || ids().any(is_heard))
+                && ids().all(|id| is_heard(id) || !memory.presence.is_up(id, now))
+        };
+        if are_heard {
+            shared.sequencer.stores_heard();
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// What makes up for lost entries. Sequencers go on after `epoch`.
+fn after_the_lost(state: &State, epoch: u64) -> Vec<Op> {
+    let end = state.window().end.0 + SKIPPED;
     // They are accounted for, so they are not counted as holes.
-    let open = OpenWindow { epoch: window.epoch.0 + LEAP, end, given: end };
+    let open = OpenWindow { epoch, end, given: end };
     // A second region with the same id would overwrite the first one.
     let skip = AllocateIds { count: IDS_MAX };
     // Such a store may have got peers. If it loses its folder, it must not come back under its id.
@@ -232,7 +343,7 @@ fn after_the_lost(state: &State) -> Vec<Op> {
 
 fn keep_only(roll: &mut Roll, member: u64) {
     roll.members.retain(|known| known.id == member);
-    roll.alarms.retain(|alarm| alarm.member_id == member);
+    roll.alarms.retain(|raised| raised.member_id == member || alarm::closes(raised));
     for known in &mut roll.members {
         (known.learner, known.leaves) = (false, false);
     }
@@ -244,8 +355,7 @@ fn write(dir: &Path, word: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::id::StoreId;
-    use braid_proto::pb::AdmitStore;
+    use braid_proto::pb::{AdmitStore, RaisedAlarm};
 
     use super::*;
     use crate::state::Applied;
@@ -256,11 +366,12 @@ mod tests {
         let admit = Op::AdmitStore(AdmitStore { name: "n1".to_owned(), ..AdmitStore::default() });
         state.apply(admit.clone());
         let before = state.window().end;
-        for op in after_the_lost(&state) {
+        for op in after_the_lost(&state, LEAP) {
             let (applied, _) = state.apply(op);
             assert!(!matches!(applied, Applied::Refused(_)), "{applied:?}");
         }
-        assert_eq!(state.window().end.0, before.0 + REVISIONS);
+        assert_eq!(state.window().end.0, before.0 + SKIPPED);
+        assert!(state.window().follows_a_loss() && state.generation() > Generation::FIRST);
         // The store may have had peers when it lost its folder.
         assert_eq!(state.apply(admit).0, Applied::Store(StoreId(2 + IDS_MAX)));
     }
@@ -270,7 +381,7 @@ mod tests {
         let up = |member_id| MemberResponse { member_id, takes_part: true, ..MemberResponse::default() };
         let among_five = |answers: &[MemberResponse]| {
             let named: Vec<_> = answers.iter().map(|says| (says.clone(), format!("n{}", says.member_id))).collect();
-            objection(1, &(1..=5).collect(), &named).unwrap_or_default()
+            objection(&up(1), &(1..=5).collect(), &named).unwrap_or_default()
         };
         assert_eq!(among_five(&[up(2), up(6), MemberResponse { takes_part: false, ..up(3) }]), "");
         assert_eq!(among_five(&[up(2), up(3)]), "the cluster has its majority with n2, n3; start without the flag");
@@ -279,6 +390,37 @@ mod tests {
         assert!(
             among_five(&[MemberResponse { is_forced: true, ..up(2) }]).starts_with("n2 was started with this flag")
         );
+    }
+
+    #[test]
+    fn the_newest_log_that_answers_wins() {
+        let log = |member_id, generation, log_term, log_index| {
+            let says = MemberResponse { member_id, peer_id: member_id, ..MemberResponse::default() };
+            (MemberResponse { generation, log_term, log_index, ..says }, format!("n{member_id}"))
+        };
+        let beside = |answers: &[_]| objection(&log(1, 1, 5, 50).0, &(1..=7).collect(), answers).unwrap_or_default();
+        assert_eq!(beside(&[log(2, 1, 5, 50), log(3, 1, 4, 90)]), "");
+        assert!(beside(&[log(2, 1, 5, 51), log(3, 1, 6, 40)]).starts_with("n3 has a newer log"));
+        assert!(beside(&[log(2, 9, 5, 1)]).starts_with("n2 has a newer log"));
+        assert!(beside(&[log(2, 0, 0, 0)]).starts_with("n2 runs an older version"));
+    }
+
+    #[test]
+    fn a_closed_cluster_stays_closed() {
+        let full = |member_id| RaisedAlarm { member_id, kind: 1 };
+        let kept = vec![alarm::UNFINISHED_RESTORE, alarm::UNFINISHED_MOVE, full(1)];
+        let mut roll = Roll { alarms: [kept.clone(), vec![full(2)]].concat(), ..Roll::default() };
+        keep_only(&mut roll, 1);
+        assert_eq!(roll.alarms, kept);
+    }
+
+    #[test]
+    fn generations_differ_and_grow_whatever_the_clocks_say() {
+        let now = (SECONDS_FROM + 500) * 1_000;
+        let first = next_generation(Generation::FIRST, now, 2);
+        assert_ne!(next_generation(Generation::FIRST, now, 0), first);
+        assert!(next_generation(Generation::FIRST, now + 1_000, 0) > first);
+        assert!(next_generation(first, 0, 0) > first);
     }
 
     #[test]

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use braid_host::{ChangeRefused, PeerChange};
+use braid_proto::generation::Generation;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{JoinRequest, JoinResponse, Peer, Region, RollMember};
 use tokio::time::Instant;
@@ -18,7 +19,6 @@ use crate::membership::others::Says;
 use crate::membership::roll::{self, MemberConfig};
 use crate::membership::{change, trust};
 use crate::overview::address;
-use crate::recovery;
 use crate::state::State;
 
 /// How long the leader works on one request. The member repeats it.
@@ -147,7 +147,8 @@ async fn check_in(shared: &Shared, term: Term, request: &JoinRequest) -> Option<
 /// Puts a server back on the roll that `--force-new-cluster` has taken off it, because regions may depend on its store. Returns a response
 /// if the member may not join now.
 async fn readmit(shared: &Shared, term: Term, request: &JoinRequest) -> Option<JoinResponse> {
-    let found = shared.replica.read(|state| survivor(state, request)).filter(|_| recovery::has_lost_changes(term));
+    let is_recovered = shared.generation() > Generation::FIRST;
+    let found = shared.replica.read(|state| survivor(state, request)).filter(|_| is_recovered);
     let Some(member) = found else { return Some(JoinResponse { removed: true, ..Default::default() }) };
     let peer_addr = address(&member.peer_urls[0]).to_owned();
     if let Err(why) = shared.others.ask(&MemberConfig { id: member.id, name: member.name.clone(), peer_addr }).await {

@@ -51,6 +51,11 @@ impl OwnFolder {
         })
     }
 
+    /// Its path.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// The member's id and the folder's token.
     pub fn own(&self) -> MemberFolder {
         MemberFolder { member_id: self.member, token: self.stored.lock().token }

@@ -22,6 +22,7 @@ mod compaction;
 mod findings;
 mod founding;
 mod joining;
+mod lag;
 mod members;
 mod net;
 mod numbering;
@@ -127,7 +128,7 @@ impl Group {
         let dir = self.dirs[&id].path().to_owned();
         let config = PlacementConfig { dir, member_id: id, ..self.config.clone() };
         let (port, stores) = (Arc::new(Port(Arc::clone(&self.net))), Arc::clone(&self.stores));
-        Placement::open_with(config, port, stores, self.company(id), self.tuning).await
+        Placement::open_with(config, port, |_| stores, self.company(id), Generations::default(), self.tuning).await
     }
 
     fn company(&self, from: u64) -> Arc<Company> {

@@ -543,3 +543,25 @@ fn incarnations_print_in_refusals() {
     let Refusal::Stale(why) = refusal(ask(&mut member, &request(1, 1, 1))) else { panic!("must be stale") };
     assert!(why.contains(&Incarnation(1).to_string()), "{why}");
 }
+
+#[test]
+fn g2_after_a_recovery_revisions_go_on_above_every_store() {
+    let (mut record, now) = (WindowRecord::default(), Duration::ZERO);
+    let skipped = Revision(SKIPPED + 1_000);
+    assert!(record.open(SequencerEpoch(Generation(9).first_epoch()), skipped, skipped));
+    let mut sequencer = Sequencer::new(ClusterId(7));
+    sequencer.begin(Term(1), &record, now);
+    let mut start = |sequencer: &mut Sequencer| {
+        let window = sequencer.next_window(now).expect("a first window");
+        assert!(record.open(window.epoch, window.end, window.given) && !record.follows_a_loss());
+        sequencer.on_window(&window, true, now).map(|started| (started.base.0, started.holes))
+    };
+    // It has followed another recovery.
+    _ = sequencer.prepare_report(Revision(SKIPPED + 5_000));
+    assert_eq!(sequencer.next_window(now), None, "other stores may have more");
+    sequencer.stores_heard();
+    assert_eq!(start(&mut sequencer), Some((2 * SKIPPED + 5_000, 0)));
+    // One that was silent has even more.
+    _ = sequencer.prepare_report(Revision(3 * SKIPPED));
+    assert_eq!(start(&mut sequencer), Some((4 * SKIPPED, 0)));
+}

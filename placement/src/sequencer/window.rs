@@ -20,6 +20,8 @@ use super::clients::LastAnswer;
 pub const WINDOW_MIN: i64 = 1_000;
 /// The longest window. A sequencer that is faster than that requests windows more often instead.
 pub const WINDOW_MAX: i64 = 16_000_000;
+/// How many revisions are skipped if it is unknown how many were assigned: as many as etcd's documentation recommends for a restore.
+pub const SKIPPED: i64 = 1_000_000_000;
 /// A window is meant to last this long. Raft has half of this time to commit the next one.
 pub const WINDOW_USE: Duration = Duration::from_secs(2);
 /// How many times longer a window may be than the one before, so that a burst of a few milliseconds is not mistaken for a rate.
@@ -54,6 +56,12 @@ impl Default for WindowRecord {
 }
 
 impl WindowRecord {
+    /// Whether no sequencer has started since revisions were skipped for lost entries. Only that entry opens a window without a revision
+    /// to assign.
+    pub fn follows_a_loss(&self) -> bool {
+        !self.closed && self.given == self.end
+    }
+
     /// Extends the window of the current sequencer, or opens the first one of a newer sequencer, which must end above all earlier windows.
     /// Returns whether the window was accepted.
     pub fn open(&mut self, epoch: SequencerEpoch, end: Revision, given: Revision) -> bool {

@@ -53,7 +53,8 @@ impl Members for MembersService {
             Some(term) => join::join(&self.shared, term, request).await,
             None => JoinResponse::default(),
         };
-        Ok(Response::new(JoinResponse { header: Some(header), ..answer }))
+        let conf_ver = self.shared.peer().map_or(0, |handle| handle.region().region_epoch().conf_ver);
+        Ok(Response::new(JoinResponse { header: Some(header), conf_ver, ..answer }))
     }
 
     async fn share_chronicle(&self, request: Request<ChronicleCopy>) -> Result<Response<ChronicleCopy>, Status> {

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use braid_proto::alarm;
+use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, Incarnation, Revision, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::placement_server::Placement;
@@ -23,7 +25,6 @@ use crate::leader::Shared;
 use crate::machine::ProposeError;
 use crate::presence::{Beat, Word};
 use crate::proxies;
-use crate::recovery;
 use crate::state::{Applied, StoreRecord};
 
 /// How many routes one response contains at most.
@@ -100,7 +101,7 @@ impl PlacementService {
             }
             return Ok(self.joined(term, known));
         }
-        let op = match self.is_forgotten(term, id, request.cluster_id) {
+        let op = match self.is_forgotten(id, request.cluster_id) {
             true => {
                 self.shared.members_know(|says| says.knows_readmission).await.map_err(RegisterFailure::Again)?;
                 Op::ReadmitStore(admit)
@@ -116,9 +117,9 @@ impl PlacementService {
     }
 
     /// Whether a store of this cluster may have joined after the copy was made from which placement has continued.
-    fn is_forgotten(&self, term: Term, id: StoreId, cluster_id: u64) -> bool {
+    fn is_forgotten(&self, id: StoreId, cluster_id: u64) -> bool {
         let is_ours = id.is_valid() && cluster_id == self.shared.cluster_id.0;
-        is_ours && recovery::has_lost_changes(term) && self.shared.record(id).is_none()
+        is_ours && self.shared.generation() > Generation::FIRST && self.shared.record(id).is_none()
     }
 
     /// Has placement's group admit the store `id` by `op`. Then it counts as up. `turn` is that of its name.
@@ -314,6 +315,14 @@ impl PlacementService {
                 return;
             }
         }
+        if let Some(stats) = stats {
+            // Restores and migrations load keys before the sequencer moves beyond them.
+            let is_closed = self.shared.replica.read(|state| state.roll().alarms.iter().any(alarm::closes));
+            let loads = is_closed || memory.presence.is_restoring(now);
+            let held = if loads { 0 } else { stats.newest_revision };
+            // Before the store counts as heard (rule G2).
+            self.shared.sequencer.hear(Revision(held.max(stats.heard_revision)));
+        }
         memory.is_used |= !beat.unused;
         memory.dispatch.listen(&mut beat);
         answer.want_full = memory.presence.store_beat(&beat, now) == Beat::WantFull;
@@ -325,9 +334,6 @@ impl PlacementService {
             self.shared.work.notify_one();
         }
         drop(memory);
-        if let Some(stats) = stats {
-            self.shared.sequencer.hear(Revision(stats.heard_revision));
-        }
         self.shared.news.notify_waiters();
     }
 }
@@ -366,6 +372,9 @@ impl Placement for PlacementService {
         request: Request<StoreHeartbeatRequest>,
     ) -> Result<Response<StoreHeartbeatResponse>, Status> {
         let beat = request.into_inner();
+        if beat.cluster_id == self.shared.cluster_id.0 && self.is_member(StoreId(beat.store_id)) {
+            self.shared.generations.hear(Generation(beat.generation));
+        }
         let (header, term) = self.shared.header();
         let mut answer = StoreHeartbeatResponse { header: Some(header), ..Default::default() };
         let Some(term) = term else { return Ok(Response::new(answer)) };
@@ -375,7 +384,7 @@ impl Placement for PlacementService {
             answer.failed = why;
             return Ok(Response::new(answer));
         }
-        if self.is_forgotten(term, id, beat.cluster_id) {
+        if self.is_forgotten(id, beat.cluster_id) {
             answer.is_forgotten = true;
             answer.failed = format!(
                 "{id} joined after the copy was made from which placement has continued; restart its process, so that it \

@@ -35,6 +35,7 @@ impl State {
             }
         }
         self.recovery.copies = recovery.copies;
+        self.recovery.epoch = recovery.epoch.or(self.recovery.epoch);
         let known = &mut self.recovery.revisions;
         known.splice(..0, recovery.revisions);
         known.sort_by_key(|copy| copy.region_id);

@@ -35,23 +35,35 @@ impl Auth {
     pub async fn follow(self: Arc<Self>, placement: Arc<PlacementClient>, cluster_id: ClusterId, member_id: u64) {
         let who = FollowUsersRequest { cluster_id: cluster_id.0, member_id, life: world::draw(), ..Default::default() };
         // The version reported to placement: no write that older rights have allowed is running any more. The known version may be newer.
-        let mut version = None;
+        let (mut version, mut generation) = (None, placement.generations().newest());
         loop {
-            let asked = Moment::now();
-            let request = FollowUsersRequest { version, ..who };
-            match placement.follow_users(request, Instant::now() + PATIENCE).await {
-                Ok(answer) => {
-                    self.take_in(request.version, answer, asked);
-                    version = self.older_end().await;
-                }
-                Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
-                    self.nobody_knows();
-                    tokio::time::sleep(OLD_LOOK).await;
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "cannot get users and roles from placement");
-                    tokio::time::sleep(PAUSE).await;
-                }
+            tokio::select! {
+                biased;
+                newer = placement.generations().after(generation) => generation = newer,
+                () = self.poll(&placement, who, &mut version) => continue,
+            }
+            // Rights from before a recovery may be those of a placement that has gone on by itself (rule G3).
+            self.gate.store(UNHEARD, Ordering::Release);
+            version = None;
+        }
+    }
+
+    /// Asks once. `version` is the one to report.
+    async fn poll(&self, placement: &PlacementClient, who: FollowUsersRequest, version: &mut Option<u64>) {
+        let asked = Moment::now();
+        let request = FollowUsersRequest { version: *version, ..who };
+        match placement.follow_users(request, Instant::now() + PATIENCE).await {
+            Ok(answer) => {
+                self.take_in(request.version, answer, asked);
+                *version = self.older_end().await;
+            }
+            Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
+                self.nobody_knows();
+                tokio::time::sleep(OLD_LOOK).await;
+            }
+            Err(error) => {
+                tracing::debug!(%error, "cannot get users and roles from placement");
+                tokio::time::sleep(PAUSE).await;
             }
         }
     }
@@ -111,7 +123,9 @@ impl Auth {
         let mut state = self.state.write();
         state.rate.look(asked);
         let is_next = answer.whole || (self.known() == version && version.is_some());
-        if is_next && let Err(why) = state.take(version, answer.whole, &answer.rows) {
+        // Rights that were forgotten are replaced whatever their version.
+        let replaces = if self.known().is_none() { Some(state.book.version()) } else { version };
+        if is_next && let Err(why) = state.take(replaces, answer.whole, &answer.rows) {
             // The last known state is kept, but soon no longer used for decisions.
             tracing::error!(%why, "cannot read users and roles; is this server older than placement's members?");
             return;

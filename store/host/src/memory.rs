@@ -116,6 +116,12 @@ impl MemoryDisk {
         states.filter_map(replica).collect()
     }
 
+    /// Another disk with the same content.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        Self { log: self.log.copy(), rows: self.rows.copy(), user: Arc::default() }
+    }
+
     /// Bytes of all rows.
     pub fn row_bytes(&self) -> u64 {
         self.rows.bytes()

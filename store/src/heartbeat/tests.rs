@@ -85,7 +85,6 @@ async fn heartbeat(test_store: &TestStore) -> Heartbeat {
         placement: Arc::new(PlacementClient::new(vec![address])),
         addresses: AddressBook::default(),
         reports: Reports::default(),
-        reclaimer: Arc::default(),
         beats: 0,
         unled: Unled::default(),
         times: Times::default(),

@@ -35,6 +35,7 @@ pub mod net;
 mod panics;
 pub mod planted;
 pub mod programs;
+pub mod recoveries;
 pub mod rules;
 pub mod run;
 mod scene;

@@ -7,7 +7,7 @@ use crate::situations::{
     inherited_leases, late_leases, late_numbers, late_rows, late_shares, leases, long_reads, long_work, no_placement,
     no_room, one_way, outage, overtaken, power_cuts, restarts, split_locks, stuck, unlucky,
 };
-use crate::{Setup, programs, run};
+use crate::{Setup, programs, recoveries, run};
 
 /// The number of requests in a seed's programs.
 const REQUESTS: u64 = 300;
@@ -52,6 +52,8 @@ pub enum Breach {
     Line,
     /// By a part of each server that is replaced by a wrong one.
     Part(Bug),
+    /// At the line that keeps it, in [`recoveries`].
+    Recovery,
 }
 
 const fn line(name: &'static str, symptoms: Symptoms) -> Rule {
@@ -62,13 +64,17 @@ const fn part(name: &'static str, bug: Bug, symptoms: Symptoms) -> Rule {
     Rule { name, breach: Breach::Part(bug), situation: None, symptoms, first: 1 }
 }
 
+const fn recovery(name: &'static str, symptoms: Symptoms) -> Rule {
+    Rule { name, breach: Breach::Recovery, situation: None, symptoms, first: 1 }
+}
+
 /// A rule that only matters in a situation that is rare.
 const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Symptoms) -> Rule {
     Rule { name, breach: Breach::Line, situation: Some(situation), symptoms, first: 1 }
 }
 
 /// All rules, each with its symptoms, and the first seed that has noticed its breach.
-pub const RULES: [Rule; 64] = [
+pub const RULES: [Rule; 68] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", Bug::NumbersAhead, &["real time"]).since(5),
     rare("R3", restarts, HOLES),
@@ -117,6 +123,10 @@ pub const RULES: [Rule; 64] = [
     line("S4", &["cannot be merged"]).since(4),
     line("K1", &["destroyed replica"]).since(5),
     rare("K2", outage, &["has no quorum without it"]),
+    recovery("G1", &["lost guard"]).since(3),
+    recovery("G2", &["repeated revision", "older placement", "a put takes for ever"]).since(4),
+    recovery("G3", &["older placement", "repeated revision"]),
+    recovery("G4", &["two leaders"]),
     rare("L1", leases, &["only some keys of lease"]),
     rare("L2", late_leases, &["had ended at"]),
     rare("L3", leases, &["before its time"]).since(2),
@@ -159,6 +169,10 @@ impl Rule {
     fn find(&self, seed: u64, is_broken: bool, counts: impl Fn(&str) -> bool) -> Option<String> {
         let broken = is_broken.then_some(self.name);
         let setup = match (self.breach, self.situation) {
+            (Breach::Recovery, _) => {
+                let report = recoveries::run(seed, broken);
+                return counts(&report.findings()).then(|| report.to_string());
+            }
             (Breach::Part(bug), _) => Setup { bug: is_broken.then_some(bug), ..Setup::with(bug, seed) },
             (Breach::Line, Some(situation)) => Setup { broken, ..situation(Setup::of(seed)) },
             (Breach::Line, None) => Setup { broken, ..Setup::of(seed) },

@@ -15,7 +15,7 @@ use braid_host::transport::TransportConfig;
 use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
 use braid_member::folder::identity::{Claim, IDENTITY_FILE, Role, TEMPORARY_FILE};
-use braid_member::folder::{Folder as DataFolder, PLACEMENT, STORE, neighbours};
+use braid_member::folder::{Folder as DataFolder, PLACEMENT, STORE, generation, neighbours};
 use braid_member::registration::{self, Registered};
 use braid_member::{Layout, Member, Settings, force, meeting};
 use braid_placement::{AutoCompaction, CheckSchedule};
@@ -60,6 +60,8 @@ pub const FREE_BYTES_MIN: u64 = 512 << 10;
 /// How often a peer port pings its callers, and how long it waits for them.
 const PING_EVERY: Duration = Duration::from_secs(5);
 const PING_WAIT: Duration = Duration::from_secs(10);
+/// How often it is noted whether a member leads.
+const LOOK: Duration = Duration::from_millis(100);
 /// The lowest cost that bcrypt allows.
 const BCRYPT_COST: u32 = 4;
 
@@ -70,6 +72,8 @@ pub struct Machine {
     pub number: u64,
     /// The number of members of placement's group.
     pub servers: u64,
+    /// If not 0, the members have a proxy but no store, and so many machines after them have only a store.
+    pub stores: u64,
     /// Whether it has only its placement member.
     pub is_bare: bool,
     /// See [`crate::Setup::has_one_port`].
@@ -90,7 +94,11 @@ pub struct Machine {
     pub bug: Option<Bug>,
     /// Its flags give its member another address than at first.
     pub has_moved: AtomicBool,
-    /// The member of its last process was opened.
+    /// Its flags have `--force-new-cluster`.
+    pub is_forced: AtomicBool,
+    /// Its member has led a moment ago.
+    pub leads: AtomicBool,
+    /// The member of its last process was opened, and has carried out that flag.
     pub is_member_open: AtomicBool,
     /// Its store was removed, and must stop.
     pub is_refused: AtomicBool,
@@ -177,6 +185,7 @@ impl Machine {
             machine::has_clock(self.number, rate);
         }
         self.is_member_open.store(false, Ordering::Relaxed);
+        self.leads.store(false, Ordering::Relaxed);
         let mut folder = self.open_folder()?;
         let Links { cluster, id, member, own: _own, client, fabric, store_routes } =
             self.join_cluster(&mut folder).await?;
@@ -188,6 +197,8 @@ impl Machine {
             registered = Some(registration::admit(&client, request.clone(), &mut folder, claim).await?);
             self.folder.lock().registered = registered;
         }
+        let is_store = registered.is_some() && member.is_none();
+        let _generation = is_store.then(|| generation::follow(&folder, &fabric.generations)).transpose()?;
         let sequencer = member.as_ref().map(|member| self.sequencer(member.number_service()));
         let numbers = Numbers::start(drawn, Arc::clone(&client), sequencer);
         let regions = RegionClient::connect(cluster, Arc::clone(&client));
@@ -219,6 +230,7 @@ impl Machine {
             served = serving => served?,
             () = stop.notified() => {}
             error = registration::copied(&client) => return Err(error.into()),
+            error = self.watch_member(member.as_ref()) => return Err(error.into()),
             () = self.note_refusal(store.as_ref().zip(registered), &client, request) => {}
         }
         if let Some(proxy) = &proxy {
@@ -241,11 +253,15 @@ impl Machine {
     }
 
     fn has_store(&self) -> bool {
-        !self.is_bare && self.number <= self.servers + 1
+        match self.stores {
+            0 => !self.is_bare && self.number <= self.servers + 1,
+            stores => !self.has_member() && self.number <= self.servers + stores,
+        }
     }
 
-    fn has_proxy(&self) -> bool {
-        !self.is_bare && self.number != self.servers + 1
+    /// Whether it serves clients.
+    pub fn has_proxy(&self) -> bool {
+        !self.is_bare && (self.has_member() || !self.has_store())
     }
 
     fn role(&self) -> Role {
@@ -272,7 +288,8 @@ impl Machine {
         let links = |cluster, id, client: PlacementClient| {
             self.folder.lock().cluster = Some(cluster);
             client.belong_to(cluster);
-            let fabric = Arc::new(Fabric::new(cluster, TransportConfig { snapshot_bytes_per_second: 0 }));
+            let transport = TransportConfig { snapshot_bytes_per_second: 0 };
+            let fabric = Arc::new(Fabric::new(cluster, transport, client.generations().clone()));
             Links {
                 cluster,
                 id,
@@ -311,6 +328,7 @@ impl Machine {
         member.remember_in(folder.path(), membership.roster());
         let routes = with_store(member.add_to(fabric.routes()), Arc::clone(&links.store_routes));
         serve(Incoming::at(self.number, port), fabric.guard(routes), pending());
+        _ = member.continue_alone_if_wanted(pending()).await?;
         self.is_member_open.store(true, Ordering::Relaxed);
         Ok(Links { member: Some(member), own: Some(own), ..links })
     }
@@ -337,6 +355,7 @@ impl Machine {
             listen_peer_urls: vec![member_url(self.number, has_moved)],
             initial_cluster: Some((1..=self.servers).map(entry).collect::<Vec<_>>().join(",")),
             is_new: true,
+            force_new_cluster: self.is_forced.load(Ordering::Relaxed),
             ..Settings::default()
         };
         force::record_flag(&settings, folder)?;
@@ -375,6 +394,17 @@ impl Machine {
             serve(Incoming::at(self.number, store_port(self.has_one_port)), fabric.guard(routes), pending());
         }
         Leaves(Arc::clone(regions), store.store_id())
+    }
+
+    /// Keeps [`Self::leads`] up to date, until placement has gone on without `member`.
+    async fn watch_member(&self, member: Option<&Member>) -> anyhow::Error {
+        let Some(member) = member else { return pending().await };
+        loop {
+            self.leads.store(member.leads(), Ordering::Relaxed);
+            if let Ok(error) = tokio::time::timeout(LOOK, member.left_behind()).await {
+                return error;
+            }
+        }
     }
 
     /// Sets [`Self::is_refused`] when placement refuses `store`. Never returns: the faults replace such a process.
@@ -448,6 +478,7 @@ fn store_config(dir: PathBuf, registered: Registered) -> StoreConfig {
         block_cache_bytes: 1 << 20,
         record_cache_bytes: 1 << 20,
         memtable_bytes: 1 << 20,
+        memtable_bytes_max: 1 << 20,
         more_open_files: 0,
         log_purge_bytes: 1 << 20,
         log_keep_entries: 50,

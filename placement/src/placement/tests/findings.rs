@@ -78,14 +78,17 @@ async fn data_at_revisions_that_were_never_assigned_is_an_error_except_in_a_rest
     let is_found = async |world: &World, newest_revision| {
         let stats = Some(StoreStats { newest_revision, ..StoreStats::default() });
         world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(world.ids[0]) }).await;
-        world.health().await.contains(&format!("has data up to revision {newest_revision}, but placement"))
+        world.health().await.contains("the sequencer has stopped")
     };
     assert!(!is_found(&world, assigned).await);
-    assert!(is_found(&world, assigned + 1).await);
     let change = Some(Change::Raise(UNFINISHED_RESTORE));
     let raise = ChangeMembersRequest { cluster_id: CLUSTER.0, change, ..Default::default() };
-    MembersService::new(shared).change_members(Request::new(raise)).await.expect("answered");
+    let lower = ChangeMembersRequest { change: Some(Change::Lower(UNFINISHED_RESTORE)), ..raise.clone() };
+    let members = MembersService::new(shared);
+    members.change_members(Request::new(raise)).await.expect("answered");
     assert!(!is_found(&world, assigned + 1).await);
+    members.change_members(Request::new(lower)).await.expect("answered");
+    assert!(is_found(&world, assigned + 1).await);
     world.group.stop_all().await;
 }
 

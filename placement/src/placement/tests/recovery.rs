@@ -113,7 +113,9 @@ async fn folders_of_others_and_wrong_configurations_are_refused() {
         changed.dir = group.dirs[&1].path().to_owned();
         change(&mut changed);
         let port = Arc::new(Port(Arc::clone(&group.net)));
-        match Placement::open_with(changed, port, Arc::clone(&group.stores) as _, group.company(1), group.tuning).await
+        let stores: Arc<dyn StoreOrders> = group.stores.clone();
+        match Placement::open_with(changed, port, |_| stores, group.company(1), Generations::default(), group.tuning)
+            .await
         {
             Ok(_) => panic!("must be refused"),
             Err(error) => error.to_string(),

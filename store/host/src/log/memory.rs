@@ -46,6 +46,14 @@ impl MemoryLog {
         Self { content: Arc::clone(&self.content), opening: content.openings }
     }
 
+    /// Another log with the same entries.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        let regions = self.content.lock().regions.clone();
+        let content = Content { synced: regions.clone(), regions, ..Content::default() };
+        Self { content: Arc::new(Mutex::new(content)), opening: 0 }
+    }
+
     /// Number of writes that a power failure could undo.
     pub fn unsynced(&self) -> usize {
         self.content.lock().unsynced.len()

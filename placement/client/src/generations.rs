@@ -1,0 +1,59 @@
+//! Keeps a process away from every placement that a recovery has replaced (rule G3).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_proto::elections::outlast;
+use braid_proto::generation::{Generation, Generations};
+
+use crate::{Numbers, PlacementClient};
+
+/// After a recovery, a placement that can be reached answers within this time.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+impl PlacementClient {
+    /// The newest generation of placement that this process has heard of. Answers of older ones are ignored.
+    pub fn generations(&self) -> &Generations {
+        &self.detours().generations
+    }
+
+    /// Takes in the generation of the member at the address `member`.
+    ///
+    /// # Errors
+    /// If it is out of date.
+    pub(crate) fn see_generation(&self, member: &str, generation: Generation) -> Result<(), String> {
+        self.generations().hear(generation);
+        match self.generations().is_past(generation) {
+            true => Err(format!("{member} has placement's state from before a recovery")),
+            false => Ok(()),
+        }
+    }
+
+    /// Resolves when this process has heard of a recovery, and no leader of the recovered placement answers it.
+    pub async fn is_left_behind(&self) {
+        let mut known = self.generations().newest();
+        loop {
+            known = self.generations().after(known).await;
+            let answers = self.answers();
+            tokio::time::sleep(outlast(PATIENCE)).await;
+            if self.answers() == answers {
+                return;
+            }
+        }
+    }
+}
+
+impl Numbers {
+    /// From now on, refuses the sequencers of past generations like any that was replaced (rule N3).
+    pub(crate) fn follow(self: &Arc<Self>, generations: Generations) {
+        let (numbers, mut known) = (Arc::downgrade(self), generations.newest());
+        self.hear(known.first_epoch(), 0);
+        tokio::spawn(async move {
+            loop {
+                known = generations.after(known).await;
+                let Some(numbers) = numbers.upgrade() else { return };
+                numbers.hear(known.first_epoch(), 0);
+            }
+        });
+    }
+}

@@ -1,0 +1,45 @@
+//! The file by which a process remembers the newest recovery of placement's group that it has heard of (rule G3). There is none in a cluster
+//! that was never recovered.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use anyhow::{Context as _, Result};
+use braid_proto::generation::{Generation, Generations};
+use braid_world::{durable, world};
+use tokio::task::JoinSet;
+
+use super::Folder;
+use super::write_retry::WriteRetry;
+
+/// A decimal number.
+const FILE: &str = "generation";
+const TEMPORARY_FILE: &str = "generation.new";
+
+/// Tells `generations` what `folder` remembers, and saves newer ones until the result is dropped. The folder must have its identity.
+pub fn follow(folder: &Folder, generations: &Generations) -> Result<JoinSet<()>> {
+    let path = folder.path().join(FILE);
+    let saved = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        read => read.and_then(|text| text.trim().parse().map_err(io::Error::other)),
+    };
+    let unreadable = || format!("cannot read {}; copy it from another server, or delete it", path.display());
+    let saved = Generation(saved.with_context(unreadable)?);
+    generations.hear(saved);
+    let mut task = JoinSet::new();
+    task.spawn(remember(Arc::from(folder.path()), saved, generations.clone()));
+    Ok(task)
+}
+
+async fn remember(folder: Arc<Path>, mut saved: Generation, generations: Generations) {
+    let mut retry = WriteRetry::default();
+    loop {
+        let (to, newest) = (Arc::clone(&folder), generations.after(saved).await);
+        let write = move || durable::replace(&to, FILE, TEMPORARY_FILE, format!("{}\n", newest.0).as_bytes());
+        match retry.is_written(FILE, world::off_thread(write).await) {
+            true => saved = newest,
+            false => retry.due().await,
+        }
+    }
+}

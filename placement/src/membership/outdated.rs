@@ -1,0 +1,124 @@
+//! How a member learns that placement's group was recovered without its copy, and what it does then (rule G3).
+//!
+//! 1. It asks the members that it does not hear, and a leader also asks the stores that are silent. A healthy cluster asks nobody. Its own
+//!    store and proxy, and the heartbeats of other stores, tell it too.
+//! 2. From then on it neither votes nor leads, but keeps its copy: the recovered placement may be lost again.
+//! 3. If the leader of that placement takes it back, it ends its peer, and joins like any member without one. Otherwise its process ends.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use braid_host::{Host, has_leapt};
+use braid_proto::elections::{outlast, reach};
+use braid_proto::generation::Generation;
+use braid_proto::id::{PeerId, StoreId, Term};
+use braid_proto::pb::Store;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::{Gate, JOIN_PAUSE, ask_leader, is_removed, others};
+use crate::leader::Shared;
+use crate::machine::REGION;
+use crate::state::StoreRecord;
+
+/// Why the process ends.
+pub const LEFT_BEHIND: &str = "placement's group was recovered without this member, which cannot rejoin it: start this process \
+    again when the recovered placement runs; if it ends again, export what you need with `braid admin recover --export`, \
+    give up its store, and add it with an empty folder; only if the recovered placement is lost for good, start it with \
+    --force-new-cluster";
+/// How long it looks for the leader of the recovered placement.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// Pause between two rounds of questions. It grows while the same ones stay silent.
+const PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+
+/// Resolves when the member is outdated.
+pub(super) async fn noticed(shared: &Shared) {
+    let mut pause = PAUSE;
+    loop {
+        let news = shared.generations.after(shared.generations.newest());
+        if shared.is_outdated() {
+            return;
+        }
+        let ask = async {
+            sleep(pause).await;
+            let asked = unheard(shared).into_iter().map(async |member| {
+                let says = shared.ask(member).await.unwrap_or_default();
+                shared.generations.hear(Generation(says.generation));
+            });
+            if join_all(asked).await.is_empty() { PAUSE } else { PAUSE_MAX.min(pause * 2) }
+        };
+        tokio::select! {
+            biased;
+            _ = news => {}
+            next = ask => pause = next,
+        }
+    }
+}
+
+/// The members that may have gone on without this one.
+fn unheard(shared: &Shared) -> Vec<u64> {
+    let Some(handle) = shared.peer() else { return Vec::new() };
+    if !shared.hears_leader() {
+        return others(shared).into_iter().map(|member| member.id).collect();
+    }
+    let down = handle.report().unwrap_or_default().down_peers;
+    handle.region().peers.iter().filter(|peer| down.contains(&peer.id)).map(|peer| peer.store_id).collect()
+}
+
+/// Asks the stores that do not report to the leader of `term`, for as long as it is polled. After two recoveries, neither placement may
+/// have a member that knows the other, and each may have given up the other's stores.
+pub async fn ask_stores(shared: &Shared, term: Term) {
+    let mut pause = PAUSE;
+    loop {
+        sleep(pause).await;
+        pause = PAUSE_MAX.min(pause * 2);
+        let silent: Vec<Store> = {
+            let (memory, now) = (shared.memory(term), Instant::now());
+            shared.replica.read(|state| {
+                let is_silent = |record: &&StoreRecord| match record.removed {
+                    None => !memory.presence.is_up(StoreId(record.store.id), now),
+                    Some(_) => state.is_given_up(StoreId(record.store.id)),
+                };
+                state.stores().filter(is_silent).map(StoreRecord::as_seen).collect()
+            })
+        };
+        join_all(silent.iter().map(|store| shared.orders.greet(store, reach(PAUSE)))).await;
+    }
+}
+
+/// Returns when the member is no longer outdated: its peer has ended, or it has been recovered itself.
+pub(super) async fn give_way(shared: &Shared, host: &Host, gate: &Gate) {
+    tracing::warn!("placement's group was recovered without this member, which no longer takes part with its copy");
+    gate.admit_only(0);
+    let mut answered = Instant::now();
+    while let Some(handle) = shared.peer().filter(|_| shared.is_outdated()) {
+        let epoch = handle.region().region_epoch();
+        let makes_up = *shared.has_lost.borrow() && handle.region().peers.len() == 1;
+        if makes_up || shared.is_forced.load(Ordering::Relaxed) {
+            answered = Instant::now();
+        } else if shared.is_outdated() {
+            shared.sequencer.step_down(handle.term(), String::new());
+            // Once it leads, it has applied its whole log, which may have a recovery of its own.
+            let knows_nobody = others(shared).is_empty() && shared.leads(handle.term());
+            match ask_leader(shared, 0).await {
+                Some(answer) if answer.removed => {
+                    is_removed(shared).await;
+                    answered = Instant::now();
+                }
+                // Otherwise this copy has been through a recovery that the other has not, and is ahead of it in terms and peer ids.
+                Some(answer) if has_leapt(epoch.conf_ver, answer.conf_ver) => {
+                    host.destroy_peer(REGION, PeerId(handle.peer().id), epoch);
+                }
+                _ if knows_nobody || answered.elapsed() > outlast(PATIENCE) => {
+                    shared.is_left_behind.send_replace(true);
+                }
+                _ => {}
+            }
+        }
+        sleep(JOIN_PAUSE).await;
+    }
+    if let Some(peer) = shared.taking_part(host) {
+        gate.open(peer);
+    }
+}

@@ -1,0 +1,152 @@
+//! Tells the placements of one cluster apart. Each recovery of placement's group begins a generation, and only the newest one counts (rule
+//! G3).
+//!
+//! Calls to a store state their sender's generation, and the store refuses them unless it has the same. A call teaches the store nothing: a
+//! copy of a folder that was recovered for a test could otherwise end the cluster. But the caller learns from the refusal.
+
+use std::task::{Context, Poll};
+
+use braid_world::sabotage;
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::transport::Error;
+use tower::Service;
+
+use crate::pool::Link;
+use crate::service::BoxFuture;
+
+/// The header of calls and refusals. Processes of 0.2.0 neither send nor read it.
+const HEADER: &str = "braid-generation";
+/// A generation has so many sequencer epochs. A recovery by 0.2.0 skips as many, so it begins a generation too.
+const EPOCHS: u64 = 1 << 20;
+
+/// Later ones are greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Generation(pub u64);
+
+impl Generation {
+    /// Nothing was heard yet, or only from version 0.2.0.
+    pub const UNKNOWN: Self = Self(0);
+    /// Placement's group was never recovered.
+    pub const FIRST: Self = Self(1);
+
+    /// That of the sequencer with this epoch.
+    pub fn of_epoch(epoch: u64) -> Self {
+        Self(epoch / EPOCHS + 1)
+    }
+
+    /// Its sequencers have greater epochs than this one, and those of older generations lower ones.
+    pub fn first_epoch(self) -> u64 {
+        self.0.saturating_sub(1).saturating_mul(EPOCHS)
+    }
+
+    /// The one that a call or a refusal states.
+    pub fn stated(headers: &HeaderMap) -> Option<Self> {
+        headers.get(HEADER)?.to_str().ok()?.parse().ok().map(Self)
+    }
+}
+
+/// The newest generation that a process has heard of. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Generations(watch::Sender<Generation>);
+
+impl Generations {
+    /// The newest one.
+    pub fn newest(&self) -> Generation {
+        *self.0.borrow()
+    }
+
+    /// Notes that `generation` exists.
+    pub fn hear(&self, generation: Generation) {
+        sabotage!(G3, return);
+        if generation > self.newest() {
+            self.0.send_modify(|newest| *newest = generation.max(*newest));
+        }
+    }
+
+    /// Whether a placement or a proxy of `generation` is out of date.
+    pub fn is_past(&self, generation: Generation) -> bool {
+        generation != Generation::UNKNOWN && generation < self.newest()
+    }
+
+    /// Resolves with the newest generation, once a recovery has ended `generation`.
+    pub fn after(&self, generation: Generation) -> impl Future<Output = Generation> + Send + use<> {
+        let (newest, generation) = (self.0.clone(), generation.max(Generation::FIRST));
+        async move { *newest.subscribe().wait_for(|newest| *newest > generation).await.expect("it has a sender") }
+    }
+
+    /// Makes calls on `link` state the newest generation.
+    pub fn sign(&self, link: Link) -> Signed {
+        self.sign_as(self.newest().max(Generation::FIRST), link)
+    }
+
+    /// Makes calls on `link` state `generation`.
+    pub fn sign_as(&self, generation: Generation, link: Link) -> Signed {
+        Signed { link, generation, generations: self.clone() }
+    }
+
+    /// A store's answer to a call that states the generation `theirs`, if it must not serve it.
+    pub fn refusal<B: Default>(&self, theirs: Generation) -> Option<Response<B>> {
+        let ours = self.newest();
+        if ours == Generation::UNKNOWN || ours == theirs {
+            return None;
+        }
+        let who = if theirs < ours { "the caller" } else { "this store" };
+        let why = format!("placement's group was recovered, and {who} follows a placement from before that");
+        let mut response = Status::unavailable(why).into_http();
+        response.headers_mut().insert(HEADER, ours.0.into());
+        Some(response)
+    }
+}
+
+/// A link to a store, whose calls state a generation.
+#[derive(Clone)]
+pub struct Signed {
+    link: Link,
+    generation: Generation,
+    generations: Generations,
+}
+
+impl Service<Request<Body>> for Signed {
+    type Response = Response<Body>;
+    type Error = Error;
+    type Future = BoxFuture<Result<Response<Body>, Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        self.link.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        request.headers_mut().insert(HEADER, self.generation.0.into());
+        let (generations, response) = (self.generations.clone(), self.link.call(request));
+        Box::pin(async move {
+            let response = response.await?;
+            generations.hear(Generation::stated(response.headers()).unwrap_or_default());
+            Ok(response)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_store_serves_only_the_newest_generation_that_it_has_heard_of() {
+        let generations = Generations::default();
+        let refusal = |theirs| generations.refusal::<Body>(Generation(theirs));
+        let told = |theirs| Generation::stated(refusal(theirs)?.headers());
+        assert!(refusal(7).is_none(), "its placement may be of a version without generations");
+        generations.hear(Generation::FIRST);
+        assert_eq!(generations.after(Generation::UNKNOWN).now_or_never(), None, "there was no recovery");
+        [9, 5].into_iter().for_each(|heard| generations.hear(Generation(heard)));
+        assert_eq!([5, 9, 12].map(told), [Some(Generation(9)), None, Some(Generation(9))]);
+        assert_eq!(generations.after(Generation(5)).now_or_never(), Some(Generation(9)));
+        assert_eq!([0, 5, 9].map(|theirs| generations.is_past(Generation(theirs))), [false, true, false]);
+        assert_eq!(Generation::of_epoch(Generation(9).first_epoch() + 1), Generation(9));
+    }
+}

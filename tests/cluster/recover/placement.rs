@@ -1,0 +1,98 @@
+//! However placement's group is recovered, one placement is left, with the newest state that answered.
+
+use braid_loadtest::process::Process;
+
+use super::restart_with;
+use crate::etcdctl::Etcdctl;
+use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+
+const FLAG: &str = "--force-new-cluster";
+
+fn kill(cluster: &mut Cluster, names: &[&str]) {
+    names.iter().for_each(|name| cluster.process(name).kill().expect("it can be killed"));
+}
+
+fn force(cluster: &mut Cluster, name: &str) {
+    restart_with(cluster, name, FLAG);
+    let is_alone = || cluster.process(name).log_tail(1_000).contains("this member is now the only one").then_some(());
+    wait_for(&format!("{name} to continue alone"), is_alone);
+}
+
+/// What `etcdctl member list` says, once it has so many lines.
+fn members(endpoint: &str, count: usize) -> String {
+    wait_for(&format!("{count} members at {endpoint}"), || {
+        let listed = String::from_utf8(Etcdctl::at(endpoint).output(&["member", "list"], b"").stdout).ok()?;
+        (listed.lines().count() == count).then_some(listed)
+    })
+}
+
+/// After its restart, the recovered member no longer knows where the others are.
+#[test]
+fn an_old_majority_that_has_a_leader_again_gives_way() {
+    let mut cluster = Cluster::servers(&[]);
+    cluster.wait_healthy();
+    kill(&mut cluster, &["n2", "n3"]);
+    force(&mut cluster, "n1");
+    members(&cluster.endpoints[0], 1);
+    assert!(stop(cluster.process("n1")).success());
+    for name in ["n2", "n3"] {
+        cluster.process(name).restart().expect("it starts again");
+    }
+    wait_for("the old placement to serve", || {
+        Etcdctl::at(&cluster.endpoints[1]).output(&["put", "key", "old"], b"").status.success().then_some(())
+    });
+
+    cluster.process("n1").restart().expect("it starts again");
+    members(&cluster.endpoints[0], 3);
+    cluster.wait_healthy();
+    for endpoint in &cluster.endpoints {
+        let etcdctl = Etcdctl::at(endpoint);
+        etcdctl.put("key", endpoint);
+        assert!(etcdctl.revision_of("key") > 1_000_000_000, "{endpoint} follows the old placement");
+    }
+}
+
+#[test]
+fn a_member_is_not_recovered_beside_one_with_a_newer_log() {
+    let mut cluster = Cluster::servers_of(5, &[]);
+    cluster.wait_healthy();
+    let (usual, current) = (cluster.process("n1").spec().clone(), cluster.endpoints[1].clone());
+    assert!(stop(cluster.process("n1")).success());
+    // Without n3, the change needs n2.
+    kill(&mut cluster, &["n3"]);
+    wait_for("a user", || {
+        let added = Etcdctl::at(&current).output(&["user", "add", "ann", "--no-password"], b"");
+        (added.status.success() || String::from_utf8_lossy(&added.stderr).contains("already exists")).then_some(())
+    });
+    kill(&mut cluster, &["n4", "n5", "n2"]);
+    cluster.process("n2").restart().expect("it starts again");
+    wait_for("n2 to answer", || {
+        (cluster.process("n2").log_tail(10_000).matches("the placement member is open").count() == 2).then_some(())
+    });
+
+    restart_with(&mut cluster, "n1", FLAG);
+    let status = cluster.process("n1").wait(PATIENCE).expect("it ends");
+    let log = cluster.process("n1").log_tail(10);
+    assert!(!status.success() && log.contains("start n2 with the flag"), "{log}");
+    *cluster.process("n1") = Process::start(usual).expect("it starts");
+    force(&mut cluster, "n2");
+    members(&current, 2);
+    assert_eq!(Etcdctl::at(&current).lines(&["user", "list"]), ["ann"]);
+}
+
+#[test]
+fn of_two_recoveries_the_later_one_counts() {
+    let mut cluster = Cluster::servers(&[]);
+    cluster.wait_healthy();
+    kill(&mut cluster, &["n2", "n3"]);
+    force(&mut cluster, "n1");
+    members(&cluster.endpoints[0], 1);
+    kill(&mut cluster, &["n1"]);
+    force(&mut cluster, "n2");
+
+    cluster.process("n1").restart().expect("it starts again");
+    let status = cluster.process("n1").wait(PATIENCE).expect("it ends");
+    let log = cluster.process("n1").log_tail(10);
+    assert!(!status.success() && log.contains("was recovered without this member, which cannot rejoin"), "{log}");
+    assert!(members(&cluster.endpoints[1], 1).contains("n2"));
+}
