@@ -8,6 +8,8 @@ use std::sync::Arc;
 use braid_host::{DataRange, PeerHandle, RegionMachine, StateMachine};
 use braid_proto::pb::{Peer, Region};
 use braid_rows::{ColumnFamilyDescriptor, DB, Options, WriteBatch};
+use braid_store_core::entry::Txns;
+use bytes::Bytes;
 
 use crate::engine::{self, EngineOptions};
 use crate::regions::Regions;
@@ -67,6 +69,15 @@ impl StateMachine for Machine {
 
     fn started(&self, db: &DB, last: Option<u64>, incarnation: u64) -> Result<(), String> {
         engine::continue_series(db, &self.regions.shared().boundary, last, incarnation).map_err(|damage| damage.0)
+    }
+
+    fn read_ahead(&self, db: &DB, entries: &[&Bytes]) {
+        let mut txns = Txns::default();
+        for data in entries {
+            // Apply reports an entry that cannot be decoded.
+            _ = txns.decode(data);
+        }
+        engine::read_ahead(db, txns.all());
     }
 
     fn snapshot_mark(&self) -> i64 {

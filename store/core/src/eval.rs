@@ -46,7 +46,7 @@ pub use compare::{deciding, judged};
 pub use fill::{fill, fill_changes};
 pub use looks::Looks;
 pub use range::{is_apart, is_compacted_in_txn, read};
-pub use run::{ROWS_BYTES_MAX, key_value, record};
+pub use run::{ROW_BYTES_MAX, ROWS_BYTES_MAX, key_value, record};
 
 use run::{Run, Stop};
 
@@ -252,7 +252,9 @@ pub fn evaluate(request: &Request, view: &View<'_>, context: &Context<'_>) -> Re
     let mut run = Run::new(view, context);
     let result = match request {
         Request::Put(put) => put::put_alone(&mut run, put).map(region_response::Result::Put),
-        Request::DeleteRange(delete) => delete::delete(&mut run, delete).map(region_response::Result::DeleteRange),
+        Request::DeleteRange(delete) => {
+            delete::delete(&mut run, delete, None).map(region_response::Result::DeleteRange)
+        }
         Request::Txn(txn) => txn::txn(&mut run, txn).map(region_response::Result::Txn),
     };
     let rests_on = run.rests_on();

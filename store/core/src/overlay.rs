@@ -15,6 +15,7 @@
 //! The pipeline limits what is in flight, and thereby the size of the overlay. A key with a single write needs no allocation besides those
 //! of the maps.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
 use braid_proto::key::KeyRange;
@@ -207,13 +208,14 @@ impl Overlay {
 
     /// Keeps the `wanted` versions of `key`, in one pass, because a hot key may have many.
     fn keep(&mut self, key: &Bytes, wanted: impl Fn(&Version) -> bool) {
-        let Some(versions) = self.keys.get_mut(key) else { return };
+        let Entry::Occupied(mut entry) = self.keys.entry(key.clone()) else { return };
+        let versions = entry.get_mut();
         if versions.first().is_some_and(&wanted) && versions.last().is_some_and(&wanted) {
             return;
         }
         versions.retain(|version| wanted(version));
         if versions.is_empty() {
-            self.keys.remove(key);
+            entry.remove();
         }
     }
 }

@@ -66,6 +66,11 @@ pub trait BaseView {
         Ok(self.get(key)?.map(Found::from))
     }
 
+    /// [`Self::find`] for the first of `keys`, as many as it is cheaper to look up together. By default that is none.
+    fn find_many(&self, _keys: &[Bytes]) -> Result<Vec<Option<Found>>, Damaged> {
+        Ok(Vec::new())
+    }
+
     /// The result of `compare`, which compares a range; `None` if its keys have to be read. It is known only in a state that was fetched
     /// for one transaction: there the regions have evaluated the compare, and have not sent their keys.
     fn judged(&self, _compare: &Compare) -> Result<Option<Judged>, Damaged> {

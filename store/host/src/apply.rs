@@ -9,7 +9,8 @@
 //! 4. The raft worker is told.
 //!
 //! A region's data and its apply state are always in the same batch, so after a crash exactly a prefix of the log is applied.
-//! Entries that nothing waits for are collected and applied together (`later`).
+//! Entries that nothing waits for are collected and applied together (`later`). While reads wait for the disk, the state machine reads
+//! ahead for the entries of many regions at once (`ready`).
 //!
 //! Nothing here waits for a sync, except the entries of a recovery. What a crash undoes is applied again from the log, and whatever must
 //! not outlast it follows a sync on another thread: `docs/protocol.md` lists these steps under "Writes to disk".
@@ -44,10 +45,12 @@ use crate::{Done, Entry, Outcome};
 
 mod later;
 mod merges;
+mod ready;
 mod results;
 mod shares;
 
 use later::Later;
+use ready::Ready;
 use results::Results;
 use shares::{Host, Shares};
 
@@ -111,43 +114,41 @@ impl Applier {
     }
 
     fn work(core: &Arc<Core>, host: &mut Host<'_>, later: &mut Later, tasks: &Receiver<ApplyTask>) -> Did {
-        let (now, mut did) = (Now::monotonic(), Did::Nothing);
-        let mut bytes = 0;
-        while bytes < results::BYTES_MAX
+        let (now, is_cold) = (Now::monotonic(), core.db.waits().are_expected());
+        let (mut ready, bytes_max) = (Ready::default(), if is_cold { ready::BYTES_MAX } else { results::BYTES_MAX });
+        while ready.bytes() < bytes_max
             && let Some(committed) = later.take_due(now)
         {
-            (bytes, did) = (bytes + committed.bytes, Did::Something);
-            host.apply(core, committed);
+            ready.extend([committed]);
         }
-        let Ok(task) = tasks.try_recv() else { return did };
-        match task {
-            ApplyTask::Committed(round, sent) => {
-                // These entries have not woken the thread.
-                let is_patient = round.iter().all(|committed| committed.can_wait);
-                let allowed = if is_patient { later::PATIENCE } else { Duration::ZERO };
-                core.waits.note(Queue::Apply(host.thread), now.since(sent).saturating_sub(allowed), now);
-                if round.iter().any(|committed| committed.can_wait) {
-                    core.waits.note_work(now);
-                }
-                for committed in round {
-                    let ready = match committed.can_wait && !host.is_awaited(committed.region) {
+        let (mut did, mut other) = (if ready.is_empty() { Did::Nothing } else { Did::Something }, None);
+        while let Ok(task) = tasks.try_recv() {
+            did = Did::Something;
+            match task {
+                ApplyTask::Committed(round, sent) => {
+                    host.note_wait(core, &round, sent, now);
+                    let may_wait = |committed: &Committed| committed.can_wait && !host.is_awaited(committed.region);
+                    ready.extend(round.into_iter().filter_map(|committed| match may_wait(&committed) {
                         true => later.add(committed, now),
                         false => Some(later.join(committed)),
-                    };
-                    ready.into_iter().for_each(|committed| host.apply(core, committed));
+                    }));
                 }
-                return Did::Something;
+                ApplyTask::Wanted(region) => ready.extend(later.take(region)),
+                task => {
+                    // Peers are added or removed only after all earlier entries are applied.
+                    ready.extend(std::iter::from_fn(|| later.take_any()));
+                    other = Some(task);
+                }
             }
-            ApplyTask::Wanted(region) => {
-                later.take(region).into_iter().for_each(|committed| host.apply(core, committed));
-                return Did::Something;
+            // Several rounds are taken only so that they wait for the disk together.
+            if other.is_some() || !is_cold || ready.bytes() >= bytes_max {
+                break;
             }
-            _ => {}
         }
-        // Peers are added or removed only after all earlier entries are applied.
-        while let Some(committed) = later.take_any() {
+        while let Some(committed) = ready.take(core, host.results) {
             host.apply(core, committed);
         }
+        let Some(task) = other else { return did };
         let _turn = host.take_turn(core);
         match task {
             ApplyTask::Committed(..) | ApplyTask::Wanted(_) => unreachable!("done above"),
@@ -180,6 +181,17 @@ impl Applier {
 }
 
 impl Host<'_> {
+    /// Notes how long a round has waited for this thread.
+    fn note_wait(&self, core: &Core, round: &[Committed], sent: Now, now: Now) {
+        // These entries have not woken the thread.
+        let is_patient = round.iter().all(|committed| committed.can_wait);
+        let allowed = if is_patient { later::PATIENCE } else { Duration::ZERO };
+        core.waits.note(Queue::Apply(self.thread), now.since(sent).saturating_sub(allowed), now);
+        if round.iter().any(|committed| committed.can_wait) {
+            core.waits.note_work(now);
+        }
+    }
+
     /// Whether a reader waits for entries of this region to be applied.
     fn is_awaited(&self, region: u64) -> bool {
         self.own.live.get(&region).is_some_and(|delegate| delegate.handle.0.applied_index.is_awaited())

@@ -10,6 +10,7 @@ use super::*;
 
 mod buffer;
 mod levels;
+mod many;
 
 fn short_key(random: &mut Dice) -> Vec<u8> {
     vec![b'a' + random.below(3) as u8; 1 + random.roll(4)]

@@ -4,13 +4,16 @@
 //! batch, from the change itself if the leader sent the row with it, or else from `latest`. It must be the one that the
 //! evaluation saw: the change names the revision that it supersedes. So a replica whose own row differs is noticed here. If the leader sent
 //! the row, only a check of the replicas finds the difference (`braid admin region check`).
+//!
+//! While reads wait for the disk, the rows in `latest` are read ahead, many at once: for all regions that are about to apply entries
+//! ([`read_ahead`]), and again within a batch that needs more than that has brought.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use braid_proto::id::RegionId;
 use braid_proto::pb::{self, LeaseRow, LockRow, TxnEffect};
-use braid_rows::{Family, Scratch, WriteBatch};
+use braid_rows::{DB, Family, Scratch, WARM_KEYS_MAX, WriteBatch};
 use braid_store_core::record::{Record, put_varint};
 use braid_store_core::view::Damaged;
 use foldhash::{HashMap, HashMapExt as _};
@@ -21,6 +24,25 @@ use super::region::{Inner, RegionData};
 use super::rows::StoredRows;
 use super::scan::{Reader, decode_live, decode_record};
 use super::{lease_records, locks};
+
+/// How many threads read rows from the disk at once: for the requests of a process, and for each apply thread. So a follower reads as
+/// fast as a leader.
+pub const READERS_MAX: usize = 64;
+
+/// Brings the first rows that `txns` will need into the block cache.
+pub fn read_ahead(db: &DB, txns: &[TxnEffect]) {
+    let changes = txns.iter().filter(|txn| !deletes_a_run(txn)).flat_map(|txn| &txn.changes);
+    warm(db, changes.enumerate());
+}
+
+/// Reads the rows for the first of these numbered changes. Returns the number of the last one that needs no more reading.
+fn warm<'c>(db: &DB, changes: impl Iterator<Item = (usize, &'c pb::Change)>) -> Option<usize> {
+    let lacking = changes.filter(|(_, change)| change.supersedes != 0 && change.superseded.is_empty());
+    let (numbers, keys): (Vec<usize>, Vec<&[u8]>) =
+        lacking.take(WARM_KEYS_MAX).map(|(number, change)| (number, &change.key[..])).unzip();
+    let done = db.warm_cf(Reader::now(db).family(LATEST), &keys, READERS_MAX);
+    numbers[..done].last().copied()
+}
 
 /// Records that a batch has superseded, by the position of the change that did, for watches that show previous values.
 #[derive(Debug, Default)]
@@ -79,12 +101,15 @@ impl RegionData {
             value: Scratch::default(),
             written: (count > 1).then(|| HashMap::with_capacity(count)),
             run: None,
+            txns,
+            done: 0,
+            warmed: None,
             wanted,
             superseded: Superseded::default(),
             deleted: 0,
         };
         txns.iter().try_for_each(check_subs)?;
-        let changes = rows.write_all(txns, count)?;
+        let changes = rows.write_all(count)?;
         let newest = txns.iter().map(|txn| txn.revision).max().unwrap_or(0);
         let raises = self.ceiling.fetch_max(newest, Ordering::SeqCst) < newest;
         // The first change may be older than what the region claimed to have while it was empty. It needs a mark all the same: data without
@@ -105,7 +130,6 @@ impl RegionData {
             inner.publish_locks(locks);
             inner.publish(newest, &changes)
         };
-        self.boundary.deleted(deleted);
         if deleted > 0 {
             self.written.lock().deleted.add(deleted, newest);
         }
@@ -123,6 +147,7 @@ impl Inner {
         let published = Arc::make_mut(&mut self.published);
         published.applied = published.applied.max(newest);
         published.sound_upto = i64::MAX;
+        published.changes += changes.len() as u64;
         let mut grown = Vec::new();
         for change in changes {
             published.recent.push(*change);
@@ -175,20 +200,26 @@ struct Rows<'a, 't> {
     written: Option<HashMap<&'t [u8], Written<'t>>>,
     /// Reads the records that a large delete supersedes.
     run: Option<Run<'a>>,
+    txns: &'t [TxnEffect],
+    /// How many of their changes are written.
+    done: usize,
+    /// The last change for which the row was read ahead.
+    warmed: Option<usize>,
     /// Bytes of live records that the batch deletes.
     deleted: u64,
 }
 
 impl<'t> Rows<'_, 't> {
     /// Writes the records and events of all `count` changes, and returns the events.
-    fn write_all(&mut self, txns: &'t [TxnEffect], count: usize) -> Result<Vec<Change<'t>>, Damaged> {
+    fn write_all(&mut self, count: usize) -> Result<Vec<Change<'t>>, Damaged> {
         let mut events = Vec::with_capacity(count);
-        for txn in txns {
+        for txn in self.txns {
             self.run = deletes_a_run(txn).then(|| Run::new(self.reader, txn));
             for (revision, sub, change) in changes_of(std::slice::from_ref(txn)) {
                 let event = Change { revision, sub, kind: self.write(revision, sub, change)?, key: &change.key };
                 self.note(event);
                 events.push(event);
+                self.done += 1;
             }
         }
         Ok(events)
@@ -285,6 +316,11 @@ impl<'t> Rows<'_, 't> {
                 } else if let Some(value) = self.run.as_mut().and_then(|run| run.value(&change.key)) {
                     value
                 } else {
+                    let db = self.reader.db;
+                    if self.written.is_some() && self.warmed < Some(self.done) && db.waits().are_expected() {
+                        self.warmed =
+                            warm(db, self.txns.iter().flat_map(|txn| &txn.changes).enumerate().skip(self.done));
+                    }
                     single = self.reader.live(&change.key)?;
                     single.as_deref().ok_or_else(|| contradicts(change, "the key is absent"))?
                 };

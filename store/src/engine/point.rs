@@ -5,15 +5,21 @@ use std::sync::atomic::Ordering;
 
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
-use braid_store_core::eval::Looks;
+use braid_rows::Pinned;
+use braid_store_core::eval::{Looks, ROW_BYTES_MAX};
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, Found, Visit};
 use braid_world::sabotage;
 use bytes::Bytes;
 use thiserror::Error;
 
+use super::key::LATEST;
 use super::region::RegionData;
 use super::scan::{Reader, decode_live, decode_record};
+use super::unreadable;
+
+/// Bytes of rows after which no more are looked up together. No request has paid for them yet.
+const FOUND_BYTES_MAX: usize = 256 << 10;
 
 /// Why a read at a revision has no result.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -42,20 +48,22 @@ impl RegionData {
         Reader::now(&self.db).latest(key)
     }
 
-    /// Reads the first live rows of `spans`, so that the block cache has them. Returns nothing of them, because they may change at once.
+    /// Reads the first live rows of `spans`, so that the block cache has them. Single keys are read by up to so many `threads`. Returns
+    /// nothing of them, because they may change at once.
     ///
     /// # Errors
-    /// They cannot be read.
-    pub fn warm(&self, spans: &[KeyRange]) -> Result<(), Damaged> {
+    /// A range cannot be read.
+    pub fn warm(&self, spans: &[KeyRange], threads: usize) -> Result<(), Damaged> {
         let (reader, looks) = (Reader::now(&self.db), Looks::new(super::quick_looks()));
-        for span in spans.iter().filter(|span| !span.is_empty()) {
-            if span.is_single() {
-                reader.live(&span.start)?;
-            } else if looks.at(0) {
-                let mut rows = reader.rows_of_latest(span, true);
-                while rows.value()?.is_some_and(|value| looks.at(value.len())) {
-                    rows.next();
-                }
+        let keys: Vec<&Bytes> = spans.iter().filter(|span| span.is_single()).map(|span| &span.start).collect();
+        let mut done = 0;
+        while done < keys.len() {
+            done += self.db.warm_cf(reader.family(LATEST), &keys[done..], threads);
+        }
+        for span in spans.iter().filter(|span| !span.is_empty() && !span.is_single() && looks.at(0)) {
+            let mut rows = reader.rows_of_latest(span, true);
+            while rows.value()?.is_some_and(|value| looks.at(value.len())) {
+                rows.next();
             }
         }
         Ok(())
@@ -109,10 +117,21 @@ impl BaseView for RegionData {
 
     fn find(&self, key: &[u8]) -> Result<Option<Found>, Damaged> {
         self.sound()?;
-        let Some(value) = Reader::now(&self.db).live(key)? else { return Ok(None) };
-        // What is in memory here is most likely in memory at the other replicas, too.
-        let row = if value.is_from_buffer() { Bytes::new() } else { Bytes::copy_from_slice(&value) };
-        Ok(Some(Found { record: decode_record(key, decode_live(key, &value)?.record)?, row }))
+        Reader::now(&self.db).live(key)?.map(|value| found(key, &value)).transpose()
+    }
+
+    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<Found>>, Damaged> {
+        self.sound()?;
+        let (mut all, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        for (key, value) in keys.iter().zip(self.db.get_many_cf(Reader::now(&self.db).family(LATEST), keys)) {
+            let value = value.map_err(|error| unreadable(LATEST, &error))?;
+            bytes += value.as_ref().map_or(0, |value| value.len());
+            all.push(value.map(|value| found(key, &value)).transpose()?);
+            if bytes >= FOUND_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(all)
     }
 
     fn sub_of(&self, key: &[u8]) -> Result<u32, Damaged> {
@@ -147,6 +166,13 @@ impl BaseView for RegionData {
     fn count_at(&self, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {
         self.count_in(&self.snapshot()?, range, revision)
     }
+}
+
+fn found(key: &[u8], value: &Pinned<'_>) -> Result<Found, Damaged> {
+    // What is in memory here is most likely in memory at the other replicas, too.
+    let is_sent = !value.is_from_buffer() && value.len() <= ROW_BYTES_MAX;
+    let row = if is_sent { Bytes::copy_from_slice(value) } else { Bytes::new() };
+    Ok(Found { record: decode_record(key, decode_live(key, value)?.record)?, row })
 }
 
 /// Ranges whose keys are deleted at the revision of a read, but are still in the data.

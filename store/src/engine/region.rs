@@ -45,6 +45,8 @@ pub struct Published {
     pub events_mark: i64,
     /// The newest changes. Right after a split, the child's go further back than its events on disk.
     pub recent: Recent,
+    /// How many changes were applied since the start.
+    pub changes: u64,
     /// How many keys are live, by range; `None` until they are loaded or built.
     pub counts: Option<Buckets>,
     /// Whether a request has needed them. Only then does apply keep their buckets small.
@@ -122,6 +124,7 @@ impl RegionData {
             sound_upto: applied,
             events_mark: events.mark,
             recent: Recent::new(applied.max(events.mark)),
+            changes: 0,
             counts: None,
             counts_are_used: false,
             counts_were_wrong: false,

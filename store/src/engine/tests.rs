@@ -19,6 +19,7 @@ use super::*;
 /// A read without a limit.
 const ALL: Effort<'static> = Effort::While(&|| true);
 
+mod ahead;
 mod caches;
 mod compacted;
 mod concurrent;

@@ -16,10 +16,13 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::at_length::in_a_place;
+use crate::engine::READERS_MAX;
 use crate::region::RegionPeer;
 
 /// Limits how many short reads of this process wait for disks at the same time. Further ones wait for a place until their time is up.
-static PLACES: Semaphore = Semaphore::const_new(64);
+static PLACES: Semaphore = Semaphore::const_new(READERS_MAX);
+/// A request for so many keys goes to another thread unchecked. Asking the caches for each key would cost more than that.
+const MANY_KEYS: usize = 8;
 
 /// Runs `read` on this thread.
 ///
@@ -61,13 +64,19 @@ pub fn once_cached<R: Send + 'static>(
         return serve(region, timeout, request);
     }
     let spans = spans_of(&request);
-    if braid_rows::from_caches(|| region.data().warm(&spans)).is_some() || !region.leads() {
+    let is_cached = spans.len() < MANY_KEYS && braid_rows::from_caches(|| region.data().warm(&spans, 1)).is_some();
+    if is_cached || !region.leads() {
         return serve(region, timeout, request);
     }
     Box::pin(trace::with_phases(move || async move {
         let begun = Instant::now();
-        // If the data cannot be read, the evaluation finds that too, and reports it.
-        match from_disk(&region, timeout, move |region| _ = region.data().warm(&spans)).await {
+        let warm = move |region: &RegionPeer| {
+            // The requests that wait for the disk share the readers.
+            let threads = READERS_MAX / (READERS_MAX - PLACES.available_permits()).max(1);
+            // If the data cannot be read, the evaluation finds that too, and reports it.
+            _ = region.data().warm(&spans, threads);
+        };
+        match from_disk(&region, timeout, warm).await {
             Ok(()) => serve(region, timeout.saturating_sub(begun.elapsed()), request).await,
             Err(late) => late,
         }

@@ -3,16 +3,20 @@
 use std::ops::ControlFlow;
 
 use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
-use braid_proto::key::{KeyRange, user_key};
+use braid_proto::key::KeyRange;
 use bytes::Bytes;
 
-use super::run::{ON, Run, Stop};
+use super::run::{Applied, ON, Run, Stop};
 use crate::view::{Found, Visit};
 
 /// Deletes a key or a range, in key order.
-pub fn delete(run: &mut Run<'_>, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Stop> {
+pub fn delete(
+    run: &mut Run<'_>,
+    request: &DeleteRangeRequest,
+    applied: Option<Applied>,
+) -> Result<DeleteRangeResponse, Stop> {
     let found = match &request.range_end[..] {
-        [] => one(run, user_key(&request.key))?,
+        [] => one(run, &request.key, applied)?,
         _ => many(run, &KeyRange::user(&request.key, &request.range_end), request.prev_kv)?,
     };
     let mut response = DeleteRangeResponse { deleted: found.len() as i64, ..DeleteRangeResponse::default() };
@@ -26,8 +30,9 @@ pub fn delete(run: &mut Run<'_>, request: &DeleteRangeRequest) -> Result<DeleteR
     Ok(response)
 }
 
-fn one(run: &Run<'_>, key: Bytes) -> Result<Vec<(Bytes, Found)>, Stop> {
-    Ok(run.find(&key)?.map(|found| (key, found)).into_iter().collect())
+fn one(run: &Run<'_>, key: &[u8], applied: Option<Applied>) -> Result<Vec<(Bytes, Found)>, Stop> {
+    let (key, found) = run.find(key, applied)?;
+    Ok(found.map(|found| (key, found)).into_iter().collect())
 }
 
 fn many(run: &Run<'_>, range: &KeyRange, with_values: bool) -> Result<Vec<(Bytes, Found)>, Stop> {

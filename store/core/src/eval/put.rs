@@ -4,7 +4,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{PutRequest, PutResponse};
 use braid_proto::key::user_key;
 
-use super::run::{Run, Stop};
+use super::run::{Applied, Run, Stop};
 use super::{fail, lease_check};
 use crate::placeholder::OWN;
 use crate::record::Record;
@@ -21,16 +21,15 @@ pub fn check_kept(run: &Run<'_>, request: &PutRequest) -> Result<(), Stop> {
 pub fn put_alone(run: &mut Run<'_>, request: &PutRequest) -> Result<PutResponse, Stop> {
     lease_check::check(run, request)?;
     check_kept(run, request)?;
-    put(run, request)
+    put(run, request, None)
 }
 
 /// Runs a put that has been checked.
 ///
 /// With `ignore_value` or `ignore_lease`, the key may be missing nevertheless: an earlier operation of the same transaction may have
 /// deleted it, through a gap in the check for duplicate keys. etcd panics in this case. Here the transaction fails, without any effect.
-pub fn put(run: &mut Run<'_>, request: &PutRequest) -> Result<PutResponse, Stop> {
-    let key = user_key(&request.key);
-    let found = run.find(&key)?;
+pub fn put(run: &mut Run<'_>, request: &PutRequest, applied: Option<Applied>) -> Result<PutResponse, Stop> {
+    let (key, found) = run.find(&request.key, applied)?;
     let previous = found.as_ref().map(|found| &found.record);
     if (request.ignore_value || request.ignore_lease) && previous.is_none() {
         return Err(fail(error::KEY_NOT_FOUND));

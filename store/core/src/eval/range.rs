@@ -11,7 +11,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::key::{KeyRange, user_key};
+use braid_proto::key::KeyRange;
 use braid_proto::range::{Fetch, Sieve, fetch, finish, has_filters};
 
 use super::run::{ON, Run, Stop, key_value};
@@ -98,8 +98,7 @@ fn at(run: &Run<'_>, request: &RangeRequest) -> Result<RangeResponse, Stop> {
 /// Reads the current state: the state before the transaction, which includes writes in flight, and what the transaction has written so far.
 fn now(run: &Run<'_>, request: &RangeRequest) -> Result<RangeResponse, Stop> {
     if request.range_end.is_empty() {
-        let key = user_key(&request.key);
-        let found = run.find(&key)?;
+        let (key, found) = run.find(&request.key, None)?;
         let count = i64::from(found.is_some());
         let kvs = found.filter(|_| fetch(request) != Fetch::Nothing).map(|found| key_value(&key, &found.record));
         let response = shape(run, request, kvs.into_iter().collect(), count)?;

@@ -7,10 +7,11 @@ use std::ops::ControlFlow;
 use braid_proto::budget::kv_bytes;
 use braid_proto::etcd::etcdserverpb::ResponseHeader;
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::key::{KeyRange, strip_user};
+use braid_proto::key::{KeyRange, TAG_USER, strip_user, user_key};
 use braid_proto::key_set::within;
 use braid_proto::pb::{Change, EtcdError};
-use bytes::Bytes;
+use braid_world::sabotage;
+use bytes::{BufMut as _, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::growth::Growth;
@@ -24,12 +25,14 @@ use crate::view::{Damaged, Found, View, Visit, Walk, merge};
 /// The number of keys that an evaluation remembers from the state before it, so that a compare and the put that it guards read the key
 /// once.
 const REMEMBERED_MAX: usize = 8;
+/// A branch that changes fewer single keys looks them up one by one.
+const TOGETHER_MIN: usize = 3;
 /// The cost of a count: it scans the buckets at both ends of its range ([`crate::buckets`]), without their values.
 const COUNT_LOOKS: usize = BUCKET_KEYS_MAX as usize / 16;
 /// The size of a change in the raft log, besides its key and value, in bytes.
 const CHANGE_OVERHEAD: usize = 48;
 /// Larger rows are not sent along with changes: the growth of the log would outweigh the saved reads.
-const ROW_BYTES_MAX: usize = 4 << 10;
+pub const ROW_BYTES_MAX: usize = 4 << 10;
 /// The maximum size of the rows that one evaluation sends along, in bytes. They do not count towards the size limit of a transaction,
 /// because that must not depend on what is in memory.
 pub const ROWS_BYTES_MAX: usize = 256 << 10;
@@ -56,6 +59,9 @@ impl From<Damaged> for Stop {
 }
 
 type Remembered = SmallVec<[(Bytes, Option<Found>); 2]>;
+
+/// An internal key, and its record in the applied data.
+pub type Applied = (Bytes, Option<Found>);
 
 /// One evaluation. The state before it is the view; the current state also has its own changes.
 pub struct Run<'a> {
@@ -119,12 +125,39 @@ impl<'a> Run<'a> {
         self.looking(&mut |visit| self.view.scan(range, visit), visit)
     }
 
-    /// `key` in the current state.
-    pub fn find(&self, key: &Bytes) -> Result<Option<Found>, Damaged> {
-        match self.own.get(key) {
-            Some(own) => Ok(own.clone()),
-            None => self.find_before(key),
+    /// Looks up the first of these etcd keys together, as many as the applied data likes to.
+    pub fn find_applied<'k>(&self, keys: impl Iterator<Item = &'k Bytes> + Clone) -> Result<Vec<Applied>, Damaged> {
+        if keys.clone().nth(TOGETHER_MIN - 1).is_none() {
+            return Ok(Vec::new());
         }
+        let mut all = BytesMut::with_capacity(keys.clone().map(|key| 1 + key.len()).sum());
+        let internal = keys.map(|key| {
+            all.put_u8(TAG_USER);
+            all.put_slice(key);
+            all.split().freeze()
+        });
+        let keys: Vec<Bytes> = internal.collect();
+        let found = self.view.base.find_many(&keys)?;
+        Ok(keys.into_iter().zip(found).collect())
+    }
+
+    /// The internal key of the etcd key `key`, and its record in the current state. It is not looked up again if it is `applied`.
+    pub fn find(&self, key: &[u8], applied: Option<Applied>) -> Result<(Bytes, Option<Found>), Damaged> {
+        let (key, applied) = applied.map_or_else(|| (user_key(key), None), |(key, found)| (key, Some(found)));
+        let found = match (self.own.get(&key), applied) {
+            (Some(own), _) => own.clone(),
+            (None, Some(applied)) => self.under_overlay(&key, applied),
+            (None, None) => self.find_before(&key)?,
+        };
+        Ok((key, found))
+    }
+
+    /// `key` in the state before this evaluation: as a write in flight has left it, or else as it is `applied` (rule O6).
+    fn under_overlay(&self, key: &[u8], applied: Option<Found>) -> Option<Found> {
+        let Some(version) = self.view.overlay.newest(key) else { return applied };
+        self.saw(Some(version.seq));
+        sabotage!(O6, return applied);
+        version.record.clone().map(Found::from)
     }
 
     /// Scans `range` in the current state.

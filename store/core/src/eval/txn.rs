@@ -5,6 +5,7 @@ use braid_proto::etcd::etcdserverpb::{
     RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op::Request as Op,
     response_op::Response as Done,
 };
+use bytes::Bytes;
 
 use super::run::{Run, Stop};
 use super::{compare, delete, fail, lease_check, put, range};
@@ -59,16 +60,27 @@ fn check(run: &Run<'_>, request: &TxnRequest, path: &Path) -> Result<(), Stop> {
     Ok(())
 }
 
+/// The key that `op` changes, unless it names a range.
+fn changed_key(op: &RequestOp) -> Option<&Bytes> {
+    match &op.request {
+        Some(Op::RequestPut(put)) => Some(&put.key),
+        Some(Op::RequestDeleteRange(delete)) if delete.range_end.is_empty() => Some(&delete.key),
+        _ => None,
+    }
+}
+
 /// Runs the operations. The header of a nested transaction is present but empty, as in etcd.
 fn execute(run: &mut Run<'_>, request: &TxnRequest, path: &Path) -> Result<TxnResponse, Stop> {
     let mut nested = path.nested.iter();
     let ops = branch(request, path.succeeded);
     let mut responses = Vec::with_capacity(ops.len());
+    let mut looked_up = run.find_applied(ops.iter().filter_map(changed_key))?.into_iter();
     for op in ops {
+        let applied = changed_key(op).and_then(|_| looked_up.next());
         let done = match &op.request {
             Some(Op::RequestRange(request)) => Done::ResponseRange(range::range(run, request)?),
-            Some(Op::RequestPut(request)) => Done::ResponsePut(put::put(run, request)?),
-            Some(Op::RequestDeleteRange(request)) => Done::ResponseDeleteRange(delete::delete(run, request)?),
+            Some(Op::RequestPut(request)) => Done::ResponsePut(put::put(run, request, applied)?),
+            Some(Op::RequestDeleteRange(request)) => Done::ResponseDeleteRange(delete::delete(run, request, applied)?),
             Some(Op::RequestTxn(inner)) => {
                 Done::ResponseTxn(execute(run, inner, nested.next().expect("one path for each nested transaction"))?)
             }

@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use braid_proto::id::Term;
 use braid_proto::pb::{Peer, Region};
 use braid_rows::{ColumnFamilyDescriptor, DB, IteratorMode, Options, Snapshot, WriteBatch};
+use bytes::Bytes;
 use dashmap::DashMap;
 use parking_lot::Mutex;
 
-use super::cluster::eventually;
+use super::cluster::{eventually, get};
 use crate::{DataRange, Entry, Frozen, Host, PeerHandle, RegionMachine, StateMachine, is_damage};
 
 pub const CF: &str = "data";
@@ -68,6 +69,8 @@ pub struct Kv {
     pub installed_at: Mutex<Option<i32>>,
     /// Makes the next attempt to build the index for a raft snapshot's data fail.
     pub fail_to_index: AtomicBool,
+    /// For each call of `read_ahead`, the entries whose keys had no value yet.
+    pub read_ahead: Mutex<Vec<Vec<Bytes>>>,
 }
 
 pub struct KvRegion {
@@ -117,6 +120,12 @@ impl StateMachine for Kv {
         batch.put_cf(data, &key, &value);
         batch.put_cf(index, format!("{value}={key}"), "");
         Ok(())
+    }
+
+    fn read_ahead(&self, db: &DB, entries: &[&Bytes]) {
+        let key = |entry: &Bytes| Some(std::str::from_utf8(entry).ok()?.split_once('=')?.0.to_owned());
+        let is_ahead = |entry: &&Bytes| key(entry).is_some_and(|key| get(db, &key).is_none());
+        self.read_ahead.lock().push(entries.iter().copied().filter(is_ahead).cloned().collect());
     }
 
     fn snapshot_mark(&self) -> i64 {

@@ -13,7 +13,7 @@ use crate::eval::{Context, Evaluated, Looks, Request, deciding, evaluate};
 use crate::overlay::Overlay;
 use crate::record::Record;
 use crate::view::model::Model;
-use crate::view::{BaseView, Damaged, View, Visit};
+use crate::view::{BaseView, Damaged, Found, View, Visit};
 
 /// Counts the records that are read.
 struct Looked<'a>(&'a Model, Cell<usize>);
@@ -31,6 +31,12 @@ impl BaseView for Looked<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         self.1.set(self.1.get() + 1);
         self.0.get(key)
+    }
+
+    /// Counts as one.
+    fn find_many(&self, keys: &[Bytes]) -> Result<Vec<Option<Found>>, Damaged> {
+        self.1.set(self.1.get() + 1);
+        keys.iter().map(|key| self.0.find(key)).collect()
     }
 
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
@@ -79,6 +85,20 @@ fn limits_and_counts_read_the_same_of_many_keys_as_of_few() {
         let (few, many) = (looked(text, 50), looked(text, 5_000));
         assert!(few == many && many <= most, "{text}: {few} records of 50, {many} of 5000");
     }
+}
+
+#[test]
+fn the_keys_that_a_transaction_changes_are_looked_up_together() {
+    let (model, mut overlay) = (filled(64), Overlay::default());
+    overlay.push(1, 2, &[Change { key: user_key(b"k000005"), delete: true, ..Change::default() }]);
+    let ops: Vec<_> =
+        (0..128).map(|n| if n % 2 == 0 { format!("del k{n:06}") } else { format!("put k{n:06} 1") }).collect();
+    let txn = request(&format!("txn {{ then del a..b ; {} }}", ops.join(" ; ")));
+    let base = Looked(&model, Cell::new(0));
+    let done = evaluate(&txn, &View { overlay: &overlay, base: &base }, &Context { heard: 2, ..Context::default() });
+    let Ok(Evaluated::Write { changes, rests_on, .. }) = done else { panic!("{done:?}") };
+    let superseding = changes.iter().filter(|change| change.supersedes == 2).count();
+    assert_eq!((base.1.get(), changes.len(), superseding, rests_on), (1, 96, 63, Some(1)));
 }
 
 #[test]
