@@ -242,7 +242,9 @@ impl Host {
     /// How quickly this host has done its own work recently.
     pub fn pace(&self) -> braid_proto::pb::StorePace {
         let wait_ms = self.core.waits.of_request().map_or(0, |wait| wait.as_millis() as u32);
-        braid_proto::pb::StorePace { wait_ms, ..self.core.env.support.tempo().pace(Now::monotonic()) }
+        let now = Now::monotonic();
+        let apply_lag_ms = self.core.apply.lag(now).as_millis().try_into().unwrap_or(u32::MAX);
+        braid_proto::pb::StorePace { wait_ms, apply_lag_ms, ..self.core.env.support.tempo().pace(now) }
     }
 
     /// The same in more detail, since the last call; and the round trips to other hosts, the slowest first.

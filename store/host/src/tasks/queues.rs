@@ -1,14 +1,20 @@
 //! The queues of the apply threads. All tasks of a region go to the same one.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use braid_proto::id::RegionId;
 use crossbeam_channel::Receiver;
+use parking_lot::Mutex;
 
 use crate::bell::{self, Bell, Ringing};
 use crate::support::Now;
 use crate::tasks::{ApplyTask, Committed};
+
+/// Limits [`Queue::marks`].
+const MARKS_MAX: usize = 1_024;
 
 /// The writing ends, by thread.
 #[derive(Clone)]
@@ -16,8 +22,11 @@ pub(crate) struct ApplyQueues(Arc<[Queue]>);
 
 struct Queue {
     tasks: Ringing<ApplyTask>,
-    /// Bytes of committed entries that were sent and are not applied yet.
-    bytes: AtomicUsize,
+    /// Bytes of all committed entries that were sent, and of those that were applied or dropped since.
+    sent: AtomicUsize,
+    finished: AtomicUsize,
+    /// How much had been sent at earlier calls of [`ApplyQueues::lag`], if that is not finished yet. The oldest is first.
+    marks: Mutex<VecDeque<(Now, usize)>>,
     /// Set whenever the thread has finished entries, and cleared by ticks.
     has_moved: AtomicBool,
 }
@@ -27,7 +36,8 @@ impl ApplyQueues {
     pub fn new(bells: &[Arc<Bell>]) -> (Self, Vec<Receiver<ApplyTask>>) {
         let queue = |bell: &Arc<Bell>| {
             let (tasks, receiver) = bell::queue(Arc::clone(bell));
-            (Queue { tasks, bytes: AtomicUsize::new(0), has_moved: AtomicBool::new(false) }, receiver)
+            let (sent, finished, marks, has_moved) = Default::default();
+            (Queue { tasks, sent, finished, marks, has_moved }, receiver)
         };
         let (queues, receivers): (Vec<_>, Vec<_>) = bells.iter().map(queue).unzip();
         (Self(queues.into()), receivers)
@@ -54,20 +64,25 @@ impl ApplyQueues {
     /// Entries of `region` with so many bytes were applied or dropped.
     pub fn finished(&self, region: u64, bytes: usize) {
         let queue = &self.0[self.thread_of(region)];
-        queue.bytes.fetch_sub(bytes, Ordering::AcqRel);
+        queue.finished.fetch_add(bytes, Ordering::AcqRel);
         queue.has_moved.store(true, Ordering::Relaxed);
     }
 
     /// Bytes of all entries that are not finished.
     pub fn bytes(&self) -> usize {
-        self.0.iter().map(|queue| queue.bytes.load(Ordering::Acquire)).sum()
+        self.0.iter().map(Queue::bytes).sum()
+    }
+
+    /// For how long the oldest entry has waited, counted from the first call after it was sent. So single entries need no clock.
+    pub fn lag(&self, now: Now) -> Duration {
+        self.0.iter().map(|queue| queue.lag(now)).max().unwrap_or_default()
     }
 
     /// The threads that have finished entries since the last call, or have none.
     pub fn take_alive(&self) -> impl Iterator<Item = usize> {
         (0..self.0.len()).filter(move |thread| {
             let queue = &self.0[*thread];
-            queue.has_moved.swap(false, Ordering::Relaxed) || queue.bytes.load(Ordering::Acquire) == 0
+            queue.has_moved.swap(false, Ordering::Relaxed) || queue.bytes() == 0
         })
     }
 
@@ -80,14 +95,50 @@ impl ApplyQueues {
 }
 
 impl Queue {
+    fn bytes(&self) -> usize {
+        // In this order, so that it is not more than was sent.
+        let finished = self.finished.load(Ordering::Acquire);
+        self.sent.load(Ordering::Acquire) - finished
+    }
+
+    fn lag(&self, now: Now) -> Duration {
+        let mut marks = self.marks.lock();
+        if marks.len() < MARKS_MAX {
+            marks.push_back((now, self.sent.load(Ordering::Acquire)));
+        }
+        let finished = self.finished.load(Ordering::Acquire);
+        marks.retain(|(_, sent)| *sent > finished);
+        marks.front().map_or(Duration::ZERO, |(since, _)| now.since(*since))
+    }
+
     fn push(&self, round: Vec<Committed>, now: Now) {
         if round.is_empty() {
             return;
         }
-        self.bytes.fetch_add(round.iter().map(|committed| committed.bytes).sum(), Ordering::AcqRel);
+        self.sent.fetch_add(round.iter().map(|committed| committed.bytes).sum(), Ordering::AcqRel);
         match round.iter().all(|committed| committed.can_wait) {
             true => self.tasks.leave(ApplyTask::Committed(round, now)),
             false => self.tasks.send(ApplyTask::Committed(round, now)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lag_is_the_wait_of_the_oldest_entry_and_not_the_time_under_load() {
+        let (queues, _tasks) = ApplyQueues::new(&[Arc::default()]);
+        let mut now = Now(1);
+        // Each second, 100 bytes arrive.
+        let mut second = |finished: usize| {
+            now = now.plus(Duration::from_secs(1));
+            queues.0[0].sent.fetch_add(100, Ordering::AcqRel);
+            queues.finished(7, finished);
+            queues.lag(now).as_secs()
+        };
+        assert_eq!([50, 100, 100, 100].map(&mut second), [0, 0, 0, 0]);
+        assert_eq!([0, 0, 0, 100, 200, 300].map(&mut second), [1, 2, 3, 3, 2, 0]);
     }
 }

@@ -1,9 +1,12 @@
-//! Silent, removed and slow stores, and too few stores.
+//! Silent, removed, slow and lagging stores, and too few stores.
 
 use braid_planner::{StoreState, StoreView};
 
 use super::impact::Impact;
 use super::{Findings, Scene, namesakes};
+
+/// A store that needs this long to apply an entry is reported. A burst of writes takes less.
+const APPLY_LAG_SECONDS: u32 = 5;
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let (config, map) = (&scene.settings().config, scene.map());
@@ -24,6 +27,16 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     }
     for (store, slow) in map.stores().filter_map(|store| Some((store, store.slow?))) {
         found.warning(format!("{} {slow}", scene.name(store.id)));
+    }
+    for store in map.stores().filter(|store| store.is_up()) {
+        let seconds = scene.memory.presence.pace(store.id).apply_lag_ms / 1_000;
+        if seconds >= APPLY_LAG_SECONDS {
+            found.warning(format!(
+                "{} lags {seconds} s in applying writes, and a failover to it would take as long: check its disk and processors, or \
+                 give it more memory",
+                scene.name(store.id)
+            ));
+        }
     }
 }
 
