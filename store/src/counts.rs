@@ -1,4 +1,6 @@
 //! Keeps the key counts of all replicas ready and stored, so that neither a restart nor a new leader makes a request walk a region's keys.
+//! A region costs next to nothing in a round, unless it has changed much or its history was compacted.
+//!
 //! The same rounds drop the changes that replicas have kept in memory for some seconds.
 
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::regions::Regions;
 
-/// The shortest rest between two rounds. After a restart, the changes since the last round are read again.
+/// The shortest rest between two rounds.
 const REST: Duration = Duration::from_secs(2);
 /// After this time, a round leaves the regions that have no counts yet to the next one.
 const BUILDING: Duration = Duration::from_secs(1);
@@ -25,7 +27,7 @@ pub async fn keep(host: Arc<Host>, regions: Arc<Regions>, mut stop: watch::Recei
             _ = stop.changed() => return,
             () = sleep(rest) => {}
         }
-        let state = Some((host.db().latest_sequence_number(), regions.len()));
+        let state = Some((host.db().latest_sequence_number(), regions.len(), regions.shared().boundary.get()));
         if state == done_at {
             continue;
         }
@@ -36,7 +38,7 @@ pub async fn keep(host: Arc<Host>, regions: Arc<Regions>, mut stop: watch::Recei
     }
 }
 
-/// Returns whether nothing is left to do until more is written.
+/// Returns whether nothing is left to do until more is written or compacted.
 fn round(regions: &Regions, goes_on: &dyn Fn() -> bool) -> bool {
     let (begun, has_room) = (Instant::now(), regions.shared().space.takes_puts());
     let (mut all, mut is_done) = (regions.all(), has_room);
@@ -47,8 +49,13 @@ fn round(regions: &Regions, goes_on: &dyn Fn() -> bool) -> bool {
             is_done = false;
             continue;
         }
-        let prepared = data.prepare_counts(goes_on).map(|is_ready| is_done &= is_ready);
-        if let Err(damage) = prepared.and_then(|()| if has_room { data.store_counts() } else { Ok(()) }) {
+        let mut renew = || {
+            is_done &= data.prepare_counts(goes_on)?;
+            if has_room { data.store_counts() } else { Ok(()) }
+        };
+        if data.are_counts_due()
+            && let Err(damage) = renew()
+        {
             // Requests that need the same data find the damage too, and have the replica replaced.
             tracing::warn!(region = %region.id(), %damage, "the counts of a region are not stored any more");
             data.stop_upkeep();
@@ -60,9 +67,13 @@ fn round(regions: &Regions, goes_on: &dyn Fn() -> bool) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use braid_proto::id::RegionId;
+    use futures::future::join_all;
 
     use super::*;
+    use crate::engine::{CountsPart, EVENTS, StoredKey};
     use crate::test_store::TestStore;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,6 +88,37 @@ mod tests {
         let look = || (round(&store.regions, &|| true), region.data().remembers(before));
         assert_eq!([look(), look(), look()], [(false, true), (false, true), (true, false)]);
         drop(region);
+        store.close().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn counts_are_stored_after_many_changes_and_before_their_events_go() {
+        let store = TestStore::open(1);
+        let region = store.regions.get(RegionId(1)).expect("just created");
+        while !region.leads() {
+            sleep(Duration::from_millis(5)).await;
+        }
+        let (db, head) = (store.host.db(), StoredKey::Counts { region: RegionId(1), part: CountsPart::Head });
+        let stored_at = || {
+            round(&store.regions, &|| true);
+            let head = db.get_cf(db.cf_handle(EVENTS).expect("a family"), head.encode()).expect("readable")?;
+            head.last_chunk().copied().map(i64::from_be_bytes)
+        };
+        let put = async |keys: Range<u32>| {
+            join_all(keys.map(|key| store.put(1, &key.to_string(), 1))).await;
+            Some(region.data().max_applied())
+        };
+        let first = put(0..600).await;
+        assert_eq!(stored_at(), first);
+        put(600..620).await;
+        assert_eq!(stored_at(), first);
+        let second = put(0..200).await;
+        assert_eq!(stored_at(), second);
+        let third = put(0..3).await;
+        assert_eq!(stored_at(), second);
+        store.shared.boundary.announce(region.data().max_applied() - 1);
+        assert_eq!(stored_at(), third);
+        drop((region, db));
         store.close().await;
     }
 }

@@ -32,11 +32,16 @@ use super::unreadable;
 /// For so many rounds after a restore has written, the keys are not walked unasked: its next part would make that useless.
 const RESTORE_ROUNDS: u32 = 5;
 
+/// Counts are stored again after so many changes, or sooner in a small region. After a start, up to so many events are read.
+const CHANGES_MAX: u64 = 4_096;
+
 /// What a region knows about its stored counts. Locked while they are written, or made stale.
 #[derive(Default)]
 pub struct Stored {
     /// The revision and range for which nothing is left to store.
     pub(super) done: Option<(i64, KeyRange)>,
+    /// How many changes were applied at that time.
+    changes: u64,
     /// See [`RESTORE_ROUNDS`].
     pub(super) rounds_to_wait: u32,
     /// See [`RegionData::stop_upkeep`].
@@ -95,6 +100,18 @@ impl RegionData {
         self.stored.lock().is_stopped = true;
     }
 
+    /// Whether the counts should be prepared and stored, which takes time for each bucket: there are none, the stored ones are stale or soon
+    /// will be, or many changes lie between them and the present.
+    pub fn are_counts_due(&self) -> bool {
+        let (stored, inner) = (self.stored.lock(), self.inner.read());
+        let published = &inner.published;
+        let (Some((revision, range)), Some(counts)) = (&stored.done, &published.counts) else { return true };
+        // The events below the boundary stay for some more rounds.
+        let loses_events = *revision < self.boundary().max(published.events_mark) && *revision < published.applied;
+        let changes_max = (world::limit(CHANGES_MAX as usize) as u64).min(counts.total() / 4 + 1);
+        *range != published.range || loses_events || published.changes - stored.changes >= changes_max
+    }
+
     /// Stores the counts, if the frontier has moved. Writes only the rows that differ: after overwrites, that is the head.
     ///
     /// # Errors
@@ -126,7 +143,7 @@ impl RegionData {
             }
             self.db.write(batch).map_err(unwritten)?;
         }
-        stored.done = now;
+        (stored.done, stored.changes) = (now, published.changes);
         Ok(())
     }
 
