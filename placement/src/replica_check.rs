@@ -2,7 +2,7 @@
 //!
 //! 1. When a pass is due ([`crate::check_schedule`]), it goes through the keys in order. Its place is a key, so splits and merges make it miss nothing.
 //!    The next leader continues from there ([`crate::chronicle`]).
-//! 2. Regions are compared in small pieces ([`compare`]), at a rate that is limited for each store ([`pace`]).
+//! 2. Regions are compared in small pieces ([`compare`]), at a limited rate that lets the pass end within its period ([`pace`]).
 //! 3. Keys with a difference are compared again regularly, until all of their replicas agree.
 //!
 //! Nothing is repaired, and unlike in etcd no alarm is raised: one bad replica must not stop the writes of all regions.
@@ -82,6 +82,11 @@ async fn make_pass(comparer: &Comparer<'_>, mut pass: CheckPass) {
     let (mut next, mut under_way) = (Some(pass.next_key.clone()), FuturesOrdered::new());
     loop {
         shared.chronicle.change_check(term, |check| check.running = Some(pass.clone()));
+        if let Some(period) = shared.setup.replica_check.interval {
+            let used = Duration::from_millis(world::unix_ms().saturating_sub(pass.began_ms)).div_duration_f64(period);
+            let regions = shared.memory(term).map().regions().len().max(1);
+            comparer.pace.lock().note_progress(used, (pass.regions as f64 / regions as f64).min(1.0));
+        }
         while under_way.len() < at_once
             && let Some(start) = next.take()
         {
@@ -97,6 +102,7 @@ async fn make_pass(comparer: &Comparer<'_>, mut pass: CheckPass) {
         pass.skipped_regions += u64::from(outcome.is_partial || is_forgotten);
         outcome.differences.into_iter().for_each(|difference| report(shared, term, difference, outcome.is_partial));
     }
+    comparer.pace.lock().note_progress(0.0, 0.0);
     end_pass(shared, term, CheckPass { ended_ms: world::unix_ms(), ..pass });
 }
 

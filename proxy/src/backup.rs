@@ -233,7 +233,7 @@ fn spread<'a>(
 }
 
 /// Keeps every store from dropping what reads at `revision` need, until it is cancelled.
-async fn hold(shared: &Shared, revision: i64) -> std::convert::Infallible {
+pub(crate) async fn hold(shared: &Shared, revision: i64) -> std::convert::Infallible {
     let op = region_request::Op::Versions(VersionsRequest { revision, hold: true, ..VersionsRequest::default() });
     loop {
         let patience = Patience::within(HOLD_PATIENCE);

@@ -51,7 +51,8 @@ pub struct Comparer<'a> {
     pub shared: &'a Shared,
     /// The term in which it leads.
     pub term: Term,
-    pace: Mutex<Pace>,
+    /// Limits its requests.
+    pub pace: Mutex<Pace>,
     /// Stores that have hashed a whole region instead of a piece, with their versions. They are left alone until they are upgraded.
     older: Mutex<BTreeMap<StoreId, String>>,
 }

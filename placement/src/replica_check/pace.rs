@@ -1,36 +1,54 @@
 //! Limits how fast each store reads for the comparison of replicas. Pure.
+//!
+//! A pass should take at most half of its period. While it is behind that plan, all pauses shrink, so the rate follows the amount of data
+//! without knowing it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What a store reads at most, on average.
+/// What a store reads at most, on average, while the pass is on time.
 const BYTES_PER_SECOND: u64 = 4 << 20;
 /// What a request costs besides its bytes. This paces small regions.
 const REQUEST_COST: Duration = Duration::from_millis(50);
+/// The rate doubles for each such share of its period that a pass is behind.
+const DOUBLES_AFTER: f64 = 1.0 / 16.0;
+/// How often it doubles at most: to 256 MiB a second.
+const DOUBLINGS_MAX: u32 = 6;
 
-/// When each store may be asked again.
+/// See the module's documentation.
 #[derive(Debug, Default)]
-pub struct Pace(BTreeMap<u64, Instant>);
+pub struct Pace {
+    /// When each store may be asked again.
+    free_at: BTreeMap<u64, Instant>,
+    doublings: u32,
+}
 
 impl Pace {
+    /// A pass has used this share of its `period`, and compared this share of the `regions`.
+    pub fn note_progress(&mut self, period: f64, regions: f64) {
+        self.doublings = DOUBLINGS_MAX.min(((period - regions / 2.0) / DOUBLES_AFTER) as u32);
+    }
+
     /// Books a request at each of `stores`.
     ///
     /// # Errors
     /// When to try again.
     pub fn book(&mut self, stores: &[u64], now: Instant) -> Result<(), Instant> {
-        if let Some(at) = stores.iter().filter_map(|store| self.0.get(store)).max().filter(|at| **at > now) {
+        if let Some(at) = stores.iter().filter_map(|store| self.free_at.get(store)).max().filter(|at| **at > now) {
             return Err(*at);
         }
-        self.0.extend(stores.iter().map(|store| (*store, now + REQUEST_COST)));
+        let free_at = now + REQUEST_COST / (1 << self.doublings);
+        self.free_at.extend(stores.iter().map(|store| (*store, free_at)));
         Ok(())
     }
 
     /// A store has read `bytes`. Its pause begins now, so a slow store is asked less often.
     pub fn charge(&mut self, store: u64, bytes: u64, now: Instant) {
-        let at = self.0.entry(store).or_insert(now);
-        *at = now.max(*at) + Duration::from_millis(bytes.saturating_mul(1_000) / BYTES_PER_SECOND);
+        let at = self.free_at.entry(store).or_insert(now);
+        *at = now.max(*at)
+            + Duration::from_micros(bytes.saturating_mul(1_000_000) / (BYTES_PER_SECOND << self.doublings));
     }
 }
 
@@ -48,5 +66,30 @@ mod tests {
         assert_eq!(pace.book(&[1, 2], now), Err(later));
         assert_eq!(pace.book(&[3, 4], now), Ok(()));
         assert_eq!(pace.book(&[1, 2], later), Ok(()));
+    }
+
+    /// The hours that a daily pass takes over 1,000 regions of these sizes, in MiB, on a store that hashes 500 MiB a second.
+    fn hours(size_of: impl Fn(u32) -> u32) -> u64 {
+        let (mut pace, begun) = (Pace::default(), Instant::now());
+        let mut now = begun;
+        for region in 0..1_000 {
+            pace.note_progress((now - begun).as_secs_f64() / 86_400.0, f64::from(region) / 1_000.0);
+            for _ in 0..size_of(region) {
+                while let Err(at) = pace.book(&[1], now) {
+                    now = at;
+                }
+                now += Duration::from_millis(2);
+                pace.charge(1, 1 << 20, now);
+            }
+        }
+        (now - begun).as_secs() / 3_600
+    }
+
+    #[test]
+    fn a_pass_hurries_only_as_much_as_its_period_demands() {
+        assert_eq!(hours(|_| 100), 8, "100 GB need no hurry");
+        for hours in [hours(|_| 500), hours(|_| 2_000), hours(|region| if region < 900 { 1 } else { 5_000 })] {
+            assert!((12..24).contains(&hours), "{hours}");
+        }
     }
 }

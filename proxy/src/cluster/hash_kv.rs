@@ -9,7 +9,8 @@
 //! compaction, and endpoints can be compared while one is in progress. For the same reason, etcd keeps the hash of each revision that it
 //! compacts, and reports it with the revision compacted before; so does this. [`crate::cluster::region_check`] compares history.
 //!
-//! If a store has dropped more than the bound allowed for, everything is repeated with a newer bound.
+//! Stores keep the history that a long hash needs, as they do for a backup, so it outlasts compactions. If one has dropped it all the same,
+//! because it is full or the compaction was physical, everything is repeated with a newer bound.
 
 use braid_placement_client::ClientError;
 use braid_proto::error;
@@ -21,11 +22,12 @@ use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
 use braid_store_core::hash::{RangeHash, never_zero};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use crate::backup::hold;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 
@@ -35,6 +37,8 @@ use std::time::Duration;
 pub(crate) const HASHING_MAX: Duration = Duration::from_secs(3_600);
 /// Regions that are asked in parallel. Stores compute few hashes at once, so this only keeps several stores busy.
 pub(crate) const FANOUT: usize = 8;
+/// After this time, stores are asked to keep the history. They keep it for far longer than that unasked (rule C1).
+const HOLD_AFTER: Duration = Duration::from_secs(2);
 /// What etcd returns if nothing was ever compacted.
 const NEVER_COMPACTED: i64 = -1;
 
@@ -58,7 +62,12 @@ pub async fn hash_kv(
             compacted if compacted == request.revision => compacted_before(shared, compacted, patience).await?,
             compacted => compacted,
         };
-        match hash(shared, KeyRange::user(b"", &[0]), revision, patience).await {
+        let hashed = tokio::select! {
+            biased;
+            hashed = hash(shared, KeyRange::user(b"", &[0]), revision, patience) => hashed,
+            never = tokio::time::sleep(HOLD_AFTER).then(|()| hold(shared, revision)) => match never {},
+        };
+        match hashed {
             Ok(hash) => {
                 return Ok(HashKvResponse {
                     header: Some(ResponseHeader { revision: bound.revision, ..ResponseHeader::default() }),

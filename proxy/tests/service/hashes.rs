@@ -104,6 +104,28 @@ async fn a_store_that_has_compacted_more_makes_it_begin_again() {
     assert_eq!(found.hash, cluster.world.hash_of_all(11).crc);
 }
 
+#[tokio::test]
+async fn a_long_hash_has_every_store_keep_its_history() {
+    let cluster = Cluster::local(&[]).await;
+    cluster.world.put("a", "1");
+    let mut client = MaintenanceClient::new(cluster.channel().await);
+    let ends = [1, 2, 3].map(|store| {
+        let (end, ended) = tokio::sync::oneshot::channel();
+        cluster.world.script(store, Script::Hold(ended));
+        end
+    });
+    let since = cluster.world.reached_so_far();
+    let (found, ()) = tokio::join!(hash(&mut client, 0), async {
+        cluster.world.reached(since, 4).await;
+        ends.into_iter().for_each(|end| _ = end.send(()));
+    });
+    assert_eq!(found.expect("served").hash, cluster.world.hash_of_all(2).crc);
+    let mut calls = cluster.world.take_calls();
+    calls.retain(|call| !call.ends_with("hash"));
+    calls.sort();
+    assert_eq!(calls, ["s1 r1 versions", "s2 r1 versions", "s3 r1 versions"]);
+}
+
 async fn check(cluster: &Cluster, region_id: u64, timeout: Duration) -> Vec<CheckedRegion> {
     let mut request = Request::new(RegionCheckRequest { region_id });
     request.set_timeout(timeout);

@@ -495,6 +495,7 @@ impl State {
                 region_response::Result::Frontier(FrontierResponse { revision: self.revision, index: 0, newest: false })
             }
             Some(region_request::Op::Hash(hash)) => self.hash(&region, &hash),
+            Some(region_request::Op::Versions(_)) => region_response::Result::Versions(Default::default()),
             Some(region_request::Op::Hold(_)) => region_response::Result::Hold(HoldResponse { over: false }),
             Some(op) => self.lease_op(&region, op),
             None => panic!("a request without an operation"),

@@ -3,7 +3,8 @@
 //! 1. Walk live records and history of one snapshot side by side, in key order, newest version first.
 //! 2. Skip what no read in the window returns ([`Window`]). Rows that one replica has dropped and another still has are all among those, so
 //!    they do not matter.
-//! 3. Afterwards, compare with the boundary in use. If it is above that of the window, needed rows may have been dropped meanwhile.
+//! 3. Afterwards, compare with the store's floor. If it is above the window's boundary, needed rows may have been dropped meanwhile. A
+//!    compaction alone does no harm, so a hash of much data can outlast several while its caller holds the floor.
 //!
 //! Memory is needed for one row only. Nothing that is read goes into the block cache.
 
@@ -29,7 +30,7 @@ const ROWS_BETWEEN_LOOKS: usize = 1_024;
 /// Why there is no hash.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Unhashed {
-    /// History that it covers may be gone: the store's boundary is above the caller's.
+    /// History that it covers may be gone: the store's floor is above the caller's.
     #[error("the revision has been compacted")]
     Compacted,
     /// Nobody is waiting for it any more.
@@ -98,7 +99,7 @@ impl Snapshot {
         if stopped.is_break() && next_key.is_empty() {
             return Err(Unhashed::GivenUp);
         }
-        if self.boundary() > boundary {
+        if self.floor() > boundary {
             return Err(Unhashed::Compacted);
         }
         Ok(HashedPiece { hash: Some(hash.into()), next_key, read_bytes })

@@ -218,6 +218,11 @@ fn what_the_store_may_have_dropped_is_not_hashed() {
     assert_eq!(replica.hash(&user_keys(), 10, 9), Err(Unhashed::Compacted));
     assert!(replica.hash(&user_keys(), 10, 10).is_ok());
     assert!(replica.hash(&user_keys(), 11, newest).is_ok(), "the caller may know of a newer one");
+
+    let before = replica.hash(&user_keys(), 10, 10);
+    replica.boundary.announce(newest);
+    replica.drop_history();
+    assert_eq!(replica.hash(&user_keys(), 10, 10), before, "it is compacted, but the floor is held");
 }
 
 #[test]
