@@ -20,6 +20,9 @@ const KEY_HEAD: usize = 8;
 const VALUE_HEAD: usize = 12;
 /// As a position: there is no older version. As a length: the version has no value.
 const NONE: u32 = u32::MAX;
+/// A value that may be overwritten can grow by one part in so many, or by some bytes: the numbers in a record get longer with time.
+const SPARE_SHARE: usize = 32;
+const SPARE_BYTES_MIN: usize = 8;
 /// Each sorted run is at least this many times as long as the next one. So there are few, and a key is merged only a few times.
 const RUN_GROWTH: usize = 4;
 
@@ -82,24 +85,27 @@ impl Table {
     /// Adds a version of `key`, made by the write with this number.
     pub fn add(&mut self, key: &[u8], value: Option<&[u8]>, write: u32) {
         let id = self.find(key).unwrap_or_else(|| self.add_key(key));
-        self.add_version(id, value, write);
+        self.add_version(id, value, write, 0);
     }
 
-    /// Replaces the value of `key`, in its place if it fits. For tables whose older versions nobody reads.
-    pub fn replace(&mut self, key: &[u8], value: Option<&[u8]>) {
-        let Some(id) = self.find(key) else {
-            let id = self.add_key(key);
-            return self.add_version(id, value, 0);
-        };
+    /// Adds a value of `key` that can be [overwritten](Self::overwrite). For tables whose older versions nobody reads. In place of the
+    /// number of a write, it has the length that fits there.
+    pub fn add_with_room(&mut self, key: &[u8], value: &[u8]) {
+        let id = self.find(key).unwrap_or_else(|| self.add_key(key));
+        let spare = (value.len() / SPARE_SHARE).max(SPARE_BYTES_MIN);
+        self.add_version(id, Some(value), (value.len() + spare) as u32, spare);
+    }
+
+    /// Replaces a value that was [added with room](Self::add_with_room), if the new one fits there. Returns whether it does.
+    pub fn overwrite(&mut self, id: KeyId, value: Option<&[u8]>) -> bool {
         let (chunk, at) = place(word(&self.keys, id as usize));
-        let old = &mut self.values[chunk][at..];
-        match (value, word(old, 8)) {
-            (Some(value), room) if room != NONE && value.len() <= room as usize => {
-                set_word(old, 8, value.len() as u32);
-                old[VALUE_HEAD..][..value.len()].copy_from_slice(value);
-            }
-            _ => self.add_version(id, value, 0),
+        let (old, bytes) = (&mut self.values[chunk][at..], value.unwrap_or_default());
+        let fits = bytes.len() <= word(old, 4) as usize;
+        if fits {
+            set_word(old, 8, value.map_or(NONE, |value| value.len() as u32));
+            old[VALUE_HEAD..][..bytes.len()].copy_from_slice(bytes);
         }
+        fits
     }
 
     pub fn find(&self, key: &[u8]) -> Option<KeyId> {
@@ -183,14 +189,15 @@ impl Table {
         id
     }
 
-    fn add_version(&mut self, id: KeyId, value: Option<&[u8]>, write: u32) {
-        let bytes = VALUE_HEAD + value.map_or(0, <[u8]>::len);
+    /// `spare` bytes stay free behind the value.
+    fn add_version(&mut self, id: KeyId, value: Option<&[u8]>, write: u32, spare: usize) {
+        let bytes = VALUE_HEAD + value.map_or(0, <[u8]>::len) + spare;
         match self.values.last() {
             // The first chunk grows by itself, because many tables stay small.
             None => self.values.push(self.spare.pop().unwrap_or_default()),
             Some(last) if last.len() + bytes > CHUNK_BYTES => {
-                let spare = self.spare.pop().filter(|_| bytes <= CHUNK_BYTES);
-                self.values.push(spare.unwrap_or_else(|| Vec::with_capacity(bytes.max(CHUNK_BYTES))));
+                let empty = self.spare.pop().filter(|_| bytes <= CHUNK_BYTES);
+                self.values.push(empty.unwrap_or_else(|| Vec::with_capacity(bytes.max(CHUNK_BYTES))));
             }
             Some(_) => {}
         }
@@ -200,6 +207,7 @@ impl Table {
         let head = [word(&self.keys, id as usize), write, value.map_or(NONE, |value| value.len() as u32)];
         chunk.extend_from_slice(head.map(u32::to_ne_bytes).as_flattened());
         chunk.extend_from_slice(value.unwrap_or_default());
+        chunk.resize(chunk.len() + spare, 0);
         set_word(&mut self.keys, id as usize, position);
         self.bytes += bytes;
         self.versions += 1;

@@ -119,14 +119,14 @@ fn a_buffer_that_nobody_spills_asks_for_it_and_stays_bounded() {
     let count = Arc::clone(&asked);
     db.when_buffer_fills(move || _ = count.fetch_add(1, Ordering::Relaxed));
     for number in 0..1_000_u32 {
-        // Takes 100 bytes.
+        // Takes 100 bytes, and 108 once it is spilled.
         db.put_cf(one, number.to_be_bytes(), [7; 60]).unwrap();
         assert!(db.buffered(one).bytes <= 20_000);
     }
     assert_eq!((asked.load(Ordering::Relaxed), db.buffer_fill()), (5, 2.0));
     db.spill().unwrap();
     let is_kept = |number: &u32| db.get_pinned_cf(one, number.to_be_bytes()).unwrap().unwrap().is_from_buffer();
-    assert!((0..1_000).filter(is_kept).eq(920..1_000));
+    assert!((0..1_000).filter(is_kept).eq(931..1_000));
 }
 
 #[test]
