@@ -15,6 +15,8 @@ pub struct CacheSizes {
     pub block_cache: u64,
     pub record_cache: u64,
     pub memtable: u64,
+    /// Memtables grow up to this with large data, as long as the disk has ample room.
+    pub memtable_max: u64,
 }
 
 impl CacheSizes {
@@ -26,12 +28,15 @@ impl CacheSizes {
     /// The caches take at most a quarter. The kernel makes better use of the rest, because it keeps files compressed.
     fn of(memory: u64, stores: u32) -> Self {
         let share = memory / u64::from(stores.max(1));
+        // A flush has to fit into the space that a full disk keeps free.
+        let memtable = (share / 32).clamp(4 << 20, 32 << 20);
         Self {
             block_cache: (share / 16 * 3).max(8 << 20),
             // Every write fills it, whether anybody needs the record again or not.
             record_cache: (share / 16).min(256 << 20),
-            // A flush has to fit into the space that a full disk keeps free.
-            memtable: (share / 32).clamp(4 << 20, 32 << 20),
+            memtable,
+            // A restart reads logs of twice this size.
+            memtable_max: (share / 64).clamp(memtable, 128 << 20),
         }
     }
 }
@@ -56,13 +61,14 @@ mod tests {
     #[test]
     fn the_stores_of_a_process_share_its_memory() {
         let mib = |memory: u64, stores| {
-            let CacheSizes { block_cache, record_cache, memtable } = CacheSizes::of(memory << 20, stores);
-            [block_cache, record_cache, memtable].map(|bytes| bytes >> 20)
+            let CacheSizes { block_cache, record_cache, memtable, memtable_max } = CacheSizes::of(memory << 20, stores);
+            [block_cache, record_cache, memtable, memtable_max].map(|bytes| bytes >> 20)
         };
-        assert_eq!(mib(1_024, 1), [192, 64, 32]);
-        assert_eq!(mib(1_024, 4), [48, 16, 8]);
-        assert_eq!(mib(1_024, 64), [8, 1, 4]);
-        assert_eq!(mib(65_536, 1), [12_288, 256, 32]);
+        assert_eq!(mib(1_024, 1), [192, 64, 32, 32]);
+        assert_eq!(mib(1_024, 4), [48, 16, 8, 8]);
+        assert_eq!(mib(1_024, 64), [8, 1, 4, 4]);
+        assert_eq!(mib(4_096, 1), [768, 256, 32, 64]);
+        assert_eq!(mib(65_536, 1), [12_288, 256, 32, 128]);
     }
 
     #[test]

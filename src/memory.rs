@@ -1,15 +1,19 @@
 //! Keeps the resident memory of the process close to what it uses.
 
-#[cfg(target_os = "linux")]
-pub mod huge_pages;
-
+use std::cell::Cell;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Interval of returning free memory.
-const GIVE_BACK: Duration = Duration::from_secs(5);
+/// Interval of returning free memory, for each thread.
+const GIVE_BACK: Duration = Duration::from_secs(2);
+/// CPU time after which RocksDB's allocator is trimmed again.
+const TRIM_AFTER: Duration = Duration::from_secs(1);
+/// Memory that allows glibc one arena. Blocks enter the cache on any thread, and what is free in one arena is of no use to the others: with
+/// glibc's default of eight for each core, a cache took twice its size. With too few, threads wait for each other.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+const BYTES_PER_ARENA: u64 = 2 << 30;
 /// RocksDB's blocks from this size on are returned to the kernel as soon as they are freed. This is glibc's default, in bytes.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const RETURNED_AT_ONCE: libc::c_int = 128 << 10;
@@ -60,19 +64,33 @@ pub fn return_large_blocks() {
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub fn return_large_blocks() {}
 
-/// Call this before there are threads. If the process has little memory, the allocators keep less of it, which costs some CPU.
+/// Call this before there are threads. The less memory the process has, the less the allocators keep of it, which costs some CPU. Their own
+/// environment variables take precedence.
 #[allow(unsafe_code, reason = "the allocators have no other way to be told")]
-pub fn keep_little_if_small() {
-    if braid_world::machine::memory(Path::new("/")).is_none_or(|bytes| bytes >= SMALL_BYTES) {
-        return;
+pub fn keep_little() {
+    braid_world::world::tidy_with(tidy);
+    let Some(bytes) = braid_world::machine::memory(Path::new("/")) else { return };
+    if bytes < SMALL_BYTES {
+        // SAFETY: there is only one thread, and the call touches no memory of ours.
+        unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
     }
-    // SAFETY: there is only one thread, and the call touches no memory of ours.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
-    // Long reads fill the block cache from many threads. With an arena for each, what one frees is of no use to the others.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    // SAFETY: the same.
-    unsafe {
-        libc::mallopt(libc::M_ARENA_MAX, 1);
+    if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
+        let arenas = (bytes / BYTES_PER_ARENA).clamp(1, 2 * crate::threads::cores() as u64);
+        // SAFETY: the same.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas as libc::c_int) };
+    }
+}
+
+/// Called by a thread of the pool after its work. mimalloc keeps pages of up to 4 MiB for each thread and size, and looks at them only after
+/// thousands of allocations. Reads from the disk keep dozens of threads alive, and work that allocates much comes to each of them in turn.
+fn tidy() {
+    thread_local! {
+        static COLLECTED: Cell<Option<Instant>> = const { Cell::new(None) };
+    }
+    if COLLECTED.get().is_none_or(|at| at.elapsed() >= GIVE_BACK) {
+        collect();
+        COLLECTED.set(Some(Instant::now()));
     }
 }
 
@@ -86,7 +104,7 @@ pub async fn give_back() {
         collect();
         let before = std::mem::replace(&mut used, cpu_time());
         // Trimming locks RocksDB's allocator for a moment, and a busy process would soon need the pages again.
-        if used - before < GIVE_BACK / 10 && used - trimmed_at > GIVE_BACK / 5 {
+        if used - before < GIVE_BACK / 10 && used - trimmed_at > TRIM_AFTER {
             trimmed_at = used;
             braid_world::world::off_thread(trim);
         }
@@ -108,10 +126,11 @@ fn trim() {
     }
 }
 
+/// Gives this thread's empty pages to the process, and those of the process to the kernel.
 #[allow(unsafe_code, reason = "the allocator has no other way to be asked")]
 fn collect() {
     // SAFETY: the call touches no memory of ours, and any thread may make it.
-    unsafe { libmimalloc_sys::mi_collect(false) }
+    unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
 #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
@@ -130,6 +149,30 @@ mod tests {
             libc::free(block);
             head & 2 != 0
         }
+    }
+
+    /// How many of the pages at these addresses are in memory.
+    #[allow(unsafe_code, reason = "only the kernel knows")]
+    fn resident(addresses: &[usize]) -> usize {
+        let is_resident = |address: &&usize| {
+            // The start of a page, also where pages have 64 KiB.
+            let (page, mut state) = (**address >> 16 << 16, 0_u8);
+            // SAFETY: the call reads no memory, and writes one byte for the one page.
+            unsafe { libc::mincore(std::ptr::without_provenance_mut(page), 1, &raw mut state) == 0 && state & 1 == 1 }
+        };
+        addresses.iter().filter(is_resident).count()
+    }
+
+    #[tokio::test]
+    async fn a_thread_of_the_pool_keeps_nothing_of_what_its_work_has_freed() {
+        braid_world::world::tidy_with(tidy);
+        let work = || {
+            let blocks: Vec<Vec<u8>> = (1..=4).map(|size| vec![7; (size + 2) * (80 << 10)]).collect();
+            let middles: Vec<usize> = blocks.iter().map(|block| block[block.len() / 2..].as_ptr().addr()).collect();
+            assert_eq!(resident(&middles), 4);
+            middles
+        };
+        assert_eq!(resident(&braid_world::world::off_thread(work).await.unwrap()), 0);
     }
 
     #[test]

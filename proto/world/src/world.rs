@@ -298,6 +298,30 @@ pub fn log_hangs() -> bool {
 /// How often work that is stuck looks whether it can continue.
 pub const STUCK: Duration = Duration::from_millis(20);
 
+/// See [`tidy_with`].
+static TIDY: OnceLock<fn()> = OnceLock::new();
+
+/// Has `tidy` called by each thread that has done work [off thread](off_thread). An allocator keeps memory for each thread, which no other
+/// one can give back. Only the first call counts.
+pub fn tidy_with(tidy: fn()) {
+    _ = TIDY.set(tidy);
+}
+
+/// This thread has done some work, and may now rest for long: see [`tidy_with`].
+pub fn tidy() {
+    if let Some(tidy) = TIDY.get() {
+        tidy();
+    }
+}
+
+fn in_pool<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    tokio::task::spawn_blocking(move || {
+        let done = work();
+        tidy();
+        done
+    })
+}
+
 /// Runs work that would block a task's thread: on another thread, or in a simulation as a task of its own.
 pub fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     match here() {
@@ -313,7 +337,7 @@ pub fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
                 work()
             })
         }
-        None => tokio::task::spawn_blocking(work),
+        None => in_pool(work),
     }
 }
 
@@ -323,7 +347,7 @@ pub fn off_thread_in_steps<T: Send + 'static>(task: impl Future<Output = T> + Se
         true => tokio::spawn(task),
         false => {
             let runtime = Handle::current();
-            tokio::task::spawn_blocking(move || runtime.block_on(task))
+            in_pool(move || runtime.block_on(task))
         }
     }
 }
