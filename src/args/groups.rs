@@ -205,7 +205,7 @@ pub struct StorageArgs {
     pub record_cache_bytes: Option<u64>,
 
     /// Memory for recent writes of one kind of data before they are flushed to disk; a store has several of these [default: 1/32 of
-    /// its memory, 4MiB to 32MiB]
+    /// its memory, 4MiB to 32MiB; up to 128MiB with large data]
     #[arg(long, value_name = "BYTES", value_parser = size::<u64>(1 << 20..=1 << 30))]
     pub memtable_bytes: Option<u64>,
 

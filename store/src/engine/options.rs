@@ -15,6 +15,11 @@ use super::key::{self, ATTACHED, EVENTS, HISTORY, LATEST, LEASES, LOCKS};
 
 /// Bits of bloom filter for each key: about one false positive in a hundred lookups of an absent key.
 const BLOOM_BITS: f64 = 10.0;
+/// The last level has nine tenths of the keys, and is rewritten least often. Its filters are Ribbon filters, which take 30 % less of the
+/// cache for the same precision, and longer to build.
+const RIBBON_LEVEL: i32 = 6;
+/// One key in so many of an index is stored whole, and the others as differences. That leaves a third of the index, or less with long keys.
+const INDEX_RESTART_KEYS: i32 = 8;
 /// Block size of live records. A point read decompresses a whole block; smaller blocks make the index larger.
 const LATEST_BLOCK_BYTES: usize = 4 << 10;
 /// Live records per slot of the hash index that a block has besides its sorted keys, for point reads.
@@ -37,12 +42,8 @@ const LEVEL0_BRAKES: (i32, i32) = (48, 64);
 /// Memtables of one column family, including the active one.
 const MEMTABLES_MAX: i32 = 3;
 
-/// A block cache of this size gets the blocks of live records as they are written, and loses those of deleted files. So reads do not start
-/// cold after each compaction, or at a new leader. In a smaller cache, they would displace the blocks that are in use.
-const WARM_CACHE_BYTES_MIN: usize = 1 << 30;
-const KEPT_WARM: &str =
-    "block_based_table_factory={prepopulate_block_cache=kFlushAndCompaction};uncache_aggressiveness=300";
-
+/// The blocks of a deleted file leave the cache, unless fewer than one in a thousand are in it. They would stay until it is full.
+const UNCACHED: &str = "uncache_aggressiveness=690";
 /// A spill is sorted, so the search for a row's place begins at the previous one.
 const HINTED: &str = "memtable_insert_with_hint_prefix_extractor=capped:1";
 /// Files above the last level are soon rewritten, so LZ4 searches them less thoroughly. A negative level is its acceleration.
@@ -72,7 +73,7 @@ pub struct EngineOptions {
     /// Block cache that all column families share. It also holds the filters and indexes of files.
     pub block_cache_bytes: usize,
     /// Size of a memtable of live records or history. Those of the other column families are a quarter of that. Each column family has at
-    /// most three.
+    /// most three. Large data may let them grow (`shape`).
     pub memtable_bytes: usize,
 }
 
@@ -91,9 +92,6 @@ pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<Colu
     let cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
     let family = |name| {
         let mut family = common(name, memtable_size(options.memtable_bytes), &cache);
-        if name == LATEST && options.block_cache_bytes >= WARM_CACHE_BYTES_MIN {
-            family = family.get_options_from_string(KEPT_WARM).expect("RocksDB has these options");
-        }
         family.set_disable_auto_compactions(boundary.compactions_wait());
         if matches!(name, HISTORY | EVENTS) {
             family.set_target_file_size_base(HISTORY_FILE_BYTES);
@@ -112,7 +110,7 @@ pub fn column_families(options: &EngineOptions, boundary: &Boundary) -> Vec<Colu
 
 /// The options of a column family that do not depend on the compaction boundary.
 fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
-    let family = Options::default().get_options_from_string(format!("{HINTED};{COMPRESSION_EFFORT}"));
+    let family = Options::default().get_options_from_string(format!("{HINTED};{COMPRESSION_EFFORT};{UNCACHED}"));
     let mut family = family.expect("RocksDB has these options");
     family.set_compression_type(DBCompressionType::Lz4);
     family.set_bottommost_compression_type(DBCompressionType::Lz4);
@@ -131,10 +129,9 @@ fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
     family.set_block_based_table_factory(&blocks);
     set_prefix(&mut family, name);
 
-    let is_large = matches!(name, LATEST | HISTORY);
-    family.set_write_buffer_size(if is_large { memtable_bytes } else { memtable_bytes / 4 });
+    family.set_write_buffer_size(write_buffer_size(name, memtable_bytes));
     // Both are written at random places, which is cheaper with huge pages. A small memtable would be a single block.
-    if is_large && memtable_bytes >= 8 * MEMTABLE_BLOCK_BYTES {
+    if matches!(name, LATEST | HISTORY) && memtable_bytes >= 8 * MEMTABLE_BLOCK_BYTES {
         family.set_arena_block_size(MEMTABLE_BLOCK_BYTES);
     }
     family.set_memtable_whole_key_filtering(name == LATEST);
@@ -147,6 +144,11 @@ fn common(name: &str, memtable_bytes: usize, cache: &Cache) -> Options {
         family.add_compact_on_deletion_collector_factory(DELETES_COMPACTED.0, DELETES_COMPACTED.1, 0.5);
     }
     family
+}
+
+/// The size of a memtable of this column family, if the large ones have `memtable_bytes`.
+pub fn write_buffer_size(family: &str, memtable_bytes: usize) -> usize {
+    if matches!(family, LATEST | HISTORY) { memtable_bytes } else { memtable_bytes / 4 }
 }
 
 /// The options for files of rows that are created outside the database, which takes them in unchanged.
@@ -165,9 +167,10 @@ fn blocks_of(family: &str) -> BlockBasedOptions {
     // Indexes and filters are in pieces of 4 KiB. Otherwise a miss in the cache would load those of a whole file.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     blocks.set_partition_filters(true);
+    blocks.set_index_block_restart_interval(INDEX_RESTART_KEYS);
     match family {
         LATEST => {
-            blocks.set_bloom_filter(BLOOM_BITS, false);
+            blocks.set_hybrid_ribbon_filter(BLOOM_BITS, RIBBON_LEVEL);
             blocks.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
             blocks.set_data_block_hash_ratio(LATEST_HASH_RATIO);
         }

@@ -11,7 +11,7 @@ const CACHE_BYTES: usize = 256 << 10;
 
 /// Neighbours differ only at the end, so the index needs whole keys.
 fn key(number: u64) -> String {
-    format!("{number:0300}")
+    format!("{number:02000}")
 }
 
 /// One file with the even keys, whose index is more than four times the cache.
@@ -72,22 +72,20 @@ fn a_miss_in_the_caches_is_never_taken_for_an_absent_key_or_the_end_of_a_range()
 }
 
 #[test]
-fn only_a_large_cache_gets_the_blocks_of_new_files_and_it_loses_those_of_old_ones() {
-    for (block_cache_bytes, is_warm) in [(192 << 20, false), (1 << 30, true)] {
+fn the_cache_loses_the_blocks_of_deleted_files() {
+    for name in [LATEST, LOCKS] {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = Options::default();
-        options.create_if_missing(true);
-        options.create_missing_column_families(true);
-        let engine = EngineOptions { block_cache_bytes, memtable_bytes: 8 << 20 };
-        let db = DB::open_cf_descriptors(&options, dir.path(), column_families(&engine, &Boundary::default())).unwrap();
-        let latest = db.cf_handle(LATEST).unwrap();
-        for _ in 0..6 {
-            (0..1_000_u32).for_each(|key| db.put_cf(latest, key.to_be_bytes(), [7; 1_000]).unwrap());
-            db.compact_range_cf(latest, None::<&[u8]>, None::<&[u8]>);
+        let db = open(&dir);
+        let family = db.cf_handle(name).unwrap();
+        let cached = || db.property_int_value_cf(family, "rocksdb.block-cache-usage").unwrap().unwrap();
+        for _ in 0..3 {
+            (0..500_u32).for_each(|key| db.put_cf(family, key.to_be_bytes(), [7; 1_000]).unwrap());
+            db.compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
+            // A compaction deletes its input after it has ended.
+            let waits = rocksdb::WaitForCompactOptions::default();
+            db.disk().unwrap().wait_for_compact(&waits).unwrap();
+            assert_eq!(db.iterator_cf(family, braid_rows::IteratorMode::Start).count(), 500);
         }
-        assert_eq!(braid_rows::from_caches(|| db.get_cf(latest, 500_u32.to_be_bytes())).is_some(), is_warm);
-        let number = |name| db.property_int_value_cf(latest, name).unwrap().unwrap();
-        assert_eq!(number("rocksdb.block-cache-capacity"), block_cache_bytes as u64);
-        assert!(number("rocksdb.block-cache-usage") < 6 << 20);
+        assert!((500_000..1_000_000).contains(&cached()), "{name}: {}", cached());
     }
 }

@@ -1,0 +1,235 @@
+//! The settings of RocksDB that follow the size of the data. What makes large data cheaper would only take memory, or slow ranges down,
+//! while there is little of it.
+//!
+//! - A compaction of level 0 rewrites the whole next level, so more files at once are cheaper. But a range steps over every version of its
+//!   keys in these files. Among many keys few are written twice.
+//! - Larger memtables and a larger base level save most of a level of compactions. They need memory, and room on the disk.
+//! - New files of live records go into the block cache, so that reads do not start cold after a compaction or at a new leader. That is
+//!   needless while the record cache has these records, and displaces blocks that are in use once they do not all fit.
+
+use std::ffi::{CStr, CString};
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_rows::DB;
+use braid_world::world;
+use rocksdb::AsRawPtr as _;
+use tokio::sync::watch;
+
+use super::key::{EVENTS, HISTORY, LATEST};
+use super::options::write_buffer_size;
+
+/// Time between two looks at the data.
+const LOOK: Duration = Duration::from_secs(2);
+/// RocksDB's default, with which a database is opened.
+const LEVEL0_FILES_MIN: u64 = 4;
+/// Well below the number at which puts are slowed down.
+const LEVEL0_FILES_MAX: u64 = 12;
+/// Live records that allow one file: four times a file of the default size.
+const BYTES_PER_FILE: u64 = 128 << 20;
+/// RocksDB's default for the level that level 0 is compacted into.
+const BASE_LEVEL_BYTES: u64 = 256 << 20;
+/// Memtables and the base level are n times their first size from n times this much data on.
+const BYTES_PER_SCALE: u64 = 2 << 30;
+/// The same for the free space. It is enough for their flushes and compactions, which the space that is kept free does not foresee.
+const FREE_BYTES_PER_SCALE: u64 = 4 << 30;
+
+/// The memory of a store, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Memory {
+    pub block_cache: u64,
+    pub record_cache: u64,
+    /// The size of memtables when the database is opened.
+    pub memtable: u64,
+    /// The size up to which they grow.
+    pub memtable_max: u64,
+}
+
+/// Bytes on the disk.
+#[derive(Clone, Copy, Debug)]
+struct Sizes {
+    latest: u64,
+    history: u64,
+    free: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Shape {
+    /// Files of live records in level 0 at which they are compacted.
+    level0_files: u64,
+    /// Memtables and base levels have this many times their first size. A power of two.
+    scale: u64,
+    /// Whether new files of live records go into the block cache.
+    is_warm: bool,
+}
+
+/// Keeps the settings of `db` suitable until `stop` is set. `free` returns the bytes that puts may still add.
+pub async fn follow(db: Arc<DB>, memory: Memory, free: impl Fn() -> u64, mut stop: watch::Receiver<bool>) {
+    let mut shape = Shape::OPENED;
+    while db.disk().is_some() {
+        tokio::select! {
+            biased;
+            _ = stop.changed() => return,
+            () = tokio::time::sleep(LOOK) => {}
+        }
+        let (db, free) = (Arc::clone(&db), free());
+        // An error: the runtime ends.
+        let Ok(next) = world::off_thread(move || shape.adapt(&db, memory, free)).await else { return };
+        shape = next;
+    }
+}
+
+impl Shape {
+    const OPENED: Self = Self { level0_files: LEVEL0_FILES_MIN, scale: 1, is_warm: false };
+
+    /// Gives `db`, which has this shape, the one that suits it. Blocks on the disk.
+    fn adapt(self, db: &DB, memory: Memory, free: u64) -> Self {
+        let bytes = |name| db.property_int_value_cf(db.cf_handle(name)?, "rocksdb.live-sst-files-size").ok()?;
+        let (Some(latest), Some(history)) = (bytes(LATEST), bytes(HISTORY)) else { return self };
+        let next = self.next(memory, Sizes { latest, history, free });
+        // Settings take effect even if they cannot be stored.
+        for error in next.set(self, db, memory) {
+            tracing::warn!(error, ?next, "cannot store the settings of RocksDB that follow the size of the data");
+        }
+        next
+    }
+
+    fn next(self, memory: Memory, sizes: Sizes) -> Self {
+        let Sizes { latest, history, free } = sizes;
+        let steps = ((latest + history) / BYTES_PER_SCALE).min(free / FREE_BYTES_PER_SCALE);
+        let scale = |steps: u64| 1 << steps.min(memory.memtable_max / memory.memtable).max(1).ilog2();
+        Self {
+            level0_files: (latest / BYTES_PER_FILE).clamp(LEVEL0_FILES_MIN, LEVEL0_FILES_MAX),
+            // A change costs compactions, so it shrinks one step later than it grows.
+            scale: self.scale.clamp(scale(steps), scale(steps + 1)),
+            // Blocks are about twice as large in the cache as in their files.
+            is_warm: (memory.record_cache..memory.block_cache / 2).contains(&latest),
+        }
+    }
+
+    /// Tells RocksDB what differs from `before`, and returns the errors.
+    fn set(self, before: Self, db: &DB, memory: Memory) -> Vec<String> {
+        let set = |name, settings: &[(&str, &str)]| {
+            let family = db.cf_handle(name).expect("a family of the engine");
+            db.set_options_cf(family, settings).err().map(braid_rows::Error::into_string)
+        };
+        let mut errors = Vec::new();
+        if self.level0_files != before.level0_files {
+            errors.extend(set(LATEST, &[("level0_file_num_compaction_trigger", &self.level0_files.to_string())]));
+        }
+        if self.is_warm != before.is_warm {
+            let when = if self.is_warm { "kFlushAndCompaction" } else { "kDisable" };
+            errors
+                .extend(set(LATEST, &[("block_based_table_factory", &format!("{{prepopulate_block_cache={when}}}"))]));
+        }
+        if self.scale != before.scale {
+            let (memtable, base) = (self.scale * memory.memtable, (self.scale * BASE_LEVEL_BYTES).to_string());
+            for name in [LATEST, HISTORY, EVENTS] {
+                let own = write_buffer_size(name, memtable as usize).to_string();
+                errors.extend(set(name, &[("write_buffer_size", &own), ("max_bytes_for_level_base", &base)]));
+            }
+            // As the host has set it. Memtables are flushed when their logs reach this.
+            errors.extend(db.disk().and_then(|db| limit_logs(db, 2 * memtable).err()));
+        }
+        errors
+    }
+}
+
+/// Limits the write-ahead logs to `bytes`.
+#[allow(unsafe_code, reason = "RocksDB's crate changes only the settings of column families")]
+fn limit_logs(db: &rocksdb::DB, bytes: u64) -> Result<(), String> {
+    let value = CString::new(bytes.to_string()).expect("digits");
+    let (names, values, mut error) = ([c"max_total_wal_size".as_ptr()], [value.as_ptr()], std::ptr::null_mut());
+    // SAFETY: the database is open, and both lists have one string that outlives the call. An error is a string that the caller frees.
+    unsafe {
+        librocksdb_sys::rocksdb_set_db_options(db.as_raw_ptr(), 1, names.as_ptr(), values.as_ptr(), &raw mut error);
+        if error.is_null() {
+            return Ok(());
+        }
+        let text = CStr::from_ptr(error).to_string_lossy().into_owned();
+        librocksdb_sys::rocksdb_free(error.cast());
+        Err(text)
+    }
+}
+
+const _: () = assert!(LEVEL0_FILES_MAX < super::pressure::LEVEL0_SLOW, "files that gather slow no puts down");
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::tests::open;
+
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+    const LARGE: Memory =
+        Memory { block_cache: 4 * GIB, record_cache: 256 * MIB, memtable: 32 * MIB, memtable_max: 128 * MIB };
+    /// That of the tests' databases.
+    const TINY: Memory = Memory { block_cache: 4 * MIB, record_cache: 0, memtable: MIB, memtable_max: 4 * MIB };
+
+    #[test]
+    fn the_shape_follows_the_live_records() {
+        let of = |mib| Shape::OPENED.next(LARGE, Sizes { latest: mib * MIB, history: 0, free: u64::MAX });
+        assert_eq!([0, 100].map(of), [Shape::OPENED; 2]);
+        let shapes = [300, 800, 3_000, 5_000, 1 << 20].map(of);
+        assert_eq!(shapes.map(|shape| shape.level0_files), [4, 6, 12, 12, 12]);
+        assert_eq!(shapes.map(|shape| shape.scale), [1, 1, 1, 2, 4]);
+        assert_eq!(shapes.map(|shape| shape.is_warm), [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn memtables_grow_only_with_memory_and_free_space_and_do_not_swing() {
+        let sizes = |free| Sizes { latest: GIB, history: 100 * GIB, free: free * GIB };
+        let mut shape = Shape::OPENED;
+        let scales = [7, 8, 15, 16, 15, 11, 15, 3].map(|free| {
+            shape = shape.next(LARGE, sizes(free));
+            shape.scale
+        });
+        assert_eq!(scales, [1, 2, 2, 4, 4, 2, 2, 1]);
+        assert_eq!(shape.next(Memory { memtable_max: 32 * MIB, ..LARGE }, sizes(100)).scale, 1);
+    }
+
+    #[test]
+    fn more_files_gather_in_level_0() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = open(&dir);
+        let latest = db.cf_handle(LATEST).unwrap();
+        let shape = Shape { level0_files: 8, ..Shape::OPENED };
+        assert_eq!(shape.set(Shape::OPENED, &db, TINY), [""; 0]);
+        for _ in 1..8 {
+            db.put_cf(latest, b"key", b"value").unwrap();
+            db.flush_cf(latest).unwrap();
+        }
+        db.disk().unwrap().wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+        assert_eq!(db.live_files().unwrap().len(), 7);
+        assert_eq!(shape.adapt(&db, TINY, 0).level0_files, LEVEL0_FILES_MIN);
+    }
+
+    #[test]
+    fn larger_memtables_are_flushed_later_although_the_logs_were_limited() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = open(&dir);
+        let (latest, disk) = (db.cf_handle(LATEST).unwrap(), db.disk().unwrap());
+        limit_logs(disk, 2 * TINY.memtable).unwrap();
+        assert_eq!(Shape { scale: 4, ..Shape::OPENED }.set(Shape::OPENED, &db, TINY), [""; 0]);
+        // The next memtable has the new size.
+        db.put_cf(latest, b"key", b"value").unwrap();
+        db.flush_cf(latest).unwrap();
+        (0..3_000_u32).for_each(|key| db.put_cf(latest, key.to_be_bytes(), [7; 1_000]).unwrap());
+        db.spill().unwrap();
+        let rows = db.property_int_value_cf(latest, "rocksdb.num-entries-active-mem-table");
+        assert_eq!(rows, Ok(Some(3_000)));
+    }
+
+    #[test]
+    fn new_files_go_into_the_cache_only_while_the_record_cache_is_too_small() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = open(&dir);
+        let (latest, mut shape) = (db.cf_handle(LATEST).unwrap(), Shape::OPENED);
+        for (key, record_cache, is_cached) in [("a", MIB, false), ("b", 0, true), ("c", MIB, false)] {
+            shape = shape.adapt(&db, Memory { record_cache, ..TINY }, 0);
+            db.put_cf(latest, key, "value").unwrap();
+            db.flush_cf(latest).unwrap();
+            assert_eq!(braid_rows::from_caches(|| db.snapshot().get_cf(latest, key)).is_some(), is_cached, "{key}");
+        }
+    }
+}
