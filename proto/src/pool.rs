@@ -50,6 +50,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// A peer that nobody holds or asks for during so many of these pauses is forgotten.
 const UNUSED_MAX: u32 = 12;
+/// The first pause before another attempt to connect, and the longest.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Bytes that a peer may send ahead: for one call on the shared connection, and for a stream with a connection of its own.
 const CALL_WINDOW_BYTES: u32 = 2 << 20;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
@@ -168,9 +171,9 @@ impl Peer {
         *self.0.state.borrow()
     }
 
-    /// Resolves as soon as it answers.
-    pub async fn answers(&self) {
-        _ = self.0.state.subscribe().wait_for(|state| *state == State::Answers).await;
+    /// Resolves as soon as it is in `state`.
+    pub async fn becomes(&self, state: State) {
+        _ = self.0.state.subscribe().wait_for(|now| *now == state).await;
     }
 
     /// It has answered something. Messages that it sends unasked do not count, because a link may be broken in one direction.
@@ -261,6 +264,33 @@ impl Peer {
             async move { dialling.await.map(TokioIo::new) }
         })
     }
+}
+
+/// Pauses between attempts to keep a stream to one peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pause(Duration);
+
+impl Pause {
+    /// The pause after a stream that lasted for `stood`. It doubles until one has lasted for a while.
+    pub fn after(&mut self, stood: Duration) -> Duration {
+        self.0 = if stood > PAUSE_MAX { PAUSE_MIN } else { (self.0 * 2).clamp(PAUSE_MIN, PAUSE_MAX) };
+        self.0
+    }
+}
+
+/// An error with all its causes, on one line. If a connection fails, tonic's own text says only that there was an error.
+pub fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+    let status = error.downcast_ref::<tonic::Status>();
+    let mut text = status.map_or_else(|| error.to_string(), |status| status.message().to_owned());
+    let mut source = error.source();
+    while let Some(cause) = source {
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
+        }
+        source = cause.source();
+    }
+    text
 }
 
 #[cfg(test)]

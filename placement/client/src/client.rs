@@ -5,12 +5,12 @@
 //! like a member that has failed, and the error names it.
 
 use std::error::Error;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_proto::elections::reach;
+use braid_proto::generation::Generation;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::insight_client::InsightClient;
@@ -24,7 +24,7 @@ use braid_proto::pb::{
     RouteResponse, StatusRequest, StatusResponse, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
 use braid_proto::pool::door::CLUSTER_KEY;
-use braid_proto::pool::{Link, Peer};
+use braid_proto::pool::{Link, Peer, explain};
 use braid_world::world;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -43,7 +43,7 @@ const ATTEMPT: Duration = Duration::from_secs(2);
 /// Pause after all members were tried. It doubles each time, up to ten times this.
 const PAUSE: Duration = Duration::from_millis(50);
 /// If a leader has not answered for this long, it may have been replaced.
-pub(crate) const DOUBT: Duration = Duration::from_millis(300);
+const DOUBT: Duration = Duration::from_millis(300);
 /// Pause between searches for the new leader. It is ten times as long after some seconds, when an election is no longer likely.
 const LOOK: Duration = Duration::from_millis(100);
 const LOOKS_OFTEN: u32 = 50;
@@ -96,7 +96,6 @@ struct State {
     members: Members,
     /// Which member has answered at which address.
     faces: Faces,
-    cluster: ClusterId,
 }
 
 macro_rules! calls {
@@ -131,8 +130,7 @@ impl PlacementClient {
     /// # Panics
     /// If `endpoints` is empty.
     pub fn new(endpoints: Vec<String>) -> Self {
-        let (members, faces) = (Members::new(endpoints), Faces::default());
-        let state = State { members, faces, cluster: ClusterId::INVALID };
+        let state = State { members: Members::new(endpoints), faces: Faces::default() };
         Self {
             state: Mutex::new(state),
             detours: Arc::default(),
@@ -147,9 +145,7 @@ impl PlacementClient {
     /// Sets the cluster of this process. From now on, answers from other clusters are ignored, and its members stay connected.
     pub fn belong_to(&self, cluster: ClusterId) {
         self.detours.know(&self.endpoints());
-        let mut state = self.state.lock();
-        state.cluster = cluster;
-        state.faces.belong_to(cluster);
+        self.state.lock().faces.cluster = cluster;
     }
 
     /// The clusters of all endpoints that answer now and belong to one.
@@ -184,7 +180,7 @@ impl PlacementClient {
 
     /// Makes a request of `message`, with the caller's cluster in its metadata if it is known.
     pub(crate) fn signed<T>(&self, message: T) -> Request<T> {
-        let (mut request, cluster) = (Request::new(message), self.state.lock().cluster);
+        let (mut request, cluster) = (Request::new(message), self.state.lock().faces.cluster);
         if cluster.is_valid() {
             let name = MetadataValue::try_from(cluster.to_string()).expect("a cluster id is valid metadata");
             request.metadata_mut().insert(CLUSTER_KEY, name);
@@ -297,9 +293,10 @@ impl PlacementClient {
     /// Records which member has answered at the address `member`.
     ///
     /// # Errors
-    /// If it belongs to another cluster.
+    /// If it belongs to another cluster, or to a placement that a recovery has replaced.
     fn see(&self, member: &str, header: &PlacementHeader) -> Result<(), String> {
         self.state.lock().faces.see(member, header).inspect_err(|_| Peer::at(member).reconnect())?;
+        self.see_generation(member, Generation(header.generation))?;
         if !header.refused && header.leader != 0 {
             self.leader.send_if_modified(|known| std::mem::replace(known, header.leader) != header.leader);
         }
@@ -352,7 +349,8 @@ impl PlacementClient {
                     self.failed(&member);
                     format!("{member}: {}", explain(&status))
                 }
-                Err(status) => match self.refused_by_stranger(&member, &status).await {
+                Err(status) if status.code() != Code::FailedPrecondition => return Err(ClientError::Refused(status)),
+                Err(status) => match self.stranger(&member).await {
                     Some(why) => {
                         self.failed(&member);
                         why
@@ -399,14 +397,6 @@ impl PlacementClient {
         Err(why)
     }
 
-    /// If `member` has refused a call because it belongs to another cluster, returns an error message that says so.
-    async fn refused_by_stranger(&self, member: &str, status: &Status) -> Option<String> {
-        match status.code() {
-            Code::FailedPrecondition => self.stranger(member).await,
-            _ => None,
-        }
-    }
-
     /// Sends a call to `member` once. If the call may be repeated, it is abandoned as soon as there is another way.
     async fn attempt<R>(
         &self,
@@ -415,31 +405,41 @@ impl PlacementClient {
         member: &str,
         call: impl Future<Output = Result<Response<R>, Status>>,
     ) -> Result<R, Status> {
-        let late = |_| Err(Status::deadline_exceeded("no answer in time; the request may have been executed"));
         if repeat == Repeat::IfNotDone {
+            let late = |_| Err(Status::deadline_exceeded("no answer in time; the request may have been executed"));
             return timeout_at(deadline, call).await.unwrap_or_else(late).map(Response::into_inner);
         }
         let left = deadline.saturating_duration_since(Instant::now());
         let until = deadline.min(Instant::now() + ATTEMPT.max(left / 2));
-        let (mut call, via) = (pin!(call), self.detours.via(member));
-        let answer = match timeout_at(until.min(Instant::now() + DOUBT), &mut call).await {
-            Ok(answer) => answer,
-            Err(_) => tokio::select! {
-                biased;
-                answer = timeout_at(until, call) => answer.unwrap_or_else(late),
-                way = self.other_way(member, via.as_deref()) => Err(Status::unavailable(format!("no answer, and {way}"))),
-            },
-        };
+        let answer =
+            self.await_answer(member, until, call).await.map_err(|why| Status::unavailable(format!("it {why}")))?;
         answer.map(Response::into_inner)
     }
 
-    /// `silent` does not answer a call that went through `via`. Returns, with the reason, when it is worth repeating the call.
-    pub(crate) async fn other_way(&self, silent: &str, via: Option<&str>) -> String {
-        self.detours.doubt(silent);
+    /// Waits for `member`'s answer to a call that may be repeated.
+    ///
+    /// # Errors
+    /// There is none `until` then, or it is late and there is another way.
+    pub(crate) async fn await_answer<T>(
+        &self,
+        member: &str,
+        until: Instant,
+        call: impl Future<Output = T>,
+    ) -> Result<T, String> {
+        let via = self.detours.via(member);
+        let other_way = async {
+            tokio::time::sleep(DOUBT).await;
+            self.detours.doubt(member);
+            tokio::select! {
+                biased;
+                leader = self.successor(member) => format!("{leader} leads now"),
+                () = self.detours.bypassed(member, via.as_deref()) => "another member reaches it".to_owned(),
+            }
+        };
         tokio::select! {
             biased;
-            leader = self.successor(silent) => format!("{leader} leads now"),
-            () = self.detours.bypassed(silent, via) => "another member reaches it".to_owned(),
+            answer = timeout_at(until, call) => answer.map_err(|_| "does not answer".to_owned()),
+            way = other_way => Err(format!("does not answer, and {way}")),
         }
     }
 
@@ -512,20 +512,6 @@ fn was_not_taken(status: &Status) -> bool {
         cause = error.source();
     }
     said_so
-}
-
-/// A status's message, with all its causes. If a connection is lost, tonic's own message says only that there was an error.
-pub(crate) fn explain(status: &Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut source = status.source();
-    while let Some(cause) = source {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        source = cause.source();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_proto::elections::reach;
+use braid_proto::generation::Generations;
 use braid_proto::pool::{self, Peer};
 use braid_world::sabotage;
 use parking_lot::Mutex;
@@ -32,6 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// The detours of a process. The default knows no members, and so finds none.
 #[derive(Default)]
 pub struct Detours {
+    /// What calls to stores state, whichever way they take (rule G3).
+    pub generations: Generations,
     /// The member through which each address is reached. Other addresses are dialled directly.
     vias: watch::Sender<BTreeMap<String, String>>,
     state: Mutex<State>,
@@ -137,7 +140,7 @@ async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>
         };
         tokio::select! {
             biased;
-            () = peer.answers(), if via.is_some() => detours.set(peer.address(), None),
+            () = peer.becomes(pool::State::Answers), if via.is_some() => detours.set(peer.address(), None),
             doubt = rest => if doubt.is_err() && via.is_none() {
                 return drop(detours.state.lock().searches.remove(peer.address()));
             }

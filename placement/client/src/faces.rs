@@ -21,17 +21,12 @@ pub(crate) struct Leader {
 #[derive(Debug, Default)]
 pub(crate) struct Faces {
     /// Only members of this cluster are accepted; invalid: those of any.
-    cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
     members: HashMap<String, u64>,
     strangers: HashMap<String, ClusterId>,
 }
 
 impl Faces {
-    /// From now on, accepts only members of this cluster.
-    pub(crate) fn belong_to(&mut self, cluster: ClusterId) {
-        self.cluster = cluster;
-    }
-
     /// Records which member has answered at `address`.
     ///
     /// # Errors
@@ -77,7 +72,7 @@ mod tests {
     fn a_process_of_another_cluster_is_a_stranger_until_its_address_is_ours_again() {
         let mut faces = Faces::default();
         assert_eq!(faces.see("a:1", &of(8, 1)), Ok(()), "before the own cluster is known, any is accepted");
-        faces.belong_to(ClusterId(7));
+        faces.cluster = ClusterId(7);
         assert!(faces.see("a:1", &of(8, 1)).is_err_and(|why| why.starts_with("a:1 is of another cluster")));
         assert_eq!(faces.see("a:1", &of(7, 2)), Ok(()));
         assert!(faces.strangers.is_empty());

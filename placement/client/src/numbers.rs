@@ -14,7 +14,6 @@
 //! and for another way to the old one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,15 +21,15 @@ use std::time::Duration;
 use braid_proto::elections;
 use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
-use braid_proto::pool::Link;
+use braid_proto::pool::{Link, explain};
 use braid_proto::service::NumberService;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use crate::client::{DOUBT, PlacementClient, explain, no_member};
+use crate::client::{PlacementClient, no_member};
 use crate::holes;
 use crate::numbers_core::{Answered, Block, Core, Next, NumberError};
 
@@ -132,6 +131,7 @@ impl Numbers {
             config,
             placement,
         });
+        numbers.follow(numbers.placement.generations().clone());
         tokio::spawn(Arc::clone(&numbers).run());
         numbers
     }
@@ -444,21 +444,8 @@ impl Numbers {
             *asked = true;
             open.exchange(request).await
         };
-        let mut exchange = pin!(exchange);
-        let doubt = DOUBT.min(self.config.answer_timeout);
-        let answer = match timeout(doubt, &mut exchange).await {
-            Ok(answer) => answer,
-            Err(_) => tokio::select! {
-                biased;
-                answer = timeout(self.config.answer_timeout - doubt, exchange) => {
-                    answer.unwrap_or_else(|_| Err(format!("{member} does not answer")))
-                }
-                way = self.placement.other_way(&member, via.as_deref()) => {
-                    Err(format!("{member} does not answer, and {way}"))
-                }
-            },
-        };
-        answer.inspect_err(|_| {
+        let answer = self.placement.await_answer(&member, Instant::now() + self.config.answer_timeout, exchange).await;
+        answer.unwrap_or_else(|why| Err(format!("{member} {why}"))).inspect_err(|_| {
             detours.doubt(&member);
             self.placement.failed(&member);
         })

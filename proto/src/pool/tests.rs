@@ -120,7 +120,7 @@ async fn a_peer_that_vanishes_is_silent_and_then_found_at_its_new_address() {
     assert!(!peer.is_heard_within(SECOND).await);
     assert_eq!(peer.state(), State::Silent);
     assert_eq!(call(peer.link()).await, None);
-    timeout(2 * PROBE_EVERY, peer.answers()).await.expect("it is connected again without a call");
+    timeout(2 * PROBE_EVERY, peer.becomes(State::Answers)).await.expect("it is connected again without a call");
     assert_eq!(*net.dialled.borrow(), [1, 2]);
 }
 
@@ -199,4 +199,14 @@ async fn a_peer_that_nobody_needs_is_forgotten() {
     drop(peer);
     sleep(PROBE_EVERY * (UNUSED_MAX + 2)).await;
     assert_eq!((known.strong_count(), net.dialled.borrow().len()), (0, 0));
+}
+
+#[test]
+fn pauses_grow_until_a_connection_has_stood_for_a_while() {
+    let mut pause = Pause::default();
+    let short = Duration::from_millis(1);
+    let pauses: Vec<u128> = (0..7).map(|_| pause.after(short).as_millis()).collect();
+    assert_eq!(pauses, [50, 100, 200, 400, 800, 1_000, 1_000]);
+    assert_eq!(pause.after(2 * SECOND), PAUSE_MIN);
+    assert_eq!(pause.after(short), PAUSE_MIN * 2);
 }

@@ -20,10 +20,10 @@ use braid_proto::budget::Charge;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Nudge, Unfollow, WatchFeed, WatchOrder, watch_news, watch_order};
+use braid_proto::pool::Pause;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
-use braid_store_client::stores::connection::Pause;
 use braid_world::invariant::{Invariant, broken};
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -295,17 +295,13 @@ impl Hub {
             // After a stop, nothing is placed either.
             return true;
         }
-        let link = state.links.entry(store).or_insert(Link::Idle);
-        if let Link::Idle = link {
-            let (sender, orders) = mpsc::unbounded_channel();
-            *link = Link::Up(sender);
-            self.connect(store, orders);
-        }
+        state.links.entry(store).or_insert_with(|| Link::Up(self.connect(store)));
         send_if_up(state, store, order)
     }
 
-    fn connect(&self, store: StoreId, orders: mpsc::UnboundedReceiver<WatchOrder>) {
-        let Some(hub) = self.this.upgrade() else { return };
+    fn connect(&self, store: StoreId) -> mpsc::UnboundedSender<WatchOrder> {
+        let (sender, orders) = mpsc::unbounded_channel();
+        let Some(hub) = self.this.upgrade() else { return sender };
         let way = match self.regions.local(store).filter(|service| service.can_be_followed()) {
             Some(service) => Way::Here(service),
             None => Way::There(self.regions.address(store), self.regions.detours()),
@@ -313,14 +309,20 @@ impl Hub {
         let mut stopped = self.stop.subscribe();
         let cluster_id = self.cluster_id;
         tokio::spawn(async move {
-            let listener: Arc<dyn Listener> = Arc::new(Ears(Arc::clone(&hub)));
             let pause = |stood| hub.state.lock().pauses.entry(store).or_default().after(stood);
+            let connection = async {
+                let pause = upstream::run(&*hub, cluster_id, store, way, orders, pause).await;
+                hub.lost(store);
+                tokio::time::sleep(pause).await;
+                hub.state.lock().links.remove(&store);
+            };
             tokio::select! {
                 biased;
-                () = upstream::run(listener, cluster_id, store, way, orders, pause) => {}
+                () = connection => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
         });
+        sender
     }
 
     async fn run_errands(&self, mut line: mpsc::UnboundedReceiver<Errand>) {
@@ -396,7 +398,21 @@ impl Hub {
         self.numbers.heard().1
     }
 
-    fn take_feed(&self, store: StoreId, feed: WatchFeed) {
+    /// The connection to `store` has ended, with all orders on it.
+    fn lost(&self, store: StoreId) {
+        let mut state = self.lock();
+        state.links.insert(store, Link::Down);
+        state.merge.lost(store);
+        self.follow_up(&mut state);
+    }
+}
+
+impl Listener for Hub {
+    fn listens(&self, store: StoreId) -> bool {
+        self.state.lock().merge.is_told_by(store)
+    }
+
+    fn feed(&self, store: StoreId, feed: WatchFeed) {
         let mut state = self.lock();
         for news in feed.news {
             let merge = &mut state.merge;
@@ -462,30 +478,6 @@ impl Source for Hub {
     }
 }
 
-/// Receives what an upstream reports.
-struct Ears(Arc<Hub>);
-
-impl Listener for Ears {
-    fn feed(&self, store: StoreId, feed: WatchFeed) {
-        self.0.take_feed(store, feed);
-    }
-
-    fn lost(&self, store: StoreId) {
-        let mut state = self.0.lock();
-        state.links.insert(store, Link::Down);
-        state.merge.lost(store);
-        self.0.follow_up(&mut state);
-    }
-
-    fn listens(&self, store: StoreId) -> bool {
-        self.0.state.lock().merge.is_told_by(store)
-    }
-
-    fn rested(&self, store: StoreId) {
-        self.0.state.lock().links.insert(store, Link::Idle);
-    }
-}
-
 fn send_if_up(state: &State, store: StoreId, order: watch_order::Order) -> bool {
     match state.links.get(&store) {
         // If the connection has just ended, `lost` is about to be called.
@@ -493,7 +485,7 @@ fn send_if_up(state: &State, store: StoreId, order: watch_order::Order) -> bool 
             _ = orders.send(WatchOrder { order: Some(order), ..WatchOrder::default() });
             true
         }
-        Some(Link::Down | Link::Idle) | None => false,
+        Some(Link::Down) | None => false,
     }
 }
 

@@ -6,8 +6,8 @@
 //! 3. When the connection ends, goes silent or cannot be made, the hub places every follow again. Until the pause before the next attempt
 //!    is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses double until a
 //!    connection has lasted for a while.
-//! 4. A store that owes a response and sends nothing is doubted: a frozen process keeps its connections. The stream ends if the pool finds
-//!    the store silent. Stores of older versions do not answer everything, so for them only pings detect that.
+//! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
+//!    the store is silent. Stores of older versions do not answer everything, so for them only pings detect that.
 //! 5. The connection also ends when a [detour](Detours) to the store begins or ends.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last
@@ -27,20 +27,18 @@ use braid_proto::service::RegionService;
 use braid_store_client::stores::connection::{self, Down};
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 /// How long to pause after a store was silent.
 const REST: Duration = Duration::from_secs(1);
 
-/// The state of the connection to a store.
+/// The state of the connection to a store. Without one, the next order connects.
 pub enum Link {
     /// Connecting or connected. Orders are sent in this order.
     Up(mpsc::UnboundedSender<WatchOrder>),
     /// Nothing is sent until the pause is over.
     Down,
-    /// The next order connects.
-    Idle,
 }
 
 /// How to reach a store.
@@ -52,26 +50,22 @@ pub enum Way {
 }
 
 /// Receives what a store sends.
-pub trait Listener: Send + Sync + 'static {
+pub trait Listener: Sync {
     /// A message from the store.
     fn feed(&self, store: StoreId, feed: WatchFeed);
-    /// The connection has ended, with all orders on it. The link becomes [`Link::Down`].
-    fn lost(&self, store: StoreId);
     /// Whether anything is followed at the store. Only then does it answer every nudge.
     fn listens(&self, store: StoreId) -> bool;
-    /// The pause is over. The link becomes [`Link::Idle`].
-    fn rested(&self, store: StoreId);
 }
 
-/// Runs one connection to `store`, from the first order to its end, and the pause after it.
+/// Runs one connection to `store`, from the first order to its end. Returns how long to pause after it.
 pub async fn run(
-    listener: Arc<dyn Listener>,
+    listener: &dyn Listener,
     cluster_id: ClusterId,
     store: StoreId,
     way: Way,
     orders: mpsc::UnboundedReceiver<WatchOrder>,
     pause: impl FnOnce(Duration) -> Duration,
-) {
+) -> Duration {
     // Whether an order was sent since the store's last message.
     let owes = Arc::new(AtomicBool::new(false));
     let opened = match &way {
@@ -84,27 +78,16 @@ pub async fn run(
     let (end, stood) = match opened {
         Ok((feeds, peer)) => {
             let begun = Instant::now();
-            (serve(&*listener, store, feeds, &owes, peer).await, begun.elapsed())
+            (serve(listener, store, feeds, &owes, peer).await, begun.elapsed())
         }
-        Err(why) => (End::Down(why), Duration::ZERO),
+        Err(why) => (why, Duration::ZERO),
     };
-    let (why, rest) = match &end {
-        End::Down(why) => (why.to_string(), Duration::ZERO),
-        End::Silent => ("it owes a response and is silent".to_owned(), REST),
-    };
-    tracing::info!(%store, why, "no watch stream to a store");
+    let rest = if matches!(end, Down::Mute) { REST } else { Duration::ZERO };
+    tracing::info!(%store, why = %end, "no watch stream to a store");
     if let Way::There(Some(address), detours) = &way {
         detours.doubt(address);
     }
-    listener.lost(store);
-    tokio::time::sleep(pause(stood).max(rest)).await;
-    listener.rested(store);
-}
-
-/// Why a stream has ended.
-enum End {
-    Down(Down),
-    Silent,
+    pause(stood).max(rest)
 }
 
 /// The messages of a store.
@@ -126,7 +109,7 @@ async fn there(
     let via = detours.via(address);
     let peer = Peer::through(address, via.as_deref());
     let channel = peer.connect().await?.to(Who::Store(cluster_id, store));
-    let mut client = RegionWatchClient::new(channel).max_decoding_message_size(usize::MAX);
+    let mut client = RegionWatchClient::new(detours.generations.sign(channel)).max_decoding_message_size(usize::MAX);
     let mut greeted = false;
     let orders = stream::poll_fn(move |context| {
         orders.poll_recv(context).map(|order| {
@@ -153,37 +136,44 @@ async fn serve(
     mut feeds: Feeds,
     owes: &AtomicBool,
     peer: Option<Peer>,
-) -> End {
-    let mut looks = interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut answers, mut quiet) = (false, Duration::ZERO);
+) -> Down {
+    let is_owed = || owes.load(Ordering::Relaxed) && listener.listens(store);
+    let mut answers = false;
     loop {
         let next = tokio::select! {
             // Reads everything that has arrived before concluding that nothing has.
             biased;
             next = feeds.next() => next,
-            _ = looks.tick(), if answers => {
-                quiet = if owes.load(Ordering::Relaxed) && listener.listens(store) { quiet + LOOK } else { Duration::ZERO };
-                if let Some(peer) = peer.as_ref().filter(|_| quiet > LOOK) {
-                    if peer.state() == State::Silent || quiet > MUTE {
-                        return End::Silent;
-                    }
-                    peer.doubt();
-                }
-                continue;
-            }
+            Some(()) = silence(peer.as_ref(), is_owed), if answers => return Down::Mute,
         };
-        quiet = Duration::ZERO;
         owes.store(false, Ordering::Relaxed);
         match next {
             Some(Ok(feed)) => {
                 answers |= feed.news.iter().any(answers_nudges);
                 listener.feed(store, feed);
             }
-            None => return End::Down(Down::Closed),
-            Some(Err(status)) => return End::Down(Down::Refused(status)),
+            None => return Down::Closed,
+            Some(Err(status)) => return Down::Refused(status),
         }
     }
+}
+
+/// Resolves when the store owes a response, and is silent or has owed it for too long. `None`: it is in this process.
+async fn silence(peer: Option<&Peer>, is_owed: impl Fn() -> bool) -> Option<()> {
+    let (peer, mut quiet) = (peer?, Duration::ZERO);
+    while quiet < MUTE {
+        let pause = quiet.clamp(LOOK, MUTE / 5);
+        if quiet > LOOK {
+            peer.doubt();
+            if timeout(pause, peer.becomes(State::Silent)).await.is_ok() {
+                break;
+            }
+        } else {
+            sleep(pause).await;
+        }
+        quiet = if is_owed() { quiet + pause } else { Duration::ZERO };
+    }
+    Some(())
 }
 
 fn answers_nudges(news: &WatchNews) -> bool {
@@ -192,8 +182,14 @@ fn answers_nudges(news: &WatchNews) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::io;
+    use std::net::SocketAddr;
+    use std::rc::Rc;
+
     use braid_proto::pb::{RegionRequest, RegionResponse, StoreFrontier, WatchNews, watch_news, watch_order};
     use braid_proto::service::BoxFuture;
+    use braid_world::world::{self, Simulated, Wire};
     use parking_lot::Mutex;
 
     use super::*;
@@ -227,31 +223,23 @@ mod tests {
             }
         }
 
-        fn lost(&self, store: StoreId) {
-            self.0.lock().push(format!("{store} is lost"));
-        }
-
         fn listens(&self, _: StoreId) -> bool {
             true
-        }
-
-        fn rested(&self, store: StoreId) {
-            self.0.lock().push(format!("{store} has rested"));
         }
     }
 
     #[tokio::test]
     async fn a_store_of_this_process_is_called_until_its_stream_ends() {
-        let heard = Arc::new(Heard::default());
+        let heard = Heard::default();
         let (say, orders) = mpsc::unbounded_channel();
         for revision in [7, 9] {
             let order = Some(watch_order::Order::Nudge(braid_proto::pb::Nudge { revision, ..Default::default() }));
             say.send(WatchOrder { order, ..WatchOrder::default() }).expect("somebody listens");
         }
         drop(say);
-        let listener = Arc::clone(&heard) as Arc<dyn Listener>;
-        run(listener, ClusterId(1), StoreId(3), Way::Here(Arc::new(Echo)), orders, |_| Duration::ZERO).await;
-        assert_eq!(*heard.0.lock(), ["s3 is at 7", "s3 is at 9", "s3 is lost", "s3 has rested"]);
+        let pause = run(&heard, ClusterId(1), StoreId(3), Way::Here(Arc::new(Echo)), orders, |_| LOOK).await;
+        assert_eq!(*heard.0.lock(), ["s3 is at 7", "s3 is at 9"]);
+        assert_eq!(pause, LOOK, "it was not silent");
     }
 
     #[tokio::test(start_paused = true)]
@@ -263,11 +251,9 @@ mod tests {
         struct Deaf;
         impl Listener for Deaf {
             fn feed(&self, _: StoreId, _: WatchFeed) {}
-            fn lost(&self, _: StoreId) {}
             fn listens(&self, _: StoreId) -> bool {
                 true
             }
-            fn rested(&self, _: StoreId) {}
         }
         for (answers, owes_it, is_silent) in [(true, true, true), (true, false, false), (false, true, false)] {
             let owes = Arc::new(AtomicBool::new(false));
@@ -283,7 +269,34 @@ mod tests {
             let peer = Peer::at(&port.local_addr().expect("bound").to_string());
             let serving = serve(&Deaf, StoreId(3), first.chain(frozen).boxed(), &owes, Some(peer));
             let end = tokio::time::timeout(Duration::from_secs(1), serving).await;
-            assert_eq!(matches!(end, Ok(End::Silent)), is_silent, "answers {answers}, owes {owes_it}");
+            assert_eq!(matches!(end, Ok(Down::Mute)), is_silent, "answers {answers}, owes {owes_it}");
         }
+    }
+
+    /// Counts connections, and refuses them. So every probe ends at once, and the store never counts as silent.
+    struct Refusing(Cell<u32>);
+
+    impl Simulated for Refusing {
+        fn clock(&self) -> u64 {
+            1
+        }
+
+        fn draw(&self) -> u64 {
+            1
+        }
+
+        fn dial(&self, _: SocketAddr) -> BoxFuture<io::Result<Box<dyn Wire>>> {
+            self.0.set(self.0.get() + 1);
+            Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_keeps_owing_is_probed_less_and_less_until_it_is_given_up() {
+        let (probes, begun) = (Rc::new(Refusing(Cell::new(0))), Instant::now());
+        world::simulate(Some(probes.clone()));
+        assert_eq!(timeout(2 * MUTE, silence(Some(&Peer::at("127.0.0.1:1")), || true)).await, Ok(Some(())));
+        assert!(begun.elapsed() >= MUTE);
+        assert!((5..15).contains(&probes.0.get()), "{} probes", probes.0.get());
     }
 }

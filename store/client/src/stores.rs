@@ -36,23 +36,14 @@ pub struct Stores {
     /// Pays for the answers of stores in other processes.
     pub budget: Budget,
     local: RwLock<HashMap<StoreId, Arc<dyn RegionService>>>,
-    remote: RwLock<HashMap<StoreId, Arc<Remote>>>,
-    /// The addresses of the stores in this process, as reported by placement.
-    local_addresses: RwLock<HashMap<StoreId, String>>,
+    /// All stores that placement has reported. Those of this process are not dialled.
+    remote: RwLock<HashMap<StoreId, Remote>>,
 }
 
 impl Stores {
     /// Starts without stores. Those of this process are added, the others are learned from placement.
     pub fn new(cluster_id: ClusterId, detours: Arc<Detours>, streams: usize, budget: Budget) -> Self {
-        Self {
-            cluster_id,
-            streams,
-            detours,
-            budget,
-            local: RwLock::default(),
-            remote: RwLock::default(),
-            local_addresses: RwLock::default(),
-        }
+        Self { cluster_id, streams, detours, budget, local: RwLock::default(), remote: RwLock::default() }
     }
 
     /// From now on, `store` is called directly, because it runs in this process.
@@ -77,18 +68,12 @@ impl Stores {
 
     /// The address of `store` ("host:port"), if placement has reported it.
     pub fn address(&self, store: StoreId) -> Option<String> {
-        if let Some(remote) = self.remote.read().get(&store) {
-            return Some(remote.address().to_owned());
-        }
-        self.local_addresses.read().get(&store).cloned()
+        self.remote.read().get(&store).map(|remote| remote.address().to_owned())
     }
 
     /// All addresses that placement has reported.
     pub fn addresses(&self) -> Vec<(StoreId, String)> {
-        let mut all: Vec<_> =
-            self.remote.read().iter().map(|(id, remote)| (*id, remote.address().to_owned())).collect();
-        all.extend(self.local_addresses.read().clone());
-        all
+        self.remote.read().iter().map(|(id, remote)| (*id, remote.address().to_owned())).collect()
     }
 
     /// Stores in other processes that have answered nothing for at least `patience`, although they were asked.
@@ -100,7 +85,7 @@ impl Stores {
 
     /// Whether requests have found that `store` is silent or cannot be reached.
     pub fn is_silent(&self, store: StoreId) -> bool {
-        self.remote.read().get(&store).is_some_and(|remote| remote.is_silent())
+        self.remote.read().get(&store).is_some_and(Remote::is_silent)
     }
 
     /// Sends a request to `store`. `None`: its address is unknown.
@@ -114,43 +99,23 @@ impl Stores {
     /// Connects to the stores of routes: by the first request, DNS may be down or a certificate may have expired.
     pub fn connect(&self, stores: impl Iterator<Item = StoreId>) {
         let remotes = self.remote.read();
-        stores.filter_map(|store| remotes.get(&store)).for_each(|remote| remote.connect());
+        stores.filter(|store| !self.is_local(*store)).filter_map(|store| remotes.get(&store)).for_each(Remote::connect);
     }
 
     /// Learns the addresses of stores. A store with a new address gets a new connection. Known stores that are not in the list are kept,
     /// because another answer of placement may have been newer.
     pub fn learn(&self, stores: &[Store]) {
-        for store in stores.iter().filter(|store| self.is_local(StoreId(store.id))) {
-            let id = StoreId(store.id);
-            let known = self.local_addresses.read().get(&id).is_some_and(|known| *known == store.peer_addr);
-            if !known {
-                self.local_addresses.write().insert(id, store.peer_addr.clone());
+        for Store { id, peer_addr: address, .. } in stores {
+            let id = StoreId(*id);
+            let is_known = |remotes: &HashMap<_, Remote>| remotes.get(&id).is_some_and(|it| it.address() == address);
+            if is_known(&self.remote.read()) {
+                continue;
             }
-        }
-        let is_news = |remotes: &HashMap<StoreId, Arc<Remote>>, store: &Store| {
-            let id = StoreId(store.id);
-            !self.is_local(id) && remotes.get(&id).is_none_or(|known| known.address() != store.peer_addr)
-        };
-        let remotes = self.remote.read();
-        let news: Vec<&Store> = stores.iter().filter(|store| is_news(&remotes, store)).collect();
-        drop(remotes);
-        if news.is_empty() {
-            return;
-        }
-        let mut remotes = self.remote.write();
-        for store in news {
-            if is_news(&remotes, store) {
-                let id = StoreId(store.id);
-                let remote = Arc::new(Remote::new(
-                    self.cluster_id,
-                    id,
-                    &store.peer_addr,
-                    &self.detours,
-                    self.streams,
-                    &self.budget,
-                ));
-                tracing::debug!(store = %id, address = store.peer_addr, "learned where a store is");
-                remotes.insert(id, remote);
+            let mut remotes = self.remote.write();
+            if !is_known(&remotes) {
+                tracing::debug!(store = %id, address, "learned where a store is");
+                remotes
+                    .insert(id, Remote::new(self.cluster_id, id, address, &self.detours, self.streams, &self.budget));
             }
         }
     }
@@ -228,3 +193,6 @@ fn error_of(error: EtcdError) -> RegionResponse {
 fn refusal_of(reason: refusal::Reason) -> RegionResponse {
     RegionResponse { result: Some(region_response::Result::Refusal(Refusal { reason: Some(reason) })), phases: None }
 }
+
+#[cfg(test)]
+mod tests;

@@ -32,7 +32,7 @@ mod tests;
 use braid_proto::pb::Domain;
 
 pub use address_book::AddressBook;
-pub use client::{GrpcTransport, TransportConfig, Unreachable};
+pub use client::{GrpcTransport, TransportConfig};
 pub use links::Contact;
 pub use local::LocalRegistry;
 pub use service::RaftService;
@@ -45,20 +45,6 @@ pub const FRAME_BYTES: usize = 4 << 20;
 pub const SNAPSHOTS_AT_ONCE: usize = 4;
 
 const _: () = assert!(FRAME_BYTES * 4 <= MESSAGE_BYTES_MAX);
-
-/// An error with its causes, on one line: tonic's own text says only "transport error".
-fn explain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        source = cause.source();
-    }
-    text
-}
 
 /// The name of a host in log and error messages.
 pub(crate) fn name(domain: Domain, host: u64) -> String {

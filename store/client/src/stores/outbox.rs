@@ -22,7 +22,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use braid_proto::budget::{Budget, Charge, KEY_BYTES, result_bytes};
 use braid_proto::pb::region_request::Op;
@@ -33,7 +32,7 @@ use braid_proto::room::{Full, Place, Reserve};
 use braid_proto::span::txn_writes;
 use braid_world::batch;
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -167,10 +166,8 @@ enum Gate {
     Waiting,
     /// They are sent.
     Open,
-    /// They are refused at once, because the store cannot be reached.
+    /// They are refused at once, because the store is silent or cannot be reached. The gate opens as soon as it sends something.
     Shut,
-    /// They are refused at once, because the store is silent. The gate opens as soon as the store sends something.
-    Silent,
 }
 
 impl Outbox {
@@ -225,7 +222,7 @@ impl Outbox {
         if state.ended != connection {
             return Poll::Ready(None);
         }
-        let frame = if state.gate == Gate::Open { state.next_frame() } else { Next::default() };
+        let frame = state.next_frame();
         if frame == Next::default() {
             state.writer = Some(context.waker().clone());
             return Poll::Pending;
@@ -251,7 +248,7 @@ impl Outbox {
     /// Ready as soon as the store owes no answer, or has fallen silent.
     pub fn poll_drained(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
-        if state.sent.is_empty() || state.gate == Gate::Silent {
+        if state.sent.is_empty() || state.gate == Gate::Shut {
             return Poll::Ready(());
         }
         state.drainer = Some(context.waker().clone());
@@ -264,17 +261,15 @@ impl Outbox {
     /// lock, they would all be executed at once when it is released.
     pub fn find_abandoned(&self) {
         let mut state = self.state.lock();
-        let State { sent, abandoned, writer, .. } = &mut *state;
+        let State { sent, abandoned, .. } = &mut *state;
         for (id, request) in sent {
             if matches!(request, SentRequest::Asked(reply, _) if reply.is_closed()) {
                 *request = SentRequest::Unawaited;
                 abandoned.push(*id);
             }
         }
-        let writer = writer.take_if(|_| !abandoned.is_empty());
-        drop(state);
-        if let Some(writer) = writer {
-            writer.wake();
+        if !abandoned.is_empty() {
+            wake_writer(state);
         }
     }
 
@@ -288,45 +283,12 @@ impl Outbox {
     pub fn ask_for_sign(&self) {
         let mut state = self.state.lock();
         state.doubtful = true;
-        let writer = state.writer.take();
-        drop(state);
-        if let Some(writer) = writer {
-            writer.wake();
-        }
-    }
-
-    /// The store has fallen silent.
-    pub fn fall_silent(&self) {
-        let mut state = self.state.lock();
-        if state.gate != Gate::Open || state.heard {
-            return;
-        }
-        state.gate = Gate::Silent;
-        self.trouble.unanswered(Instant::now());
-        let waiting = std::mem::take(&mut state.waiting);
-        let put_off: Vec<_> = state.sent.values_mut().filter_map(SentRequest::put_off).collect();
-        let drainer = state.drainer.take();
-        drop(state);
-        if let Some(drainer) = drainer {
-            drainer.wake();
-        }
-        waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
-        put_off.into_iter().for_each(|(reply, answer)| _ = reply.send(Answer::Late(answer)));
-    }
-
-    /// How long the store has answered nothing, although it was asked.
-    pub fn unanswered_for(&self) -> Option<Duration> {
-        self.trouble.still_lasts(Instant::now())
+        wake_writer(state);
     }
 
     /// Whether new requests are refused at once.
     pub fn is_refusing(&self) -> bool {
-        matches!(self.state.lock().gate, Gate::Shut | Gate::Silent)
-    }
-
-    /// Whether the store owes an answer.
-    pub fn is_owed(&self) -> bool {
-        !self.state.lock().sent.is_empty()
+        self.state.lock().gate == Gate::Shut
     }
 
     /// Passes on the answers in one frame.
@@ -334,7 +296,7 @@ impl Outbox {
         self.trouble.answered();
         let mut state = self.state.lock();
         state.heard = true;
-        if state.gate == Gate::Silent {
+        if state.gate == Gate::Shut {
             state.gate = Gate::Open;
         }
         let answers: Vec<_> = responses.into_iter().filter_map(|tagged| state.take_in(tagged, &self.budget)).collect();
@@ -357,13 +319,23 @@ impl Outbox {
         self.set_gate(Gate::Waiting);
     }
 
-    /// The attempt to connect takes long: requests that wait for it are refused, and so are new ones until there is a connection.
+    /// The store has fallen silent, or the attempt to connect takes long: waiting requests are refused, and so are new ones. Callers of
+    /// those that were sent are notified.
     pub fn refuse(&self) {
         let mut state = self.state.lock();
         state.gate = Gate::Shut;
         let waiting = std::mem::take(&mut state.waiting);
+        if !(waiting.is_empty() && state.sent.is_empty()) {
+            self.trouble.unanswered(Instant::now());
+        }
+        let put_off: Vec<_> = state.sent.values_mut().filter_map(SentRequest::put_off).collect();
+        let drainer = state.drainer.take();
         drop(state);
+        if let Some(drainer) = drainer {
+            drainer.wake();
+        }
         waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
+        put_off.into_iter().for_each(|(reply, answer)| _ = reply.send(Answer::Late(answer)));
     }
 
     /// There is no connection: all requests in progress get an answer that says so, and so do new ones.
@@ -371,21 +343,16 @@ impl Outbox {
         let mut state = self.state.lock();
         state.gate = Gate::Shut;
         state.ended += 1;
-        let waiting = std::mem::take(&mut state.waiting);
         let sent = std::mem::take(&mut state.sent);
-        if !(waiting.is_empty() && sent.is_empty()) {
+        if !sent.is_empty() {
             self.trouble.unanswered(Instant::now());
         }
         state.places.clear();
         state.unwanted.clear();
         state.abandoned.clear();
         (state.heard, state.doubtful) = (false, false);
-        let writer = state.writer.take();
-        drop(state);
-        if let Some(writer) = writer {
-            writer.wake();
-        }
-        waiting.into_iter().for_each(|(_, reply, _)| _ = reply.send(Answer::Whole(not_sent())));
+        wake_writer(state);
+        self.refuse();
         for sent in sent.into_values() {
             // Callers that wait for more pieces notice that their channel is closed.
             if let SentRequest::Asked(reply, _) = sent {
@@ -397,17 +364,22 @@ impl Outbox {
     fn set_gate(&self, gate: Gate) {
         let mut state = self.state.lock();
         state.gate = gate;
-        let writer = state.writer.take();
-        drop(state);
-        if let Some(writer) = writer {
-            writer.wake();
-        }
+        wake_writer(state);
+    }
+}
+
+/// Releases the lock first, which the writer needs.
+fn wake_writer(mut state: MutexGuard<'_, State>) {
+    let writer = state.writer.take();
+    drop(state);
+    if let Some(writer) = writer {
+        writer.wake();
     }
 }
 
 impl State {
     fn admit(&mut self, request: &RegionRequest) -> Result<Option<Place>, Box<RegionResponse>> {
-        if matches!(self.gate, Gate::Shut | Gate::Silent) {
+        if self.gate == Gate::Shut {
             return Err(not_sent().into());
         }
         self.reserve.admit(request, self.waiting.len() + self.sent.len()).map_err(|Full| {
@@ -425,7 +397,7 @@ impl State {
             self.sent.insert(self.last_id, SentRequest::Unawaited);
             requests.push(TaggedRequest { id: self.last_id, request: Some(RegionRequest::default()) });
         }
-        while bytes < FRAME_BYTES && requests.len() < FRAME_REQUESTS_MAX {
+        while self.gate == Gate::Open && bytes < FRAME_BYTES && requests.len() < FRAME_REQUESTS_MAX {
             let Some((mut request, reply, (place, since))) = self.waiting.pop_front() else { break };
             if reply.is_closed() {
                 continue;

@@ -13,8 +13,8 @@
 //! 6. A store that is silent or cannot be reached may get a [detour](Detours). The connection follows when that begins or ends.
 
 use std::pin::{Pin, pin};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -26,16 +26,14 @@ use braid_proto::pb::region_request::Op;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Unknown, refusal};
 use braid_proto::pieces;
-use braid_proto::pool::{LOOK, MUTE, Peer, Who};
-use braid_proto::service::{BoxFuture, RegionService};
+use braid_proto::pool::{LOOK, MUTE, Pause, Peer, Who};
 use braid_world::world;
 use futures::Stream;
 use tokio::sync::oneshot::{self, error::RecvError};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-use super::connection::{self, Down, Pause};
+use super::connection::{self, Down};
 use super::outbox::{Answer, Next, Outbox};
 use super::{error_of, lost, refusal_of};
 use crate::retry;
@@ -45,7 +43,7 @@ use crate::trouble::Trouble;
 const PATIENCE: Duration = Duration::from_millis(500);
 /// How long new requests are held back, so that those under way are answered before the connection takes another way.
 const DRAIN: Duration = Duration::from_millis(200);
-/// The longest pause between two attempts to leave a detour that works.
+/// The longest pause between two attempts to leave a way that works.
 const DRAIN_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// After a pause this long between two attempts to connect, only a request leads to the next: the store may have been removed.
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -62,9 +60,8 @@ pub struct Remote {
 
 struct Connection {
     shared: Arc<Shared>,
-    started: AtomicBool,
-    /// Dropped with this, which stops the task.
-    alive: watch::Sender<()>,
+    /// Set once the task is started. Dropping it stops the task.
+    alive: OnceLock<oneshot::Sender<()>>,
 }
 
 struct Shared {
@@ -89,7 +86,7 @@ impl Remote {
         let connection = |_| {
             let (outbox, detours) = (Outbox::new(Arc::clone(&trouble), budget.clone()), Arc::clone(detours));
             let shared = Arc::new(Shared { cluster_id, store_id, address: address.to_owned(), outbox, detours });
-            Connection { shared, started: AtomicBool::new(false), alive: watch::channel(()).0 }
+            Connection { shared, alive: OnceLock::new() }
         };
         let connections = (0..streams.max(1)).map(connection).collect();
         Self { connections, trouble, reads: AtomicUsize::new(0) }
@@ -107,7 +104,7 @@ impl Remote {
 
     /// How long it has answered nothing, although it was asked.
     pub fn unanswered_for(&self) -> Option<Duration> {
-        self.connections[0].shared.outbox.unanswered_for()
+        self.trouble.still_lasts(Instant::now())
     }
 
     /// Whether it is silent or cannot be reached.
@@ -147,27 +144,20 @@ impl Remote {
 
 impl Connection {
     fn start_once(&self) {
-        if self.started.load(Ordering::Relaxed) || self.started.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let shared = Arc::clone(&self.shared);
-        let mut alive = self.alive.subscribe();
+        self.alive.get_or_init(|| self.start());
+    }
+
+    fn start(&self) -> oneshot::Sender<()> {
+        let (shared, (alive, dropped)) = (Arc::clone(&self.shared), oneshot::channel());
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = shared.run() => {}
-                // Nothing is ever sent. This ends when the sender is dropped.
-                _ = alive.changed() => {}
+                _ = dropped => {}
             }
             shared.outbox.close();
         });
-    }
-}
-
-impl RegionService for Remote {
-    fn call(&self, request: RegionRequest) -> BoxFuture<RegionResponse> {
-        let answer = self.ask(request);
-        Box::pin(async move { whole(answer.await).await })
+        alive
     }
 }
 
@@ -273,7 +263,7 @@ impl Shared {
             self.outbox.ask_for_sign();
             let silence = async {
                 peer.silence().await;
-                self.outbox.fall_silent();
+                self.outbox.refuse();
                 self.detours.doubt(&self.address);
                 metrics::counter!("braid_proxy_store_silences_total").increment(1);
                 tracing::info!(store = %self.store_id, address = self.address, "a store has fallen silent: requests go to others");
@@ -292,34 +282,23 @@ impl Shared {
     async fn leave(&self, via: Option<&str>) {
         let drained = || std::future::poll_fn(move |context| self.outbox.poll_drained(context));
         for attempt in 0.. {
-            // The outbox stays open meanwhile, because only then does it notice silence.
-            loop {
-                self.detours.changed(&self.address, via).await;
-                if self.outbox.is_refusing() {
-                    return;
-                }
-                let next = self.detours.via(&self.address);
-                if next.is_none() || !self.outbox.is_owed() {
-                    break;
-                }
-                tokio::select! {
-                    biased;
-                    () = drained() => {}
-                    () = self.detours.changed(&self.address, next.as_deref()) => {}
-                }
+            self.detours.changed(&self.address, via).await;
+            if self.outbox.is_refusing() {
+                return;
             }
             self.outbox.wait();
-            if timeout(reach(DRAIN), drained()).await.is_ok() || self.detours.via(&self.address).is_some() {
+            if timeout(reach(DRAIN), drained()).await.is_ok() {
                 return;
             }
             self.outbox.open();
-            sleep(retry::doubled(attempt, DRAIN * 10, DRAIN_PAUSE_MAX)).await;
+            _ = timeout(retry::doubled(attempt, DRAIN * 10, DRAIN_PAUSE_MAX), drained()).await;
         }
     }
 
     async fn connect(self: &Arc<Self>, peer: &Peer) -> Result<Streaming<ResponseFrame>, Down> {
         let channel = peer.connect().await?.to(Who::Store(self.cluster_id, self.store_id));
-        let mut client = RegionStoreClient::new(channel).max_decoding_message_size(usize::MAX);
+        let signed = self.detours.generations.sign(channel);
+        let mut client = RegionStoreClient::new(signed).max_decoding_message_size(usize::MAX);
         let frames =
             Frames { shared: Arc::clone(self), peer: peer.clone(), connection: self.outbox.ended(), greeted: false };
         connection::opened(client.serve(frames)).await
@@ -388,7 +367,7 @@ mod tests {
         outbox.open();
         let _answer = outbox.push(read);
         assert!(outbox.poll_frame(0, &mut Context::from_waker(Waker::noop())).is_ready());
-        outbox.fall_silent();
+        outbox.refuse();
         assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (true, [1, 1]));
         outbox.answer(Vec::new());
         assert_eq!((remote.is_silent(), [1, 2].map(of_region)), (false, [1, 0]));

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RaftFrame};
@@ -11,7 +10,7 @@ use metrics::counter;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::task::JoinSet;
 
 use super::lane::{Key, Lane};
 use super::send::{ReportOnce, SendSnapshot};
@@ -20,9 +19,6 @@ use crate::Transport;
 use crate::config::SNAPSHOT_BYTES_PER_SECOND;
 use crate::meters::SendMeters;
 use crate::pace::Pace;
-
-/// A target is reported as unreachable at most this often.
-const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Settings for administrators.
 #[derive(Clone, Copy, Debug)]
@@ -37,19 +33,6 @@ impl Default for TransportConfig {
     }
 }
 
-/// Host `to` could not be reached, or the connection to it was lost, with everything in transit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unreachable {
-    /// Domain of both hosts.
-    pub domain: Domain,
-    /// The sender.
-    pub from: u64,
-    /// The host that was not reached.
-    pub to: u64,
-}
-
-type Callback = Arc<dyn Fn(Unreachable) + Send + Sync>;
-
 /// The [`Transport`] of a process: directly to hosts of the same process, over gRPC to all others.
 ///
 /// Dropping it ends its connections.
@@ -59,7 +42,7 @@ pub struct GrpcTransport {
     book: AddressBook,
     local: LocalRegistry,
     lanes: RwLock<BTreeMap<Key, Arc<Lane>>>,
-    unreachable: Arc<Mutex<Option<Callback>>>,
+    tasks: Mutex<JoinSet<()>>,
     sending: Arc<Semaphore>,
     pace: Arc<Pace>,
 }
@@ -80,16 +63,10 @@ impl GrpcTransport {
             book,
             local,
             lanes: RwLock::default(),
-            unreachable: Arc::default(),
+            tasks: Mutex::default(),
             sending: Arc::new(Semaphore::new(SNAPSHOTS_AT_ONCE)),
             pace: Arc::new(Pace::new(config.snapshot_bytes_per_second)),
         }
-    }
-
-    /// Calls `callback` when a target is lost or not found, at most twice a second for each target. Replaces an earlier
-    /// one. It runs on the runtime and must not block.
-    pub fn on_unreachable(&self, callback: impl Fn(Unreachable) + Send + Sync + 'static) {
-        *self.unreachable.lock() = Some(Arc::new(callback));
     }
 
     fn lane(&self, key: Key) -> Option<Arc<Lane>> {
@@ -100,8 +77,7 @@ impl GrpcTransport {
         let mut lanes = self.lanes.write();
         let lane = lanes.entry(key).or_insert_with(|| {
             let lane = Arc::new(Lane::new(key, self.cluster, self.local.links().of(key)));
-            let report = reporter(key, Arc::clone(&self.unreachable));
-            self.runtime.spawn(Arc::clone(&lane).run(self.book.clone(), report));
+            self.tasks.lock().spawn_on(Arc::clone(&lane).run(self.book.clone()), &self.runtime);
             lane
         });
         Some(Arc::clone(lane))
@@ -157,29 +133,5 @@ impl Transport for GrpcTransport {
             let _permit = sending.acquire_owned().await;
             outcome.is(task.run().await);
         });
-    }
-}
-
-impl Drop for GrpcTransport {
-    fn drop(&mut self) {
-        for lane in self.lanes.get_mut().values() {
-            lane.close();
-        }
-    }
-}
-
-fn reporter(key: Key, callback: Arc<Mutex<Option<Callback>>>) -> impl Fn() + Send + Sync + 'static {
-    let last = Mutex::new(None::<Instant>);
-    move || {
-        counter!("braid_raft_connections_lost_total").increment(1);
-        let mut last = last.lock();
-        if last.is_some_and(|last| last.elapsed() < REPORT_INTERVAL) {
-            return;
-        }
-        *last = Some(Instant::now());
-        let callback = callback.lock().clone();
-        if let Some(callback) = callback {
-            callback(Unreachable { domain: key.domain, from: key.from, to: key.to });
-        }
     }
 }

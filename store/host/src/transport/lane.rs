@@ -1,32 +1,26 @@
 //! The connection from one host to another: a bounded queue, and a task that keeps a `Stream` call open, which empties the queue.
 //!
-//! ```text
-//!   idle ── first frame ──► connecting ── connected ──► up ── call ended ──► down ── pause, then a frame ──► connecting
-//!                                └───────────── failed ─────────────────────►─┘
-//! ```
-//! While a lane is `down`, frames are dropped at once, so that raft learns immediately that the host is not reached. After the pause, the
-//! next frame makes the lane connect again. That frame is dropped, too, and repeated by raft.
+//! When the call ends or cannot be made, the lane is down: frames are dropped at once, so that raft learns immediately that the host is not
+//! reached. After a pause, the lane connects again, but only if frames are still sent: the host may have been removed.
 
 use std::collections::VecDeque;
-use std::error::Error as _;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage, Support};
-use braid_proto::pool::Peer;
+use braid_proto::pool::{Pause, Peer, explain};
+use futures::stream::{self, StreamExt as _};
+use metrics::counter;
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::Notify;
-use tokio::time::Instant;
-use tokio_stream::Stream;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
 use super::links::Link;
-use super::{AddressBook, FRAME_BYTES, MESSAGE_BYTES_MAX, explain, name};
+use super::{AddressBook, FRAME_BYTES, MESSAGE_BYTES_MAX, name};
 use crate::meters::SendMeters;
 
 /// Most messages that wait in a lane.
@@ -37,13 +31,8 @@ pub(super) const QUEUE_BYTES: usize = 32 << 20;
 const FRAME_MESSAGES: usize = 1024;
 /// Bytes that a message counts for in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 128;
-
-/// First pause after a failure; doubles up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_millis(50);
-/// Longest pause: half an election timeout.
+/// Longest pause before the next attempt to connect: half an election timeout.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// After a call that lasted this long, the next pause is short again.
-const GOOD: Duration = Duration::from_secs(5);
 
 /// The hosts that a lane connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,36 +48,19 @@ pub(super) struct Lane {
     queue: Mutex<Queue>,
     link: Arc<Link>,
     sent: SendMeters,
-    /// Notified when an idle or rested lane has to connect, and when it is closed.
+    /// Notified of every frame, also of one that is dropped.
     wanted: Notify,
 }
 
 #[derive(Default)]
 struct Queue {
-    state: State,
+    is_down: bool,
     /// Incarnation of the sender. Messages of an older one are dropped.
     incarnation: u64,
     messages: VecDeque<RaftMessage>,
     bytes: usize,
     /// Not queued behind the messages: a lease must not wait for a large append.
     support: Option<Support>,
-    /// The call that may take from the queue. Request bodies of earlier calls end.
-    call: u64,
-    /// The call's request body, if it waits for more.
-    body: Option<Waker>,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum State {
-    /// Nothing has been sent yet.
-    #[default]
-    Idle,
-    Connecting,
-    Up,
-    Down,
-    /// The pause is over; the next frame connects.
-    Rested,
-    Closed,
 }
 
 impl Lane {
@@ -101,6 +73,7 @@ impl Lane {
     pub(super) fn send(&self, frame: RaftFrame) -> bool {
         self.link.want();
         let queued = self.queue(frame);
+        self.wanted.notify_one();
         if !queued {
             self.sent.failures.increment(1);
         }
@@ -114,150 +87,89 @@ impl Lane {
             return false;
         }
         let mut queue = self.queue.lock();
-        match queue.state {
-            State::Down | State::Closed => return false,
-            State::Rested => {
-                queue.state = State::Connecting;
-                drop(queue);
-                self.wanted.notify_one();
-                return false;
-            }
-            State::Idle => {
-                queue.state = State::Connecting;
-                self.wanted.notify_one();
-            }
-            State::Connecting | State::Up => {}
-        }
-        if !queue.push(frame, size) {
-            return false;
-        }
-        let body = queue.body.take();
-        drop(queue);
-        if let Some(body) = body {
-            body.wake();
-        }
-        true
+        !queue.is_down && queue.push(frame, size)
     }
 
-    /// Ends the lane and its task.
-    pub(super) fn close(&self) {
-        self.change(State::Closed);
-        self.wanted.notify_one();
-    }
-
-    /// Runs the lane until it is closed. `unreachable` is called whenever the connection was lost or could not be made.
-    pub(super) async fn run(self: Arc<Self>, book: AddressBook, unreachable: impl Fn()) {
+    /// Runs the lane until this is dropped.
+    pub(super) async fn run(self: Arc<Self>, book: AddressBook) {
         let Key { domain, to, .. } = self.key;
-        let mut pause = PAUSE;
-        loop {
-            while !matches!(self.state(), State::Connecting | State::Closed) {
-                self.wanted.notified().await;
-            }
-            let Some(address) = book.get(domain, to) else { return self.close() };
+        let (mut pause, mut has_failed) = (Pause::default(), false);
+        while let Some(address) = book.get(domain, to) {
             let started = Instant::now();
-            let ended = tokio::select! {
+            let failure = tokio::select! {
                 biased;
-                ended = self.call(&address) => ended,
-                () = book.moved(domain, to, &address) => Ended::Moved,
-                () = self.closed() => return,
+                why = self.call(&address) => Some(why),
+                () = book.moved(domain, to, &address) => None,
             };
-            match ended {
-                Ended::Moved => {
-                    info!(to = name(domain, to), from = %address, "host moved to another address");
-                    self.change(State::Connecting);
-                    pause = PAUSE;
-                    continue;
-                }
-                // It would not help to repeat this line twice a second while a host is down.
-                Ended::Failed(why) if pause == PAUSE => warn!(to = name(domain, to), %address, why, "no connection"),
-                Ended::Failed(why) => debug!(to = name(domain, to), %address, why, "no connection"),
+            let has_stood = self.link.end();
+            let Some(why) = failure else {
+                info!(to = name(domain, to), from = %address, "host moved to another address");
+                continue;
+            };
+            // It would not help to repeat this line twice a second while a host is down.
+            match std::mem::replace(&mut has_failed, true) && !has_stood {
+                false => warn!(to = name(domain, to), %address, why, "no connection"),
+                true => debug!(to = name(domain, to), %address, why, "no connection"),
             }
-            if !self.change(State::Down) {
-                return;
-            }
-            unreachable();
-            if started.elapsed() >= GOOD {
-                pause = PAUSE;
-            }
-            tokio::select! {
-                biased;
-                () = tokio::time::sleep(pause) => {}
-                () = book.moved(domain, to, &address) => {}
-                () = self.closed() => return,
-            }
-            pause = (pause * 2).min(PAUSE_MAX);
-            self.change(State::Rested);
+            counter!("braid_raft_connections_lost_total").increment(1);
+            *self.queue.lock() = Queue { is_down: true, ..Queue::default() };
+            _ = timeout(pause.after(started.elapsed()).min(PAUSE_MAX), book.moved(domain, to, &address)).await;
+            self.wanted.notified().await;
+            self.queue.lock().is_down = false;
         }
     }
 
-    /// Connects and serves one `Stream` call to its end.
-    async fn call(self: &Arc<Self>, address: &str) -> Ended {
+    /// Connects and serves one `Stream` call. Returns why it has ended.
+    async fn call(self: &Arc<Self>, address: &str) -> String {
         let channel = match Peer::at(address).connect().await {
             Ok(channel) => channel,
-            Err(error) => return Ended::Failed(explain(&error)),
+            Err(error) => return explain(&error),
         };
-        if !self.change(State::Up) {
-            return Ended::Failed("closed".into());
-        }
+        self.link.begin();
         debug!(to = name(self.key.domain, self.key.to), address, "connected");
-        let body = Body { lane: Arc::clone(self), call: self.queue.lock().call };
+        // The connection's own task polls the body, which must not take from the queue once this has ended or is dropped.
+        let (_lasts, ended) = oneshot::channel::<()>();
+        let next = |lane: Arc<Self>| async move { Some((lane.next_frame().await, lane)) };
+        let body = stream::unfold(Arc::clone(self), next).take_until(ended);
         let mut client = RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         match client.stream(body).await {
-            Ok(_) => Ended::Failed("the other side ended the call".into()),
-            Err(status) => {
-                let why = status.source().map_or_else(String::new, |cause| format!(": {}", explain(cause)));
-                Ended::Failed(format!("{:?}: {}{why}", status.code(), status.message()))
+            Ok(_) => "the other side ended the call".into(),
+            Err(status) => format!("{:?}: {}", status.code(), explain(&status)),
+        }
+    }
+
+    async fn next_frame(&self) -> RaftFrame {
+        loop {
+            match self.take_frame() {
+                Some(frame) => return frame,
+                None => self.wanted.notified().await,
             }
         }
     }
 
-    fn state(&self) -> State {
-        self.queue.lock().state
-    }
-
-    /// Enters `state` and ends the request body of the previous call. The queue is kept, unless the lane is down or closed. False: the lane
-    /// is closed, and stays closed.
-    fn change(&self, state: State) -> bool {
+    fn take_frame(&self) -> Option<RaftFrame> {
         let mut queue = self.queue.lock();
-        if queue.state == State::Closed {
-            return false;
-        }
-        queue.state = state;
-        queue.call += 1;
-        match state {
-            State::Up => self.link.begin(),
-            _ => self.link.end(),
-        }
-        if matches!(state, State::Down | State::Closed) {
-            queue.clear();
-        }
-        let body = queue.body.take();
-        drop(queue);
-        if let Some(body) = body {
-            body.wake();
-        }
-        true
+        let (messages, support) = queue.pop()?;
+        let frame = RaftFrame {
+            cluster_id: self.cluster.0,
+            domain: self.key.domain as i32,
+            from_host: self.key.from,
+            to_host: self.key.to,
+            from_incarnation: queue.incarnation,
+            messages,
+            support,
+        };
+        self.sent.bytes.increment(frame.encoded_len() as u64);
+        Some(frame)
     }
-
-    async fn closed(&self) {
-        while self.state() != State::Closed {
-            self.wanted.notified().await;
-        }
-    }
-}
-
-enum Ended {
-    Moved,
-    Failed(String),
 }
 
 impl Queue {
     fn push(&mut self, frame: RaftFrame, size: usize) -> bool {
         if self.incarnation != frame.from_incarnation {
-            self.clear();
-            self.incarnation = frame.from_incarnation;
+            *self = Queue { incarnation: frame.from_incarnation, ..Queue::default() };
         }
         if let Some(support) = frame.support {
             self.support = Some(merge(self.support, support));
@@ -274,12 +186,6 @@ impl Queue {
             self.messages.extend(frame.messages);
         }
         true
-    }
-
-    fn clear(&mut self) {
-        self.messages.clear();
-        self.bytes = 0;
-        self.support = None;
     }
 
     /// The messages and the support of the next frame, if there are any.
@@ -316,39 +222,6 @@ fn size(message: &RaftMessage) -> usize {
 /// Whether the message alone exceeds the receiver's limit, which would end the call.
 fn size_exceeds(message: &RaftMessage) -> bool {
     size(message) > MESSAGE_BYTES_MAX - 1024
-}
-
-/// The request body of one call.
-struct Body {
-    lane: Arc<Lane>,
-    call: u64,
-}
-
-impl Stream for Body {
-    type Item = RaftFrame;
-
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<RaftFrame>> {
-        let Lane { key, cluster, queue, sent, .. } = &*self.lane;
-        let mut queue = queue.lock();
-        if queue.call != self.call {
-            return Poll::Ready(None);
-        }
-        let Some((messages, support)) = queue.pop() else {
-            queue.body = Some(context.waker().clone());
-            return Poll::Pending;
-        };
-        let frame = RaftFrame {
-            cluster_id: cluster.0,
-            domain: key.domain as i32,
-            from_host: key.from,
-            to_host: key.to,
-            from_incarnation: queue.incarnation,
-            messages,
-            support,
-        };
-        sent.bytes.increment(frame.encoded_len() as u64);
-        Poll::Ready(Some(frame))
-    }
 }
 
 #[cfg(test)]

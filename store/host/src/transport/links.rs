@@ -92,9 +92,9 @@ impl Link {
         self.stands.store(now(), Ordering::Relaxed);
     }
 
-    /// Called when there is no open call any more.
-    pub(super) fn end(&self) {
-        self.end_at(now());
+    /// Called when there is no open call any more. Returns whether it had reached the host.
+    pub(super) fn end(&self) -> bool {
+        self.end_at(now())
     }
 
     fn want_at(&self, now: u64) {
@@ -104,11 +104,13 @@ impl Link {
         }
     }
 
-    fn end_at(&self, now: u64) {
+    fn end_at(&self, now: u64) -> bool {
         let stood = self.stands.swap(0, Ordering::Relaxed);
-        if stood != 0 && now.saturating_sub(stood) >= STANDS_MS {
+        let has_reached = stood != 0 && now.saturating_sub(stood) >= STANDS_MS;
+        if has_reached {
             self.reached.store(now, Ordering::Relaxed);
         }
+        has_reached
     }
 
     fn contact(&self, host: u64, now: u64) -> Option<Contact> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, SnapshotChunk};
-use braid_proto::pool::Peer;
+use braid_proto::pool::{Peer, explain};
 use braid_world::world;
 use bytes::Bytes;
 use metrics::counter;
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::receive::{self, Intake};
-use super::{AddressBook, LocalRegistry, MESSAGE_BYTES_MAX, explain, name};
+use super::{AddressBook, LocalRegistry, MESSAGE_BYTES_MAX, name};
 use crate::meters::SendMeters;
 use crate::pace::Pace;
 

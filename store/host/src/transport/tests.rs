@@ -11,7 +11,6 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::raft_server::{Raft, RaftServer};
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage};
-use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;

@@ -15,7 +15,7 @@ use braid_proto::pb::{
 };
 use braid_proto::room::RESERVE_PER_REGION;
 use braid_proto::service::BoxFuture;
-use braid_store_client::stores::remote::Remote;
+use braid_store_client::stores::remote::{Remote, whole};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use tokio::net::TcpListener;
@@ -105,6 +105,12 @@ impl RegionStore for Port {
     }
 }
 
+/// Sends a request at once.
+fn call(remote: &Remote, request: RegionRequest) -> BoxFuture<RegionResponse> {
+    let answer = remote.ask(request);
+    Box::pin(async move { whole(answer.await).await })
+}
+
 /// Serves [`Values`] on a loopback port, and returns its address.
 async fn port() -> String {
     port_of(Arc::new(Values(vec![7; VALUE_BYTES].into()))).await
@@ -132,11 +138,11 @@ fn count(answer: RegionResponse) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_answer_comes_and_small_ones_pass_it() {
     let remote = Arc::new(Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default()));
-    assert_eq!(count(remote.call(values(0)).await), 0, "there is a connection");
-    let (large, small) = (remote.call(values(200)), AtomicUsize::new(0));
+    assert_eq!(count(call(&remote, values(0)).await), 0, "there is a connection");
+    let (large, small) = (call(&remote, values(200)), AtomicUsize::new(0));
     let passing = async {
         loop {
-            assert_eq!(count(remote.call(values(0)).await), 0);
+            assert_eq!(count(call(&remote, values(0)).await), 0);
             small.fetch_add(1, Ordering::Relaxed);
         }
     };
@@ -154,15 +160,15 @@ async fn an_answer_that_nobody_waits_for_holds_up_nothing() {
     let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default());
     for _ in 0..20 {
         // The small request follows the large one. Once it is answered, nobody waits for the large answer.
-        let large = remote.call(values(100));
-        let small = remote.call(values(0));
+        let large = call(&remote, values(100));
+        let small = call(&remote, values(0));
         tokio::select! {
             biased;
             answer = small => assert_eq!(count(answer), 0),
             _ = large => {}
         }
     }
-    assert_eq!(count(remote.call(values(3)).await), 3);
+    assert_eq!(count(call(&remote, values(3)).await), 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -177,7 +183,7 @@ async fn a_request_ends_at_the_store_when_its_caller_leaves() {
         &Budget::default(),
     );
     let request = || RegionRequest { timeout_ms: u32::MAX, ..values(1) };
-    let (_stays, leaves) = (remote.call(request()), remote.call(request()));
+    let (_stays, leaves) = (call(&remote, request()), call(&remote, request()));
     let (mut kept, left) = (begun.recv().await.expect("the first"), begun.recv().await.expect("the second"));
     drop(leaves);
     assert!(timeout(LIMIT, left).await.is_ok(), "the store still works on it");
@@ -196,11 +202,11 @@ fn too_deep() -> RegionRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_that_cannot_be_decoded_ends_the_connection_and_a_new_one_serves() {
     let remote = Remote::new(ClusterId(1), StoreId(1), &port().await, &Arc::default(), 1, &Budget::default());
-    let answer = timeout(LIMIT, remote.call(too_deep())).await.expect("the connection ends");
+    let answer = timeout(LIMIT, call(&remote, too_deep())).await.expect("the connection ends");
     assert!(matches!(answer.result, Some(region_response::Result::Refusal(_))), "{answer:?}");
     let served = async {
         // Refused until there is a new connection.
-        while !matches!(remote.call(values(0)).await.result, Some(region_response::Result::Range(_))) {
+        while !matches!(call(&remote, values(0)).await.result, Some(region_response::Result::Range(_))) {
             sleep(Duration::from_millis(10)).await;
         }
     };

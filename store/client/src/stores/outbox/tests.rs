@@ -1,6 +1,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Wake;
+use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::PutRequest;
 use braid_proto::pb::{DecideRequest, KeepLeaseRequest, RegionResponse, region_request, region_response};
@@ -239,17 +240,17 @@ fn who_waits_for_a_silent_store_is_told_and_gets_the_answer_all_the_same() {
     assert_eq!(asked[0].request, Some(RegionRequest::default()));
     let mut waiting = outbox.push(request(8));
     assert!(sent.try_recv().is_err(), "it has a moment to answer");
-    outbox.fall_silent();
+    outbox.refuse();
     let Ok(Answer::Late(mut late)) = sent.try_recv() else { panic!("the caller is notified") };
     let mut refused = outbox.push(request(9));
     for answer in [&mut waiting, &mut refused] {
         assert!(matches!(reason(answer.try_recv().expect("answered")), refusal::Reason::NotLeader(_)));
     }
-    assert!(outbox.unanswered_for().is_some());
+    assert!(outbox.trouble.still_lasts(Instant::now()).is_some());
 
     // The store continues.
     outbox.answer(vec![TaggedResponse { id: asked[0].id, response: Some(Default::default()), ..Default::default() }]);
-    assert_eq!(outbox.unanswered_for(), None);
+    assert_eq!(outbox.trouble.still_lasts(Instant::now()), None);
     let _again = outbox.push(request(10));
     assert_eq!(regions(&frame(&outbox).expect("it is taken again")), [10]);
     assert!(late.try_recv().is_err());
@@ -263,7 +264,7 @@ fn a_store_that_was_silent_may_lose_its_connection_as_well() {
     outbox.open();
     let mut sent = outbox.push(request(7));
     assert!(frame(&outbox).is_some());
-    outbox.fall_silent();
+    outbox.refuse();
     outbox.close();
     let Ok(Answer::Late(mut late)) = sent.try_recv() else { panic!("the caller is notified") };
     assert!(matches!(reason(late.try_recv().expect("answered")), refusal::Reason::Unknown(_)));

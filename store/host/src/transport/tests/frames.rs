@@ -1,7 +1,5 @@
 //! Frames: order, refusals, hosts that are lost or move, limits.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use braid_proto::pb::raft_server::{Raft, RaftServer};
 use braid_proto::pb::{RaftDone, SnapshotChunk, Support};
 use tokio::sync::watch;
@@ -93,48 +91,29 @@ async fn an_unknown_host_drops_and_a_host_that_opens_later_is_reached() {
     assert!(!transport.send(frame(2, 0)));
     assert!(!transport.send(RaftFrame { domain: 77, ..frame(2, 0) }));
     book.set(Domain::Store, 2, &process.address);
-    let lost = Arc::new(AtomicUsize::new(0));
-    let seen = Arc::clone(&lost);
-    transport.on_unreachable(move |unreachable| {
-        assert_eq!(unreachable, Unreachable { domain: Domain::Store, from: 1, to: 2 });
-        seen.fetch_add(1, Ordering::Relaxed);
-    });
-    until("the refusal is reported", || {
-        transport.send(frame(2, 0));
-        lost.load(Ordering::Relaxed) > 0
-    })
-    .await;
+    until("the refusal is noticed", || !transport.send(frame(2, 0))).await;
     let mut received = process.open(2);
     until_arrived(&transport, 2, &mut received).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_host_is_found_again_and_while_it_is_down_frames_are_dropped() {
-    let started = Instant::now();
     let process = Process::start().await;
     let address = process.address.clone();
     let mut received = process.open(2);
-    let transport = transport(&book(2, &address));
-    let reports = Arc::new(Mutex::new(Vec::new()));
-    let report = Arc::clone(&reports);
-    transport.on_unreachable(move |_| report.lock().push(Instant::now()));
+    let book = book(2, &address);
+    let transport = transport(&book);
     until_arrived(&transport, 2, &mut received).await;
 
     process.stop().await;
     until("the lane notices", || !transport.send(frame(2, 0))).await;
-    // Long enough for several attempts, all of which fail.
-    until("two reports", || {
-        transport.send(frame(2, 0));
-        reports.lock().len() >= 2
-    })
-    .await;
+    // Several attempts, all of which fail. Frames are taken while one is made.
+    let missed = |contact: &Contact| contact.not_reached > Duration::from_secs(1);
+    until("it stays down", || !transport.send(frame(2, 0)) && book.contacts(Domain::Store, 1).iter().any(missed)).await;
 
     let process = Process::start_at(&address).await;
     let mut received = process.open(2);
     until_arrived(&transport, 2, &mut received).await;
-    let reports = reports.lock();
-    let (count, last) = (reports.len() as u32, reports[reports.len() - 1]);
-    assert!(last - started >= Duration::from_millis(500) * (count - 1), "{count} reports are too many");
 }
 
 #[tokio::test(flavor = "multi_thread")]
