@@ -12,6 +12,8 @@
 //!    as new.
 //! 4. Nothing is decided while a store is silent that is not given up, and no store is given up that responds.
 //! 5. Copies that are not chosen are set aside by their stores.
+//! 6. Keys without any copy get empty regions only if an administrator has agreed to just these ranges, and after all copies serve again.
+//! 7. A decision stays open until every store that is up has compared the leases of its keys with their records.
 //!
 //! Placement's own group is recovered first, without a decision by placement: [`crate::alone`].
 

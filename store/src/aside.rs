@@ -5,17 +5,18 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use braid_host::{ASIDE, StoppedFolder, is_damage};
+use braid_host::{ASIDE, LOST, StoppedFolder, is_damage};
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::{Change, CopyRevision, Peer, Region, RegionEntry};
 use braid_rows::DB;
+use braid_store_core::entry::has_loaded;
 use braid_store_core::record::Record;
 use braid_world::{durable, world};
 use bytes::Bytes;
@@ -100,23 +101,56 @@ pub fn sweep(kv: &Path, now_ms: u64) -> Vec<CopyRevision> {
     copies
 }
 
-/// Writes all keys in the folder of a store that does not run, with the changes that are only in its raft log.
+/// Writes the keys of every copy in the folder of a store that does not run: of those that were set aside, and then of its replicas. So a
+/// key may come more than once.
 ///
 /// # Errors
-/// The folder is in use, something in it cannot be read, or `out` cannot be written. What was written until then is valid.
+/// The folder is in use, `out` cannot be written, or keys may be missing. All that can be read has been written then.
 pub fn export(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
-    let dir = [dir.join("store"), dir.to_owned()].into_iter().find(|dir| dir.join("kv").is_dir());
-    let folder = StoppedFolder::open(&dir.ok_or("this is not the data folder of a store")?, LATEST)?;
-    let mut logged: BTreeMap<Bytes, Option<Record>> = BTreeMap::new();
-    let log = folder.unapplied(|entry| {
-        // Entries with the files of a restore do not decode. Their keys are in its backup.
-        let decoded = RegionEntry::decode(entry.data).ok().filter(|decoded| decoded.term == entry.term.0);
-        for txn in decoded.into_iter().flat_map(|decoded| decoded.txns) {
-            for Change { key, delete, create_revision, version, lease, value, .. } in txn.changes {
-                let record = Record { create_revision, mod_revision: txn.revision, version, lease, value };
-                logged.insert(key, (!delete).then_some(record));
+    let is_store = |dir: &PathBuf| ["kv", "log", LOST, ASIDE].iter().any(|part| dir.join(part).is_dir());
+    let dir = [dir.join("store"), dir.to_owned()].into_iter().find(is_store);
+    let dir = dir.ok_or("this is not the data folder of a store")?;
+    let _lock = StoppedFolder::lock(&dir).map_err(|error| error.to_string())?;
+    let (mut copies, mut missing) = (Vec::new(), Vec::new());
+    let listed = fs::read_dir(dir.join(ASIDE))
+        .and_then(|mut aside| aside.try_for_each(|copy| copy.map(|copy| copies.push(copy.path()))));
+    if let Some(error) = listed.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+        missing.push(format!("{}: {error}", dir.join(ASIDE).display()));
+    }
+    // The keys of an unfinished file are still in the database.
+    copies.retain(|copy| copy.is_dir() || copy.extension().is_some_and(|kind| kind == "jsonl"));
+    copies.sort_unstable();
+    copies.extend(Some(dir.join(LOST)).filter(|lost| lost.exists()));
+    copies.push(dir);
+    for copy in copies {
+        let read = if copy.is_dir() { export_folder(&copy, out) } else { export_file(&copy, out) };
+        out.flush().map_err(|error| format!("the keys cannot be written: {error}"))?;
+        missing.extend(read.err().map(|why| format!("{}: {why}", copy.display())));
+    }
+    match missing.is_empty() {
+        true => Ok(()),
+        false => {
+            Err(format!("the export may lack keys or their latest writes, so keep the folder: {}", missing.join("; ")))
+        }
+    }
+}
+
+/// Writes the keys in a database, with the changes that are only in the raft log beside it.
+fn export_folder(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
+    let folder = StoppedFolder::open(dir, LATEST)?;
+    let (mut logged, mut decoded) = (BTreeMap::<Bytes, Option<Record>>::new(), Ok(()));
+    let log = folder.unapplied(|entry| match RegionEntry::decode(entry.data.clone()) {
+        _ if has_loaded(&entry.data) => decoded = Err("a restore was under way; its backup has the rest".to_owned()),
+        Ok(found) if found.term == entry.term.0 => {
+            for txn in found.txns {
+                for Change { key, delete, create_revision, version, lease, value, .. } in txn.changes {
+                    let record = Record { create_revision, mod_revision: txn.revision, version, lease, value };
+                    logged.insert(key, (!delete).then_some(record));
+                }
             }
         }
+        Ok(_) => {}
+        Err(error) => decoded = Err(format!("entry {} of the raft log makes no sense: {error}", entry.index)),
     });
     for (key, record) in &logged {
         record.iter().try_for_each(|record| line(out, key, record)).map_err(|error| error.to_string())?;
@@ -125,8 +159,24 @@ pub fn export(dir: &Path, out: &mut dyn Write) -> Result<(), String> {
         let record = engine::live_record(key, row).map_err(|damage| damage.0)?;
         if logged.contains_key(key) { Ok(()) } else { line(out, key, &record).map_err(|error| error.to_string()) }
     })?;
-    out.flush().map_err(|error| error.to_string())?;
-    log.map_err(|why| format!("the latest writes may be missing, because the raft log cannot be read: {why}"))
+    log.and(decoded)
+}
+
+/// Writes the sound lines of a file that [`keep`] has made.
+fn export_file(path: &Path, out: &mut dyn Write) -> Result<(), String> {
+    let mut damaged = 0_u64;
+    let mut copy = || -> io::Result<()> {
+        for line in BufReader::new(File::open(path)?).split(b'\n') {
+            let line = line?;
+            match line.starts_with(b"{\"key\"") && line.ends_with(b"\"}") && line.iter().all(u8::is_ascii_graphic) {
+                true => out.write_all(&line).and_then(|()| writeln!(out))?,
+                false => damaged += 1,
+            }
+        }
+        Ok(())
+    };
+    copy().map_err(|error| error.to_string())?;
+    if damaged == 0 { Ok(()) } else { Err(format!("{damaged} lines are damaged")) }
 }
 
 /// The names and paths in a folder, which usually does not exist.

@@ -8,6 +8,10 @@ use braid_proto::pb::{CensusPart, ForcedReplica, LonelyPeer};
 
 use crate::regions::Regions;
 
+mod leases;
+
+pub use leases::LeaseCheck;
+
 /// All replicas of this store. They count as unled after `patience`. Reads the ends of their logs.
 pub fn census(host: &Host, regions: &Regions, patience: Duration) -> CensusPart {
     let mut replicas = host.held(patience);
@@ -42,7 +46,7 @@ pub fn obey(host: &Host, decided: &[ForcedReplica]) {
         match leads {
             true => handle.campaign(),
             false if !pieces.is_empty() => handle.carve(epoch.unwrap_or_default(), pieces.clone()),
-            false => handle.force(epoch.unwrap_or_default(), Vec::new(), Box::new(|_| {})),
+            false => handle.force(epoch.unwrap_or_default(), Box::new(|_| {})),
         }
     }
 }

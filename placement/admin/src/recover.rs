@@ -1,13 +1,15 @@
 //! `braid admin recover`: regions that have lost their quorum for good continue from the replicas that are left.
 //!
 //! The command shows what it would do, asks for confirmation, has placement decide, and follows until every region serves again. Regions
-//! that only appear on the way, such as the right half of a region whose last entry was a split, are decided on as they appear.
+//! that only appear on the way, such as the right half of a region whose last entry was a split, are decided on as they appear. Keys
+//! without any copy get empty regions, but only those that the question has named.
 
 use std::io::{self, IsTerminal as _};
 
 use anyhow::Result;
 use braid_proto::id::StoreId;
-use braid_proto::pb::{LostRegion, LostStore, RecoverRequest, RecoverResponse, RegionCopy};
+use braid_proto::key::{KeyRange, TAG_USER, all_leases, strip_user};
+use braid_proto::pb::{self, LostRegion, LostStore, RecoverRequest, RecoverResponse, RegionCopy};
 use serde::Serialize;
 
 use super::answer::{Answer, print};
@@ -19,6 +21,7 @@ use super::store::list;
 use super::table::{Table, count, size, span};
 use crate::args::recover::RecoverArgs;
 use crate::args::types::Output;
+use crate::key_text::escape;
 
 /// The name of the order, for error messages.
 const WHAT: &str = "recover";
@@ -28,7 +31,10 @@ const WHAT: &str = "recover";
 pub struct Recovery {
     lost: Vec<LostStoreView>,
     regions: Vec<Region>,
-    /// Keys of which no copy is left.
+    /// Ranges of which no copy is left, and that get empty regions.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    empty: Vec<Empty>,
+    /// Keys of which no store has a copy, in words.
     #[serde(skip_serializing_if = "String::is_empty")]
     without_copy: String,
     /// Stores with damaged replicas that were not compared.
@@ -57,6 +63,15 @@ struct Region {
     copies: Vec<CopyView>,
 }
 
+/// A range that gets an empty region.
+#[derive(Serialize)]
+struct Empty {
+    #[serde(flatten)]
+    shape: RegionShape,
+    #[serde(skip)]
+    keys: KeyRange,
+}
+
 /// What a store still has of a region.
 #[derive(Serialize)]
 struct CopyView {
@@ -78,8 +93,9 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
         let stores = list::run(connection).await?;
         lost = args.lost.iter().map(|store| Ok(stores.which(store)?.id)).collect::<Result<_>>()?;
     }
-    let plan = connection.order(RecoverRequest { lost, go: false, exactly: false }, WHAT).await?;
+    let plan = connection.order(RecoverRequest { lost, ..RecoverRequest::default() }, WHAT).await?;
     let lost: Vec<u64> = plan.lost.iter().map(|store| store.store_id).collect();
+    let order = RecoverRequest { lost, go: true, exactly: true, empty: plan.empty.clone() };
     let mut recovery = Recovery::from(plan);
     if args.dry_run {
         return print(output, &recovery);
@@ -88,23 +104,18 @@ pub async fn run(connection: &mut Connection, output: Output, args: RecoverArgs)
         eprint!("{}", recovery.table());
     }
     confirm(args.yes.yes, &format!("give up {} for good", recovery.stores()), &recovery.risk())?;
-    let order = RecoverRequest { lost, go: true, exactly: true };
     connection.order(order.clone(), WHAT).await?;
     let ended = follow(connection, output, args.time_limit(), "the recovery", async |connection: &mut Connection| {
         Ok(task_state(connection.order(order.clone(), WHAT).await?))
     });
-    let ended = ended.await?;
-    // Some of these keys may have been in regions that appeared only on the way.
-    if !recovery.without_copy.is_empty() {
-        recovery.without_copy = ended.without_copy;
-    }
+    recovery.without_copy = ended.await?.without_copy;
     recovery.done = true;
     print(output, &recovery)
 }
 
 /// The progress, or the last answer.
 fn task_state(answer: RecoverResponse) -> TaskState<RecoverResponse> {
-    let open = answer.regions.iter().filter(|region| !region.copies.is_empty()).count();
+    let open = answer.regions.iter().filter(|region| !region.copies.is_empty()).count() + answer.empty.len();
     let (back, all) = (answer.back as usize, answer.decided as usize + open);
     if back == all {
         return TaskState::Ended(answer);
@@ -115,7 +126,9 @@ fn task_state(answer: RecoverResponse) -> TaskState<RecoverResponse> {
 
 impl From<RecoverResponse> for Recovery {
     fn from(answer: RecoverResponse) -> Self {
+        let empty = |region: &pb::Region| Empty { shape: RegionShape::from(region), keys: region.range() };
         Self {
+            empty: answer.empty.iter().map(empty).collect(),
             lost: answer.lost.into_iter().map(LostStoreView::from).collect(),
             regions: answer.regions.into_iter().map(Region::from).collect(),
             without_copy: answer.without_copy,
@@ -186,10 +199,26 @@ impl Region {
     }
 }
 
+impl Empty {
+    /// The command that restores just these keys, unless the range has only leases.
+    fn restore(&self) -> Option<String> {
+        let keys = self.keys.intersect(&KeyRange { start: vec![TAG_USER].into(), end: vec![TAG_USER + 1].into() });
+        let bound = |internal| strip_user(internal).filter(|key| !key.is_empty());
+        // A quote would end the word for a shell.
+        let flag = |name: &str, key: &[u8]| format!(" --{name}='{}'", escape(key).replace('\'', "\\x27"));
+        let from = flag("from", bound(&keys.start).as_deref().unwrap_or(&[0]));
+        let to = bound(&keys.end).map(|key| flag("to", &key)).unwrap_or_default();
+        (!keys.is_empty()).then(|| format!("braid restore BACKUP{from}{to}"))
+    }
+}
+
 impl Recovery {
     fn table(&self) -> Table {
         let mut table = Table::new(&["REGION", "START", "END", "GOES ON FROM", "UP TO", "OTHER COPIES"]);
         self.regions.iter().for_each(|region| region.row(&mut table));
+        for [start, end] in self.empty.iter().map(|empty| empty.shape.bounds()) {
+            table.row(vec!["new".to_owned(), start, end, "nothing: empty".to_owned(), String::new(), String::new()]);
+        }
         table
     }
 
@@ -201,50 +230,55 @@ impl Recovery {
         self.lost.iter().map(|lost| StoreId(lost.id).called(&lost.name)).collect::<Vec<_>>().join(" and ")
     }
 
-    /// The regions of which nothing is left.
-    fn without_copies(&self) -> Vec<String> {
-        self.regions.iter().filter(|region| region.copies.is_empty()).map(|region| region.shape.name()).collect()
-    }
-
     /// The consequences.
     fn risk(&self) -> String {
-        let empty = self.without_copies();
-        let mut said = format!(
-            "{} will continue from one copy each. Writes that are newer than these copies will be missing, even if they were acknowledged.",
-            count((self.regions.len() - empty.len()) as u64, "region"),
-        );
+        let mut said = Vec::new();
+        if !self.regions.is_empty() {
+            said.push(format!(
+                "{} will continue from one copy each. Writes that are newer than these copies will be missing, even if they were acknowledged.",
+                count(self.regions.len() as u64, "region"),
+            ));
+        }
+        if !self.empty.is_empty() {
+            said.push(format!(
+                "All keys of {} without a copy will be missing.",
+                count(self.empty.len() as u64, "range")
+            ));
+        } else if !self.without_copy.is_empty() {
+            said.push(format!("There is no copy of the {}.", self.without_copy));
+        }
+        if self.empty.iter().any(|empty| empty.keys.overlaps(&all_leases())) {
+            said.push("Leases are lost with them, so their keys will be deleted in all regions.".to_owned());
+        }
         if let Some(silent) = self.lost.iter().map(|lost| lost.silent_seconds).min() {
             let heard = self.lost.iter().filter_map(|lost| lost.heard_revision).max();
             let heard = heard.map_or_else(String::new, |revision| format!(", at revision {revision}"));
-            said += &format!(" {} went silent at least {} ago{heard}.", self.stores(), span(silent));
+            said.push(format!("{} went silent at least {} ago{heard}.", self.stores(), span(silent)));
         }
         if !self.damaged.is_empty() {
             let stores = self.damaged.join(", ");
-            said += &format!(
-                " Damaged replicas of {stores} may be newer; they count after a restart with store/ACCEPT-LOSS."
-            );
+            said.push(format!(
+                "Damaged replicas of {stores} may be newer; they count after a restart with store/ACCEPT-LOSS."
+            ));
         }
-        if !empty.is_empty() {
-            said += &format!(" No copy of {} is left.", empty.join(", "));
-        }
-        if !self.without_copy.is_empty() {
-            said += &format!(" There is no copy of the {}.", self.without_copy);
-        }
-        said + " Stores that are given up can never return: their folders are refused."
+        said.push("Stores that are given up can never return: their folders are refused.".to_owned());
+        said.join(" ")
     }
 
-    /// What works after the recovery.
+    /// What works after the recovery, and what is left to do.
     fn outcome(&self) -> String {
-        let mut gone = self.without_copies();
-        gone.extend((!self.without_copy.is_empty()).then(|| format!("the {}", self.without_copy)));
-        match &gone[..] {
-            [] => format!("all of them serve again, without {}", self.stores()),
-            gone => format!(
-                "those with a copy serve again, without {}; only a backup brings back {}",
-                self.stores(),
-                gone.join(", ")
+        let mut said = match self.without_copy.as_str() {
+            "" => format!("all of them serve again, without {}", self.stores()),
+            keys => format!(
+                "those with a copy serve again, without {}; the {keys} have no region yet: run this command again",
+                self.stores()
             ),
+        };
+        let commands: Vec<String> = self.empty.iter().filter_map(Empty::restore).collect();
+        if !commands.is_empty() {
+            said += &format!("\nthe new regions are empty; to fill them from a backup:\n{}", commands.join("\n"));
         }
+        said
     }
 }
 
@@ -259,27 +293,40 @@ impl Answer for Recovery {
 
 #[cfg(test)]
 mod tests {
-    use braid_proto::pb::Region as KnownRegion;
+    use braid_proto::key::{lease_key, user_key};
+    use bytes::Bytes;
 
     use super::*;
 
+    fn recovery(empty: &[(Bytes, Bytes)], without_copy: &str) -> Recovery {
+        let lost = vec![LostStore { store_id: 2, name: "n2".to_owned(), ..LostStore::default() }];
+        let empty = empty.iter().cloned().map(|(start, end)| pb::Region { start, end, ..Default::default() }).collect();
+        let without_copy = without_copy.to_owned();
+        Recovery::from(RecoverResponse { lost, empty, without_copy, ..RecoverResponse::default() })
+    }
+
     #[test]
-    fn what_has_no_copy_does_not_serve_again() {
-        let region = |id, copies: usize| LostRegion {
-            region: Some(KnownRegion { id, ..KnownRegion::default() }),
-            copies: vec![RegionCopy { store_id: 1, ..RegionCopy::default() }; copies],
-        };
-        let outcome = |regions: Vec<LostRegion>, without_copy: &str| {
-            let lost = vec![LostStore { store_id: 2, name: "n2".to_owned(), ..LostStore::default() }];
-            let without_copy = without_copy.to_owned();
-            let answer = RecoverResponse { lost, regions, without_copy, ..RecoverResponse::default() };
-            let text = Recovery { done: true, ..Recovery::from(answer) }.text();
-            text.lines().next_back().unwrap_or_default().to_owned()
-        };
-        assert_eq!(outcome(vec![region(4, 1), region(5, 2)], ""), "all of them serve again, without n2 (s2)");
+    fn what_has_no_region_does_not_serve_again() {
+        assert_eq!(recovery(&[], "").outcome(), "all of them serve again, without n2 (s2)");
         assert_eq!(
-            outcome(vec![region(4, 1), region(5, 0)], "keys below \"b\""),
-            "those with a copy serve again, without n2 (s2); only a backup brings back r5, the keys below \"b\""
+            recovery(&[], "keys below \"b\"").outcome(),
+            "those with a copy serve again, without n2 (s2); the keys below \"b\" have no region yet: run this command again"
         );
+    }
+
+    #[test]
+    fn each_empty_range_with_keys_gets_its_command_and_lost_leases_are_named() {
+        let ranges = [
+            (Bytes::new(), lease_key(7)),
+            (lease_key(9), user_key(b"b")),
+            (user_key(b"it's"), user_key(b"m\xff")),
+            (user_key(b"x"), Bytes::new()),
+        ];
+        let outcome = recovery(&ranges, "").outcome();
+        let commands: Vec<&str> =
+            outcome.lines().filter_map(|line| line.strip_prefix("braid restore BACKUP ")).collect();
+        assert_eq!(commands, [r"--from='\x00' --to='b'", r"--from='it\x27s' --to='m\xff'", "--from='x'"]);
+        let names_leases = |ranges| recovery(ranges, "").risk().contains("Leases are lost");
+        assert_eq!([&ranges[..1], &ranges[2..]].map(names_leases), [true, false]);
     }
 }

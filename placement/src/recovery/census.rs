@@ -33,6 +33,8 @@ pub struct Report {
     pub fenced: u32,
     /// See [`Holdings::aside`].
     pub aside: Vec<CopyRevision>,
+    /// See [`Holdings::leases_checked`].
+    pub leases_checked: Option<u64>,
     /// Its last complete list.
     held: Option<Held>,
     /// The number of the next part, and the parts before it.
@@ -61,8 +63,8 @@ impl CensusTaker {
             *report = Report { incarnation, ..Report::default() };
         }
         report.is_older = holdings.is_none();
-        let Holdings { census, fenced, aside, .. } = holdings.unwrap_or_default();
-        (report.fenced, report.aside) = (fenced, aside);
+        let Holdings { census, fenced, aside, leases_checked, .. } = holdings.unwrap_or_default();
+        (report.fenced, report.aside, report.leases_checked) = (fenced, aside, leases_checked);
         if let Some(part) = census {
             report.add(part);
         }

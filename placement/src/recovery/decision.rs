@@ -30,20 +30,40 @@ pub fn epoch_after(known: impl Iterator<Item = RegionEpoch>) -> RegionEpoch {
 
 /// The record of a choice. New regions and their peers take their ids from `next_id`.
 pub fn chosen(choice: &Choice<'_>, epoch: RegionEpoch, next_id: &mut u64) -> ChosenCopy {
-    let (store_id, epoch) = (choice.from.store.0, Some(epoch));
+    let keys = if choice.is_whole { &[][..] } else { &choice.keys[..] };
+    let (region_id, peer_id) = (choice.from.region.id, choice.from.held.peer_id);
+    ChosenCopy { region_id, peer_id, ..empty(keys, choice.from.store, epoch, next_id) }
+}
+
+/// The record of new regions on `store` for these ranges, which are in order. No copy gives them rows.
+pub fn empty(keys: &[KeyRange], store: StoreId, epoch: RegionEpoch, next_id: &mut u64) -> ChosenCopy {
+    let (store_id, epoch) = (store.0, Some(epoch));
     let piece = |keys: &KeyRange| {
         let id = *next_id;
         *next_id += 2;
         let peers = vec![Peer::voter(id + 1, store_id)];
         Region { id, start: keys.start.clone(), end: keys.end.clone(), epoch, peers }
     };
-    let pieces = choice.keys.iter().filter(|_| !choice.is_whole).map(piece).collect();
-    ChosenCopy { region_id: choice.from.region.id, store_id, peer_id: choice.from.held.peer_id, epoch, pieces }
+    ChosenCopy { store_id, epoch, pieces: keys.iter().map(piece).collect(), ..ChosenCopy::default() }
+}
+
+/// Whether the store has yet to create these [`empty`] regions. It creates all or none. They may have moved or merged since, so any replica
+/// of their keys counts.
+pub fn is_to_create(census: &Census<'_>, chosen: &ChosenCopy) -> bool {
+    let pieces = &chosen.pieces;
+    let has_keys = |region: &Region| {
+        let next = pieces.partition_point(|piece| !piece.end.is_empty() && piece.end <= region.start);
+        pieces.get(next).is_some_and(|piece| region.end.is_empty() || piece.start < region.end)
+    };
+    let own = census.get(&StoreId(chosen.store_id)).into_iter();
+    let held = own.chain(census.values()).flat_map(|all| all.values());
+    chosen.region_id == 0 && !held.filter_map(|held| held.region.as_ref()).any(has_keys)
 }
 
 /// See [`Stage`].
 pub fn stage(census: &Census<'_>, chosen: &ChosenCopy) -> Stage {
-    let Some(all) = census.get(&StoreId(chosen.store_id)) else { return Stage::Due };
+    let all = census.get(&StoreId(chosen.store_id));
+    let Some(all) = all.filter(|_| !is_to_create(census, chosen)) else { return Stage::Due };
     let Some(held) = all.get(&RegionId(chosen.region_id)).filter(|held| held.peer_id == chosen.peer_id) else {
         let mut pieces = chosen.pieces.iter().filter_map(|piece| all.get(&piece.region_id()));
         return if pieces.all(|piece| piece.has_leader || piece.is_unled) { Stage::Over } else { Stage::Ready };
@@ -58,13 +78,21 @@ pub fn stage(census: &Census<'_>, chosen: &ChosenCopy) -> Stage {
     }
 }
 
-/// The orders for `store`.
+/// Identifies the decision once it is carried out, which on a store that `is_removed` it never will be. Stores check their leases then.
+pub fn carried_out(recovery: &Recovery, census: &Census<'_>, is_removed: impl Fn(StoreId) -> bool) -> Option<u64> {
+    let is_over = |chosen: &ChosenCopy| is_removed(StoreId(chosen.store_id)) || stage(census, chosen) == Stage::Over;
+    let newest = recovery.copies.iter().map(|chosen| chosen.epoch.unwrap_or_default().version).max();
+    newest.filter(|_| recovery.copies.iter().all(is_over))
+}
+
+/// The orders for the replicas of `store`.
 pub fn orders(recovery: &Recovery, census: &Census<'_>, store: StoreId) -> Vec<ForcedReplica> {
     let due: Vec<&ChosenCopy> = recovery.copies.iter().filter(|chosen| stage(census, chosen) == Stage::Due).collect();
     let leads = due.is_empty();
     // A region that continues ends its other copies, so their pieces have to be taken first.
     let uncut: BTreeSet<u64> = due.iter().filter(|due| !due.pieces.is_empty()).map(|due| due.region_id).collect();
     let is_next = |chosen: &&ChosenCopy| match stage(census, chosen) {
+        Stage::Due if chosen.region_id == 0 => false,
         Stage::Due => !chosen.pieces.is_empty() || !uncut.contains(&chosen.region_id),
         Stage::Ready => leads && chosen.pieces.is_empty(),
         Stage::Over => false,

@@ -7,7 +7,7 @@ use braid_proto::pb::{CensusPart, HeldReplica, Holdings, Peer, Recovery, Region,
 use tokio::time::Instant;
 
 use super::census::{Census, CensusTaker, Held};
-use super::decision::{chosen, epoch_after, orders};
+use super::decision::{carried_out, chosen, empty, epoch_after, is_to_create, orders};
 use super::plan::Plan;
 
 mod histories;
@@ -137,6 +137,29 @@ fn pieces_are_taken_before_their_region_continues_and_then_it_leads() {
     assert_eq!(leads(&stores), [Some(true), None]);
     stores.hold(1, &alone, (8, 22)).has_leader = true;
     assert_eq!(leads(&stores), [None, None]);
+}
+
+#[test]
+fn an_empty_region_is_created_once_wherever_it_goes_afterwards() {
+    let (mut stores, (left, right)) = (Stores::default(), halves(&region(&[1])));
+    stores.hold(1, &left, (6, 9));
+    let (gaps, epoch) = (stores.plan(&[]).gaps, epoch_after(left.epoch.into_iter()));
+    assert_eq!(gaps, [right.range()]);
+    let recovery = Recovery { copies: vec![empty(&gaps, StoreId(1), epoch, &mut 100)], ..Recovery::default() };
+    let state = |stores: &Stores| {
+        assert_eq!(orders(&recovery, &stores.census(), StoreId(1)), []);
+        (is_to_create(&stores.census(), &recovery.copies[0]), carried_out(&recovery, &stores.census(), |_| false))
+    };
+    assert_eq!(state(&stores), (true, None));
+    let created = &recovery.copies[0].pieces[0];
+    stores.hold(1, created, (5, 5)).is_unled = false;
+    assert_eq!(state(&stores), (false, None));
+    stores.hold(1, created, (6, 6)).has_leader = true;
+    assert_eq!(state(&stores), (false, Some(epoch.version)));
+    // It is merged into its neighbour, which moves.
+    stores.0.insert(StoreId(1), Held::new());
+    stores.hold(2, &region(&[2]), (6, 12));
+    assert_eq!(state(&stores), (false, Some(epoch.version)));
 }
 
 #[test]

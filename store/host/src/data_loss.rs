@@ -4,6 +4,7 @@
 //! from the first one. If its data cannot be read, the peer can neither serve nor apply. So such a folder is set aside unchanged, and none
 //! of its peers ever responds again: each leaves a tombstone in the new folder, and peer ids are never reused. Their regions are asked to
 //! continue without them ([`crate::Host::missed`]), and create new replicas, here or elsewhere, which receive all data from the others.
+//! This host takes none while another region still misses its peer: the old folder can come back only over an unused one ([`take_back`]).
 //!
 //! ```text
 //!  store/                             store/
@@ -47,7 +48,7 @@ pub(crate) mod notes;
 /// File that a person creates to continue with what is left.
 const ACCEPT: &str = "ACCEPT-LOSS";
 /// Folder for what was set aside.
-const LOST: &str = "lost";
+pub const LOST: &str = "lost";
 /// File in [`LOST`] which says that a recovery has continued without it, so that it may have writes that exist nowhere else.
 const KEEP: &str = "KEEP";
 /// Folder for copies that have lost a recovery. The state machine removes them in time.

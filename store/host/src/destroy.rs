@@ -233,9 +233,11 @@ impl Core {
     }
 
     /// The highest peer id of `region` that a message cannot create. Peers up to this one were destroyed. If the data of this host is
-    /// damaged, no peer can be created before the folder has been replaced.
+    /// damaged, no peer can be created before the folder has been replaced, and no other region needs what was set aside.
     pub fn tombstone(&self, region: u64) -> Option<u64> {
-        let damaged = self.snap_dir.parent().is_some_and(data_loss::is_noted);
+        let is_missed = self.missed.lock().keys().any(|other| *other != region);
+        let waits = |dir| data_loss::is_noted(dir) || (is_missed && data_loss::is_set_aside(dir));
+        let damaged = self.snap_dir.parent().is_some_and(waits);
         if damaged { Some(u64::MAX) } else { self.buried(region) }
     }
 

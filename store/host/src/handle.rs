@@ -348,20 +348,20 @@ impl PeerHandle {
     }
 
     /// Continues the region from this copy alone, after it has lost its quorum for good. The region then has `epoch` or a later one,
-    /// everything in this peer's log, and after that `first`, which are entries of the state machine. Refused if the region has a leader.
+    /// and everything in this peer's log. Refused if the region has a leader.
     /// `done` is called when this is applied here. The peer starts to lead when [`Self::campaign`] is called, or by itself after a while.
     ///
     /// Only call this after a decision that covers all copies of the region: if two copies continue alone, there are two regions.
-    pub fn force(&self, epoch: RegionEpoch, first: Vec<Bytes>, done: Changed) {
+    pub fn force(&self, epoch: RegionEpoch, done: Changed) {
         let force = Box::new(Force { peer: self.0.peer.id, epoch: Some(epoch), pieces: Vec::new() });
-        self.command(Command::Force { force, first, done });
+        self.command(Command::Force { force, done });
     }
 
     /// Like [`Self::force`], but this peer ends, and the new regions `pieces` continue with its data in their ranges. Each has a single
     /// peer, on this host, which leads at once. Repeat it until the peer is gone.
     pub fn carve(&self, epoch: RegionEpoch, pieces: Vec<Region>) {
         let force = Box::new(Force { peer: self.0.peer.id, epoch: Some(epoch), pieces });
-        self.command(Command::Force { force, first: Vec::new(), done: Box::new(|_| {}) });
+        self.command(Command::Force { force, done: Box::new(|_| {}) });
     }
 
     /// Campaigns now instead of at the next election timeout, unless a promise to another leader still holds.

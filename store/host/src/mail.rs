@@ -211,7 +211,7 @@ pub(crate) enum Command {
     Confirm { term: u64, done: Confirmed },
     Change { term: u64, epoch: RegionEpoch, change: PeerChange, done: Changed },
     Reshape { term: u64, reshape: Box<Reshape>, done: Changed },
-    Force { force: Box<Force>, first: Vec<Bytes>, done: Changed },
+    Force { force: Box<Force>, done: Changed },
     Campaign,
 }
 

@@ -263,7 +263,7 @@ fn database(config: &HostConfig, machine: &dyn StateMachine, fresh: bool) -> Res
     Ok((db, states, incarnation))
 }
 
-/// Puts back what was set aside, because a person wants it. Fails if new replicas have been created since.
+/// Puts back what was set aside, because a person wants it. Fails if new replicas have been created since, as version 0.2.0 allows.
 fn take_back(config: &HostConfig, machine: &dyn StateMachine) -> Result<(), OpenError> {
     let dir = &config.dir;
     let states = states(dir, &open_db(config, &dir.join("kv"), machine)?)?;
@@ -275,7 +275,8 @@ fn take_back(config: &HostConfig, machine: &dyn StateMachine) -> Result<(), Open
     if states.iter().any(|(_, state)| data_loss::live_region(state).is_some()) {
         return Err(OpenError::Config(format!(
             "{} has replicas that were created after its data was lost, so what is left of the old ones cannot \
-             come back: remove the file ACCEPT-LOSS there and start again",
+             come back: remove the file ACCEPT-LOSS there and start again; if they are the last copies of some keys, first save \
+             those with `braid admin recover --export`",
             dir.display()
         )));
     }

@@ -26,7 +26,7 @@ fn three() -> (Cluster, Etcdctl) {
     (cluster, etcdctl)
 }
 
-fn succeeds(cluster: &Cluster, args: &[&str]) {
+pub fn succeeds(cluster: &Cluster, args: &[&str]) {
     wait_for(&args.join(" "), || cluster.admin_output(args).status.success().then_some(()));
 }
 
@@ -36,19 +36,19 @@ fn said(cluster: &Cluster, args: &[&str]) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn says(cluster: &Cluster, args: &[&str], words: &str) {
+pub fn says(cluster: &Cluster, args: &[&str], words: &str) {
     wait_for(&format!("{args:?} to say {words:?}"), || said(cluster, args).contains(words).then_some(()));
 }
 
-fn kill(cluster: &mut Cluster, names: &[&str]) {
+pub fn kill(cluster: &mut Cluster, names: &[&str]) {
     names.iter().for_each(|name| cluster.process(name).kill().expect("it can be killed"));
 }
 
-fn start(cluster: &mut Cluster, names: &[&str]) {
+pub fn start(cluster: &mut Cluster, names: &[&str]) {
     names.iter().for_each(|name| cluster.process(name).restart().expect("it starts again"));
 }
 
-fn value(etcdctl: &Etcdctl, key: &str) -> String {
+pub fn value(etcdctl: &Etcdctl, key: &str) -> String {
     wait_for(&format!("{key} to be served"), || {
         let got = etcdctl.output(&["get", key, "--print-value-only"], b"");
         got.status.success().then(|| String::from_utf8_lossy(&got.stdout).trim_end().to_owned())
@@ -146,7 +146,7 @@ fn the_commands_of_the_manual_recover_and_bring_back_what_a_damaged_copy_had() {
 }
 
 /// Runs commands of the manual with this cluster's names, and returns what they print.
-fn run(cluster: &Cluster, commands: &str) -> String {
+pub fn run(cluster: &Cluster, commands: &str) -> String {
     let commands = commands
         .replace("--lost n2,n3", "--lost store-3")
         .replace("/var/lib/braid", &cluster.path("store-2"))

@@ -17,7 +17,7 @@ async fn nothing_is_given_up_while_a_store_of_an_older_version_is_up() {
     silence().await;
     let older = StoreHeartbeatRequest { life: 0, leaders: Vec::new(), ..world.group.stores.full_beat(left) };
     assert_eq!(world.group.beat(older).await.failed, "");
-    let request = Request::new(RecoverRequest { lost: vec![one, two], go: true, exactly: false });
+    let request = Request::new(RecoverRequest { lost: vec![one, two], go: true, ..RecoverRequest::default() });
     let failed = world.admin().await.recover(request).await.expect("answered").into_inner().failed;
     assert!(failed.contains("runs an older version: upgrade it first"), "{failed}");
     let recovery = world.group.leader().await.shared.replica.read(|state| state.recovery().clone());

@@ -157,7 +157,7 @@ async fn replicas_that_were_chosen_for_lost_regions_outlive_a_request_made_at_th
     let beat = StoreHeartbeatRequest { leaders: Vec::new(), holdings, ..world.group.stores.full_beat(left) };
     world.group.beat(beat).await;
     let recover = async |lost: Vec<u64>| {
-        let request = Request::new(RecoverRequest { lost, go: true, exactly: false });
+        let request = Request::new(RecoverRequest { lost, go: true, ..RecoverRequest::default() });
         world.admin().await.recover(request).await.expect("answered").into_inner().failed
     };
     let (all, part) = tokio::join!(recover(vec![one, two]), recover(vec![one]));

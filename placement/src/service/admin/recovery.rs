@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_planner::{Gap, Gaps};
+use braid_planner::{Gap, Gaps, RegionView};
 use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
-    ChosenCopy, CopyRevision, LostRegion, LostStore, RecoverRequest, RecoverResponse, Recovery, Region, RegionCopy,
-    StoreHeartbeatRequest, StoreHeartbeatResponse,
+    ChosenCopy, CopyRevision, CreateRegionsRequest, LostRegion, LostStore, RecoverRequest, RecoverResponse, Recovery,
+    Region, RegionCopy, StoreHeartbeatRequest, StoreHeartbeatResponse,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -25,6 +25,8 @@ use crate::recovery::plan::{Choice, Plan, Replica};
 const CENSUS_PATIENCE: Duration = Duration::from_secs(3);
 /// Time between two looks at a recovery that nobody asks about.
 const TEND_PAUSE: Duration = Duration::from_secs(1);
+/// How long a store may take to create empty regions before it is asked again.
+const CREATE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The response, and the entry for placement's log if there is something new.
 type Found = (RecoverResponse, Option<Recovery>);
@@ -67,7 +69,11 @@ pub fn hear(
         memory.census.want(now);
         shared.recovering.notify_one();
         let census = memory.census.of(up(shared, memory).into_iter());
-        answer.forced = shared.replica.read(|state| decision::orders(state.recovery(), &census, store));
+        shared.replica.read(|state| {
+            let is_removed = |store| state.store(store).is_some_and(|record| record.removed.is_some());
+            answer.forced = decision::orders(state.recovery(), &census, store);
+            answer.check_leases = decision::carried_out(state.recovery(), &census, is_removed).unwrap_or_default();
+        });
     }
     answer.wants_census = memory.census.is_wanted(now);
 }
@@ -79,8 +85,25 @@ pub async fn tend(shared: &Shared, term: Term) {
         if let Err(why) = decide(shared, term, None).await {
             tracing::debug!(why, "the recovery waits");
         }
+        if let Err(why) = create_empty(shared, term).await {
+            tracing::warn!(why, "the empty regions of a recovery are not created yet");
+        }
         sleep(TEND_PAUSE).await;
     }
+}
+
+/// Has a store create the empty regions that were decided. Can be repeated.
+async fn create_empty(shared: &Shared, term: Term) -> Result<(), String> {
+    let empty = shared.replica.read(|state| state.recovery().copies.iter().find(|it| it.region_id == 0).cloned());
+    let is_due = |chosen: &ChosenCopy| {
+        census(shared, &shared.memory(term)).is_ok_and(|census| decision::is_to_create(&census, chosen))
+    };
+    let Some(ChosenCopy { store_id, pieces, .. }) = empty.filter(is_due) else { return Ok(()) };
+    let Some(store) = shared.store(StoreId(store_id)) else { return Ok(()) };
+    let request = CreateRegionsRequest { cluster_id: shared.cluster_id.0, regions: pieces };
+    let answer = shared.orders.create_regions(&store, request, CREATE_PATIENCE).await;
+    let failed = answer.map_or_else(|error| error.to_string(), |answer| answer.failed);
+    if failed.is_empty() { Ok(()) } else { Err(format!("{}: {failed}", StoreId(store_id))) }
 }
 
 /// Commits what [`look`] finds.
@@ -101,10 +124,14 @@ async fn decide(shared: &Shared, term: Term, request: Option<&RecoverRequest>) -
         return Err("what the stores hold has just changed; try again".to_owned());
     }
     let given_up = titles(shared, recovery.lost.iter().copied().map(StoreId));
-    let regions = recovery.copies.len();
+    let (regions, empty) = (recovery.copies.len(), recovery.copies.iter().filter(|chosen| chosen.region_id == 0));
+    let empty: Vec<KeyRange> = empty.flat_map(|chosen| &chosen.pieces).map(Region::range).collect();
     shared.commit_in_turn(turn, term, Op::Recover(recovery)).await.map_err(not_committed)?;
     if regions > 0 || !given_up.is_empty() {
         tracing::warn!(given_up, regions, "regions continue from the newest copies that are left");
+    }
+    for keys in empty {
+        tracing::warn!(keys = in_words(&[keys]), "no copy is left, so these keys get an empty region");
     }
     shared.resync(term);
     Ok(answer)
@@ -145,18 +172,29 @@ fn requested(
     let is_open = |chosen: &&ChosenCopy| {
         !lost.contains(&StoreId(chosen.store_id)) && decision::stage(&census, chosen) != Stage::Over
     };
-    let open: Vec<ChosenCopy> = before.copies.iter().filter(is_open).cloned().collect();
+    let open: Vec<&ChosenCopy> = before.copies.iter().filter(is_open).collect();
+    // Stores make their lists at different moments, so a region that was moving may be in none.
+    let leaders = plan.gaps.iter().flat_map(|keys| memory.map().overlapping(keys)).map(RegionView::leader_store);
+    plan.unsettled.extend(leaders.filter(|store| census.contains_key(store)));
     let (gives_up, is_early) = (lost.iter().any(is_new), open.is_empty() && !plan.unsettled.is_empty());
     if is_early && (gives_up || !request.go) {
         return Err(unsaid(shared, plan.unsettled.iter().copied()));
     }
-    if plan.choices.is_empty() && open.is_empty() && !request.go {
+    // Damaged replicas may be copies of these keys.
+    let takes_empty = |store: &StoreId| !is_removed(shared, *store);
+    let home = census.keys().copied().filter(takes_empty).min_by_key(|store| census[store].len());
+    let home = home.filter(|_| damaged(shared, memory).is_empty());
+    let is_agreed = |keys: &&KeyRange| !request.go || request.empty.iter().any(|it| it.range().contains_range(keys));
+    let empty: Vec<KeyRange> = plan.gaps.iter().filter(|_| home.is_some()).filter(is_agreed).cloned().collect();
+    if plan.choices.is_empty() && open.is_empty() && empty.is_empty() && !request.go {
         return Err(needless(shared, memory, &lost, &plan));
     }
     // One decision at a time: carrying it out changes what the stores hold.
-    if is_early || !open.is_empty() {
+    let waits = is_early || !open.is_empty();
+    if waits {
         plan.choices.clear();
     }
+    let bounds = |keys: &KeyRange| Region { start: keys.start.clone(), end: keys.end.clone(), ..Region::default() };
     let answer = RecoverResponse {
         lost: lost.iter().map(|store| lost_store(shared, memory, *store)).collect(),
         regions: plan.choices.iter().flat_map(told).collect(),
@@ -164,12 +202,23 @@ fn requested(
         decided: before.copies.len() as u32 + u32::from(is_early),
         back: (before.copies.len() - open.len()) as u32,
         damaged: damaged(shared, memory).into_iter().map(|store| title(shared, store)).collect(),
+        empty: empty.iter().map(bounds).collect(),
         ..RecoverResponse::default()
     };
     let mut recovery = entry(memory, &census, before, &plan.choices, next_id);
-    recovery.copies.extend(open);
+    if let Some(home) = home.filter(|_| !waits && plan.choices.is_empty() && !empty.is_empty()) {
+        let chosen = decision::empty(&empty, home, recovery.epoch.unwrap_or_default(), next_id);
+        recovery.revisions = chosen.pieces.iter().map(|it| CopyRevision { region_id: it.id, revision: 0 }).collect();
+        recovery.copies.push(chosen);
+    }
+    let decides = !recovery.copies.is_empty();
+    if !decides {
+        // The last decision stays open until the leases are checked.
+        let is_left = |chosen: &&ChosenCopy| !lost.contains(&StoreId(chosen.store_id));
+        recovery.copies = before.copies.iter().filter(is_left).cloned().collect();
+    }
     recovery.lost = lost.iter().map(|store| store.0).collect();
-    Ok((answer, (request.go && (gives_up || !plan.choices.is_empty())).then_some(recovery)))
+    Ok((answer, (request.go && (gives_up || decides)).then_some(recovery)))
 }
 
 /// Closes a decision once it is carried out, and chooses among fenced copies. A person has accepted their loss, so there is nothing to ask
@@ -184,19 +233,20 @@ fn unattended(
     let absent = stores(shared).into_iter().filter(|store| !census.contains_key(store));
     let (removed, silent): (BTreeSet<StoreId>, BTreeSet<StoreId>) =
         absent.partition(|store| is_removed(shared, *store));
-    if !before.copies.is_empty() {
-        let is_over = |chosen: &ChosenCopy| {
-            decision::stage(&census, chosen) == Stage::Over || removed.contains(&StoreId(chosen.store_id))
-        };
-        return Ok(before.copies.iter().all(is_over).then(Recovery::default));
+    let carried_out = decision::carried_out(before, &census, |store| removed.contains(&store));
+    if !before.copies.is_empty() && carried_out.is_none() {
+        return Ok(None);
     }
     let mut plan = Plan::new(&census, &silent);
     plan.choices.retain(Choice::is_accepted);
     let is_clear = plan.doubtful.is_empty() && plan.unsettled.is_empty() && damaged(shared, memory).is_empty();
-    Ok((is_clear && !plan.choices.is_empty()).then(|| Recovery {
-        lost: removed.iter().map(|store| store.0).collect(),
-        ..entry(memory, &census, before, &plan.choices, next_id)
-    }))
+    // This does not wait for the check of leases, which may need these regions.
+    if is_clear && !plan.choices.is_empty() {
+        let lost = removed.iter().map(|store| store.0).collect();
+        return Ok(Some(Recovery { lost, ..entry(memory, &census, before, &plan.choices, next_id) }));
+    }
+    let mut checked = census.keys().filter_map(|store| memory.census.report(*store)?.leases_checked);
+    Ok(carried_out.filter(|decision| checked.all(|it| it == *decision)).map(|_| Recovery::default()))
 }
 
 /// The entry for these choices. Their epoch has to outdate whatever anybody remembers, so the map counts for that.
@@ -209,13 +259,14 @@ fn entry(
 ) -> Recovery {
     let held = census.values().flat_map(|all| all.values()).filter_map(|held| held.region.as_ref()?.epoch);
     let known = held.chain(memory.map().regions().filter_map(|known| known.news.region.epoch));
-    let epoch = decision::epoch_after(known.chain(before.copies.iter().filter_map(|chosen| chosen.epoch)));
+    let given = before.copies.iter().filter_map(|chosen| chosen.epoch).chain(before.epoch);
+    let epoch = decision::epoch_after(known.chain(given));
     let mut copies: Vec<ChosenCopy> = choices.iter().map(|choice| decision::chosen(choice, epoch, next_id)).collect();
     copies.sort_by_key(|chosen| chosen.region_id);
     let revision = |from: Replica<'_>| CopyRevision { region_id: from.region.id, revision: from.held.revision };
     let mut revisions: Vec<CopyRevision> = choices.iter().map(|choice| revision(choice.from)).collect();
     revisions.sort_by_key(|copy| (copy.region_id, -copy.revision));
-    Recovery { lost: Vec::new(), copies, revisions }
+    Recovery { copies, revisions, epoch: Some(epoch), ..Recovery::default() }
 }
 
 fn stores(shared: &Shared) -> Vec<StoreId> {
@@ -299,8 +350,11 @@ fn needless(shared: &Shared, memory: &Memory, lost: &BTreeSet<StoreId>, plan: &P
     }
     if !plan.gaps.is_empty() {
         let help = match titles(shared, damaged(shared, memory).into_iter()).as_str() {
-            "" => "only a backup brings them back".to_owned(),
-            stores => format!("restart {stores} with the file store/ACCEPT-LOSS, so that their damaged copies count"),
+            "" => "start a store with an empty folder, which can take empty regions for them".to_owned(),
+            stores => format!(
+                "restart {stores} with the file store/ACCEPT-LOSS, so that their damaged copies count; or stop them, and \
+                 give them up with --lost"
+            ),
         };
         return format!("no store that is up has a copy of {}: {help}", in_words(&plan.gaps));
     }

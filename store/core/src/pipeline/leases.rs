@@ -153,6 +153,14 @@ impl<R, W> Pipeline<R, W> {
         granted.map(listed).collect()
     }
 
+    /// The leases that puts may name without asking. Empty if this peer does not lead.
+    pub fn attached_leases(&self) -> Vec<i64> {
+        let mut known =
+            self.state.reign().map_or_else(Vec::new, |reign| Vec::from_iter(reign.attached.known().clone()));
+        known.sort_unstable();
+        known
+    }
+
     /// Wakes `waiter` when the lease is gone, or remains after all.
     pub fn wait_lease(&mut self, id: i64, waiter: W, effects: &mut Vec<Effect<R, W>>) {
         let now = self.lasting.now;

@@ -27,7 +27,7 @@ impl Peer {
                 self.propose_change((term, epoch), &change, done, now, env);
             }
             Command::Reshape { term, reshape, done } => self.propose_reshape(term, &reshape, done, now),
-            Command::Force { force, first, done } => self.force(*force, first, done, now, env),
+            Command::Force { force, done } => self.force(*force, done, now, env),
             Command::Campaign => self.campaign(now, env),
         }
     }

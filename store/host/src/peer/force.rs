@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use raft::GetEntriesContext;
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -14,9 +13,9 @@ use crate::meta::{Admin, Force};
 use crate::support::Now;
 
 impl Peer {
-    /// Takes this copy as the region's only one. The data entries in `first` are appended before the entry for that.
-    pub(super) fn force(&mut self, force: Force, first: Vec<Bytes>, done: Changed, now: Now, env: &Env) {
-        if let Err(why) = self.may_be_forced(&force, now, env).and_then(|()| self.append_as_led(&force, first)) {
+    /// Takes this copy as the region's only one.
+    pub(super) fn force(&mut self, force: Force, done: Changed, now: Now, env: &Env) {
+        if let Err(why) = self.may_be_forced(&force, now, env).and_then(|()| self.append_as_led(&force)) {
             tracing::info!(region = self.region_id(), why, "the region does not continue from this copy alone");
             return done(Err(ChangeRefused::NotNow(why)));
         }
@@ -41,19 +40,14 @@ impl Peer {
         }
     }
 
-    /// Appends the entries as if a leader of a later term had sent them, and commits everything in the log.
-    fn append_as_led(&mut self, force: &Force, first: Vec<Bytes>) -> Result<(), String> {
+    /// Appends the entry as if a leader of a later term had sent it, and commits everything in the log.
+    fn append_as_led(&mut self, force: &Force) -> Result<(), String> {
         let last = self.last_to_keep()?;
         let raft = &mut self.raw.raft;
         let (term, log_term) = (raft.term + LEAP, raft.raft_log.term(last).map_err(|error| error.to_string())?);
         let (context, data) = Admin::Force(force.clone()).encode();
-        let first = first.into_iter().map(|data| Entry { data, ..Entry::default() });
-        let mut entries: Vec<Entry> = first.chain([Entry { context, data, ..Entry::default() }]).collect();
-        for (entry, index) in entries.iter_mut().zip(last + 1..) {
-            (entry.term, entry.index) = (term, index);
-        }
-        let commit = last + entries.len() as u64;
-        let entries = entries.into();
+        let commit = last + 1;
+        let entries = vec![Entry { term, index: commit, context, data, ..Entry::default() }].into();
         let mut message = Message { to: raft.id, term, log_term, index: last, commit, entries, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
         raft.step(message).map_err(|error| error.to_string())

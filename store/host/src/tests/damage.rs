@@ -298,9 +298,12 @@ fn a_database_that_was_found_damaged_is_made_anew_from_the_others() {
     assert!(!cluster.folder(3).join("DAMAGED").exists());
     let host = &cluster.nodes[&3].host;
     assert_eq!(host.missed().len(), 1);
+    // Beside a peer of another region, the old folder could not come back.
+    assert_eq!([1, 2].map(|region| host.core().tombstone(region)), [Some(13), Some(u64::MAX)]);
     // Placement reports that the region does not contain the peer any more, so nothing counts on it.
     let known = host.missed()[0].0.region_epoch();
     assert_eq!(host.lonely(9), [(RegionId(1), PeerId(13), known)]);
     assert!(host.destroy_peer(RegionId(1), PeerId(13), known));
     eventually("the folder that was set aside is removed", || (!cluster.folder(3).join("lost").exists()).then_some(()));
+    assert_eq!(host.core().tombstone(2), None);
 }

@@ -32,7 +32,7 @@ impl Cluster {
     pub fn force(&self, host: u64, id: u64) -> PeerHandle {
         let handle = self.handle(host, id).unwrap();
         let epoch = later(&handle.region());
-        eventually(&format!("r{id} continues from {host}"), || wait(|done| handle.force(epoch, Vec::new(), done)).ok());
+        eventually(&format!("r{id} continues from {host}"), || wait(|done| handle.force(epoch, done)).ok());
         assert!(handle.leader().is_none(), "it does not lead before it is told to");
         handle.campaign();
         self.leader_among(id, &[host]);
@@ -54,7 +54,7 @@ fn the_longer_of_two_copies_goes_on_and_whoever_comes_back_harms_nothing() {
     cluster.put_among(1, "k", "new", &[1, 2, 3, 4]);
     cluster.await_value(4, "k", "new");
     let led = cluster.leader_among(1, &[1, 2, 3, 4]).1;
-    let refused = wait(|done| led.force(later(&led.region()), Vec::new(), done));
+    let refused = wait(|done| led.force(later(&led.region()), done));
     assert!(matches!(refused, Err(ChangeRefused::NotNow(_))), "it leads: {refused:?}");
     (1..=3).for_each(|host| cluster.stop(host));
     cluster.net.heal();
@@ -63,7 +63,7 @@ fn the_longer_of_two_copies_goes_on_and_whoever_comes_back_harms_nothing() {
     assert_eq!(cluster.get(4, "k").as_deref(), Some("new"));
     cluster.put_among(1, "after", "v", &[4]);
     eventually("the other copy is gone", || cluster.handle(5, 1).is_none().then_some(()));
-    let refused = wait(|done| handle.force(RegionEpoch { conf_ver: 9, version: 9 }, Vec::new(), done));
+    let refused = wait(|done| handle.force(RegionEpoch { conf_ver: 9, version: 9 }, done));
     assert!(matches!(refused, Err(ChangeRefused::NotNow(_))));
 
     // A majority of the old voters comes back with its old data.
@@ -113,7 +113,7 @@ fn after_a_crash_it_is_in_the_log_or_is_asked_for_again() {
     // Only a refused request is answered. The one that is written has to wait for the gate.
     let receiver = eventually("the entry is written", || {
         let (sender, receiver) = mpsc::channel();
-        handle.force(epoch, Vec::new(), Box::new(move |ended| _ = sender.send(ended)));
+        handle.force(epoch, Box::new(move |ended| _ = sender.send(ended)));
         let is_written = eventually("it is refused or written", || {
             if term() > LEAP { Some(true) } else { receiver.try_recv().is_ok().then_some(false) }
         });
@@ -204,7 +204,7 @@ fn a_frozen_region_waits_for_what_the_targets_log_says() {
     let mut cluster = frozen();
     [2, 3].into_iter().for_each(|host| cluster.stop(host));
     let source = cluster.handle(1, 2).unwrap();
-    let refused = wait(|done| source.force(later(&source.region()), Vec::new(), done));
+    let refused = wait(|done| source.force(later(&source.region()), done));
     assert!(matches!(&refused, Err(ChangeRefused::NotNow(why)) if why.contains("frozen")), "{refused:?}");
     cluster.force(1, 1);
     // The target has continued without the region, and can never absorb it.

@@ -45,7 +45,8 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     frozen(scene, &ill, found);
     if let Some(gaps) = gaps(scene, |id| ill.contains(&id)) {
         found.outage(format!(
-            "no store that is up has a replica of {gaps}, or knows who leads them: start the stores that are silent"
+            "no store that is up has a replica of {gaps}, or knows who leads them: start the stores that are silent; if \
+             these are lost for good, `braid admin recover` continues with what is left"
         ));
     }
 }
