@@ -45,6 +45,7 @@ pub fn first_regions(
 ) -> Vec<Region> {
     let stores = view.stores().count();
     assert!(plan.replicas >= 1 && stores_missing(plan, stores) == 0, "{plan:?} on {stores} stores");
+    view.weigh();
     view.form_teams(plan.replicas, |_| true);
     let mut ids = first_id..;
     let mut next_id = || ids.next().expect("ids do not run out");

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use braid_planner::namesakes::Namesakes;
 use braid_planner::{
-    Answer, Change, Config, Drain, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
+    Answer, Change, Config, Kind, OperatorId, Order, Plan, Planner, RegionNews, Scattered, Settings, Tally,
 };
 use braid_proto::admin::TOO_EARLY;
 use braid_proto::id::{RegionId, StoreId};
@@ -353,8 +353,4 @@ impl Dispatch {
 
 fn pairs(values: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str)> {
     values.iter().map(|(name, value)| (name.as_str(), value.as_str()))
-}
-
-fn drain(drain: &state::Drain) -> Drain {
-    Drain { since_ms: drain.since_ms, replicas: drain.replicas as usize, leaders: drain.leaders as usize }
 }

@@ -145,7 +145,7 @@ fn seen(shared: &Shared, term: Term, stores: &[Store]) -> (RegionMap, Config) {
     for record in records {
         let id = StoreId(record.store.id);
         view.put_store(id, record.labels(), record.weight);
-        view.set_draining(id, record.drain.is_some(), 0);
+        view.store_mut(id).draining = record.drain.is_some();
         if let Some(stats) = memory.presence.stats(id) {
             view.set_space(id, stats.capacity_bytes, stats.available_bytes);
         }

@@ -11,7 +11,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{Refusal, Region};
 
-use super::{Order, Planner};
+use super::{OperatorOutcome, Order, Planner};
 
 /// The answer to an order.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,66 +26,62 @@ pub enum Answer {
     NotTaken(String),
     /// The region has refused the order.
     Refused(Refusal),
+    /// It was refused with news that changes it, so it is repeated at once. The text says why.
+    Again(String),
     /// It cannot be done yet, or nobody knows whether it was done. The text says why.
     Later(String),
     /// It cannot be done. The text says why.
     Never(String),
 }
 
-/// What a refusal means for the order.
-enum Lesson {
-    /// There was news in it: repeat the order at once.
-    Again(String),
-    /// Repeat the order a moment later.
-    Later(String),
-    /// Repeating the order is useless.
-    Never(String),
-}
-
 impl Planner {
     /// Processes a store's answer to an order. Returns the next orders.
     pub fn answered(&mut self, order: &Order, answer: Answer, now_ms: u64) -> Vec<Order> {
-        let (operator, id) = (order.operator, order.region.region_id());
-        let mut changed = BTreeSet::from([id]);
-        match answer {
-            Answer::Region(region) => changed.extend(self.learn(region, now_ms)),
-            Answer::Halves(left, right) => self.map.learn_split(left, right, now_ms),
-            Answer::Leads(store) => {
+        let mut changed = BTreeSet::from([order.region.region_id()]);
+        self.take_answer(order, answer, &mut changed, now_ms);
+        changed.into_iter().filter_map(|region| self.drive(region, now_ms)).collect()
+    }
+
+    /// Adds the regions that have changed to `changed`.
+    fn take_answer(&mut self, order: &Order, answer: Answer, changed: &mut BTreeSet<RegionId>, now_ms: u64) {
+        let id = order.region.region_id();
+        match (answer, self.operators.author(order)) {
+            (Answer::Region(region), _) => changed.extend(self.learn(region, now_ms)),
+            (Answer::Halves(left, right), _) => self.map.learn_split(left, right, now_ms),
+            (Answer::Leads(store), _) => {
                 if let Some(peer) = order.region.peer_on(store) {
                     self.map.learn_leader(id, PeerId(peer.id), now_ms);
                 }
             }
-            Answer::Refused(refusal) => match self.lesson(id, refusal, &mut changed, now_ms) {
-                Lesson::Again(why) => self.operators.again(operator, &why, &self.config, now_ms),
-                Lesson::Later(why) => self.operators.not_yet(operator, &why, &self.config, now_ms),
-                Lesson::Never(why) => self.refused(order, &why, now_ms),
-            },
-            Answer::NotTaken(why) if order.relieves => {
-                self.operators.skip_relief(operator, &why, &self.config, now_ms);
+            (Answer::Refused(refusal), _) => {
+                let lesson = self.lesson(id, refusal, changed, now_ms);
+                self.take_answer(order, lesson, changed, now_ms);
             }
-            Answer::NotTaken(why) if self.operators.insists(operator, now_ms) => {
-                self.operators.not_yet(operator, &why, &self.config, now_ms);
+            (_, None) => {}
+            (Answer::Again(why), Some(operator)) => operator.again(&why, &self.config, now_ms),
+            (Answer::NotTaken(why), Some(operator)) if order.relieves => {
+                operator.skip_relief(&why, &self.config, now_ms)
             }
-            Answer::Later(why) => self.operators.not_yet(operator, &why, &self.config, now_ms),
-            Answer::NotTaken(why) | Answer::Never(why) => self.refused(order, &why, now_ms),
+            (Answer::NotTaken(why), Some(operator)) if operator.insists(now_ms) => {
+                operator.not_yet(&why, &self.config, now_ms)
+            }
+            (Answer::Later(why), Some(operator)) => operator.not_yet(&why, &self.config, now_ms),
+            (Answer::NotTaken(why) | Answer::Never(why), _) => {
+                self.operators.end(id, OperatorOutcome::Failed(why), &mut self.map, &self.config, now_ms);
+            }
         }
-        changed.into_iter().filter_map(|region| self.drive(region, now_ms)).collect()
     }
 
-    fn refused(&mut self, order: &Order, why: &str, now_ms: u64) {
-        self.operators.refused(order.operator, why, &mut self.map, &self.config, now_ms);
-    }
-
-    /// Learns from the refusal of an order for `id`. Adds the regions that have changed to `changed`.
-    fn lesson(&mut self, id: RegionId, refusal: Refusal, changed: &mut BTreeSet<RegionId>, now_ms: u64) -> Lesson {
+    /// Learns from the refusal of an order for `id`. Returns what it means for the order.
+    fn lesson(&mut self, id: RegionId, refusal: Refusal, changed: &mut BTreeSet<RegionId>, now_ms: u64) -> Answer {
         match refusal.reason {
             Some(Reason::NotLeader(not_leader)) => {
                 let why = format!("the leader of {id} has changed");
                 // If no leader is named, the known one is kept: leaders report changes themselves, and there may be no leader now.
                 let leader = not_leader.leader.map(|leader| PeerId(leader.id));
                 match leader.is_some_and(|leader| self.map.learn_leader(id, leader, now_ms)) {
-                    true => Lesson::Again(why),
-                    false => Lesson::Later(why),
+                    true => Answer::Again(why),
+                    false => Answer::Later(why),
                 }
             }
             Some(Reason::EpochMismatch(mismatch)) => {
@@ -93,19 +89,19 @@ impl Planner {
                     mismatch.current.into_iter().filter_map(|region| self.learn(region, now_ms)).collect();
                 let why = format!("{id} has changed");
                 // Without news, the same order would be refused again.
-                let lesson = if news.is_empty() { Lesson::Later(why) } else { Lesson::Again(why) };
+                let lesson = if news.is_empty() { Answer::Later(why) } else { Answer::Again(why) };
                 changed.extend(news);
                 lesson
             }
-            Some(Reason::RegionNotFound(_)) => Lesson::Later(format!("the store has no peer of {id}")),
-            Some(Reason::Busy(busy)) => Lesson::Later(busy.what),
-            Some(Reason::Unknown(unknown)) => Lesson::Later(unknown.why),
-            Some(Reason::TimedOut(timed_out)) => Lesson::Later(timed_out.what),
+            Some(Reason::RegionNotFound(_)) => Answer::Later(format!("the store has no peer of {id}")),
+            Some(Reason::Busy(busy)) => Answer::Later(busy.what),
+            Some(Reason::Unknown(unknown)) => Answer::Later(unknown.why),
+            Some(Reason::TimedOut(timed_out)) => Answer::Later(timed_out.what),
             Some(Reason::DiskFull(_)) => {
-                Lesson::Never("the store's disk is full; free some space on it first".to_owned())
+                Answer::Never("the store's disk is full; free some space on it first".to_owned())
             }
             // Orders are never too large.
-            Some(Reason::TooLarge(_)) | None => Lesson::Later("the store has refused without a reason".to_owned()),
+            Some(Reason::TooLarge(_)) | None => Answer::Later("the store has refused without a reason".to_owned()),
         }
     }
 }

@@ -23,11 +23,14 @@ pub fn accepts(store: &StoreView, bytes: u64, config: &Config) -> Result<(), Str
     if !store.is_up() {
         return Err(format!("{} is not up", store.id));
     }
-    if store.draining.is_some() {
+    if store.draining {
         return Err(format!("{} is being drained", store.id));
     }
     if !store.is_fresh() {
         return Err(silent(store));
+    }
+    if store.is_set_aside {
+        return Err(format!("{} keeps its damaged replicas until no region misses them", store.id));
     }
     if store.full {
         return Err(format!("{} is full", store.id));
@@ -90,7 +93,7 @@ pub fn check_place(
 ) -> Result<(), String> {
     let (crowding, voters) = (map.crowding_added(staying, to), region.voter_stores());
     let is_free = |id: &StoreId| !staying.contains(id) && !voters.contains(id);
-    let mut others = map.stores().filter(|store| store.draining.is_none() && may_return(store) && is_free(&store.id));
+    let mut others = map.stores().filter(|store| !store.draining && may_return(store) && is_free(&store.id));
     let Some(better) = others.find(|store| map.crowding_added(staying, store.id) < crowding) else { return Ok(()) };
     let refusal = accepts(better, region.news.bytes, config).err();
     Err(format!(
@@ -155,14 +158,17 @@ fn best(map: &RegionMap, region: RegionId, staying: &[StoreId], mut open: Vec<&S
 
 /// Bytes per unit of data weight that each store in service would hold if all were equally full.
 pub fn mean_fill(map: &RegionMap) -> f64 {
-    let weight: f64 = map.in_service().map(|store| store.data_weight).sum();
-    let bytes: u64 = map.in_service().map(|store| store.planned.bytes).sum();
-    if weight > 0.0 { bytes as f64 / weight } else { 0.0 }
+    mean(map.in_service(), |store| (store.planned.bytes, store.data_weight))
 }
 
-/// The mean of something over these stores, per unit of weight.
-pub fn mean_over<'a>(stores: impl Iterator<Item = &'a StoreView>, of: impl Fn(&StoreView) -> u64) -> f64 {
-    let (sum, weight) = stores.fold((0, 0.0), |(sum, weight), s| (sum + of(s), weight + s.weight));
+/// Leaders per unit of weight that each store would have if all that may lead had equally many.
+pub fn mean_led(map: &RegionMap) -> f64 {
+    mean(map.leading(), |store| (store.planned.leaders, store.weight))
+}
+
+/// The mean of something over these stores, per unit of weight. `of` returns a store's amount and its weight.
+pub fn mean<'a>(stores: impl Iterator<Item = &'a StoreView>, of: impl Fn(&StoreView) -> (u64, f64)) -> f64 {
+    let (sum, weight) = stores.map(of).fold((0, 0.0), |all, one| (all.0 + one.0, all.1 + one.1));
     if weight > 0.0 { sum as f64 / weight } else { 0.0 }
 }
 

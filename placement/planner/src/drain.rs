@@ -5,52 +5,14 @@
 
 use braid_proto::id::StoreId;
 
-use super::map::{RegionMap, StoreView, around};
+use super::map::StoreView;
 use super::plan::Plan;
 use super::replicas::crowds;
 use super::scheduler::{Findings, Pass, Proposal};
-use super::{choose, leaders};
-
-/// Regions of a store checked in one pass.
-const LOOKED_AT_MAX: usize = 128;
-
-/// The progress of a drain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
-    /// Leaders on the store when the drain began, or now if there are more.
-    pub leaders_total: usize,
-    /// How many of them have left.
-    pub leaders_moved: usize,
-    /// Replicas on the store when the drain began, or now if there are more.
-    pub replicas_total: usize,
-    /// How many of them have left.
-    pub replicas_moved: usize,
-}
-
-impl Progress {
-    /// Whether the store is empty.
-    pub fn is_done(&self) -> bool {
-        self.replicas_moved == self.replicas_total
-    }
-}
-
-/// The progress of a store's drain; `None` if it is not being drained.
-pub fn progress(map: &RegionMap, store: StoreId) -> Option<Progress> {
-    let store = map.store(store)?;
-    let drain = store.draining?;
-    // There can be more than at the beginning, because of splits and of operators that were in progress.
-    let (replicas_total, leaders_total) =
-        (drain.replicas.max(store.replicas.len()), drain.leaders.max(store.leaders.len()));
-    Some(Progress {
-        leaders_total,
-        leaders_moved: leaders_total - store.leaders.len(),
-        replicas_total,
-        replicas_moved: replicas_total - store.replicas.len(),
-    })
-}
+use super::{choose, evict};
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
-    let is_drained = |store: &&StoreView| store.draining.is_some() && !pass.config.learning.contains(&store.id);
+    let is_drained = |store: &&StoreView| store.draining && !pass.config.learning.contains(&store.id);
     let draining: Vec<&StoreView> = pass.map.stores().filter(is_drained).collect();
     if draining.is_empty() {
         return Proposal::nothing("no store is being drained");
@@ -59,7 +21,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     for store in &draining {
         // If no other voter can lead, the leader leaves together with the replica.
         let (why, enough) = (format!("{} is being drained of leaders", store.id), pass.config.plans_per_round);
-        if leaders::evict(pass, store, &why, enough, &mut found) || move_replicas(pass, store, &mut found) {
+        if evict::leaders(pass, store, &why, enough, &mut found) || move_replicas(pass, store, &mut found) {
             break;
         }
     }
@@ -75,9 +37,8 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
 }
 
 fn move_replicas(pass: &Pass, store: &StoreView, found: &mut Findings) -> bool {
-    for id in around(&store.replicas, pass.seed()).take(LOOKED_AT_MAX) {
-        let Some(region) = pass.map.region(id).filter(|region| region.goal.is_none()) else { continue };
-        let voters = region.voter_stores();
+    for region in pass.sample(&store.replicas).filter(|region| region.goal.is_none()) {
+        let (id, voters) = (region.id(), region.voter_stores());
         let evictable = region.leader_store() == store.id && choose::next_leader(pass.map, region, store.id).is_some();
         let held = pass.held(region).or_else(|| {
             // One thing after the other: repair goes first, then the leader.

@@ -15,7 +15,7 @@ impl Planner {
     pub fn seconds_for(&self, bytes: u64, now_ms: u64) -> Option<u64> {
         let recent = self.operators.history().take_while(|ended| now_ms.saturating_sub(ended.at_ms) <= RECENT_MS);
         let copies = recent.filter(|ended| ended.outcome == OperatorOutcome::Done).map(|ended| {
-            let bytes = ended.operator.bytes().max(REGION_BYTES_MIN) * ended.operator.plan.receivers().count() as u64;
+            let bytes = ended.operator.bytes.max(REGION_BYTES_MIN) * ended.operator.plan.receivers().count() as u64;
             (ended.operator.started_ms.saturating_sub(STEPS_MS), ended.at_ms, bytes)
         });
         let copies: Vec<_> = copies.filter(|(_, _, bytes)| *bytes > 0).collect();

@@ -9,12 +9,9 @@ use std::collections::BTreeSet;
 use braid_proto::id::{RegionId, StoreId};
 
 use super::choose;
-use super::map::{RegionView, StoreView, around};
+use super::map::{RegionView, around};
 use super::plan::Plan;
-use super::scheduler::{Findings, Pass, Proposal};
-
-/// Regions checked in one pass.
-const LOOKED_AT_MAX: usize = 128;
+use super::scheduler::{Findings, LOOKED_AT_MAX, Pass, Proposal};
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
     let (map, config) = (pass.map, pass.config);
@@ -76,15 +73,10 @@ fn idle(pass: &Pass, crowded: &[RegionId]) -> String {
 
 /// Why a store that would be a better place for one of the region's replicas does not take it.
 fn refused(pass: &Pass, region: &RegionView) -> Option<String> {
-    let voters = region.voter_stores();
-    let moves = voters.iter().flat_map(|from| {
-        let staying: Vec<StoreId> = voters.iter().filter(|store| *store != from).copied().collect();
-        let now = pass.map.crowding_added(&staying, *from);
-        let less = move |to: &&StoreView| pass.map.crowding_added(&staying, to.id) < now;
-        pass.map.in_service().filter(|to| region.news.region.peer_on(to.id).is_none()).filter(less)
-    });
-    let mut refusals = moves.filter_map(|to| choose::accepts(to, region.news.bytes, pass.config).err());
-    refusals.next()
+    let (map, voters) = (pass.map, region.voter_stores());
+    let helps = |to: StoreId| voters.iter().any(|from| map.crowding(&region.voters_after(*from, to)) < region.crowding);
+    let mut better = map.in_service().filter(|to| region.news.region.peer_on(to.id).is_none() && helps(to.id));
+    better.find_map(|to| choose::accepts(to, region.news.bytes, pass.config).err())
 }
 
 /// The move of one replica that makes a region least crowded; `None` if none helps.

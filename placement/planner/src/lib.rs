@@ -22,19 +22,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::RegionId;
 use braid_proto::pb::{LonelyPeer, Region, UnledReplica};
 
 pub mod answer;
 pub mod choose;
 mod condition;
 mod config;
-pub mod drain;
+mod drain;
 mod estimate;
-mod full;
+mod evict;
 mod intent;
 mod labels;
-mod leaders;
 mod load;
 pub mod map;
 mod merge;
@@ -65,7 +64,7 @@ pub mod zones;
 pub use answer::Answer;
 pub use config::Config;
 pub use load::Left;
-pub use map::{Change, Drain, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, StoreState, StoreView, Whole};
+pub use map::{Change, Gap, Gaps, Goal, Load, RegionMap, RegionNews, RegionView, StoreState, StoreView, Whole};
 pub use operator::{Operator, OperatorId, Order};
 pub use operators::{Ended, OperatorOutcome, Operators, Tally};
 pub use plan::{By, Plan, Priority};
@@ -146,9 +145,10 @@ impl Planner {
         self.operators.ids_wanted(self.map.newest_id())
     }
 
-    /// Adds `count` ids from `first` on, which nothing else uses.
+    /// Adds `count` ids from `first` on, which placement has assigned only once. Skips those that may be in use, however many they are.
     pub fn feed_ids(&mut self, first: u64, count: u64) {
-        self.operators.feed_ids(first, count);
+        let used = count.min((self.map.newest_id() + 1).saturating_sub(first));
+        self.operators.feed_ids(first + used, count - used);
     }
 
     /// Stops a scheduler from starting operators. Those in progress continue.
@@ -246,8 +246,7 @@ impl Planner {
         self.map.forget_lost_choices();
         let has_teams = !self.is_paused(Kind::Teams);
         self.map.form_teams(self.config.replicas, |store| has_teams && !self.config.gives_up(store, now_ms));
-        self.map.sample_space(now_ms);
-        self.map.limit_bytes(|store| room::limit(store, &self.config, now_ms));
+        room::judge(&mut self.map, &self.config, now_ms);
         let mut orders = self.operators.drive_all(&mut self.map, &self.config, now_ms);
         for kind in Kind::ALL {
             if self.is_paused(kind) {
@@ -282,7 +281,7 @@ impl Planner {
 
     /// Cancels a region's operator at its current step. Returns whether there was one.
     pub fn cancel(&mut self, region: RegionId, why: &str, now_ms: u64) -> bool {
-        self.operators.cancel(region, why, &mut self.map, &self.config, now_ms)
+        self.operators.end(region, OperatorOutcome::Cancelled(why.to_owned()), &mut self.map, &self.config, now_ms)
     }
 
     /// What a scheduler would start now.
@@ -299,14 +298,9 @@ impl Planner {
 
     /// Why none of these plans can start now; `None` if one can, or if there are none.
     pub fn refuses(&self, plans: &[Plan], now_ms: u64) -> Option<String> {
-        let mut why = None;
-        for plan in plans {
-            match self.operators.may_start(plan, &self.map, &self.config, now_ms) {
-                Ok(()) => return None,
-                Err(refused) => _ = why.get_or_insert(refused),
-            }
-        }
-        why
+        let mut refusals =
+            plans.iter().map(|plan| self.operators.may_start(plan, &self.map, &self.config, now_ms).err());
+        refusals.next()?.filter(|_| refusals.all(|why| why.is_some()))
     }
 
     /// Requests that these regions are scattered.
@@ -315,11 +309,6 @@ impl Planner {
     /// Why they cannot be.
     pub fn scatter(&mut self, regions: &[RegionId]) -> Result<Scattered, String> {
         scatter::wish(&mut self.map, &self.config, regions)
-    }
-
-    /// The progress of a store's drain; `None` if it is not being drained.
-    pub fn drain_progress(&self, store: StoreId) -> Option<drain::Progress> {
-        drain::progress(&self.map, store)
     }
 
     /// Lets a scheduler start operators until none of its plans can start, or until it has reached its limit for one round.

@@ -16,7 +16,7 @@ use braid_proto::id::{RegionId, StoreId};
 use super::map::{Load, RegionMap, RegionView, StoreView, around};
 use super::plan::Plan;
 use super::replicas::{crowds, differ};
-use super::scheduler::{Kind, Pass, Proposal};
+use super::scheduler::{Found, Kind, LOOKED_AT_MAX, Pass, Proposal};
 use super::{Config, choose, teams};
 
 mod cost;
@@ -28,8 +28,6 @@ pub(super) use split::split_ops_min;
 
 /// Stores tried in one pass, as sources and as targets.
 const STORES_MAX: usize = 16;
-/// Regions checked in one pass, of the busiest ones and of each store.
-const LOOKED_AT_MAX: usize = 128;
 /// Regions with less than this share of a store's work are so many that balancing them by number and size spreads their load too.
 const SHARE_MIN: f64 = 1.0 / 64.0;
 /// Relief waits for only one part in this many of `load_settle_ms`: a high load is known soon, and a rough figure will do.
@@ -145,9 +143,6 @@ fn measuring(pass: &Pass, region: &RegionView, since_ms: u64, relieves: bool) ->
     (left_ms > 0).then(|| format!("the load of {} is measured for another {} s", region.id(), left_ms.div_ceil(1_000)))
 }
 
-/// A plan, or why it has to wait; `None` if there is nothing to do.
-type Found = Option<Result<Plan, String>>;
-
 /// The search for the next move.
 struct Search<'a> {
     pass: Pass<'a>,
@@ -163,7 +158,7 @@ struct Search<'a> {
 impl<'a> Search<'a> {
     /// `stores`: from the highest level on.
     fn run(&mut self, stores: &[&'a StoreView]) -> Found {
-        let (pass, map) = (self.pass, self.pass.map);
+        let pass = self.pass;
         let lowest: Vec<StoreId> = stores.iter().rev().take(STORES_MAX).map(|store| store.id).collect();
         for from in stores.iter().copied().take(STORES_MAX) {
             if pass.kind == Kind::Hot {
@@ -172,7 +167,7 @@ impl<'a> Search<'a> {
                     self.relieve(region, from, region.stores().chain(partners).chain(lowest.iter().copied()));
                 }
             } else if self.best.is_none() && stores.iter().any(|to| self.cost.may_transfer(from, to)) {
-                for region in around(&from.leaders, pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| map.region(id)) {
+                for region in pass.sample(&from.leaders) {
                     self.relieve(region, from, region.stores());
                 }
             }
@@ -240,7 +235,7 @@ fn plan(pass: &Pass, one: &Move, reason: Reason, relieves: bool) -> Result<Plan,
     let waits = pass.held(region).or_else(|| region.ailment(pass.map, region.voters().count()));
     let waits = waits.or_else(|| (!to.is_fresh()).then(|| choose::silent(to))).or_else(|| match reason {
         Reason::Work => measuring(pass, region, region.range_since_ms, relieves).or_else(|| sender_is_busy(pass, one)),
-        Reason::Count => new_stores_first(pass.map, to),
+        Reason::Count => new_stores_first(pass, to),
         Reason::Gather | Reason::Near => None,
     });
     waits.map_or(Ok(()), Err)?;
@@ -254,9 +249,12 @@ fn sender_is_busy(pass: &Pass, one: &Move) -> Option<String> {
     sender.strain.is_strained(pass.now_ms).then(|| format!("{} is near its limit, and sends a replica", sender.id))
 }
 
-/// While replicas move, new stores have yet to get those that they will lead. An old store would only have to pass leaders on.
-fn new_stores_first(map: &RegionMap, to: &StoreView) -> Option<String> {
-    map.stores().find(|store| store.planned.replicas < store.held.replicas)?;
+/// Why no leader goes to `to` yet: while replicas move, new stores have yet to get those that they will lead. An old store would only have
+/// to pass leaders on.
+pub(super) fn new_stores_first(pass: &Pass, to: &StoreView) -> Option<String> {
+    pass.map
+        .stores()
+        .find(|store| store.planned.replicas < store.held.replicas || store.paced_until_ms > pass.now_ms)?;
     let is_new = |store: &&StoreView| store.leaders.is_empty() && 2 * store.replicas.len() < to.replicas.len();
-    map.leading().find(is_new).map(|new| format!("replicas are moving, and {} gets leaders first", new.id))
+    pass.map.leading().find(is_new).map(|new| format!("replicas are moving, and {} gets leaders first", new.id))
 }

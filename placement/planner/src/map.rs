@@ -60,7 +60,7 @@ use parts::Parts;
 pub use region::{Goal, REGION_BYTES_MIN, RegionView};
 use removed::Removed;
 pub use rest::Rest;
-pub use store::{Drain, StoreState, StoreView, Sums};
+pub use store::{StoreState, StoreView, Sums};
 pub use stores::{LOCATION_LABELS_MAX, WEIGHT_MIN};
 pub use teams::{FREE_STORES_MAX, Teams};
 pub use trend::{Forecast, Trend};
@@ -87,7 +87,6 @@ pub struct RegionMap {
     location_labels: Vec<String>,
     preference: Preference,
     teams: Teams,
-    weighing: weights::Weighing,
     ended: Ended,
     removed: Removed,
     parts: Parts,

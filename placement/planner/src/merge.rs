@@ -13,6 +13,7 @@ use braid_proto::id::RegionId;
 use super::load;
 use super::map::{RegionView, StoreView, around};
 use super::plan::Plan;
+use super::replicas::is_movable;
 use super::scheduler::{Findings, Kind, Pass, Proposal};
 
 /// Small regions checked in one pass.
@@ -84,11 +85,7 @@ fn is_mergeable(pass: &Pass, region: &RegionView) -> bool {
     news.bytes <= config.merge_bytes
         && news.keys <= config.merge_keys
         && pass.now_ms.saturating_sub(since_ms) >= config.merge_rest_ms
-        && pass.is_free(region)
-        && region.is_calm()
-        && region.voters_well(pass.map) == region.voters().count()
-        && region.voters().count() == config.replicas
-        && !load::owns(pass.map, config, region)
+        && is_movable(pass, region)
 }
 
 /// Whether two neighbours together stay well below the limits for splits, even if they grow.

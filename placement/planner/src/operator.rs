@@ -116,8 +116,8 @@ pub struct Operator {
     epoch: RegionEpoch,
     /// The version of the range that the step applies to.
     version: u64,
-    /// The size of the region, which determines how long copying it may take.
-    bytes: u64,
+    /// The size of the region when the operator started, which determines how long copying it may take.
+    pub bytes: u64,
     /// Whether the region was frozen when the operator started, by a merge that was ordered earlier.
     was_frozen: bool,
 }
@@ -148,11 +148,6 @@ impl Operator {
         }
     }
 
-    /// The size of the region when the operator started.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// Steps that are not done yet.
     pub fn left(&self) -> &[Step] {
         &self.plan.steps[self.at..]
@@ -166,6 +161,11 @@ impl Operator {
     /// Whether the next step creates this region, by a split.
     pub fn creates(&self, region: RegionId) -> bool {
         matches!(self.left(), [Step::Split { child, .. }, ..] if *child == region)
+    }
+
+    /// Whether all that is left is to merge the region into this one.
+    pub fn only_merges_into(&self, region: RegionId) -> bool {
+        self.left() == [Step::Merge { target: region }]
     }
 
     /// What delays it, for callers that wait for it to end.
@@ -183,15 +183,6 @@ impl Operator {
             Progress::Done | Progress::Failed(_) => {}
         }
         progress
-    }
-
-    /// The region is gone, and `by` has absorbed it. For a merge, that is success.
-    pub fn gone(&mut self, by: Option<RegionId>) -> Progress {
-        match (self.left(), by) {
-            ([Step::Merge { target }], Some(by)) if *target == by => Progress::Done,
-            (_, Some(by)) => Progress::Failed(format!("the region was merged into {by}")),
-            (_, None) => Progress::Failed("the region is gone".to_owned()),
-        }
     }
 
     /// The order cannot be carried out yet, according to its recipient. It is repeated soon.
@@ -317,7 +308,7 @@ impl Operator {
             if !self.is_done(step, region, map) {
                 return;
             }
-            step.change(&mut self.shape);
+            self.shape = self.shape.after(step);
             (self.at, self.step_since_ms, self.copying_ms) = (self.at + 1, now_ms, 0);
             (self.again_ms, self.refusal, self.at_once, self.relief_refused_ms) = (None, None, AT_ONCE_MAX, None);
         }
@@ -337,17 +328,14 @@ impl Operator {
     }
 
     fn is_done(&self, step: &Step, region: &RegionView, map: &RegionMap) -> bool {
-        let after = || {
-            let mut shape = self.shape.clone();
-            step.change(&mut shape);
-            shape
-        };
         match step {
             Step::AddLearner { store, .. } => {
                 let caught_up = region.news.region.peer_on(*store).is_some_and(|peer| region.is_well(map, peer));
-                caught_up && Shape::of(region) == after()
+                caught_up && Shape::of(region) == self.shape.after(step)
             }
-            Step::ChangePeers { .. } | Step::RemovePeer { .. } => !region.news.joint && Shape::of(region) == after(),
+            Step::ChangePeers { .. } | Step::RemovePeer { .. } => {
+                !region.news.joint && Shape::of(region) == self.shape.after(step)
+            }
             Step::TransferLeader { store } => region.leader_store() == *store,
             Step::Split { at, child, .. } => {
                 let region = &region.news.region;
@@ -364,10 +352,8 @@ impl Operator {
 
     /// Whether the peers are those before or after the step, or are just being changed.
     fn is_expected(&self, step: &Step, region: &RegionView) -> bool {
-        let mut after = self.shape.clone();
-        step.change(&mut after);
         let shape = Shape::of(region);
-        region.news.joint || shape == self.shape || shape == after
+        region.news.joint || shape == self.shape || shape == self.shape.after(step)
     }
 
     /// Whether to try to move the leader off a full or slow store. After a refusal the copy has to begin first, so that further refusals

@@ -1,13 +1,13 @@
 //! All operators: at most one per region in progress, within limits, and a bounded history of those that have ended.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
 use braid_proto::admin::TOO_EARLY;
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::RegionId;
 
 use super::Config;
-use super::map::{Goal, RegionMap, RegionView};
+use super::map::{Goal, RegionMap};
 use super::operator::{Operator, OperatorId, Order, Progress};
 use super::plan::{By, Plan, Priority, receivers};
 use super::scheduler::Kind;
@@ -74,8 +74,8 @@ pub struct Operators {
     active: BTreeMap<RegionId, Operator>,
     history: VecDeque<Ended>,
     last_id: u64,
-    /// Ids that the placement group has assigned for this, as ranges: the first id, and the first one after them.
-    ids: VecDeque<(u64, u64)>,
+    /// Ids that the placement group has assigned for this.
+    ids: BTreeSet<u64>,
     tally: Tally,
 }
 
@@ -119,17 +119,13 @@ impl Operators {
 
     /// How many ids to request, so that enough ids above `newest` are in stock.
     pub fn ids_wanted(&self, newest: u64) -> u64 {
-        let above = |(from, to): &(u64, u64)| to.saturating_sub((*from).max(newest + 1));
-        let left: u64 = self.ids.iter().map(above).sum();
+        let left = self.ids.range(newest + 1..).count() as u64;
         if left < IDS_AT_HAND / 2 { IDS_AT_HAND - left } else { 0 }
     }
 
     /// Adds `count` ids from `first` on, which nothing else uses. The answers to two concurrent requests may arrive in either order.
     pub fn feed_ids(&mut self, first: u64, count: u64) {
-        if count > 0 {
-            let place = self.ids.partition_point(|(from, _)| *from < first);
-            self.ids.insert(place, (first, first + count));
-        }
+        self.ids.extend(first..first + count);
     }
 
     /// Describes the operator that already works on a region, if there is one, so that an administrator can decide what to do about it.
@@ -190,34 +186,31 @@ impl Operators {
         now_ms: u64,
     ) -> Result<OperatorId, String> {
         self.may_start(&plan, map, config, now_ms)?;
-        let present = self.active.contains_key(&plan.region);
         let region = map.region(plan.region).ok_or_else(|| format!("there is no region {}", plan.region))?;
         plan.hand_over_directly(region, map);
         let peers = region.peers().len();
         let needed: u64 = plan.steps.iter().map(|step| step.ids_needed(peers)).sum();
-        if needed > 0 {
-            self.drop_ids_up_to(map.newest_id());
-        }
-        if needed > self.ids_left() {
+        self.ids = self.ids.split_off(&(map.newest_id() + 1));
+        if needed > self.ids.len() as u64 {
             return Err(format!("ids for new peers are still being fetched; {TOO_EARLY}"));
         }
-        let ids = &mut self.ids;
-        plan.steps.iter_mut().for_each(|step| step.name(peers, &mut || take_id(ids)));
+        let mut next_id = || self.ids.pop_first().expect("enough ids are left");
+        plan.steps.iter_mut().for_each(|step| step.name(peers, &mut next_id));
         self.last_id += 1;
         let id = OperatorId(self.last_id);
         let (goal, with) = (plan.goal.clone(), plan.with);
-        let bytes = region.news.bytes;
-        let copied_to: Vec<StoreId> = plan.receivers().collect();
+        let copy_ms = region.news.bytes.saturating_mul(1_000).checked_div(config.move_bytes_per_second);
         let operator = Operator::new(id, plan, region, now_ms);
         let region = operator.plan.region;
-        if present {
-            let why = format!("{id} is more urgent and took its place");
-            self.end(region, OperatorOutcome::Replaced(why), map, config, now_ms);
+        let replaced = OperatorOutcome::Replaced(format!("{id} is more urgent and took its place"));
+        self.end(region, replaced, map, config, now_ms);
+        if let Some(copy_ms) = copy_ms {
+            for receiver in operator.plan.receivers() {
+                let store = map.store_mut(receiver);
+                store.paced_until_ms = store.paced_until_ms.max(now_ms) + copy_ms;
+            }
         }
         self.active.insert(region, operator);
-        for store in copied_to {
-            map.pace(store, bytes, config.move_bytes_per_second, now_ms);
-        }
         map.set_goal(region, Some(goal));
         if let Some(target) = with {
             hold(map, target);
@@ -229,88 +222,50 @@ impl Operators {
     /// Advances a region's operator. Call this when the region has been reported.
     pub fn drive(&mut self, region: RegionId, map: &mut RegionMap, config: &Config, now_ms: u64) -> Option<Order> {
         let operator = self.active.get_mut(&region)?;
-        let copies = (receivers(operator.left()).count(), operator.sender);
-        let progress = match map.region(region) {
-            Some(known) => operator.step(known, map, config, now_ms),
-            None => operator.gone(None),
+        let outcome = match map.region(region).map(|known| operator.step(known, map, config, now_ms)) {
+            Some(Progress::Wait(_)) => return None,
+            Some(Progress::Order(order)) => return Some(*order),
+            Some(Progress::Done) => OperatorOutcome::Done,
+            Some(Progress::Failed(why)) => OperatorOutcome::Failed(why),
+            None => OperatorOutcome::Failed("the region is gone".to_owned()),
         };
-        if copies != (receivers(operator.left()).count(), operator.sender) {
-            self.count_copies(map);
-        }
-        match progress {
-            Progress::Wait(_) => None,
-            Progress::Order(order) => Some(*order),
-            Progress::Done => self.end(region, OperatorOutcome::Done, map, config, now_ms),
-            Progress::Failed(why) => self.end(region, OperatorOutcome::Failed(why), map, config, now_ms),
-        }
+        self.end(region, outcome, map, config, now_ms);
+        None
     }
 
-    /// Advances all operators. Call this regularly, for timeouts and for orders that had no effect.
+    /// Advances all operators, and counts their copies by the latest reports. Call this regularly, for timeouts and for orders that had no
+    /// effect.
     pub fn drive_all(&mut self, map: &mut RegionMap, config: &Config, now_ms: u64) -> Vec<Order> {
         let regions: Vec<RegionId> = self.active.keys().copied().collect();
-        regions.into_iter().filter_map(|region| self.drive(region, map, config, now_ms)).collect()
+        let orders = regions.into_iter().filter_map(|region| self.drive(region, map, config, now_ms)).collect();
+        self.count_copies(map);
+        orders
     }
 
-    /// A region is gone: it was merged into `by`.
+    /// A region is gone: it was merged into `by`. If that was its operator's last step, this is success.
     pub fn gone(&mut self, region: RegionId, by: RegionId, map: &mut RegionMap, config: &Config, now_ms: u64) {
-        let Some(operator) = self.active.get_mut(&region) else { return };
-        let outcome = match operator.gone(Some(by)) {
-            Progress::Failed(why) => OperatorOutcome::Failed(why),
-            _ => OperatorOutcome::Done,
+        let outcome = match self.on(region).is_some_and(|operator| operator.only_merges_into(by)) {
+            true => OperatorOutcome::Done,
+            false => OperatorOutcome::Failed(format!("the region was merged into {by}")),
         };
         self.end(region, outcome, map, config, now_ms);
     }
 
-    /// A store has refused an order for good.
-    pub fn refused(&mut self, id: OperatorId, why: &str, map: &mut RegionMap, config: &Config, now_ms: u64) {
-        let region = self.active.values().find(|operator| operator.id == id).map(|operator| operator.plan.region);
-        if let Some(region) = region {
-            self.end(region, OperatorOutcome::Failed(why.to_owned()), map, config, now_ms);
-        }
+    /// The operator that has given an order, if it is still in progress.
+    pub(super) fn author(&mut self, order: &Order) -> Option<&mut Operator> {
+        self.active.get_mut(&order.region.region_id()).filter(|operator| operator.id == order.operator)
     }
 
-    /// An order was refused, with news that changes it.
-    pub fn again(&mut self, id: OperatorId, why: &str, config: &Config, now_ms: u64) {
-        if let Some(operator) = self.active.values_mut().find(|operator| operator.id == id) {
-            operator.again(why, config, now_ms);
-        }
-    }
-
-    /// Whether an operator wants to ask a store again that has not taken over leadership.
-    pub fn insists(&self, id: OperatorId, now_ms: u64) -> bool {
-        self.under_way(id).is_some_and(|operator| operator.insists(now_ms))
-    }
-
-    /// No store has taken over from the full or slow leader of an operator's region.
-    pub fn skip_relief(&mut self, id: OperatorId, why: &str, config: &Config, now_ms: u64) {
-        if let Some(operator) = self.active.values_mut().find(|operator| operator.id == id) {
-            operator.skip_relief(why, config, now_ms);
-        }
-    }
-
-    /// An order cannot be carried out yet.
-    pub fn not_yet(&mut self, id: OperatorId, why: &str, config: &Config, now_ms: u64) {
-        if let Some(operator) = self.active.values_mut().find(|operator| operator.id == id) {
-            operator.not_yet(why, config, now_ms);
-        }
-    }
-
-    /// Cancels a region's operator at its current step. Returns whether there was one.
-    pub fn cancel(&mut self, region: RegionId, why: &str, map: &mut RegionMap, config: &Config, now_ms: u64) -> bool {
-        let there = self.active.contains_key(&region);
-        self.end(region, OperatorOutcome::Cancelled(why.to_owned()), map, config, now_ms);
-        there
-    }
-
-    fn end(
+    /// Ends a region's operator at its current step. Returns whether there was one.
+    pub fn end(
         &mut self,
         region: RegionId,
         outcome: OperatorOutcome,
         map: &mut RegionMap,
         config: &Config,
         now_ms: u64,
-    ) -> Option<Order> {
-        let operator = self.active.remove(&region)?;
+    ) -> bool {
+        let Some(operator) = self.active.remove(&region) else { return false };
         map.set_goal(region, None);
         if let Some(target) = operator.plan.with {
             map.set_goal(target, None);
@@ -335,48 +290,27 @@ impl Operators {
         }
         self.history.push_back(Ended { operator, outcome, at_ms: now_ms });
         self.count_copies(map);
-        None
+        true
     }
 
-    fn drop_ids_up_to(&mut self, id: u64) {
-        while let Some((from, to)) = self.ids.front_mut() {
-            if *to > id + 1 {
-                *from = (*from).max(id + 1);
-                return;
-            }
-            self.ids.pop_front();
-        }
-    }
-
-    fn ids_left(&self) -> u64 {
-        self.ids.iter().map(|(from, to)| to - from).sum()
-    }
-
-    /// Tells the stores in the map which copies of data they still have to make, and which moves they take part in.
+    /// Tells the stores in the map which moves they take part in, and which copies of data they still have to make.
     fn count_copies(&self, map: &mut RegionMap) {
-        let mut copies: BTreeMap<StoreId, (usize, usize, u64)> = BTreeMap::new();
-        let mut moves: BTreeMap<StoreId, Vec<_>> = BTreeMap::new();
-        for operator in self.active.values() {
-            let region = map.region(operator.plan.region);
-            if region.is_some_and(RegionView::has_no_data) {
-                continue;
-            }
-            let receiving: Vec<StoreId> = receivers(operator.left()).collect();
-            if !receiving.is_empty() {
-                copies.entry(operator.sender).or_default().1 += 1;
-            }
-            for (store, part) in operator.plan.parts(operator.sender) {
-                moves.entry(store).or_default().push((part, operator.plan.priority));
-            }
-            for store in receiving {
-                let (count, _, bytes) = copies.entry(store).or_default();
-                *count += 1;
-                *bytes += region.map_or(0, |region| region.news.bytes);
-            }
-        }
-        map.set_copies(&copies);
         for store in map.stores_mut() {
-            store.moves = moves.remove(&store.id).unwrap_or_default();
+            (store.receiving, store.sending, store.receiving_bytes) = (0, 0, 0);
+            store.moves.clear();
+        }
+        for operator in self.active.values() {
+            for (id, part) in operator.plan.parts(operator.sender) {
+                map.store_mut(id).moves.push((part, operator.plan.priority));
+            }
+            let region = map.region(operator.plan.region).filter(|region| !region.has_no_data(map));
+            let Some(bytes) = region.map(|region| region.news.bytes) else { continue };
+            map.store_mut(operator.sender).sending += usize::from(receivers(operator.left()).next().is_some());
+            for id in receivers(operator.left()) {
+                let store = map.store_mut(id);
+                store.receiving += 1;
+                store.receiving_bytes += bytes;
+            }
         }
     }
 }
@@ -385,16 +319,4 @@ impl Operators {
 fn hold(map: &mut RegionMap, region: RegionId) {
     let goal = map.region(region).map(|known| Goal { stores: known.stores().collect(), leader: None });
     map.set_goal(region, goal);
-}
-
-/// # Panics
-/// If no id is left; callers check that first.
-fn take_id(ids: &mut VecDeque<(u64, u64)>) -> u64 {
-    let (from, to) = ids.front_mut().expect("the caller has checked that enough ids are left");
-    let id = *from;
-    *from += 1;
-    if from == to {
-        ids.pop_front();
-    }
-    id
 }

@@ -179,8 +179,8 @@ impl Plan {
         if self.steps.iter().any(|step| matches!(step, Step::ChangePeers { .. })) {
             config.namesakes.may_vote(region, &self.goal.stores)?;
         }
-        if !self.receivers().any(|_| true) || region.has_no_data() {
-            return Ok(());
+        if !self.receivers().any(|_| true) || region.has_no_data(map) {
+            return self.has_places(region.leader_store(), map, config);
         }
         let urgent = self.priority >= Priority::Repair;
         if !urgent && !region.can_send(map, region.news.bytes) {

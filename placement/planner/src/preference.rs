@@ -21,17 +21,11 @@ const VNODES_MAX: f64 = 4_096.0;
 const POINTS_MAX: usize = 8_192;
 
 /// The ring, and the orders that follow from it.
-#[derive(Clone, Default)]
+#[derive(Debug, Default)]
 pub struct Preference {
     stores: Vec<(u64, usize)>,
     /// The ends of the stores' arcs on the ring, in order.
     arcs: OnceLock<Vec<(u64, StoreId)>>,
-}
-
-impl std::fmt::Debug for Preference {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Preference").field("stores", &self.stores).finish_non_exhaustive()
-    }
 }
 
 impl Preference {

@@ -2,7 +2,7 @@
 
 use super::map::RegionMap;
 use super::scheduler::{Kind, Pass, Proposal};
-use super::{Config, drain, full, labels, load, merge, repair, replicas, room, scatter, slow, split, teams, zones};
+use super::{Config, drain, evict, labels, load, merge, repair, replicas, room, scatter, split, teams};
 
 impl Kind {
     /// Plans that could start now, or why there are none. The result depends only on the arguments.
@@ -12,9 +12,7 @@ impl Kind {
             Self::Repair => repair::propose(&pass),
             Self::Labels => labels::propose(&pass),
             Self::Drain => drain::propose(&pass),
-            Self::Slow => slow::propose(&pass),
-            Self::Full => full::propose(&pass),
-            Self::Zones => zones::propose(&pass),
+            Self::Slow | Self::Full | Self::Zones => evict::propose(&pass),
             Self::Split => split::propose(&pass),
             Self::Room => room::propose(&pass),
             Self::Scatter => scatter::propose(&pass),

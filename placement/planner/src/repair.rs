@@ -16,10 +16,8 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use super::choose;
 use super::map::{RegionView, StoreState, StoreView, around};
 use super::plan::Plan;
-use super::scheduler::{Findings, Pass, Proposal};
+use super::scheduler::{Findings, LOOKED_AT_MAX, Pass, Proposal};
 
-/// Regions of each kind checked in one pass.
-const LOOKED_AT_MAX: usize = 128;
 /// A replica that has lagged for less than this many milliseconds is not removed because of that: after a change of leader, all replicas
 /// seem to lag for a moment, except for one that has just died.
 const LAGS_MS: u64 = 10_000;
@@ -247,13 +245,6 @@ fn towards(region: &RegionView, stores: &[StoreId], why: String) -> Result<(Plan
     Ok((plan, why))
 }
 
-/// Whether the replica on a store does not respond, or has lagged for long.
-fn is_ill_for_long(pass: &Pass, region: &RegionView, store: StoreId) -> bool {
-    let Some(peer) = region.news.region.peer_on(store).map(|peer| PeerId(peer.id)) else { return true };
-    let lags = |(id, since): &(PeerId, u64)| *id == peer && pass.now_ms.saturating_sub(*since) > LAGS_MS;
-    region.news.down.contains(&peer) || region.lagging_since.iter().any(lags)
-}
-
 /// The voter that can best be spared. The criteria, in this order: it is unhealthy, its store may disappear again, its store is being
 /// drained, it is close to other voters, it has not caught up, it does not lead, its store is full.
 fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId]) -> StoreId {
@@ -261,9 +252,11 @@ fn surplus(pass: &Pass, region: &RegionView, voters: &[StoreId]) -> StoreId {
     let missed = |id: &&StoreId| {
         let rest: Vec<StoreId> = voters.iter().filter(|other| other != id).copied().collect();
         let store = map.store(**id);
-        let well = store.is_some_and(StoreView::is_up) && !is_ill_for_long(pass, region, **id);
+        let keeps_up =
+            region.news.region.peer_on(**id).is_some_and(|peer| !region.is_behind(peer, LAGS_MS, pass.now_ms));
+        let well = store.is_some_and(StoreView::is_up) && keeps_up;
         let lasts = !pass.config.namesakes.stand_ins.contains_key(id);
-        let stays = store.is_some_and(|store| store.draining.is_none());
+        let stays = store.is_some_and(|store| !store.draining);
         let caught_up = region.can_lead(map, **id);
         let emptier = store.map_or(u64::MAX, |store| u64::MAX - store.fill() as u64);
         let leads = region.leader_store() == **id;

@@ -1,17 +1,17 @@
 //! Balance of bytes: moves replicas from full stores to empty ones, by data weight, until the stores differ by less than the tolerance.
 //!
 //! A replica moves only if afterwards the source is still at least as full as the target. So every move reduces the sum of squares over all
-//! stores, and balancing comes to an end. Of the regions that could move, those that prefer the target by the ring go first, and followers
-//! go before leaders. Hot regions are left to the hot scheduler, so that the two do not move the same region back and forth. No
-//! replica moves to a slow store. A large cluster finds its moves in another way (`between_teams`).
+//! stores, and balancing comes to an end. A store that lacks leaders gets leaders with their replicas, and any other gets followers. Of
+//! these, regions that prefer it by the ring go first. Hot regions are left to the hot scheduler, so that the two do not move the same
+//! region back and forth. No replica moves to a slow store. A large cluster finds its moves in another way (`between_teams`).
 
 use std::collections::BTreeMap;
 
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::StoreId;
 
 use super::map::{RegionView, StoreView, around};
-use super::plan::Plan;
-use super::scheduler::{Pass, Proposal};
+use super::scheduler::{Found, Pass, Proposal, first_ready};
+use super::teams::Shift;
 use super::{choose, load};
 
 mod between_teams;
@@ -27,66 +27,62 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let (map, config) = (pass.map, pass.config);
     let mut stores: Vec<&StoreView> = map.in_service().collect();
     stores.sort_by(|a, b| b.fill().total_cmp(&a.fill()).then(a.id.cmp(&b.id)));
-    let ([full, ..], [.., empty]) = (&stores[..], &stores[..]) else {
-        return Proposal::nothing("no store is in service");
-    };
-    if full.id == empty.id {
-        return Proposal::nothing("there is only one store in service");
-    }
+    let [full, .., empty] = stores[..] else { return Proposal::nothing("fewer than two stores are in service") };
     let mean = choose::mean_fill(map);
     let (tolerated, apart) = (config.balance_tolerance * mean, full.fill() - empty.fill());
     let differ = differ("bytes", full.id, empty.id, apart, mean, config.balance_tolerance);
     if apart <= tolerated {
         return Proposal::nothing(differ);
     }
-    if map.teams().exist() {
-        let planned = between_teams::plan(pass, &stores, tolerated);
-        return match planned.map_err(|waits| waits.or_else(|| passing(pass, &stores, tolerated))) {
-            Ok(plan) => Proposal::one(plan),
-            Err(Some(why)) => Proposal::waits(format!("{differ}; waits: {why}")),
-            Err(None) => {
-                Proposal::stays(format!("{differ}, and no move that labels, space and teams allow changes that"))
-            }
-        };
-    }
-    let mut waits = None;
-    for source in stores.iter().take(SOURCES_MAX) {
-        let below = stores.iter().rev().filter(|target| source.fill() - target.fill() > tolerated);
-        let looked_at: Vec<&RegionView> = movable(pass, source).collect();
-        for target in below.take(TARGETS_MAX) {
-            let Some(region) = best(pass, &looked_at, source, target) else { continue };
-            let leader =
-                (region.leader_store() == source.id).then(|| next_leader(pass, region, source, target)).flatten();
-            let Some(plan) = Plan::replace(region, source.id, target.id, leader) else { continue };
-            let why = format!("{} is {} fuller than {}", source.id, percent(source, target, mean), target.id);
-            match pass.ready(plan, why) {
-                Ok(plan) => return Proposal::one(plan),
-                Err(why) => _ = waits.get_or_insert(why),
-            }
+    let found = match map.teams().exist() {
+        true => between_teams::plan(pass, &stores, tolerated),
+        false => first_ready(sources(&stores, tolerated).flat_map(|(source, targets)| {
+            let regions: Vec<&RegionView> = movable(pass, source).collect();
+            targets.into_iter().filter_map(move |target| plan(pass, &regions, source, target))
+        })),
+    };
+    match found.or_else(|| passing(pass, &stores, tolerated).map(Err)) {
+        Some(Ok(plan)) => Proposal::one(plan),
+        Some(Err(why)) => Proposal::waits(format!("{differ}; waits: {why}")),
+        None if map.teams().exist() => {
+            Proposal::stays(format!("{differ}, and no move that labels, space and teams allow changes that"))
         }
-    }
-    let waits = waits.or_else(|| passing(pass, &stores, tolerated));
-    match waits {
-        Some(why) => Proposal::waits(format!("{differ}; waits: {why}")),
         None => Proposal::stays(format!("{differ}, and no move can change that: {}", stays(pass, full, empty))),
     }
 }
 
-/// Who leads a region whose leader's replica moves: the store that gets the replica, unless it has its share of leaders.
-fn next_leader(pass: &Pass, region: &RegionView, source: &StoreView, target: &StoreView) -> Option<StoreId> {
-    let mean = choose::mean_over(pass.map.leading(), |store| store.planned.leaders);
-    if target.may_lead() && target.led() < mean {
-        return Some(target.id);
+/// The fullest stores, each with the emptiest ones that hold clearly less. `stores`: from the fullest on.
+fn sources<'a>(stores: &[&'a StoreView], tolerated: f64) -> impl Iterator<Item = (&'a StoreView, Vec<&'a StoreView>)> {
+    stores.iter().take(SOURCES_MAX).map(move |&source| {
+        let below = stores.iter().rev().filter(|target| source.fill() - target.fill() > tolerated);
+        (source, below.take(TARGETS_MAX).copied().collect())
+    })
+}
+
+/// The move of the best of these regions from one store to another.
+fn plan<'a>(pass: &Pass<'a>, regions: &[&'a RegionView], source: &StoreView, target: &StoreView) -> Found {
+    let (map, mean) = (pass.map, choose::mean_led(pass.map));
+    let lacks_leaders = target.may_lead() && target.led() < mean && load::new_stores_first(pass, target).is_none();
+    let passes_leader = lacks_leaders && source.led() > mean;
+    let leads = |region: &RegionView| region.leader_store() == source.id;
+    let fitting = regions.iter().copied().filter(|region| bar(pass, region, source, target).is_none());
+    let region = fitting.max_by_key(|region| {
+        let rank = |store| map.preference().rank(region.id(), store) as i64;
+        (leads(region) == passes_leader, rank(source.id) - rank(target.id), region.news.bytes)
+    })?;
+    if leads(region) && !passes_leader && pass.config.replicas > 1 && !source.replicas.is_disjoint(&map.index().moving)
+    {
+        return Some(Err(format!("{} keeps its leaders until its other moves have ended", source.id)));
     }
-    choose::least_leader(pass.map, region.voters_after(source.id, target.id).into_iter())
+    let percent = (source.fill() - target.fill()) / choose::mean_fill(map) * 100.0;
+    let why = format!("{} is {percent:.0} % fuller than {}", source.id, target.id);
+    Some(Shift::new(pass, region, region.voters_after(source.id, target.id))?.plan(pass, why))
 }
 
 /// The temporary reason, if there is one, why a region that would make the stores more even does not move now.
 fn passing(pass: &Pass, stores: &[&StoreView], tolerated: f64) -> Option<String> {
-    for source in stores.iter().take(SOURCES_MAX) {
-        let below = stores.iter().rev().filter(|target| source.fill() - target.fill() > tolerated);
-        let below: Vec<&&StoreView> = below.take(TARGETS_MAX).collect();
-        for region in around(&source.replicas, pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| pass.map.region(id)) {
+    for (source, below) in sources(stores, tolerated) {
+        for region in pass.sample(&source.replicas).take(LOOKED_AT_MAX) {
             let held = pass.held(region).or_else(|| region.ailment(pass.map, pass.config.replicas));
             for target in &below {
                 match (bar(pass, region, source, target), &held) {
@@ -103,7 +99,7 @@ fn passing(pass: &Pass, stores: &[&StoreView], tolerated: f64) -> Option<String>
 /// Why no region moves from the fullest store to the emptiest one.
 fn stays(pass: &Pass, full: &StoreView, empty: &StoreView) -> String {
     let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
-    for region in around(&full.replicas, pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| pass.map.region(id)) {
+    for region in pass.sample(&full.replicas).take(LOOKED_AT_MAX) {
         let reason = match bar(pass, region, full, empty) {
             Some(Bar::Held) => format!("with a replica on {} already", empty.id),
             Some(Bar::Large) => "too large to make it less".to_owned(),
@@ -158,33 +154,18 @@ pub(super) fn differ(what: &str, more: StoreId, less: StoreId, apart: f64, mean:
     )
 }
 
-/// How much more one store holds than another, as a percentage of the mean.
-fn percent(more: &StoreView, less: &StoreView, mean: f64) -> String {
-    format!("{:.0} %", (more.fill() - less.fill()) / mean * 100.0)
-}
-
 /// Regions with a voter on `source` that may move.
 fn movable<'a>(pass: &Pass<'a>, source: &'a StoreView) -> impl Iterator<Item = &'a RegionView> {
     let pass = *pass;
-    let regions = around(&source.replicas, pass.seed()).filter_map(move |id: RegionId| pass.map.region(id));
-    let movable = regions.filter(move |region| {
-        pass.is_free(region)
-            && region.is_calm()
-            && region.voters().count() == pass.config.replicas
-            && region.voters_well(pass.map) == pass.config.replicas
-            && !load::owns(pass.map, pass.config, region)
-    });
-    movable.take(LOOKED_AT_MAX)
+    let regions = around(&source.replicas, pass.seed()).filter_map(move |id| pass.map.region(id));
+    regions.filter(move |region| is_movable(&pass, region)).take(LOOKED_AT_MAX)
 }
 
-fn best<'a>(pass: &Pass, regions: &[&'a RegionView], source: &StoreView, target: &StoreView) -> Option<&'a RegionView> {
-    let fits = |region: &&&RegionView| bar(pass, region, source, target).is_none();
-    let liking = |region: &&&RegionView| {
-        let rank = |store| pass.map.preference().rank(region.id(), store) as i64;
-        let follower = region.leader_store() != source.id;
-        (rank(source.id) - rank(target.id), follower, region.news.bytes)
-    };
-    regions.iter().filter(fits).max_by_key(liking).copied()
+/// Whether a region is free, needs no repair, and is not placed by its work.
+pub(super) fn is_movable(pass: &Pass, region: &RegionView) -> bool {
+    pass.is_free(region)
+        && region.ailment(pass.map, pass.config.replicas).is_none()
+        && !load::owns(pass.map, pass.config, region)
 }
 
 /// Whether a move would bring the region's replicas closer together.

@@ -12,10 +12,10 @@
 
 use std::cmp::Reverse;
 
-use super::map::{REGION_BYTES_MIN, RegionView, StoreView, around};
+use super::map::{REGION_BYTES_MIN, RegionMap, RegionView, StoreView, around};
 use super::plan::Plan;
 use super::replicas::crowds;
-use super::scheduler::{Pass, Proposal};
+use super::scheduler::{Found, Pass, Proposal, first_ready};
 use super::step::SplitAt;
 use super::{Config, choose};
 
@@ -32,8 +32,18 @@ const TRIED_MAX: usize = 16;
 /// A pass tries this many of the stores that are shortest, and as many others in turn. Each is compared with all stores.
 const SOURCES_MAX: usize = 6;
 
+/// Evaluates the space that the stores have last reported. Call it once per tick.
+pub(super) fn judge(map: &mut RegionMap, config: &Config, now_ms: u64) {
+    for store in map.stores_mut() {
+        if store.capacity_bytes > 0 {
+            store.trend.sample(store.available_bytes, now_ms);
+        }
+        store.set_limit(limit(store, config, now_ms));
+    }
+}
+
 /// How many bytes of replicas a store may keep; `None` if it is not short of space.
-pub(super) fn limit(store: &StoreView, config: &Config, now_ms: u64) -> Option<u64> {
+fn limit(store: &StoreView, config: &Config, now_ms: u64) -> Option<u64> {
     let reserve = (store.capacity_bytes as f64 * config.space_reserve) as u64;
     let lacks = reserve.saturating_sub(store.available_bytes);
     let is_reclaiming = store.replica_left_ms.is_some_and(|left_ms| now_ms < left_ms + RECLAIM_MS);
@@ -89,21 +99,16 @@ fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
     let mut regions: Vec<&RegionView> = regions.take(LOOKED_AT_MAX).collect();
     // The smallest region that is enough, or else the largest.
     regions.sort_by_key(|region| (region.news.bytes < excess, region.news.bytes.abs_diff(excess)));
-    let mut waits = None;
-    for region in regions.iter().filter(|region| region.can_send(pass.map, region.news.bytes)) {
+    let moves = regions.iter().filter(|region| region.can_send(pass.map, region.news.bytes)).flat_map(|&region| {
         let mut taking: Vec<&StoreView> = targets.taking(region, region.news.bytes).collect();
         taking.sort_by_cached_key(|to| {
             (is_last_resort(to, pass.config), !pass.map.teams().keeps(region, source.id, to.id))
         });
-        for target in taking.into_iter().take(TRIED_MAX) {
-            let Some(plan) = Plan::replace(region, source.id, target.id, None) else { continue };
-            match ready(pass, region, plan, format!("{} is short of space", source.id)) {
-                Ok(plan) => return Proposal::one(plan),
-                Err(why) => _ = waits.get_or_insert(why),
-            }
-        }
-    }
-    match waits.map(Err).or_else(|| split(&targets, &regions)) {
+        let plans =
+            taking.into_iter().take(TRIED_MAX).filter_map(move |to| Plan::replace(region, source.id, to.id, None));
+        plans.map(move |plan| ready(pass, region, plan, format!("{} is short of space", source.id)))
+    });
+    match first_ready(moves).or_else(|| split(&targets, &regions)) {
         Some(Ok(plan)) => Proposal::one(plan),
         Some(Err(why)) => Proposal::waits(format!("and waits: {why}")),
         None => Proposal::stays(format!("and nothing can move, because {}", targets.why_none(&regions))),
@@ -111,7 +116,7 @@ fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
 }
 
 /// Plans to split the smallest region of which a piece could move; `None` if there is no such region.
-fn split(targets: &Targets, regions: &[&RegionView]) -> Option<Result<Plan, String>> {
+fn split(targets: &Targets, regions: &[&RegionView]) -> Found {
     let pass = &targets.pass;
     let helps = |region: &&&RegionView| {
         let piece = region.news.bytes / PIECE_PARTS;

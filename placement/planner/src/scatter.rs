@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(goals(&map), [5].repeat(map.wishes.len()), "no region goes back to three replicas");
         assert!(!map.wishes.is_empty());
         // With a single replica, one store is enough to plan what is left.
-        (2..=5).for_each(|id| map.set_state(StoreId(id), StoreState::Removed));
+        (2..=5).for_each(|id| map.store_mut(StoreId(id)).state = StoreState::Removed);
         tidy(&mut map, &config(5));
         map.wishes.open.push_back(RegionId(1));
         tidy(&mut map, &config(1));

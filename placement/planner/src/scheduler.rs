@@ -1,10 +1,16 @@
 //! The schedulers. Each checks the cluster and proposes plans, or says why it does nothing.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
+use braid_proto::id::RegionId;
+
 use super::Config;
-use super::map::{RegionMap, RegionView};
+use super::map::{RegionMap, RegionView, around};
 use super::plan::{By, Plan, Priority};
+
+/// Regions of a set that one pass checks, unless its scheduler has a reason for another number.
+pub(super) const LOOKED_AT_MAX: usize = 128;
 
 /// The schedulers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -161,10 +167,15 @@ pub(super) struct Pass<'a> {
     pub kind: Kind,
 }
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
     /// Differs in each round, so that other regions are checked than the last time.
     pub fn seed(&self) -> u64 {
         crate::ring::spread(self.now_ms ^ self.kind as u64)
+    }
+
+    /// Some of these regions, and others in the next round.
+    pub fn sample(self, ids: &'a BTreeSet<RegionId>) -> impl Iterator<Item = &'a RegionView> {
+        around(ids, self.seed()).take(LOOKED_AT_MAX).filter_map(move |id| self.map.region(id))
     }
 
     /// Whether this scheduler may start an operator on a region.
@@ -183,6 +194,14 @@ impl Pass<'_> {
         plan.may_start(self.map, self.config, self.now_ms)?;
         Ok(plan)
     }
+}
+
+/// A plan, or why it has to wait; `None` if there is nothing to do.
+pub(super) type Found = Option<Result<Plan, String>>;
+
+/// The first plan that can start, or else what the first one waits for.
+pub(super) fn first_ready(mut plans: impl Iterator<Item = Result<Plan, String>>) -> Found {
+    plans.next().map(|first| first.or_else(|why| plans.find_map(Result::ok).ok_or(why)))
 }
 
 /// Collects plans of a pass, and the first reason why something could not be done.

@@ -318,9 +318,7 @@ mod number {
         value.to_string()
     }
 
-    pub fn show(value: impl Display) -> String {
-        print(value)
-    }
+    pub use print as show;
 
     pub fn parse<T: FromStr + PartialOrd>(text: &str) -> Result<T, String> {
         // `NaN` can be parsed, but not compared, not even with itself.
@@ -352,9 +350,7 @@ mod seconds {
         (value_ms as f64 / 1_000.0).to_string()
     }
 
-    pub fn show(value_ms: u64) -> String {
-        print(value_ms)
-    }
+    pub use print as show;
 
     pub fn parse(text: &str) -> Result<u64, String> {
         let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..=SECONDS_MAX).contains(seconds));

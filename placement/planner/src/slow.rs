@@ -1,4 +1,4 @@
-//! Moves leaders off stores that are much slower than the others, until those stores have recovered.
+//! Which stores are much slower than the others. `evict` moves their leaders away until they have recovered.
 //!
 //! 1. Every store reports how long its own work takes: a synced write of its log, the delay until its raft thread wakes up, the responses
 //!    of other stores. It is slow if one of these reaches a limit and is a multiple of the median. If all stores are equally slow, none
@@ -21,9 +21,7 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::StorePace;
 
 pub use super::condition::{Measure, Slowness};
-use super::leaders;
-use super::map::{RegionMap, StoreState, StoreView};
-use super::scheduler::{Findings, Pass, Proposal};
+use super::map::{RegionMap, StoreState};
 
 /// From this multiple of the median on, a store is much slower.
 const FACTOR: u32 = 5;
@@ -69,7 +67,7 @@ impl Slowness {
     }
 
     /// Describes what takes how long.
-    fn figure(self) -> String {
+    pub(super) fn figure(self) -> String {
         let what = match self.measure {
             Measure::Disk => "a synced write of its log takes",
             Measure::Processor => "its raft thread wakes up late, by",
@@ -201,27 +199,6 @@ fn without_queueing(pace: StorePace) -> StorePace {
 fn median(mut of: Vec<u32>) -> u32 {
     of.sort_unstable();
     of.get(of.len().saturating_sub(1) / 2).copied().unwrap_or(0)
-}
-
-pub(super) fn propose(pass: &Pass) -> Proposal {
-    let mut found = Findings::default();
-    let slow: Vec<(&StoreView, Slowness)> = pass.map.stores().filter_map(|store| Some((store, store.slow?))).collect();
-    if slow.is_empty() {
-        return Proposal::nothing("no store is much slower than the others");
-    }
-    for (store, slowness) in &slow {
-        // One at a time, so that the next choice takes this transfer into account.
-        if leaders::evict(pass, store, &format!("{} is slow: {}", store.id, slowness.figure()), 1, &mut found) {
-            break;
-        }
-    }
-    found.proposal("region", || {
-        let texts = slow.iter().map(|(store, slowness)| match store.leaders.len() {
-            0 => format!("{} is slow: {}", store.title(), slowness.figure()),
-            led => format!("{} is slow and still leads {led} regions: {}", store.title(), slowness.figure()),
-        });
-        texts.collect::<Vec<_>>().join("; ")
-    })
 }
 
 #[cfg(test)]

@@ -112,24 +112,6 @@ impl Step {
     pub fn demotes(&self, store: StoreId) -> bool {
         matches!(self, Self::ChangePeers { demote, .. } if demote.contains(&store))
     }
-
-    /// Changes the peers before this step to those after it.
-    pub fn change(&self, peers: &mut Shape) {
-        match self {
-            Self::AddLearner { store, peer } => {
-                peers.0.push(Peer::learner(peer.0, store.0));
-                peers.0.sort_unstable_by_key(|peer| peer.id);
-            }
-            Self::ChangePeers { promote, demote } => {
-                for peer in &mut peers.0 {
-                    let store = StoreId(peer.store_id);
-                    peer.learner = (peer.learner && !promote.contains(&store)) || demote.contains(&store);
-                }
-            }
-            Self::RemovePeer { store } => peers.0.retain(|peer| peer.store_id != store.0),
-            Self::TransferLeader { .. } | Self::Split { .. } | Self::Merge { .. } => {}
-        }
-    }
 }
 
 /// A region's peers, in an order that does not depend on the source of the list.
@@ -141,6 +123,26 @@ impl Shape {
     pub fn of(region: &RegionView) -> Self {
         let mut peers = region.peers().to_vec();
         peers.sort_unstable_by_key(|peer| peer.id);
+        Self(peers)
+    }
+
+    /// These peers after a step.
+    pub fn after(&self, step: &Step) -> Self {
+        let mut peers = self.0.clone();
+        match step {
+            Step::AddLearner { store, peer } => {
+                peers.push(Peer::learner(peer.0, store.0));
+                peers.sort_unstable_by_key(|peer| peer.id);
+            }
+            Step::ChangePeers { promote, demote } => {
+                for peer in &mut peers {
+                    let store = StoreId(peer.store_id);
+                    peer.learner = (peer.learner && !promote.contains(&store)) || demote.contains(&store);
+                }
+            }
+            Step::RemovePeer { store } => peers.retain(|peer| peer.store_id != store.0),
+            Step::TransferLeader { .. } | Step::Split { .. } | Step::Merge { .. } => {}
+        }
         Self(peers)
     }
 }

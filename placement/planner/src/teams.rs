@@ -8,7 +8,7 @@ use braid_proto::id::StoreId;
 
 use super::map::{FREE_STORES_MAX, RegionView, StoreView, around};
 use super::plan::Plan;
-use super::scheduler::{Pass, Proposal};
+use super::scheduler::{Pass, Proposal, first_ready};
 use super::{choose, load};
 
 /// Regions checked in one pass.
@@ -35,19 +35,18 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     if map.index().moving.len() >= map.in_service().count().min(pass.config.operators_max).div_ceil(OPERATOR_PARTS) {
         return Proposal::waits(format!("{outside}; they move a few at a time, after other moves"));
     }
-    let (price, mut waits) = (Price::new(pass), None);
+    let price = Price::new(pass);
     let strays = around(teams.strays(), pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| map.region(id));
-    for region in strays.filter(|region| !load::owns(map, pass.config, region)) {
-        let Some(shift) = nearest(pass, region, price) else { continue };
+    let shifts =
+        strays.filter(|region| !load::owns(map, pass.config, region)).filter_map(|region| nearest(pass, region, price));
+    let plans = shifts.map(|shift| {
         let busy = || shift.to.iter().find(|to| to.receiving > 0).map(|to| format!("{} receives a replica", to.id));
-        let held = pass.held(region).or_else(|| region.ailment(map, pass.config.replicas)).or_else(busy);
-        match held.map_or_else(|| shift.plan(pass, format!("its stores are no team ({outside})")), Err) {
-            Ok(plan) => return Proposal::one(plan),
-            Err(why) => _ = waits.get_or_insert(why),
-        }
-    }
-    match waits {
-        Some(why) => Proposal::waits(format!("{outside}; waits: {why}")),
+        let held = pass.held(shift.region).or_else(|| shift.region.ailment(map, pass.config.replicas)).or_else(busy);
+        held.map_or_else(|| shift.plan(pass, format!("its stores are no team ({outside})")), Err)
+    });
+    match first_ready(plans) {
+        Some(Ok(plan)) => Proposal::one(plan),
+        Some(Err(why)) => Proposal::waits(format!("{outside}; waits: {why}")),
         None => {
             Proposal::stays(format!("{outside}; those looked at are hot, or labels, space or balance keep them there"))
         }
@@ -130,10 +129,13 @@ impl<'a> Shift<'a> {
         fill(&self.from, -half) - fill(&self.to, half)
     }
 
-    /// Its plan, or why that cannot start now.
+    /// Its plan, or why that cannot start now. If the leader's replica moves, a store that gets one leads, unless it has its share.
     pub fn plan(&self, pass: &Pass, why: String) -> Result<Plan, String> {
-        let leaves = !self.goal.contains(&self.region.leader_store());
-        let leader = leaves.then(|| choose::least_leader(pass.map, self.goal.iter().copied())).flatten();
+        let (map, mean) = (pass.map, choose::mean_led(pass.map));
+        let lacking = self.to.iter().filter(|to| to.may_lead() && to.led() < mean).map(|to| to.id);
+        let heir = choose::least_leader(map, lacking).or_else(|| choose::least_leader(map, self.goal.iter().copied()));
+        let leader = heir.filter(|_| !self.goal.contains(&self.region.leader_store()));
+        leader.and_then(|id| load::new_stores_first(pass, map.store(id)?)).map_or(Ok(()), Err)?;
         pass.ready(Plan::towards(self.region, &self.goal, leader).expect("a store gets a replica"), why)
     }
 }

@@ -88,9 +88,9 @@ mod tests {
         let mut map = RegionMap::new(Vec::new());
         [1, 2, 4].into_iter().for_each(|id| map.put_store(StoreId(id), BTreeMap::new(), 1.0));
         assert_eq!(at("a:1", &stores, &map), Some(StoreId(4)), "none was heard, and this one is newer");
-        map.set_silence(StoreId(1), 90_000);
+        map.store_mut(StoreId(1)).silent_ms = 90_000;
         assert_eq!(at("a:1", &stores, &map), Some(StoreId(4)));
-        map.set_silence(StoreId(4), 95_000);
+        map.store_mut(StoreId(4)).silent_ms = 95_000;
         assert_eq!(at("a:1", &stores, &map), Some(StoreId(1)), "the old folder is back");
         assert_eq!(at("c:1", &stores, &map), Some(StoreId(5)), "the schedulers do not know it yet");
         assert_eq!(at("d:1", &stores, &map), None);
@@ -106,16 +106,16 @@ mod tests {
             heir(&peers, own, &[], |member| map.store(StoreId(member - 10))).map(|peer| peer.id)
         };
         assert_eq!(heir(&map, 11), None);
-        map.set_pace(StoreId(1), StorePace { sync_ms: 300, ..StorePace::default() });
+        map.store_mut(StoreId(1)).pace = StorePace { sync_ms: 300, ..StorePace::default() };
         let mut judge = Judge::default();
         for now_ms in [0, 5_000] {
             let slow = judge.look(&map, now_ms);
             map.set_slow(&slow);
         }
         assert_eq!((heir(&map, 11), heir(&map, 12)), (Some(2), None));
-        map.set_silence(StoreId(2), 4_000);
+        map.store_mut(StoreId(2)).silent_ms = 4_000;
         assert_eq!(heir(&map, 11), Some(3));
-        map.set_draining(StoreId(3), true, 0);
+        map.store_mut(StoreId(3)).draining = true;
         assert_eq!(heir(&map, 11), None);
     }
 }

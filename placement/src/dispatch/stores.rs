@@ -8,7 +8,7 @@ use braid_planner::{By, Kind, Operator, StoreView};
 use braid_proto::id::{RegionId, StoreId};
 use tokio::time::Instant;
 
-use super::{Dispatch, drain};
+use super::Dispatch;
 use crate::membership::roll;
 use crate::presence::Presence;
 use crate::state::{State, StoreRecord};
@@ -19,12 +19,11 @@ impl Dispatch {
         let now = Instant::now();
         self.sync_names(state, presence, now);
         let emptied = roll::emptied(state);
-        self.planner.map_mut().defer_weighing();
         state.stores().for_each(|record| {
             let shall_hold_nothing = emptied.contains(&StoreId(record.store.id));
             self.sync_store(record, presence, shall_hold_nothing, now);
         });
-        self.planner.map_mut().resume_weighing();
+        self.planner.map_mut().weigh();
     }
 
     fn sync_names(&mut self, state: &State, presence: &Presence, now: Instant) {
@@ -65,17 +64,13 @@ impl Dispatch {
         if !same {
             map.put_store(id, labels, record.weight);
         }
-        map.set_name(id, &record.name);
-        let (speaks, removed) = (presence.speaks(id, now), record.removed.is_some());
-        map.set_state(id, presence.planner_state(id, removed, now, now_ms));
-        map.set_silence(id, presence.silence(id, now).as_millis() as u64);
-        map.set_pace(id, presence.pace(id));
-        match removed {
-            // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.
-            true => map.set_draining(id, speaks, now_ms),
-            false if emptied && record.drain.is_none() => map.set_draining(id, true, now_ms),
-            false => map.put_drain(id, record.drain.as_ref().map(drain)),
-        }
+        let (store, speaks, removed) = (map.store_mut(id), presence.speaks(id, now), record.removed.is_some());
+        store.name.clone_from(&record.name);
+        store.state = presence.planner_state(id, removed, now, now_ms);
+        store.silent_ms = presence.silence(id, now).as_millis() as u64;
+        store.pace = presence.pace(id);
+        // A removed store that comes back serves as long as regions depend on it, and is drained meanwhile.
+        store.draining = if removed { speaks } else { emptied || record.drain.is_some() };
         if let Some(stats) = presence.stats(id) {
             map.set_space(id, stats.capacity_bytes, stats.available_bytes);
             map.set_full(id, &stats);

@@ -58,7 +58,7 @@ fn a_replica_that_lacks_data_counts_and_one_that_moves_for_balance_does_not() {
     assert_eq!(lacking(&map(3, &[1, 2, 3], empty), None), [0; 0], "there is no data to lack");
     assert_eq!(lacking(&map(4, &[1, 2, 3, -4], as_it_is), None), [0; 0]);
     let mut leaderless = map(3, &[1, 2, 3], behind);
-    leaderless.set_state(StoreId(1), braid_planner::StoreState::Down { since_ms: 0 });
+    leaderless.store_mut(StoreId(1)).state = braid_planner::StoreState::Down { since_ms: 0 };
     assert_eq!(lacking(&leaderless, None), [0; 0], "without a leader it is not known how far it is");
 }
 
@@ -70,7 +70,7 @@ fn a_region_with_too_few_voters_is_waited_for_where_it_goes() {
     open.set_goal(RegionId(7), Some(Goal { stores: [1, 2, 4].map(StoreId).to_vec(), leader: None }));
     assert_eq!(lacking(&open, None), [4]);
     let mut late = map(3, &[1, 2], as_it_is);
-    late.set_silence(StoreId(3), 4_000);
+    late.store_mut(StoreId(3)).silent_ms = 4_000;
     assert_eq!(lacking(&late, None), [3], "a late heartbeat does not matter");
     let full = |peers: &[i64], store| {
         let mut map = map(4, peers, as_it_is);
@@ -79,10 +79,10 @@ fn a_region_with_too_few_voters_is_waited_for_where_it_goes() {
     };
     assert_eq!(lacking(&full(&[1, 2], 3), None), [4], "the other one has space");
     let mut none = full(&[1, 2], 3);
-    none.set_draining(StoreId(4), true, 0);
+    none.store_mut(StoreId(4)).draining = true;
     assert_eq!(lacking(&none, None), [3], "a store without space still lacks its data");
     let mut drained = map(3, &[1, 2], as_it_is);
-    drained.set_draining(StoreId(3), true, 0);
+    drained.store_mut(StoreId(3)).draining = true;
     assert_eq!(lacking(&drained, None), [0; 0], "it should have no replicas");
 }
 

@@ -114,7 +114,7 @@ impl<'a> Cost<'a> {
         let share = if goes_on { FINISHED } else { 1.0 };
         let (mean, tolerance) = match pass.kind {
             Kind::Hot => (strain::mean_work(pass.map.in_service()), share * pass.config.hot_tolerance),
-            _ => (choose::mean_over(pass.map.leading(), |store| store.planned.leaders), pass.config.leader_tolerance),
+            _ => (choose::mean_led(pass.map), pass.config.leader_tolerance),
         };
         Self { pass: *pass, mean, tolerance }
     }

@@ -2,10 +2,10 @@
 //! store near its limit, or a load that is worth two regions (`docs/decisions/0008-region-size.md`).
 
 use super::cost::Cost;
-use super::{Found, STORES_MAX, busiest, measuring, owned_on, owns, strain};
+use super::{STORES_MAX, busiest, measuring, owned_on, owns, strain};
 use crate::map::{RegionView, StoreView};
 use crate::plan::Plan;
-use crate::scheduler::Pass;
+use crate::scheduler::{Found, Pass, first_ready};
 use crate::step::SplitAt;
 use crate::{Config, choose};
 
@@ -35,7 +35,7 @@ pub(super) fn to_even(pass: &Pass, cost: Cost, stores: &[&StoreView]) -> Found {
     let (map, config) = (pass.map, pass.config);
     let relieves = stores.iter().any(|store| store.may_lead() && cost.is_unused(store));
     let (mean, mean_ops) =
-        (strain::mean_work(map.leading()), choose::mean_over(map.leading(), |store| store.planned.ops));
+        (strain::mean_work(map.leading()), choose::mean(map.leading(), |store| (store.planned.ops, store.weight)));
     let tolerated = 1.0 + 0.75 * cost.tolerance;
     let is_still = |store: &&&StoreView| store.held == store.planned && store.replicas.is_disjoint(&map.index().moving);
     stores.iter().take(STORES_MAX).filter(is_still).find_map(|store| {
@@ -63,19 +63,16 @@ fn first<'a>(
     let map = pass.map;
     let share = map.stores().map(|store| store.held.steady_ops).sum::<u64>() as f64 / map.leading().count() as f64;
     let least = ((shares * share) as u64).max(pass.config.hot_ops_min / 4);
-    let mut waits = None;
-    for (region, store) in regions.filter(|(region, _)| region.steady_load().ops > least) {
-        if !region.may_be_cut(pass.kind.priority(), pass.now_ms) || region.voters_well(map) < region.peers().len() {
-            continue;
-        }
+    let splittable = regions.filter(|(region, _)| {
+        region.steady_load().ops > least
+            && region.may_be_cut(pass.kind.priority(), pass.now_ms)
+            && region.voters_well(map) == region.peers().len()
+    });
+    first_ready(splittable.map(|(region, store)| {
         // A new leader has no sample of the keys yet.
-        if let Some(why) = measuring(pass, region, region.range_since_ms.max(region.led_since_ms), relieves) {
-            waits.get_or_insert(why);
-            continue;
-        }
+        measuring(pass, region, region.range_since_ms.max(region.led_since_ms), relieves).map_or(Ok(()), Err)?;
         let state = if store.strain.is_strained(pass.now_ms) { "is near its limit" } else { "has more than its share" };
         let why = format!("{} operations per second, and {} {state}", region.news.load.ops, store.id);
-        return Some(pass.ready(Plan::split(region, SplitAt::Load), why));
-    }
-    waits.map(Err)
+        pass.ready(Plan::split(region, SplitAt::Load), why)
+    }))
 }

@@ -6,9 +6,9 @@
 //! Each store that leads has rounds of its own, and each round costs every replica a sync. So if every store has every region, leaders
 //! gather beside the sequencer until a store is saturated. They return only when the load has long been so low that one store bears it.
 
-use crate::Config;
 use crate::condition::Strain;
 use crate::map::{Load, RegionMap, StoreView};
+use crate::{Config, choose};
 
 /// How long the usage must be high before it counts: several measurements.
 const LASTS_MS: u64 = 5_000;
@@ -145,7 +145,6 @@ pub(super) fn work_min(config: &Config) -> u64 {
 }
 
 /// The level that these stores would have if their work were even.
-pub(super) fn mean_work<'a>(stores: impl Iterator<Item = &'a StoreView> + Clone) -> f64 {
-    let work: u64 = stores.clone().map(|store| store.planned.work).sum();
-    if work == 0 { 0.0 } else { work as f64 / stores.map(StoreView::power).sum::<f64>() }
+pub(super) fn mean_work<'a>(stores: impl Iterator<Item = &'a StoreView>) -> f64 {
+    choose::mean(stores, |store| (store.planned.work, store.power()))
 }

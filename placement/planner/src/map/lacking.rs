@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use braid_proto::id::{PeerId, RegionId, StoreId};
-use braid_proto::pb::Peer;
+use braid_proto::id::{RegionId, StoreId};
 
 use super::{RegionMap, RegionView, StoreState, StoreView};
 
@@ -22,17 +21,9 @@ impl RegionMap {
         let lacks = |region: &&RegionView| {
             // A voter on a removed store stays until there is another store for it.
             let wanted = replicas.min(places.max(region.voters().count()));
-            region.voters().filter(|peer| self.counts(region, peer, now_ms)).count() < wanted
+            let up = region.voters().filter(|peer| self.store(StoreId(peer.store_id)).is_some_and(StoreView::is_up));
+            up.filter(|peer| !region.is_behind(peer, LAGS_LONG_MS, now_ms)).count() < wanted
         };
         looked_at.into_iter().filter_map(|id| self.region(id)).filter(lacks).count()
-    }
-
-    /// Whether a peer would take over if others were lost.
-    fn counts(&self, region: &RegionView, peer: &Peer, now_ms: u64) -> bool {
-        let id = PeerId(peer.id);
-        let lags =
-            |(lagging, since_ms): &(PeerId, u64)| *lagging == id && now_ms.saturating_sub(*since_ms) >= LAGS_LONG_MS;
-        let is_up = self.store(StoreId(peer.store_id)).is_some_and(StoreView::is_up);
-        is_up && !region.news.down.contains(&id) && !region.lagging_since.iter().any(lags)
     }
 }

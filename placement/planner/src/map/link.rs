@@ -5,7 +5,6 @@ use braid_proto::id::{RegionId, StoreId};
 use super::RegionMap;
 use super::news::RegionNews;
 use super::region::RegionView;
-use super::store::StoreView;
 
 impl RegionMap {
     /// Changes anything that indexes and sums depend on.
@@ -41,7 +40,7 @@ impl RegionMap {
         self.count(&region, |sum, amount| *sum += amount);
         let leader = region.leader_store();
         for store in region.stores() {
-            let store = self.named(store);
+            let store = self.store_mut(store);
             store.replicas.insert(id);
             if store.id == leader {
                 store.leaders.insert(id);
@@ -62,7 +61,7 @@ impl RegionMap {
         self.teams.remove(id);
         self.count(&region, |sum, amount| *sum -= amount);
         for store in region.stores() {
-            let store = self.named(store);
+            let store = self.store_mut(store);
             store.replicas.remove(&id);
             store.leaders.remove(&id);
         }
@@ -72,7 +71,7 @@ impl RegionMap {
 
     fn count(&mut self, region: &RegionView, add: impl Fn(&mut u64, u64)) {
         let mut count_on = |id: StoreId, planned: bool, leads: bool| {
-            let store = self.named(id);
+            let store = self.store_mut(id);
             let sums = if planned { &mut store.planned } else { &mut store.held };
             add(&mut sums.replicas, 1);
             add(&mut sums.bytes, region.weight_bytes());
@@ -89,10 +88,5 @@ impl RegionMap {
         region.stores().for_each(|store| count_on(store, false, store == leader));
         let (stores, leader) = region.planned();
         stores.into_iter().for_each(|store| count_on(store, true, store == leader));
-    }
-
-    /// A store that a region names. It is created if nothing else is known about it yet.
-    fn named(&mut self, id: StoreId) -> &mut StoreView {
-        self.stores.entry(id).or_insert_with(|| StoreView::new(id))
     }
 }

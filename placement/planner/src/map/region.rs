@@ -7,7 +7,7 @@ use super::super::priority::Priority;
 use super::RegionMap;
 use super::news::{Load, RegionNews, Source};
 use super::rest::Rest;
-use super::store::StoreState;
+use super::store::{StoreState, StoreView};
 use super::turnover::Turnover;
 
 /// The least that a region counts in sums of bytes. Even an empty region costs its store something, and empty regions should be spread,
@@ -179,9 +179,11 @@ impl RegionView {
         map.store(self.leader_store()).is_none_or(|leader| bytes <= leader.sendable_bytes.max(REGION_BYTES_MIN))
     }
 
-    /// Whether its leader has reported that there is nothing to copy: no keys, and no history to speak of.
-    pub fn has_no_data(&self) -> bool {
-        self.news.leader.is_valid() && self.news.keys == 0 && self.news.bytes <= NO_DATA_BYTES_MAX
+    /// Whether there is nothing to copy: no keys, no writes, and no history to speak of. Only the report of a leader whose heartbeats
+    /// arrive shows that, so the region has at most the writes of a few seconds.
+    pub fn has_no_data(&self, map: &RegionMap) -> bool {
+        let is_recent = self.is_sure() && map.store(self.leader_store()).is_some_and(StoreView::is_fresh);
+        is_recent && self.news.keys == 0 && self.news.load.written == 0 && self.news.bytes <= NO_DATA_BYTES_MAX
     }
 
     /// Its size in sums of bytes.
@@ -198,6 +200,12 @@ impl RegionView {
     /// Whether a peer is healthy: it responds and has caught up, and its store is up.
     pub fn is_well(&self, map: &RegionMap, peer: &Peer) -> bool {
         self.responds(map, peer) && !self.news.catching_up.contains(&PeerId(peer.id))
+    }
+
+    /// Whether a peer does not respond to its leader, or has lagged for at least `lags_ms`.
+    pub fn is_behind(&self, peer: &Peer, lags_ms: u64, now_ms: u64) -> bool {
+        let lags = |(id, since_ms): &(PeerId, u64)| id.0 == peer.id && now_ms.saturating_sub(*since_ms) >= lags_ms;
+        self.news.down.contains(&PeerId(peer.id)) || self.lagging_since.iter().any(lags)
     }
 
     /// Whether the peer on `store` could lead: it has a vote and is healthy.

@@ -37,17 +37,6 @@ pub enum StoreState {
     Removed,
 }
 
-/// A drain in progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Drain {
-    /// When it started.
-    pub since_ms: u64,
-    /// Replicas on the store at that time.
-    pub replicas: usize,
-    /// Leaders on the store at that time.
-    pub leaders: usize,
-}
-
 /// The sums over the regions on a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
@@ -106,6 +95,8 @@ pub struct StoreView {
     pub aversion: Option<Aversion>,
     /// It refuses puts, or is about to. Other stores then lead its regions, and it receives no more replicas.
     pub full: bool,
+    /// It has set all its replicas aside, and regions still miss them. They could not come back beside new ones, so it takes none.
+    pub is_set_aside: bool,
     /// The most bytes that were still available when it became full. Filling it that far again would only move the replicas back.
     pub full_at_bytes: u64,
     /// Set while it is short of space: how many bytes of replicas it may keep.
@@ -117,8 +108,8 @@ pub struct StoreView {
     pub(super) has_received: bool,
     /// When a replica last left it.
     pub replica_left_ms: Option<u64>,
-    /// Set while it is being drained.
-    pub draining: Option<Drain>,
+    /// Whether it is being drained.
+    pub draining: bool,
     /// Regions with a peer on this store.
     pub replicas: BTreeSet<RegionId>,
     /// Regions led by this store.
@@ -162,12 +153,13 @@ impl StoreView {
             slow: None,
             aversion: None,
             full: false,
+            is_set_aside: false,
             full_at_bytes: 0,
             bytes_limit: None,
             cost_factor: 1,
             has_received: false,
             replica_left_ms: None,
-            draining: None,
+            draining: false,
             replicas: BTreeSet::new(),
             leaders: BTreeSet::new(),
             held: Sums::default(),
@@ -198,7 +190,7 @@ impl StoreView {
 
     /// Whether it may receive leaders and replicas, apart from limits and space.
     pub fn is_in_service(&self) -> bool {
-        self.is_up() && self.draining.is_none()
+        self.is_up() && !self.draining
     }
 
     /// Whether it may receive leaders, apart from limits.
@@ -222,7 +214,7 @@ impl StoreView {
         match self.state {
             StoreState::Up => false,
             // If it was being drained anyway, nobody waits for it.
-            StoreState::Down { .. } if self.draining.is_some() => true,
+            StoreState::Down { .. } if self.draining => true,
             StoreState::Disconnected { since_ms } | StoreState::Down { since_ms } => {
                 now_ms.saturating_sub(since_ms) > store_down_ms_max
             }
@@ -274,7 +266,7 @@ impl StoreView {
     }
 
     /// Sets how many bytes of replicas it may keep.
-    pub(super) fn set_limit(&mut self, bytes_limit: Option<u64>) {
+    pub(crate) fn set_limit(&mut self, bytes_limit: Option<u64>) {
         if bytes_limit.is_some() && std::mem::take(&mut self.has_received) {
             self.cost_factor = COST_FACTOR_MAX.min(2 * self.cost_factor);
         }
@@ -293,19 +285,17 @@ impl RegionMap {
         self.stores().filter(|store| store.state != StoreState::Removed).nth(replicas).is_some()
     }
 
-    /// All stores that have joined, for changes on which no sum or index depends.
+    /// A store, for changes on which no sum or index depends. If it is unknown, it is added as one that has not joined.
+    pub fn store_mut(&mut self, id: StoreId) -> &mut StoreView {
+        self.stores.entry(id).or_insert_with(|| StoreView::new(id))
+    }
+
+    /// The same for all stores, including those that only regions name.
     pub(crate) fn stores_mut(&mut self) -> impl Iterator<Item = &mut StoreView> {
-        self.stores.values_mut().filter(|store| store.joined)
+        self.stores.values_mut()
     }
 
-    /// Sets the name of a store.
-    pub fn set_name(&mut self, id: StoreId, name: &str) {
-        if let Some(store) = self.stores.get_mut(&id).filter(|store| store.name != name) {
-            name.clone_into(&mut store.name);
-        }
-    }
-
-    /// Updates whether a store is full and what it can send, according to its own report.
+    /// Updates whether a store is full, whether its replicas are set aside, and what it can send, according to its own report.
     pub fn set_full(&mut self, id: StoreId, stats: &StoreStats) {
         if let Some(store) = self.stores.get_mut(&id) {
             let full = stats.refuses_leaders || stats.full() != Full::NotFull;
@@ -313,6 +303,7 @@ impl RegionMap {
                 store.full_at_bytes = store.full_at_bytes.max(stats.available_bytes);
             }
             store.full = full;
+            store.is_set_aside = stats.damaged_replicas > 0 && stats.regions == 0;
             store.sendable_bytes = match stats.disk_free_bytes {
                 // Unknown.
                 0 => u64::MAX,

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use braid_proto::id::{RegionId, StoreId};
-use braid_proto::pb::{Region, StorePace};
+use braid_proto::pb::Region;
 
-use super::store::{Drain, StoreState, StoreView};
+use super::store::StoreView;
 use super::{RegionMap, RegionNews};
 use crate::condition::Slowness;
 use crate::preference::Preference;
@@ -64,8 +64,8 @@ impl RegionMap {
 
     /// Adds a store, or updates its labels and weight.
     pub fn put_store(&mut self, id: StoreId, labels: BTreeMap<String, String>, weight: f64) {
-        let location = self.locate(&labels);
-        let store = self.stores.entry(id).or_insert_with(|| StoreView::new(id));
+        let location = locate(&self.location_labels, &labels);
+        let store = self.store_mut(id);
         let moved = !store.joined || store.location != location;
         (store.joined, store.labels, store.location) = (true, labels, location);
         store.weight = if weight.is_finite() { weight.max(WEIGHT_MIN) } else { 1.0 };
@@ -73,14 +73,6 @@ impl RegionMap {
             // Rare: only when a store joins or its labels change.
             let here: Vec<RegionId> = store.replicas.iter().copied().collect();
             here.into_iter().for_each(|region| self.change_region(region, |_| {}));
-        }
-        self.weigh();
-    }
-
-    /// Updates what a store reports about its own speed.
-    pub fn set_pace(&mut self, id: StoreId, pace: StorePace) {
-        if let Some(store) = self.stores.get_mut(&id) {
-            store.pace = pace;
         }
     }
 
@@ -96,41 +88,6 @@ impl RegionMap {
         }
     }
 
-    /// Sets whether a store responds.
-    pub fn set_state(&mut self, id: StoreId, state: StoreState) {
-        let Some(store) = self.stores.get_mut(&id) else { return };
-        let gone = (store.state == StoreState::Removed) != (state == StoreState::Removed);
-        store.state = state;
-        if gone {
-            self.weigh();
-        }
-    }
-
-    /// Sets how long a store has been silent.
-    pub fn set_silence(&mut self, id: StoreId, silent_ms: u64) {
-        if let Some(store) = self.stores.get_mut(&id) {
-            store.silent_ms = silent_ms;
-        }
-    }
-
-    /// Starts or ends the drain of a store.
-    pub fn set_draining(&mut self, id: StoreId, draining: bool, now_ms: u64) {
-        let Some(store) = self.stores.get_mut(&id) else { return };
-        if store.draining.is_some() == draining {
-            return;
-        }
-        let (replicas, leaders) = (store.replicas.len(), store.leaders.len());
-        store.draining = draining.then_some(Drain { since_ms: now_ms, replicas, leaders });
-        self.weigh();
-    }
-
-    /// Sets the drain of a store that started before this map was created; `None` if the store is no longer being drained.
-    pub fn put_drain(&mut self, id: StoreId, drain: Option<Drain>) {
-        let Some(store) = self.stores.get_mut(&id).filter(|store| store.draining != drain) else { return };
-        store.draining = drain;
-        self.weigh();
-    }
-
     /// Changes the labels that say where stores are. This updates all regions, but is rare.
     ///
     /// # Panics
@@ -141,23 +98,9 @@ impl RegionMap {
             return;
         }
         self.location_labels = location_labels;
-        let located: Vec<(StoreId, Vec<u64>)> =
-            self.stores.values().map(|store| (store.id, self.locate(&store.labels))).collect();
-        for (id, location) in located {
-            if let Some(store) = self.stores.get_mut(&id) {
-                store.location = location;
-            }
-        }
+        self.stores.values_mut().for_each(|store| store.location = locate(&self.location_labels, &store.labels));
         let regions: Vec<RegionId> = self.regions.keys().copied().collect();
         regions.into_iter().for_each(|region| self.change_region(region, |_| {}));
-    }
-
-    /// Sets how many copies each store is receiving and sending, and the bytes of those that it receives, according to the operators.
-    pub(crate) fn set_copies(&mut self, copies: &BTreeMap<StoreId, (usize, usize, u64)>) {
-        for store in self.stores.values_mut() {
-            (store.receiving, store.sending, store.receiving_bytes) =
-                copies.get(&store.id).copied().unwrap_or_default();
-        }
     }
 
     /// Records which stores have gained or lost a replica, when a region has changed from `before` to `after`.
@@ -172,27 +115,6 @@ impl RegionMap {
                 store.trend.moved_in_bytes -= bytes;
                 store.replica_left_ms = Some(now_ms);
             }
-        }
-    }
-
-    /// Records the available space of the stores, for their trends.
-    pub(crate) fn sample_space(&mut self, now_ms: u64) {
-        for store in self.stores.values_mut().filter(|store| store.capacity_bytes > 0) {
-            store.trend.sample(store.available_bytes, now_ms);
-        }
-    }
-
-    /// Sets how many bytes of replicas each store may keep.
-    pub(crate) fn limit_bytes(&mut self, limit: impl Fn(&StoreView) -> Option<u64>) {
-        self.stores.values_mut().for_each(|store| store.set_limit(limit(store)));
-    }
-
-    /// Records that `bytes` are about to move to a store, which may receive `bytes_per_second`.
-    pub(crate) fn pace(&mut self, id: StoreId, bytes: u64, bytes_per_second: u64, now_ms: u64) {
-        if let Some(store) = self.stores.get_mut(&id)
-            && let Some(takes) = (bytes.saturating_mul(1_000)).checked_div(bytes_per_second)
-        {
-            store.paced_until_ms = store.paced_until_ms.max(now_ms) + takes;
         }
     }
 
@@ -219,16 +141,16 @@ impl RegionMap {
     fn location(&self, id: StoreId) -> &[u64] {
         self.store(id).map_or(&[], |store| &store.location)
     }
+}
 
-    fn locate(&self, labels: &BTreeMap<String, String>) -> Vec<u64> {
-        let hasher = BuildHasherDefault::<DefaultHasher>::default();
-        let mut path: Vec<&str> = Vec::new();
-        let places = self.location_labels.iter().map(|label| {
-            path.push(labels.get(label).map_or("", String::as_str));
-            hasher.hash_one(&path)
-        });
-        places.collect()
-    }
+fn locate(location_labels: &[String], labels: &BTreeMap<String, String>) -> Vec<u64> {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    let mut path: Vec<&str> = Vec::new();
+    let places = location_labels.iter().map(|label| {
+        path.push(labels.get(label).map_or("", String::as_str));
+        hasher.hash_one(&path)
+    });
+    places.collect()
 }
 
 /// The crowding of two stores with these locations.

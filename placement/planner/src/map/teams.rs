@@ -150,8 +150,7 @@ impl RegionMap {
 
     /// Forms teams of the stores that `takes_part` accepts, unless they would be the same. Compares some more regions with them.
     pub fn form_teams(&mut self, replicas: usize, takes_part: impl Fn(&StoreView) -> bool) {
-        let stores: Vec<&StoreView> =
-            self.stores().filter(|store| store.draining.is_none() && takes_part(store)).collect();
+        let stores: Vec<&StoreView> = self.stores().filter(|store| !store.draining && takes_part(store)).collect();
         let members = if replicas > 1 && stores.len() > FREE_STORES_MAX { members(&stores) } else { Vec::new() };
         if members != self.teams.members || replicas != self.teams.replicas {
             self.teams = Teams::form(members, replicas);

@@ -89,9 +89,9 @@ fn a_region_that_moves_lacks_nothing_and_one_with_a_silent_or_lagging_voter_does
     assert_eq!((map.lacking(2, LAGS_LONG_MS - 1), map.lacking(2, LAGS_LONG_MS)), (0, 1));
 
     assert!(take(&mut map, RegionNews { term: 7, ..moves.clone() }));
-    map.set_state(StoreId(2), StoreState::Disconnected { since_ms: 0 });
+    map.store_mut(StoreId(2)).state = StoreState::Disconnected { since_ms: 0 };
     assert_eq!(map.lacking(2, 0), 1, "nobody else has reported that its leader is silent");
-    map.set_state(StoreId(2), StoreState::Up);
+    map.store_mut(StoreId(2)).state = StoreState::Up;
     assert!(take(&mut map, RegionNews { term: 8, down: vec![PeerId(11)], ..moves }));
     assert_eq!(map.lacking(2, 0), 1);
 }
@@ -104,9 +104,9 @@ fn a_region_lacks_no_replica_for_which_there_is_no_store() {
     assert_eq!(map.lacking(3, 0), 0, "it is on both stores");
     map.put_store(StoreId(3), BTreeMap::new(), 1.0);
     assert_eq!(map.lacking(3, 0), 1);
-    map.set_state(StoreId(3), StoreState::Removed);
+    map.store_mut(StoreId(3)).state = StoreState::Removed;
     assert_eq!(map.lacking(3, 0), 0);
-    map.set_state(StoreId(2), StoreState::Removed);
+    map.store_mut(StoreId(2)).state = StoreState::Removed;
     assert_eq!(map.lacking(3, 0), 1, "it has lost one of its voters");
 }
 
@@ -312,7 +312,7 @@ fn a_region_whose_leader_is_silent_has_none_until_another_one_is_known() {
     let leaderless = |map: &RegionMap| map.leaderless().collect::<BTreeSet<_>>();
     map.learn_leader(RegionId(2), PeerId::INVALID, 0);
     assert_eq!(leaderless(&map), BTreeSet::from([RegionId(2)]));
-    map.set_state(StoreId(2), StoreState::Disconnected { since_ms: 0 });
+    map.store_mut(StoreId(2)).state = StoreState::Disconnected { since_ms: 0 };
     assert_eq!(leaderless(&map), BTreeSet::from([RegionId(1), RegionId(2)]));
     map.learn_leader(RegionId(1), PeerId(11), 0);
     assert_eq!(leaderless(&map), BTreeSet::from([RegionId(2)]));

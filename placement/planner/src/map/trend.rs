@@ -33,7 +33,7 @@ pub struct Forecast {
 
 impl Trend {
     /// Takes a sample if one is due.
-    pub(super) fn sample(&mut self, available_bytes: u64, now_ms: u64) {
+    pub(crate) fn sample(&mut self, available_bytes: u64, now_ms: u64) {
         if now_ms < self.next_ms {
             return;
         }

@@ -15,47 +15,18 @@ const EQUAL_PARTS: u64 = 10;
 /// A store is weighed again when its capacity has changed by one part in this many. On ZFS and btrfs it changes a little all the time.
 const CHANGE_PARTS: u64 = 20;
 
-/// When stores are weighed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Weighing {
-    /// After each change.
-    #[default]
-    AtOnce,
-    /// After a series of updates, which has changed nothing so far.
-    Deferred,
-    /// After a series of updates.
-    Due,
-}
-
 impl RegionMap {
-    /// Leaves the weights as they are until [`Self::resume_weighing`]. Each weighing sorts all stores.
-    pub fn defer_weighing(&mut self) {
-        self.weighing = Weighing::Deferred;
-    }
-
-    /// Weighs the stores once for all changes since [`Self::defer_weighing`].
-    pub fn resume_weighing(&mut self) {
-        if std::mem::take(&mut self.weighing) == Weighing::Due {
-            self.weigh();
-        }
-    }
-
     /// Updates what a store reports about its disk.
     pub fn set_space(&mut self, id: StoreId, capacity_bytes: u64, available_bytes: u64) {
         let Some(store) = self.stores.get_mut(&id) else { return };
         (store.capacity_bytes, store.available_bytes) = (capacity_bytes, available_bytes);
         if capacity_bytes > 0 && capacity_bytes.abs_diff(store.weighed_bytes) > store.weighed_bytes / CHANGE_PARTS {
             (store.weighed_bytes, store.full_at_bytes, store.cost_factor) = (capacity_bytes, 0, 1);
-            self.weigh();
         }
     }
 
-    /// Computes the data weight of every store, and the ring from them.
-    pub(super) fn weigh(&mut self) {
-        if self.weighing != Weighing::AtOnce {
-            self.weighing = Weighing::Due;
-            return;
-        }
+    /// Computes the data weight of every store, and the ring from them. This sorts all stores, so call it once after updating them.
+    pub fn weigh(&mut self) {
         let by_capacity = |store: &&StoreView| {
             store.follows_capacity() && store.weighed_bytes > 0 && store.state != StoreState::Removed
         };
@@ -75,7 +46,7 @@ impl RegionMap {
             let hundredths = (*bytes as f64 / median as f64 * 100.0).round();
             self.stores.entry(*id).and_modify(|store| store.data_weight = (hundredths / 100.0).max(WEIGHT_MIN));
         }
-        let lasts = |store: &&StoreView| store.joined && store.draining.is_none() && store.state != StoreState::Removed;
+        let lasts = |store: &&StoreView| store.joined && !store.draining && store.state != StoreState::Removed;
         self.preference.set(self.stores.values().filter(lasts).map(|store| (store.id, store.data_weight)));
     }
 }
@@ -86,7 +57,8 @@ mod tests {
 
     use super::*;
 
-    fn weights(map: &RegionMap) -> Vec<f64> {
+    fn weights(map: &mut RegionMap) -> Vec<f64> {
+        map.weigh();
         map.stores().map(|store| store.data_weight).collect()
     }
 
@@ -100,29 +72,19 @@ mod tests {
     }
 
     #[test]
-    fn a_series_of_changes_is_weighed_at_its_end() {
-        let mut map = with_capacities(&[1_000; 3]);
-        map.defer_weighing();
-        map.set_space(StoreId(3), 2_000, 0);
-        assert_eq!(weights(&map), [1.0; 3]);
-        map.resume_weighing();
-        assert_eq!(weights(&map), [1.0, 1.0, 2.0]);
-    }
-
-    #[test]
     fn weights_follow_capacities_that_clearly_differ() {
-        assert_eq!(weights(&with_capacities(&[1_000, 1_099, 1_024])), [1.0; 3]);
-        assert_eq!(weights(&with_capacities(&[500, 1_000, 1_010, 4_000])), [0.5, 1.0, 1.0, 4.0]);
-        assert_eq!(weights(&with_capacities(&[1, 1_000, 1_000, 0])), [WEIGHT_MIN, 1.0, 1.0, 1.0]);
+        assert_eq!(weights(&mut with_capacities(&[1_000, 1_099, 1_024])), [1.0; 3]);
+        assert_eq!(weights(&mut with_capacities(&[500, 1_000, 1_010, 4_000])), [0.5, 1.0, 1.0, 4.0]);
+        assert_eq!(weights(&mut with_capacities(&[1, 1_000, 1_000, 0])), [WEIGHT_MIN, 1.0, 1.0, 1.0]);
     }
 
     #[test]
     fn a_capacity_that_wavers_changes_nothing_but_an_enlarged_disk_does() {
         let mut map = with_capacities(&[1_000, 1_000, 1_090]);
         map.set_space(StoreId(3), 1_120, 0);
-        assert_eq!(weights(&map), [1.0; 3]);
+        assert_eq!(weights(&mut map), [1.0; 3]);
         map.set_space(StoreId(3), 2_000, 0);
-        assert_eq!(weights(&map), [1.0, 1.0, 2.0]);
+        assert_eq!(weights(&mut map), [1.0, 1.0, 2.0]);
     }
 
     #[test]
@@ -130,6 +92,6 @@ mod tests {
         let mut map = with_capacities(&[1_000, 8_000, 8_000]);
         map.put_store(StoreId(2), BTreeMap::new(), 2.0);
         map.put_store(StoreId(3), BTreeMap::new(), 0.5);
-        assert_eq!(weights(&map), [1.0, 2.0, 0.5]);
+        assert_eq!(weights(&mut map), [1.0, 2.0, 0.5]);
     }
 }

@@ -109,7 +109,7 @@ fn schedule_gives_up_when_somebody_else_changes_the_region_or_time_is_over() {
     bench.look(0);
     let late = bench.config.snapshot_ms_max + 10_000;
     assert!(ordered(&bench.look(late)).starts_with("failed: not done in 60"), "{:?}", bench.look(late));
-    assert_eq!(bench.operator.gone(Some(RegionId(9))), Progress::Failed("the region was merged into r9".to_owned()));
+    assert!(!bench.operator.only_merges_into(RegionId(9)));
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn a_copy_takes_as_long_as_its_leader_works_on_it() {
     assert_eq!(ordered(&stalled.report(report(false), 5 * HOUR_MS + 60_000)), "wait");
     assert!(ordered(&stalled.look(late_ms)).starts_with("failed: not done in"));
     let mut silent = copying();
-    silent.map.set_state(StoreId(1), crate::StoreState::Down { since_ms: 5 * HOUR_MS });
+    silent.map.store_mut(StoreId(1)).state = crate::StoreState::Down { since_ms: 5 * HOUR_MS };
     assert!(ordered(&silent.look(late_ms)).starts_with("failed: not done in"), "its last report proves nothing");
 }
 
@@ -146,7 +146,7 @@ fn schedule_waits_for_a_frozen_region_to_be_merged() {
     assert_eq!(ordered(&merging.look(0)), "s1: merge into r8");
     assert_eq!(ordered(&merging.report(frozen(2), 10)), "wait", "it is reported as frozen, at the next version");
     assert_eq!(ordered(&merging.look(20)), "wait");
-    assert_eq!(merging.operator.gone(Some(RegionId(8))), Progress::Done);
+    assert_eq!([8, 9].map(|id| merging.operator.only_merges_into(RegionId(id))), [true, false]);
 
     let mut thawed = bench();
     thawed.look(0);

@@ -36,7 +36,7 @@ impl Tally {
             match step {
                 Step::AddLearner { .. } => {
                     self.copies += 1;
-                    self.copied_bytes += operator.bytes();
+                    self.copied_bytes += operator.bytes;
                 }
                 Step::TransferLeader { .. } => self.transfers += 1,
                 Step::Split { .. } => self.splits += 1,

@@ -1,11 +1,11 @@
 //! Limits, priorities and history.
 
-use braid_proto::id::PeerId;
+use braid_proto::id::{PeerId, StoreId};
 use braid_proto::pb::{Peer, Region, RegionEpoch};
 
 use super::*;
 use crate::Step;
-use crate::map::RegionNews;
+use crate::map::{Load, RegionNews};
 use crate::plan::By;
 use crate::scheduler::Kind;
 
@@ -20,6 +20,10 @@ fn map(regions: u64) -> RegionMap {
         map.take(RegionNews { region, leader: PeerId(id * 10 + 1), bytes: 64 << 20, ..RegionNews::default() }, 0);
     }
     map
+}
+
+fn cancelled() -> OperatorOutcome {
+    OperatorOutcome::Cancelled("a test".to_owned())
 }
 
 fn moving(map: &RegionMap, region: u64, to: u64, priority: Priority) -> Plan {
@@ -43,8 +47,8 @@ fn schedule_keeps_to_one_operator_a_region_and_lets_the_more_urgent_one_go_first
     let ended = operators.history().next().unwrap();
     assert_eq!(ended.outcome.to_string(), "replaced: o2 is more urgent and took its place");
     assert_eq!(map.region(RegionId(1)).unwrap().goal.as_ref().unwrap().stores, [1, 2, 5].map(StoreId));
-    assert!(operators.cancel(RegionId(1), "an operator", &mut map, &config, 6));
-    assert!(!operators.cancel(RegionId(1), "an operator", &mut map, &config, 6));
+    assert!(operators.end(RegionId(1), cancelled(), &mut map, &config, 6));
+    assert!(!operators.end(RegionId(1), cancelled(), &mut map, &config, 6));
     assert!(map.region(RegionId(1)).unwrap().goal.is_none());
     assert_eq!(map.stores().map(|store| store.receiving + store.sending).sum::<usize>(), 0);
 }
@@ -126,6 +130,32 @@ fn copies_without_data_neither_wait_nor_take_the_places_of_others() {
 }
 
 #[test]
+fn a_region_that_may_have_been_filled_is_paced() {
+    let report = |map: &mut RegionMap, id, keys, written| {
+        let news = map.region(RegionId(id)).unwrap().news.clone();
+        map.take(RegionNews { bytes: 0, keys, load: Load { ops: 0, written }, ..news }, 0);
+    };
+    // What a second copy waits for, if that happens after the first has started.
+    let waits = |meanwhile: &dyn Fn(&mut RegionMap)| {
+        let (mut map, mut operators) = (map(2), Operators::default());
+        let config = Config { snapshots_sending_max: 1, ..Config::default() };
+        operators.feed_ids(1_000, IDS_AT_HAND);
+        (1..=2).for_each(|id| report(&mut map, id, 0, 0));
+        operators.start(moving(&map, 1, 4, Priority::Balance), &mut map, &config, 0).unwrap();
+        meanwhile(&mut map);
+        operators.drive_all(&mut map, &config, 1_000);
+        operators.may_start(&moving(&map, 2, 5, Priority::Balance), &map, &config, 1_000).err().unwrap_or_default()
+    };
+    let sends = "s1 sends 1 replicas, as many as it may (snapshots-sending-max)";
+    assert_eq!(waits(&|_| {}), "");
+    assert_eq!(waits(&|map| (1..=2).for_each(|id| report(map, id, 1, 0))), sends);
+    assert_eq!(waits(&|map| (1..=2).for_each(|id| report(map, id, 0, 2_000))), sends);
+    assert_eq!(waits(&|map| map.store_mut(StoreId(1)).silent_ms = 3_000), sends, "its reports are old");
+    let why = waits(&|map| map.store_mut(StoreId(1)).pace.wait_ms = 150);
+    assert!(why.starts_with("s1 takes part in as many moves as its clients leave room for"), "{why}");
+}
+
+#[test]
 fn schedule_paces_the_bytes_that_a_store_receives() {
     let (mut map, mut config, mut operators) = (map(3), Config::default(), Operators::default());
     config.move_bytes_per_second = 32 << 20;
@@ -145,8 +175,14 @@ fn schedule_remembers_only_the_last_operators_and_lets_failed_regions_rest() {
     operators.feed_ids(1_000, IDS_AT_HAND);
     for round in 1..=5 {
         let plan = moving(&map, 1, 4, Priority::Admin);
-        let id = operators.start(plan, &mut map, &config, 1_000_000).unwrap();
-        operators.refused(id, "the disk is full", &mut map, &config, 1_000_000);
+        operators.start(plan, &mut map, &config, 1_000_000).unwrap();
+        operators.end(
+            RegionId(1),
+            OperatorOutcome::Failed("the disk is full".to_owned()),
+            &mut map,
+            &config,
+            1_000_000,
+        );
         let rest = map.region(RegionId(1)).unwrap().rest.left(Priority::Admin, 1_000_000);
         assert_eq!(rest, Some(config.failed_rest_ms << (round - 1)));
     }
@@ -162,8 +198,14 @@ fn schedule_does_not_let_a_failed_balance_hold_up_a_repair() {
     let (mut map, config, mut operators) = (map(1), Config::default(), Operators::default());
     operators.feed_ids(1_000, IDS_AT_HAND);
     let plan = moving(&map, 1, 4, Priority::Balance);
-    let id = operators.start(plan, &mut map, &config, 1_000).unwrap();
-    operators.refused(id, "the target did not take over", &mut map, &config, 1_000);
+    operators.start(plan, &mut map, &config, 1_000).unwrap();
+    operators.end(
+        RegionId(1),
+        OperatorOutcome::Failed("the target did not take over".to_owned()),
+        &mut map,
+        &config,
+        1_000,
+    );
     let region = map.region(RegionId(1)).unwrap();
     assert!(!region.is_free(Priority::Balance, 2_000) && region.is_free(Priority::Repair, 2_000));
     assert!(region.is_free(Priority::Balance, 1_000 + config.failed_rest_ms));
@@ -205,6 +247,6 @@ fn repair_and_everything_else_leave_each_other_a_place() {
         );
         (7..=8).for_each(|region| _ = start(&mut map, region, other).unwrap());
         assert!(start(&mut map, 9, other).is_err() && start(&mut map, 9, Priority::Admin).is_err());
-        (1..=9).for_each(|region| _ = operators.cancel(RegionId(region), "", &mut map, &config, 0));
+        (1..=9).for_each(|region| _ = operators.end(RegionId(region), cancelled(), &mut map, &config, 0));
     }
 }

@@ -9,8 +9,7 @@ use braid_proto::id::StoreId;
 
 use super::{bar, crowds, movable};
 use crate::map::{RegionView, StoreView};
-use crate::plan::Plan;
-use crate::scheduler::Pass;
+use crate::scheduler::{Found, Pass, first_ready};
 use crate::teams::{Price, Shift, successors};
 
 /// A pass tries this many of the fullest and of the emptiest stores, and as many others: labels may keep the extremes from changing.
@@ -25,38 +24,23 @@ const TARGETS_MAX: usize = 4;
 const TRIED_MAX: usize = 8;
 
 /// The next move between `stores`, which are ordered from the fullest on.
-///
-/// # Errors
-/// What the best move waits for; `None` if there is none.
-pub(super) fn plan<'a>(pass: &Pass<'a>, stores: &[&'a StoreView], tolerated: f64) -> Result<Plan, Option<String>> {
-    plan_with(pass, stores, tolerated, None).or_else(|waits| match waits {
-        Some(why) => Err(Some(why)),
-        None => plan_with(pass, stores, tolerated, Some(Price::new(pass))),
-    })
+pub(super) fn plan<'a>(pass: &Pass<'a>, stores: &[&'a StoreView], tolerated: f64) -> Found {
+    plan_with(pass, stores, tolerated, None).or_else(|| plan_with(pass, stores, tolerated, Some(Price::new(pass))))
 }
 
-fn plan_with<'a>(
-    pass: &Pass<'a>,
-    stores: &[&'a StoreView],
-    tolerated: f64,
-    leaving: Option<Price>,
-) -> Result<Plan, Option<String>> {
-    let (mut waits, other) = (None, (pass.seed() % stores.len() as u64) as usize);
-    for rank in (0..EXTREMES_MAX).chain(other..other + EXTREMES_MAX).map(|rank| rank % stores.len()) {
+fn plan_with<'a>(pass: &Pass<'a>, stores: &[&'a StoreView], tolerated: f64, leaving: Option<Price>) -> Found {
+    let other = (pass.seed() % stores.len() as u64) as usize;
+    let ranks = (0..EXTREMES_MAX).chain(other..other + EXTREMES_MAX).map(|rank| rank % stores.len());
+    let moves = ranks.flat_map(|rank| {
         let mut search = Search { pass: *pass, tolerated, leaving, found: Vec::new() };
         search.relieve(stores[rank], stores);
         if leaving.is_none() {
             search.fill(stores[stores.len() - 1 - rank]);
         }
         search.found.sort_by(|a, b| b.gain.total_cmp(&a.gain));
-        for Found { shift, source, target, .. } in search.found.iter().take(TRIED_MAX) {
-            match shift.plan(pass, format!("{source} is fuller than {target}")) {
-                Ok(plan) => return Ok(plan),
-                Err(why) => _ = waits.get_or_insert(why),
-            }
-        }
-    }
-    Err(waits)
+        search.found.into_iter().take(TRIED_MAX)
+    });
+    first_ready(moves.map(|one| one.shift.plan(pass, format!("{} is fuller than {}", one.source, one.target))))
 }
 
 struct Search<'a> {
@@ -64,11 +48,11 @@ struct Search<'a> {
     tolerated: f64,
     /// Set if the search is for moves out of teams.
     leaving: Option<Price>,
-    found: Vec<Found<'a>>,
+    found: Vec<Move<'a>>,
 }
 
 /// A move that makes stores more even, and the two stores for whose sake it is made.
-struct Found<'a> {
+struct Move<'a> {
     shift: Shift<'a>,
     gain: f64,
     source: StoreId,
@@ -129,7 +113,7 @@ impl<'a> Search<'a> {
         // As in a small cluster, where the source must remain at least as full as the target.
         if fall >= half(source) + half(target) {
             let gain = fall / shift.to.len() as f64;
-            self.found.push(Found { shift, gain, source: source.id, target: target.id });
+            self.found.push(Move { shift, gain, source: source.id, target: target.id });
         }
     }
 }

@@ -7,8 +7,15 @@ use bytes::Bytes;
 use super::*;
 use crate::{Config, Kind, Planner, Priority, RegionNews, Step};
 
-const WELL: StorePace =
-    StorePace { sync_ms: 2, late_ms: 0, round_trip_ms: 1, busy_percent: 0, machine_percent: 0, wait_ms: 0 };
+const WELL: StorePace = StorePace {
+    sync_ms: 2,
+    late_ms: 0,
+    round_trip_ms: 1,
+    busy_percent: 0,
+    machine_percent: 0,
+    wait_ms: 0,
+    apply_lag_ms: 0,
+};
 
 fn disk(sync_ms: u32) -> StorePace {
     StorePace { sync_ms, ..WELL }
@@ -32,7 +39,7 @@ impl Watch {
     }
 
     fn says(&mut self, store: u64, pace: StorePace) {
-        self.map.set_pace(StoreId(store), pace);
+        self.map.store_mut(StoreId(store)).pace = pace;
     }
 
     /// The stores that count as slow after this many more seconds.
@@ -104,7 +111,7 @@ fn where_all_are_slow_nobody_is_and_never_more_than_a_minority() {
     watch.says(1, WELL);
     assert_eq!(watch.after(62), [2, 3], "now the slowest of the others counts");
     // One store is removed: of four, a minority is one.
-    watch.map.set_state(StoreId(5), StoreState::Removed);
+    watch.map.store_mut(StoreId(5)).state = StoreState::Removed;
     assert_eq!(watch.after(1), [3]);
     let mut two = Watch::new(2);
     two.says(1, disk(9_000));
@@ -131,10 +138,10 @@ fn a_slow_store_that_is_silent_for_a_moment_still_counts() {
     let mut watch = Watch::new(3);
     watch.says(2, disk(203));
     assert_eq!(watch.after(3), [2]);
-    watch.map.set_silence(StoreId(2), 4_000);
+    watch.map.store_mut(StoreId(2)).silent_ms = 4_000;
     assert_eq!(watch.after(100), [2]);
-    watch.map.set_silence(StoreId(2), 0);
-    watch.map.set_silence(StoreId(3), 4_000);
+    watch.map.store_mut(StoreId(2)).silent_ms = 0;
+    watch.map.store_mut(StoreId(3)).silent_ms = 4_000;
     assert_eq!(watch.after(100), [2]);
 }
 
@@ -146,9 +153,9 @@ fn silence_is_no_part_of_a_probation() {
     watch.says(2, WELL);
     assert_eq!(watch.after(10), [2]);
     let since_ms = watch.now_ms;
-    watch.map.set_state(StoreId(2), StoreState::Disconnected { since_ms });
+    watch.map.store_mut(StoreId(2)).state = StoreState::Disconnected { since_ms };
     assert_eq!(watch.after(100), [2]);
-    watch.map.set_state(StoreId(2), StoreState::Up);
+    watch.map.store_mut(StoreId(2)).state = StoreState::Up;
     assert_eq!(watch.after(60), [2], "it has been healthy for a moment only");
     assert!(watch.after(1).is_empty());
 }
@@ -161,7 +168,7 @@ fn a_slow_store_that_is_down_makes_room_for_another_one() {
     watch.says(3, disk(203));
     assert_eq!(watch.after(10), [2], "of four, a minority is one");
     let since_ms = watch.now_ms;
-    watch.map.set_state(StoreId(2), StoreState::Down { since_ms });
+    watch.map.store_mut(StoreId(2)).state = StoreState::Down { since_ms };
     assert_eq!(watch.after(1), [3]);
 }
 
@@ -196,7 +203,7 @@ impl Cluster {
 
     /// Carries out the schedulers' orders for this many seconds, with this figure for the second store's disk.
     fn run(&mut self, seconds: u64, sync_ms: u32) {
-        self.planner.map_mut().set_pace(StoreId(2), disk(sync_ms));
+        self.planner.map_mut().store_mut(StoreId(2)).pace = disk(sync_ms);
         for _ in 0..seconds {
             self.now_ms += 1_000;
             for order in self.planner.tick(self.now_ms) {
@@ -236,7 +243,7 @@ fn the_scheduler_says_that_a_slow_store_still_leads_regions_that_rest() {
     }
     cluster.run(5, 200);
     let proposal = cluster.planner.propose(Kind::Slow, cluster.now_ms);
-    assert!(proposal.message.contains("is slow and still leads 2 regions"), "{proposal:?}");
+    assert!(proposal.message.contains("on most stores, but still leads 2 regions"), "{proposal:?}");
     assert!(!proposal.wants(), "`rebalance --wait` would wait for the end of the rest");
 }
 

@@ -16,8 +16,7 @@ fn draining(kind: Kind) -> Sim {
     Kind::ALL.into_iter().for_each(|other| sim.planner.pause(other));
     sim.planner.resume(Kind::Drain);
     sim.planner.resume(kind);
-    let now_ms = sim.now_ms;
-    sim.planner.map_mut().set_draining(StoreId(5), true, now_ms);
+    sim.planner.map_mut().store_mut(StoreId(5)).draining = true;
     (0..5).for_each(|_| sim.tick());
     sim
 }
@@ -30,7 +29,7 @@ fn leaders_leave_a_full_or_slow_store_while_a_drain_uses_every_place() {
         if kind == Kind::Full {
             map.set_full(StoreId(1), &StoreStats { refuses_leaders: true, ..StoreStats::default() });
         } else {
-            map.set_pace(StoreId(1), StorePace { sync_ms: 200, ..StorePace::default() });
+            map.store_mut(StoreId(1)).pace = StorePace { sync_ms: 200, ..StorePace::default() };
         }
         (0..30).for_each(|_| sim.tick());
         let store = |id| sim.planner.map().store(StoreId(id)).expect("it is known");
@@ -55,7 +54,7 @@ fn the_rest_of_a_drain_takes_about_as_long_as_estimated() {
     sim.copy_ms_per_mib = 400;
     sim.add_stores(1..=4);
     sim.add_regions(60, |_, _| (vec![1, 2, 3], 50 << 20, Load::default()));
-    sim.planner.map_mut().set_draining(StoreId(1), true, sim.now_ms);
+    sim.planner.map_mut().store_mut(StoreId(1)).draining = true;
     (0..10).for_each(|_| sim.tick());
     assert_eq!(sim.planner.seconds_for(1 << 30, sim.now_ms), None, "no copy has been timed yet");
     (0..90).for_each(|_| sim.tick());

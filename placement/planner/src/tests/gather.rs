@@ -74,7 +74,7 @@ fn schedule_comes_to_rest_as_even_as_before_wherever_placement_is_led() {
 
 /// The leaders of each store, after the first has used so much of its CPU for a while.
 fn led_at(sim: &mut Sim, busy_percent: u32) -> [usize; 3] {
-    sim.planner.map_mut().set_pace(StoreId(1), StorePace { busy_percent, ..StorePace::default() });
+    sim.planner.map_mut().store_mut(StoreId(1)).pace = StorePace { busy_percent, ..StorePace::default() };
     let until_ms = sim.now_ms + 10_000;
     while sim.now_ms < until_ms {
         beside(sim, 1);

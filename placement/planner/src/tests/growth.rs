@@ -31,6 +31,7 @@ fn placed(stores: u64, zones: u64) -> Vec<Vec<StoreId>> {
         let zone = if zones == 0 { BTreeMap::new() } else { labels(&[("zone", format!("z{}", id % zones))]) };
         map.put_store(StoreId(id), zone, 1.0);
     }
+    map.weigh();
     (1..=REGIONS).map(|region| preferred(&map, RegionId(region), 3)).collect()
 }
 

@@ -58,9 +58,9 @@ fn schedule_says_what_passes_that_keeps_regions_where_they_are() {
     waits(&proposal(&sim, Kind::Replicas), "rests for 7 s, because 1 operators on it have failed");
     sim.now_ms += 7_000;
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
-    sim.planner.map_mut().set_silence(StoreId(2), 3_100);
+    sim.planner.map_mut().store_mut(StoreId(2)).silent_ms = 3_100;
     waits(&proposal(&sim, Kind::Replicas), "s2 has not been heard for 3 s");
-    sim.planner.map_mut().set_silence(StoreId(2), 900);
+    sim.planner.map_mut().store_mut(StoreId(2)).silent_ms = 900;
     assert!(!proposal(&sim, Kind::Replicas).plans.is_empty());
     for id in 1..=4 {
         sim.planner.map_mut().learn_leader(RegionId(id), PeerId::INVALID, now_ms);
@@ -135,7 +135,7 @@ fn schedule_says_which_labels_and_which_space_are_missing() {
 fn schedule_says_for_which_silent_stores_and_resting_regions_repair_and_drains_wait() {
     let mut sim = three(3, &["", "", "", ""]);
     let now_ms = sim.now_ms;
-    sim.planner.map_mut().set_state(StoreId(2), StoreState::Down { since_ms: now_ms });
+    sim.planner.map_mut().store_mut(StoreId(2)).state = StoreState::Down { since_ms: now_ms };
     waits(&proposal(&sim, Kind::Repair), "s2 may still come back: replicas are rebuilt after 30 s of silence");
     sim.now_ms += 31_000;
     assert!(!proposal(&sim, Kind::Repair).plans.is_empty());
@@ -144,9 +144,9 @@ fn schedule_says_for_which_silent_stores_and_resting_regions_repair_and_drains_w
         sim.planner.map_mut().failed(RegionId(id), Priority::Repair, 9_000, now_ms);
     }
     waits(&proposal(&sim, Kind::Repair), "3 regions wait, the first one: r1 rests for 9 s");
-    sim.planner.map_mut().set_state(StoreId(2), StoreState::Up);
+    sim.planner.map_mut().store_mut(StoreId(2)).state = StoreState::Up;
     assert_eq!(proposal(&sim, Kind::Repair).message, "every region has its 3 replicas");
-    sim.planner.map_mut().set_draining(StoreId(3), true, now_ms);
+    sim.planner.map_mut().store_mut(StoreId(3)).draining = true;
     waits(&proposal(&sim, Kind::Drain), "rests for 9 s");
 }
 
@@ -156,16 +156,16 @@ fn schedule_chooses_no_store_that_has_missed_heartbeats() {
     let region = sim.planner.map().region(RegionId(1)).unwrap().clone();
     let staying = [StoreId(1), StoreId(2)];
     for silent in [4, 5] {
-        sim.planner.map_mut().set_silence(StoreId(4), if silent == 4 { 2_600 } else { 0 });
-        sim.planner.map_mut().set_silence(StoreId(5), if silent == 5 { 2_600 } else { 0 });
+        sim.planner.map_mut().store_mut(StoreId(4)).silent_ms = if silent == 4 { 2_600 } else { 0 };
+        sim.planner.map_mut().store_mut(StoreId(5)).silent_ms = if silent == 5 { 2_600 } else { 0 };
         let target = choose::target(sim.planner.map(), sim.planner.config(), &region, &staying).unwrap();
         assert_ne!(target, StoreId(silent));
     }
     let next = choose::next_leader(sim.planner.map(), &region, StoreId(1)).unwrap();
-    sim.planner.map_mut().set_silence(next, 2_600);
+    sim.planner.map_mut().store_mut(next).silent_ms = 2_600;
     let other = choose::next_leader(sim.planner.map(), &region, StoreId(1)).unwrap();
     assert_ne!(other, next);
-    sim.planner.map_mut().set_silence(other, 2_600);
+    sim.planner.map_mut().store_mut(other).silent_ms = 2_600;
     assert_eq!(choose::next_leader(sim.planner.map(), &region, StoreId(1)), None);
 }
 
@@ -200,7 +200,7 @@ fn schedule_gives_up_a_transfer_to_a_store_that_is_gone() {
     let region = sim.planner.map().region(RegionId(1)).unwrap();
     let to = *region.voter_stores().iter().find(|store| **store != region.leader_store()).unwrap();
     let (id, _) = sim.planner.start(Plan::transfer(region, to), sim.now_ms).unwrap();
-    sim.planner.map_mut().set_state(to, StoreState::Disconnected { since_ms: sim.now_ms - 5_001 });
+    sim.planner.map_mut().store_mut(to).state = StoreState::Disconnected { since_ms: sim.now_ms - 5_001 };
     sim.tick();
     let ended = sim.planner.operators().ended(id).expect("it does not wait for its time limit");
     assert_eq!(ended.outcome.to_string(), format!("failed: {to} is not up and cannot take over leadership"));

@@ -71,7 +71,7 @@ fn busy(second_leader: u64) -> Sim {
 fn schedule_splits_no_region_because_the_stores_that_could_lead_it_missed_a_heartbeat() {
     let mut sim = busy(1);
     let hear = |sim: &mut Sim, silent_ms| {
-        [2, 3].into_iter().for_each(|store| sim.planner.map_mut().set_silence(StoreId(store), silent_ms));
+        [2, 3].into_iter().for_each(|store| sim.planner.map_mut().store_mut(StoreId(store)).silent_ms = silent_ms);
         sim.planner.propose(Kind::Hot, sim.now_ms)
     };
     let waits = hear(&mut sim, 3_000);
@@ -237,8 +237,7 @@ fn schedule_moves_a_region_that_cannot_be_cut_as_soon_as_its_store_is_to_be_empt
         sim.tick();
     }
     let store = region(&sim).leader_store();
-    let now_ms = sim.now_ms;
-    sim.planner.map_mut().set_draining(store, true, now_ms);
+    sim.planner.map_mut().store_mut(store).draining = true;
     (0..5).for_each(|_| sim.tick());
     assert_ne!(region(&sim).leader_store(), store, "{}", sim.status(Kind::Drain));
     (0..20).for_each(|_| sim.tick());

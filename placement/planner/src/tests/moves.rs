@@ -10,7 +10,7 @@ const MIB: u64 = 1 << 20;
 const SATURATED: StorePace = pace(150, 100);
 
 const fn pace(wait_ms: u32, busy_percent: u32) -> StorePace {
-    StorePace { sync_ms: 0, late_ms: 0, round_trip_ms: 0, busy_percent, machine_percent: 0, wait_ms }
+    StorePace { sync_ms: 0, late_ms: 0, round_trip_ms: 0, busy_percent, machine_percent: 0, wait_ms, apply_lag_ms: 0 }
 }
 
 /// s1 leads 24 regions, with followers on s2 and s3; s4 to s6 are empty. The limits are the default ones, and only `kinds` run.
@@ -23,7 +23,7 @@ fn cluster(kinds: &[Kind], load: Load) -> Sim {
 }
 
 fn drain(sim: &mut Sim, store: u64) {
-    sim.planner.map_mut().set_draining(StoreId(store), true, sim.now_ms);
+    sim.planner.map_mut().store_mut(StoreId(store)).draining = true;
 }
 
 /// Ticks until `store` holds at most `left` replicas. Returns the most operators that were under way at once, and the seconds.
@@ -43,7 +43,7 @@ fn run_until(sim: &mut Sim, store: u64, left: usize) -> (usize, usize) {
 fn the_longer_requests_wait_the_fewer_moves_run_and_one_always_does() {
     let at_once = |store, pace| {
         let mut sim = cluster(&[Kind::Drain], Load { ops: 10, written: 1_000 });
-        sim.planner.map_mut().set_pace(StoreId(store), pace);
+        sim.planner.map_mut().store_mut(StoreId(store)).pace = pace;
         drain(&mut sim, 3);
         run_until(&mut sim, 3, 0).0
     };
@@ -59,7 +59,7 @@ fn the_longer_requests_wait_the_fewer_moves_run_and_one_always_does() {
 fn a_saturated_receiver_gets_one_replica_at_a_time() {
     let mut sim = cluster(&[Kind::Drain], Load::default());
     [3, 5, 6].into_iter().for_each(|store| drain(&mut sim, store));
-    sim.planner.map_mut().set_pace(StoreId(4), SATURATED);
+    sim.planner.map_mut().store_mut(StoreId(4)).pace = SATURATED;
     assert_eq!(run_until(&mut sim, 3, 12).0, 1);
     sim.tick();
     let said = sim.status(Kind::Drain);
@@ -70,7 +70,7 @@ fn a_saturated_receiver_gets_one_replica_at_a_time() {
 fn stores_that_only_copy_are_not_slowed_down() {
     let takes = |pace| {
         let mut sim = cluster(&[Kind::Drain], Load::default());
-        (1..=6).for_each(|store| sim.planner.map_mut().set_pace(StoreId(store), pace));
+        (1..=6).for_each(|store| sim.planner.map_mut().store_mut(StoreId(store)).pace = pace);
         drain(&mut sim, 3);
         run_until(&mut sim, 3, 0)
     };
@@ -81,7 +81,7 @@ fn stores_that_only_copy_are_not_slowed_down() {
 fn balancing_and_making_room_are_paced_too() {
     for kind in [Kind::Replicas, Kind::Room] {
         let mut sim = cluster(&[kind], Load::default());
-        sim.planner.map_mut().set_pace(StoreId(1), SATURATED);
+        sim.planner.map_mut().store_mut(StoreId(1)).pace = SATURATED;
         sim.planner.map_mut().set_space(StoreId(3), 1 << 40, 1 << 20);
         for _ in 0..30 {
             sim.tick();
@@ -96,7 +96,7 @@ fn balancing_and_making_room_are_paced_too() {
 fn repair_goes_first_at_a_saturated_store() {
     let mut sim = cluster(&[Kind::Repair, Kind::Replicas], Load::default());
     sim.copy_ms_per_mib = 5_000;
-    sim.planner.map_mut().set_pace(StoreId(1), SATURATED);
+    sim.planner.map_mut().store_mut(StoreId(1)).pace = SATURATED;
     let by = |sim: &Sim| {
         let of_old_stores = sim.planner.operators().active().filter(|operator| operator.sender <= StoreId(3));
         of_old_stores.map(|operator| operator.plan.by).collect::<Vec<_>>()
@@ -107,8 +107,8 @@ fn repair_goes_first_at_a_saturated_store() {
     // The voter that this move replaces, so that repair lets it go on.
     let lost = (1..=3).find(|store| !balanced.goal.stores.contains(&StoreId(*store))).unwrap();
     sim.kill(lost);
-    sim.planner.map_mut().set_state(StoreId(lost), StoreState::Removed);
-    (1..=3).for_each(|store| sim.planner.map_mut().set_pace(StoreId(store), SATURATED));
+    sim.planner.map_mut().store_mut(StoreId(lost)).state = StoreState::Removed;
+    (1..=3).for_each(|store| sim.planner.map_mut().store_mut(StoreId(store)).pace = SATURATED);
     sim.tick();
     assert!(by(&sim).contains(&By::Scheduler(Kind::Repair)), "it does not wait for the other move");
     (0..100).for_each(|_| sim.tick());
@@ -118,9 +118,9 @@ fn repair_goes_first_at_a_saturated_store() {
 #[test]
 fn what_a_lost_store_has_last_reported_does_not_slow_down_its_repair() {
     let mut sim = cluster(&[Kind::Repair], Load::default());
-    sim.planner.map_mut().set_pace(StoreId(3), SATURATED);
+    sim.planner.map_mut().store_mut(StoreId(3)).pace = SATURATED;
     sim.kill(3);
-    sim.planner.map_mut().set_state(StoreId(3), StoreState::Removed);
+    sim.planner.map_mut().store_mut(StoreId(3)).state = StoreState::Removed;
     assert!(run_until(&mut sim, 3, 0).0 >= 4);
 }
 
@@ -207,4 +207,45 @@ fn balancing_lets_a_leader_go_with_its_replica_until_that_store_has_its_share() 
     for (receiver, _) in leaders.iter().filter(|(receiver, leader)| receiver != leader) {
         assert!(sim.planner.map().store(*receiver).unwrap().leaders.len() >= 4, "{leaders:?}");
     }
+}
+
+#[test]
+fn no_leader_goes_to_an_old_store_while_a_new_one_leads_nothing() {
+    // The old followers have their share of bytes or less, so they can be targets too. A low rate leaves pauses between the moves.
+    for (seed, stores, move_bytes_per_second) in
+        [(1, 6, 100 * MIB), (2, 8, 100 * MIB), (3, 7, MIB / 4), (4, 16, 100 * MIB)]
+    {
+        let mut sim = Sim::new(Config { move_bytes_per_second, ..Config::default() }, seed);
+        sim.add_stores(1..=stores);
+        sim.add_regions(48, |_, at| (vec![1, 2 + at as u64 % 4, 2 + (at as u64 + 1) % 4], 8 * MIB, Load::default()));
+        // The last store gets its first replica late.
+        sim.planner.map_mut().store_mut(StoreId(stores)).paced_until_ms = sim.now_ms + 40_000;
+        let led = |sim: &Sim, id| sim.planner.map().store(StoreId(id)).unwrap().leaders.len();
+        let began_ms = sim.now_ms;
+        while (6..=stores).any(|id| led(&sim, id) == 0) {
+            assert_eq!([2, 3, 4, 5].map(|id| led(&sim, id)), [0; 4], "{stores} stores: {}", sim.status(Kind::Replicas));
+            assert!(sim.now_ms < began_ms + 300_000, "{stores} stores: {}", sim.status(Kind::Replicas));
+            sim.tick();
+        }
+        sim.run_to_rest(2_000);
+        assert!((1..=stores).all(|id| led(&sim, id) > 0), "{stores} stores: {}", sim.status(Kind::Leaders));
+    }
+}
+
+#[test]
+fn an_idle_cluster_grows_to_even_leaders_and_replicas_with_the_fewest_copies() {
+    let mut uneven = Vec::new();
+    for (seed, each) in (1..=8).flat_map(|seed| [1, 2, 4].map(|each| (seed, each))) {
+        let mut sim = Sim::new(Config::default(), seed);
+        sim.add_stores(1..=12);
+        let first = |at: usize| (0..3).map(|place| 1 + (at as u64 + place) % 3).collect();
+        sim.add_regions(12 * each, |_, at| (first(at), (seed % 2) * 4 * MIB, Load::default()));
+        sim.run_to_rest(150);
+        let held: Vec<_> =
+            sim.planner.map().stores().map(|store| (store.leaders.len(), store.replicas.len())).collect();
+        if held != [(each, 3 * each); 12] || sim.counts.copies != 27 * each {
+            uneven.push(format!("seed {seed}: {held:?} after {:?}", sim.counts));
+        }
+    }
+    assert!(uneven.is_empty(), "{uneven:#?}");
 }

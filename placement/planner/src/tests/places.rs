@@ -22,11 +22,11 @@ fn held(sim: &Sim) -> [usize; 3] {
 }
 
 fn drain(sim: &mut Sim, store: u64) {
-    sim.planner.map_mut().set_draining(StoreId(store), true, sim.now_ms);
+    sim.planner.map_mut().store_mut(StoreId(store)).draining = true;
 }
 
 fn silent(sim: &mut Sim, is_silent: bool) {
-    sim.planner.map_mut().set_silence(StoreId(4), if is_silent { 3_000 } else { 0 });
+    sim.planner.map_mut().store_mut(StoreId(4)).silent_ms = if is_silent { 3_000 } else { 0 };
 }
 
 fn down(sim: &mut Sim, is_down: bool) {
@@ -86,7 +86,7 @@ fn repair_waits_for_a_better_place_only_while_that_has_just_fallen_silent() {
         let mut sim = cluster(Kind::Repair, &[1, 2, 3]);
         absent(&mut sim, true);
         sim.kill(3);
-        sim.planner.map_mut().set_state(StoreId(3), StoreState::Removed);
+        sim.planner.map_mut().store_mut(StoreId(3)).state = StoreState::Removed;
         (0..20).for_each(|_| sim.tick());
         absent(&mut sim, false);
         sim.run_to_rest(100);

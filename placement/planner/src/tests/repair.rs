@@ -67,7 +67,7 @@ fn schedule_lets_a_store_be_that_comes_back_in_time() {
 fn schedule_replaces_a_wiped_store_by_the_new_one_that_it_is() {
     let mut sim = even(3, 150, 5);
     sim.kill(1);
-    sim.planner.map_mut().set_state(StoreId(1), StoreState::Removed);
+    sim.planner.map_mut().store_mut(StoreId(1)).state = StoreState::Removed;
     (0..10).for_each(|_| sim.tick());
     assert_eq!(sim.counts.copies, 0, "no store takes the third replica");
     assert!(sim.status(Kind::Repair).contains("no store takes a replica"), "{}", sim.status(Kind::Repair));
@@ -194,30 +194,26 @@ fn schedule_leaves_a_region_without_quorum_alone_and_says_so() {
 #[test]
 fn schedule_drains_a_store_to_nothing_with_progress_and_fills_it_again() {
     let mut sim = even(5, 300, 7);
-    let now_ms = sim.now_ms;
-    sim.planner.map_mut().set_draining(StoreId(4), true, now_ms);
-    let total = sim.planner.drain_progress(StoreId(4)).unwrap();
-    assert!(total.replicas_total > 100 && total.replicas_moved == 0 && total.leaders_total > 40, "{total:?}");
-    let mut last = total;
-    let mut led_while_moving = 0;
+    sim.planner.map_mut().store_mut(StoreId(4)).draining = true;
+    let held = |sim: &Sim| sim.planner.map().store(StoreId(4)).unwrap().held;
+    let first = held(&sim);
+    assert!(first.replicas > 100 && first.leaders > 40, "{first:?}");
+    let mut last = first;
     for _ in 0..400 {
         sim.tick();
-        let progress = sim.planner.drain_progress(StoreId(4)).unwrap();
-        assert!(progress.leaders_moved >= last.leaders_moved, "{progress:?} after {last:?}");
-        if progress.replicas_moved > 0 {
-            led_while_moving = led_while_moving.max(progress.leaders_total - progress.leaders_moved);
-        }
-        last = progress;
-        if last.is_done() {
+        let now = held(&sim);
+        assert!(now.leaders <= last.leaders, "{now:?} after {last:?}");
+        assert!(now.replicas == first.replicas || now.leaders < first.leaders, "leaders go first");
+        last = now;
+        if last.replicas == 0 {
             break;
         }
     }
-    assert!(last.is_done() && last.leaders_moved == last.leaders_total, "{last:?}");
-    assert!(led_while_moving < total.leaders_total, "leaders go first");
+    assert_eq!((last.replicas, last.leaders), (0, 0));
     sim.run_to_rest(300);
     assert_eq!(sim.status(Kind::Drain), "s4 is empty and can be removed");
     sim.check_replicas(3);
-    sim.planner.map_mut().set_draining(StoreId(4), false, now_ms);
+    sim.planner.map_mut().store_mut(StoreId(4)).draining = false;
     sim.run_to_rest(500);
     assert!(sim.planner.map().store(StoreId(4)).unwrap().replicas.len() > 100);
 }
@@ -233,7 +229,7 @@ fn schedule_removes_the_replica_whose_server_leaves_and_not_one_that_lags_for_a_
         news.catching_up.push(PeerId(lags));
     });
     let now_ms = sim.now_ms;
-    sim.planner.map_mut().set_draining(StoreId(3), true, now_ms);
+    sim.planner.map_mut().store_mut(StoreId(3)).draining = true;
     sim.planner.configure(Config { replicas: 2, ..config() }).unwrap();
     for (after_ms, goes) in [(0, 3), (11_000, 2)] {
         let proposal = sim.planner.propose(Kind::Repair, now_ms + after_ms);
@@ -261,8 +257,7 @@ fn schedule_removes_a_replica_that_lags_before_one_that_does_not() {
 #[test]
 fn schedule_says_why_a_drain_cannot_end() {
     let mut sim = even(3, 30, 8);
-    let now_ms = sim.now_ms;
-    sim.planner.map_mut().set_draining(StoreId(2), true, now_ms);
+    sim.planner.map_mut().store_mut(StoreId(2)).draining = true;
     sim.run_to_rest(200);
     assert!(sim.planner.map().store(StoreId(2)).unwrap().leaders.is_empty());
     assert!(sim.status(Kind::Drain).contains("no store takes a replica of"), "{}", sim.status(Kind::Drain));
@@ -286,22 +281,21 @@ fn schedule_follows_a_change_of_the_number_of_replicas() {
     sim.run_to_rest(500);
     sim.check_replicas(1);
     // While a region's only replica moves, only the source and the target can lead.
-    let now_ms = sim.now_ms;
-    sim.planner.map_mut().set_draining(StoreId(1), true, now_ms);
+    sim.planner.map_mut().store_mut(StoreId(1)).draining = true;
     sim.run_to_rest(500);
     sim.check_replicas(1);
-    assert!(sim.planner.drain_progress(StoreId(1)).unwrap().is_done());
+    assert!(sim.planner.map().store(StoreId(1)).unwrap().replicas.is_empty());
 }
 
 #[test]
 fn schedule_gives_a_learning_store_every_region_and_no_vote_until_it_is_promoted() {
     let mut sim = even(3, 200, 9);
     sim.add_store(4, labels(&[]), 1.0);
-    sim.planner.map_mut().set_draining(StoreId(4), true, 0);
+    sim.planner.map_mut().store_mut(StoreId(4)).draining = true;
     sim.planner.configure(Config { learning: [StoreId(4)].into(), ..config() }).unwrap();
     (0..600).for_each(|_| sim.tick());
     assert!(sim.regions.values().all(|news| news.region.peer_on(StoreId(4)).is_some_and(|peer| peer.learner)));
-    sim.planner.map_mut().set_draining(StoreId(4), false, 0);
+    sim.planner.map_mut().store_mut(StoreId(4)).draining = false;
     sim.planner.configure(Config { replicas: 4, ..config() }).unwrap();
     sim.run_to_rest(800);
     sim.check_replicas(4);

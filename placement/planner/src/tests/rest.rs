@@ -60,8 +60,7 @@ fn any_start(seed: u64) -> Sim {
     let (beside, drained, lost) = (one(), one(), one());
     sim.planner.map_mut().set_beside_leader(Some(StoreId(beside)));
     if stores > replicas && dice.one_in(4) {
-        let now = sim.now_ms;
-        sim.planner.map_mut().set_draining(StoreId(drained), true, now);
+        sim.planner.map_mut().store_mut(StoreId(drained)).draining = true;
     }
     if stores > replicas && replicas > 1 && dice.one_in(4) {
         sim.kill(lost);

@@ -116,6 +116,7 @@ impl Sim {
         self.live.insert(StoreId(id), true);
         self.planner.map_mut().put_store(StoreId(id), labels, weight);
         self.planner.map_mut().set_space(StoreId(id), 1 << 40, 1 << 40);
+        self.planner.map_mut().weigh();
     }
 
     pub fn add_stores(&mut self, ids: std::ops::RangeInclusive<u64>) {
@@ -152,7 +153,7 @@ impl Sim {
         for store in last.map().stores() {
             map.put_store(store.id, store.labels.clone(), store.weight);
             map.set_space(store.id, store.capacity_bytes, store.available_bytes);
-            map.set_pace(store.id, store.pace);
+            map.store_mut(store.id).pace = store.pace;
         }
         self.regions.values().for_each(|news| _ = map.take(news.clone(), self.now_ms));
         notes::write(last.map()).iter().for_each(|note| notes::read(map, note, self.now_ms).unwrap());
@@ -160,13 +161,13 @@ impl Sim {
 
     pub fn kill(&mut self, store: u64) {
         self.live.insert(StoreId(store), false);
-        self.planner.map_mut().set_state(StoreId(store), StoreState::Down { since_ms: self.now_ms });
+        self.planner.map_mut().store_mut(StoreId(store)).state = StoreState::Down { since_ms: self.now_ms };
         self.elect_all();
     }
 
     pub fn revive(&mut self, store: u64) {
         self.live.insert(StoreId(store), true);
-        self.planner.map_mut().set_state(StoreId(store), StoreState::Up);
+        self.planner.map_mut().store_mut(StoreId(store)).state = StoreState::Up;
         self.elect_all();
     }
 
@@ -213,6 +214,7 @@ impl Sim {
         let wanted = self.planner.ids_wanted();
         self.planner.feed_ids(self.ids, wanted);
         self.ids += wanted;
+        self.planner.map_mut().weigh();
         let orders = self.planner.tick(self.now_ms);
         orders.into_iter().for_each(|order| self.send(order));
     }

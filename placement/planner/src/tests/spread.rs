@@ -129,7 +129,7 @@ impl Model {
             let (busy_percent, sync_ms) = if self.by_disk { (10, usage * 2 / 5) } else { (usage, 1) };
             let pace =
                 StorePace { busy_percent, sync_ms, machine_percent: self.machine_percent, ..StorePace::default() };
-            sim.planner.map_mut().set_pace(StoreId(*store), pace);
+            sim.planner.map_mut().store_mut(StoreId(*store)).pace = pace;
         }
         let put_bytes = if self.by_disk { 2_000 } else { 300 };
         for id in sim.regions.keys().copied().collect::<Vec<RegionId>>() {

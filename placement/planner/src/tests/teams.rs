@@ -11,9 +11,8 @@ const REGION_BYTES: u64 = 16 << 20;
 
 fn formed(stores: u64, zones: u64) -> RegionMap {
     let mut map = RegionMap::new(vec!["zone".to_owned()]);
-    map.defer_weighing();
     (1..=stores).for_each(|id| map.put_store(StoreId(id), labels(&[("zone", (id % zones).to_string())]), 1.0));
-    map.resume_weighing();
+    map.weigh();
     map.form_teams(3, |_| true);
     map
 }
@@ -107,13 +106,12 @@ fn teams_follow_stores_that_join_fail_and_are_drained() {
     let share = sim.planner.map().store(StoreId(37)).unwrap().replicas.len();
     assert!(sim.counts.copies <= 3 * share, "{:?} for {share} replicas", sim.counts);
 
-    let now_ms = sim.now_ms;
-    sim.planner.map_mut().set_draining(StoreId(2), true, now_ms);
+    sim.planner.map_mut().store_mut(StoreId(2)).draining = true;
     sim.kill(1);
     (0..31).for_each(|_| sim.tick());
     sim.run_to_rest(2_000);
     check_settled(&sim);
-    assert!(sim.planner.drain_progress(StoreId(2)).unwrap().is_done());
+    assert!(sim.planner.map().store(StoreId(2)).unwrap().replicas.is_empty());
 }
 
 #[test]

@@ -49,7 +49,7 @@ pub fn balance(dispatch: &Dispatch, defaults_paused: &[String]) -> BalanceRespon
         moves |= !planner.is_paused(kind) && (is_paced || !proposal.plans.is_empty());
     }
     waits_for.extend(under_way(dispatch));
-    let draining = map.stores().filter(|store| store.draining.is_some() && !store.replicas.is_empty()).count();
+    let draining = map.stores().filter(|store| store.draining && !store.replicas.is_empty()).count();
     let replicas_to_repair = replicas_to_repair(dispatch, now_ms);
     let count = operators.active().len();
     // If a scheduler does not propose anything, there is nothing to move for it.
@@ -99,7 +99,7 @@ fn copies_left(planner: &Planner, bytes_to_move: u64, now_ms: u64) -> (u64, u64)
         (total(|store| store.held.bytes) / total(|store| store.held.replicas).max(1)).max(REGION_BYTES_MIN);
     let wanted = (map.regions().len() * config.replicas) as u64;
     let lacking = wanted.saturating_sub(total(|store| store.planned.replicas));
-    let leaving = map.stores().filter(|store| store.draining.is_some() || config.gives_up(store, now_ms));
+    let leaving = map.stores().filter(|store| store.draining || config.gives_up(store, now_ms));
     let (copies, bytes) = leaving.fold((lacking, lacking * mean_bytes), |(copies, bytes), store| {
         (copies + store.planned.replicas, bytes + store.planned.bytes)
     });

@@ -133,7 +133,7 @@ fn begin_drain(shared: &Shared, term: Term, id: StoreId) -> Result<StoredDrain, 
     let memory = shared.memory(term);
     memory.dispatch.ready()?;
     let (map, replicas) = (memory.map(), memory.dispatch.settings().config.replicas);
-    let others = map.stores().filter(|other| other.id != id && other.draining.is_none() && other.may_come_back());
+    let others = map.stores().filter(|other| other.id != id && !other.draining && other.may_come_back());
     let (others, store) = (others.count(), map.store(id));
     let held = store.map_or((0, 0), |store| (store.replicas.len() as u64, store.leaders.len() as u64));
     if others < replicas && held.0 > 0 {

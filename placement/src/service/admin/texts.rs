@@ -76,7 +76,7 @@ pub fn listed(all: impl ExactSizeIterator<Item: ToString>) -> String {
 /// if the store is empty.
 pub fn drain_waits(dispatch: &Dispatch, store: StoreId) -> String {
     let (planner, now_ms) = (dispatch.planner(), dispatch.now_ms());
-    let Some(map) = planner.map().store(store).filter(|store| store.draining.is_some()) else { return String::new() };
+    let Some(map) = planner.map().store(store).filter(|store| store.draining) else { return String::new() };
     let leaves = |operator: &&Operator| {
         planner.map().region(operator.plan.region).is_some_and(|region| region.news.region.peer_on(store).is_some())
     };

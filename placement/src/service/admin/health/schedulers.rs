@@ -20,7 +20,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
             paused.join(", ")
         ));
     }
-    for store in planner.map().stores().filter(|store| store.draining.is_some()) {
+    for store in planner.map().stores().filter(|store| store.draining) {
         let why = drain_waits(scene.dispatch(), store.id);
         let (name, id, now_ms) = (scene.name(store.id), store.id, scene.dispatch().now_ms());
         if !why.is_empty() && store.state != StoreState::Removed {
@@ -57,7 +57,7 @@ mod tests {
     fn only_a_drain_that_an_administrator_began_can_be_forgotten() {
         let mut map = RegionMap::new(Vec::new());
         map.put_store(StoreId(1), BTreeMap::new(), 1.0);
-        map.set_draining(StoreId(1), true, 0);
+        map.store_mut(StoreId(1)).draining = true;
         let store = map.store(StoreId(1)).expect("it has joined");
         let is_forgotten = |drain: Option<Drain>, now_ms: u64| {
             let record = StoreRecord {

@@ -101,7 +101,7 @@ mod tests {
         let next = |map: &RegionMap, to| led_by(map, map.region(RegionId(7)).expect("it was reported"), StoreId(to));
         assert!(matches!(next(&map, 1), Some(Next::Done(()))));
         assert!(next(&map, 2).is_none());
-        map.set_state(StoreId(1), StoreState::Disconnected { since_ms: 0 });
+        map.store_mut(StoreId(1)).state = StoreState::Disconnected { since_ms: 0 };
         assert!(matches!(next(&map, 1), Some(Next::Wait(_))));
     }
 }

@@ -1,0 +1,70 @@
+//! Takes the leaders off stores that should have none, the busiest regions first. No data moves for that.
+//!
+//! | Scheduler | Stores |
+//! |---|---|
+//! | `evict-slow-store` | Those that are much slower than the others (`slow`) |
+//! | `evict-full-store` | Those that are full. A full leader refuses puts, while a region can do without one full follower |
+//! | `place-leaders` | Those on which an administrator wants no leaders (`zones`) |
+//!
+//! A store reports that it is full shortly before it refuses puts, and for a while after it has space again; `room` moves its replicas. If
+//! no other voter is in a better place, the leader stays. A drain begins in the same way.
+
+use std::cmp::Reverse;
+
+use super::choose;
+use super::map::{RegionView, StoreView};
+use super::plan::Plan;
+use super::scheduler::{Findings, Kind, Pass, Proposal};
+
+/// Stores checked in one pass.
+const SOURCES_MAX: usize = 16;
+
+pub(super) fn propose(pass: &Pass) -> Proposal {
+    let (why, idle): (fn(&StoreView) -> Option<String>, _) = match pass.kind {
+        Kind::Slow => {
+            (|store| Some(format!("is slow: {}", store.slow?.figure())), "no store is much slower than the others")
+        }
+        Kind::Full => (|store| store.full.then(|| "is full".to_owned()), "no store is full"),
+        _ => (
+            |store| Some(store.aversion.filter(|_| store.is_up() && !store.leaders.is_empty())?.text().to_owned()),
+            "no leader has to move for leader-zones or `braid admin store evict-leaders`",
+        ),
+    };
+    let stores: Vec<(&StoreView, String)> = pass.map.stores().filter_map(|store| Some((store, why(store)?))).collect();
+    if stores.is_empty() {
+        return Proposal::nothing(idle);
+    }
+    let mut found = Findings::default();
+    let (later, first) = stores.split_at(pass.seed() as usize % stores.len());
+    for (store, why) in first.iter().chain(later).filter(|(store, _)| !store.leaders.is_empty()).take(SOURCES_MAX) {
+        // One at a time, so that the next choice takes this transfer into account.
+        if leaders(pass, store, &format!("{} {why}", store.id), 1, &mut found) {
+            break;
+        }
+    }
+    let proposal = found.proposal("region", || {
+        let texts = stores.iter().map(|(store, why)| match store.leaders.len() {
+            0 => format!("{} {why}", store.title()),
+            led => {
+                format!("{} {why}, but still leads {led} regions that cannot go to a better place now", store.title())
+            }
+        });
+        choose::shortened(texts.collect())
+    });
+    Proposal { stays: pass.kind == Kind::Zones && !proposal.wants(), ..proposal }
+}
+
+/// Plans transfers of the leaders on `store` to other voters that may lead. Returns whether that makes `enough` plans.
+pub(super) fn leaders(pass: &Pass, store: &StoreView, why: &str, enough: usize, found: &mut Findings) -> bool {
+    // An administrator's preference is worth no transfer to an equally bad place. It is waited for, while a fault may last.
+    let is_preference = pass.kind == Kind::Zones;
+    let led = pass.sample(&store.leaders).filter(|region| is_preference || pass.is_free(region));
+    let mut led: Vec<&RegionView> = led.collect();
+    led.sort_by_key(|region| Reverse(region.news.load.ops));
+    led.into_iter().any(|region| {
+        let next = choose::next_leader(pass.map, region, store.id).and_then(|id| pass.map.store(id));
+        let Some(to) = next.filter(|to| !is_preference || to.aversion < store.aversion) else { return false };
+        let plan = || pass.ready(Plan::transfer(region, to.id), why.to_owned());
+        found.take(pass.held(region).map_or_else(plan, Err), enough)
+    })
+}
