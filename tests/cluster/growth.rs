@@ -41,7 +41,7 @@ fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
 
 #[test]
 fn puts_show_in_every_count() {
-    for row in measure(&[Part::Spreading, Part::Cost, Part::Watch], 3) {
+    for row in measure(&[Part::Spreading, Part::Settled, Part::Cost, Part::Watch], 3) {
         let usage = &row.measured[0].usage;
         assert!(usage.counts.values().all(|count| *count > 0) && usage.busiest_threads.len() == 3, "{row:?}");
     }

@@ -61,6 +61,8 @@ pub enum Part {
     Uncapped,
     /// Capacity once the load has spread from one region: 3,6,12 capped stores
     Spreading,
+    /// Capacity of a cluster that was balanced without load: 3,12 capped stores with one region each
+    Settled,
     /// CPU of all roles for an operation: 3,6,12,24 stores with 64 regions each
     Cost,
     /// Requests to the sequencer for a watched put: 3,12 stores with 4 regions each
@@ -126,7 +128,7 @@ pub struct Row {
     pub stores: usize,
     /// The load while stores joined, in percent of what the first stores bear.
     pub share_percent: Option<f64>,
-    /// All zero in parts whose clusters do not grow under load.
+    /// All zero in parts that do not measure what three stores bear.
     pub cap: Cap,
     /// How the cluster was balanced.
     pub rebalanced: Rebalanced,
@@ -199,7 +201,7 @@ impl Plan {
             ensure!(stores.is_sorted_by(|a, b| a < b), "--stores: the numbers must grow, as in 3,6,9");
             ensure!(stores[0] >= 3, "--stores: there are 3 replicas, so begin with at least 3 stores");
             ensure!(!self.cells(part).is_empty(), "--stores: {} needs a number above 3, as in 3,6", part.name());
-            if matches!(part, Part::Joining | Part::Spreading) {
+            if matches!(part, Part::Joining | Part::Spreading | Part::Settled) {
                 limiter(self.store_cpu_percent.unwrap_or(100.0))?;
             }
             let regions = self.regions(part, most);
@@ -217,7 +219,7 @@ impl Plan {
             Part::Joining | Part::Uncapped => vec![6],
             Part::Spreading => vec![3, 6, 12],
             Part::Cost => vec![3, 6, 12, 24],
-            Part::Watch => vec![3, 12],
+            Part::Settled | Part::Watch => vec![3, 12],
             Part::Idle => vec![24, 100],
             Part::Placement => vec![1_000],
         })
@@ -239,6 +241,7 @@ impl Plan {
         let stores = stores as u64;
         self.regions.unwrap_or(match part {
             Part::Joining | Part::Uncapped | Part::Spreading => 1,
+            Part::Settled => stores,
             Part::Cost => 64 * stores,
             Part::Watch => 4 * stores,
             Part::Idle => 8 * stores,
@@ -378,7 +381,7 @@ impl Bench<'_> {
 
     async fn run_part(self, part: Part, percent: &mut Option<f64>, tell: &mut dyn FnMut(Row)) -> anyhow::Result<()> {
         let cap = match part {
-            Part::Joining | Part::Spreading => {
+            Part::Joining | Part::Spreading | Part::Settled => {
                 let cap = match percent.zip(self.plan.bears) {
                     Some((percent, bears)) => Cap { percent, bears },
                     None => Cap::measure(self, part, *percent).await?,
@@ -396,6 +399,7 @@ impl Bench<'_> {
             let row = match part {
                 Part::Joining | Part::Uncapped => joining::run(self, row).await,
                 Part::Spreading => spreading::run(self, row).await,
+                Part::Settled => spreading::run_settled(self, row).await,
                 Part::Cost => cost::run(self, stores).await,
                 Part::Watch => watch::run(self, stores).await,
                 Part::Idle => idle::run(self, stores).await,
@@ -422,24 +426,31 @@ impl Bench<'_> {
     /// The first stores with the keys, each with this percentage of a CPU. They start and are filled with a whole CPU, which is quicker,
     /// and gives them as many threads as a smaller share does.
     async fn start_capped(self, part: Part, percent: f64) -> anyhow::Result<(TempDir, Cluster)> {
-        let setup = self.plan.setup(FIRST_STORES, self.plan.regions(part, FIRST_STORES));
-        let whole = if percent > 0.0 { limiter(percent.max(100.0))? } else { None };
-        let (folder, mut cluster) = self.start(Setup { limiter: whole, ..setup }).await?;
-        self.plan.fill(&cluster).await?;
-        if let Some(limiter) = limiter(percent)? {
-            cluster.limit(limiter)?;
-        }
+        let regions = if part == Part::Settled { 1 } else { self.plan.regions(part, FIRST_STORES) };
+        let setup = self.plan.setup(FIRST_STORES, regions);
+        let (folder, mut cluster) = self.start(Setup { limiter: whole_limiter(percent)?, ..setup }).await?;
+        self.fill_and_cap(&mut cluster, percent).await?;
         Ok((folder, cluster))
     }
 
-    /// A balanced cluster whose regions stay as they are, and the beginning of its row.
-    async fn start_balanced(self, part: Part, stores: usize) -> anyhow::Result<(TempDir, Cluster, Row)> {
+    async fn fill_and_cap(self, cluster: &mut Cluster, percent: f64) -> anyhow::Result<()> {
+        self.plan.fill(cluster).await?;
+        limiter(percent)?.map_or(Ok(()), |limiter| cluster.limit(limiter))
+    }
+
+    /// A balanced cluster whose regions stay as they are, and the beginning of its row. Its stores can be capped if there is a `limiter`.
+    async fn start_balanced(
+        self,
+        part: Part,
+        stores: usize,
+        limiter: Option<Limiter>,
+    ) -> anyhow::Result<(TempDir, Cluster, Row)> {
         let plan = self.plan;
         let regions = plan.regions(part, stores);
         // The first regions are all on three stores. Moving thousands takes minutes, so fewer are moved, and split where they are then.
         let moved = REGIONS_MOVED * stores as u64;
         let pieces = if regions.is_multiple_of(moved) { regions / moved } else { 1 };
-        let (folder, mut cluster) = self.start(plan.setup(stores, regions / pieces)).await?;
+        let (folder, mut cluster) = self.start(Setup { limiter, ..plan.setup(stores, regions / pieces) }).await?;
         let mut admin = cluster.admin().await?;
         admin.set(&QUICK_MOVES).await?;
         let (before, counted) = (Replicas::read(&mut admin).await?, admin.balance().await?);
@@ -471,6 +482,11 @@ impl Bench<'_> {
 /// None for a percentage of 0.
 fn limiter(percent: f64) -> anyhow::Result<Option<Limiter>> {
     (percent != 0.0).then(|| Limiter::new(Path::new(ROOT), percent)).transpose()
+}
+
+/// The limit until stores are capped to this percentage: a whole CPU.
+fn whole_limiter(percent: f64) -> anyhow::Result<Option<Limiter>> {
+    limiter(if percent > 0.0 { percent.max(100.0) } else { 0.0 })
 }
 
 /// The runner has its own runtime for each thread, and blocks.

@@ -68,7 +68,7 @@ pub struct Growth {
     /// Bytes of a value
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: usize,
-    /// Workloads to measure [default: put for spreading; put,get for cost]
+    /// Workloads to measure [default: put for spreading and settled; put,get for cost]
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     workloads: Option<Vec<Measure>>,
     /// Clients for each store, each with one operation in flight [default: 64 for cost, else 128]
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn sizes_without_parts_are_those_of_spreading() {
-        assert_eq!(parse(&[]).parts().len(), 7);
+        assert_eq!(parse(&[]).parts().len(), 8);
         assert_eq!(parse(&["--stores=3,6", "--shares=70"]).parts(), [Part::Joining]);
         assert_eq!(parse(&["--stores=3,6"]).parts(), [Part::Spreading]);
         assert_eq!(parse(&["--stores=3,6", "--parts=idle"]).parts(), [Part::Idle]);
