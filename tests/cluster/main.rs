@@ -40,6 +40,7 @@
 //! - `recover`: a majority is lost for good, and what is left is brought back.
 //! - `reads`: answers of any size at every server; serializable reads that miss nothing, and need no quorum.
 //! - `memory`: requests that would hold more memory than there is are refused, and small ones go on.
+//! - `long_run`: the long run of `loadtest`, at a tiny size.
 //! - `overload`: a flood is refused, and what was refused has not happened.
 //! - `ready`: machines are replaced one after the other as soon as probes allow it, and members leave.
 //! - `watch`: every event once and in order, while regions fail and move.
@@ -85,6 +86,7 @@ mod last_hour;
 mod leases;
 mod limits;
 mod load_sources;
+mod long_run;
 mod lost_region;
 mod members;
 mod memory;
