@@ -25,7 +25,7 @@ impl Copy {
         let mut dice = Dice::new(seed);
         let (epoch, given) = (1 + dice.roll(5) as u64, 2_000 + dice.roll(3_000) as i64);
         let closed = dice.one_in(3);
-        let end = if closed { given } else { given + dice.roll(3_000) as i64 };
+        let end = if closed { given } else { given + 1 + dice.roll(3_000) as i64 };
         let heard = |dice: &mut Dice| (epoch + dice.roll(6) as u64, end - 1_500 + dice.roll(5_000) as i64);
         let heard = (0..dice.roll(5)).map(|_| heard(&mut dice)).collect();
         let (epoch, end, given) = (SequencerEpoch(epoch), Revision(end), Revision(given));

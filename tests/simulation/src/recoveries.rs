@@ -190,7 +190,7 @@ impl Site {
             let first = round == 0 && random.below(2) == 0;
             let mut chosen = if first { behind } else { 1 + random.below(self.servers) };
             // With two more of five, the flag is refused.
-            let mut beside = (self.servers - 1) / 2 - u64::from(self.servers > 1);
+            let mut beside = (self.servers - 1) / 2 - 1;
             for member in (0..self.servers).map(|place| 1 + (chosen + place) % self.servers) {
                 match member != chosen && beside > 0 {
                     true => {
@@ -200,6 +200,8 @@ impl Site {
                     false => self.kill(member).await,
                 }
             }
+            // Until then, a follower still counts on its leader, and the flag is refused.
+            sleep(Duration::from_secs(2)).await;
             if random.below(3) == 0 {
                 self.start_with(chosen, true).await;
                 sleep(Duration::from_millis([random.below(6_000), 5_000 + random.below(200)][round as usize])).await;

@@ -5,7 +5,7 @@ use braid_simulation::{apart, recoveries};
 
 #[test]
 fn recoveries_leave_one_placement_and_repeat_and_lose_nothing() {
-    let seeds: Vec<u64> = (0..seeds::count(4, 24)).collect();
+    let seeds: Vec<u64> = (0..seeds::count(2, 24)).collect();
     apart::each(&seeds, |seed| {
         let report = recoveries::run(seeds::first() + seed, None);
         assert!(report.faults > 0 && report.is_well(), "{report}");

@@ -3,10 +3,11 @@
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::id::StoreId;
+use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
 use braid_proto::pb::store_stats::Full;
-use braid_proto::pb::{ChangeMembersRequest, RaisedAlarm, StoreSetRequest, StoreStats};
+use braid_proto::pb::{ChangeMembersRequest, HealthRequest, RaisedAlarm, StoreSetRequest, StoreStats};
 
 use super::removal::silence;
 use super::scheduling::{World, lively, paused};
@@ -75,10 +76,12 @@ async fn data_at_revisions_that_were_never_assigned_is_an_error_except_in_a_rest
     world.until_ready().await;
     let shared = Arc::clone(&world.group.leader().await.shared);
     let assigned = shared.sequencer.status().revision.0;
+    let admin = world.admin().await;
     let is_found = async |world: &World, newest_revision| {
         let stats = Some(StoreStats { newest_revision, ..StoreStats::default() });
         world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(world.ids[0]) }).await;
-        world.health().await.contains("the sequencer has stopped")
+        let health = admin.health(Request::new(HealthRequest {})).await.expect("answered").into_inner();
+        health.findings.iter().any(|finding| finding.text.contains("the sequencer has stopped"))
     };
     assert!(!is_found(&world, assigned).await);
     let change = Some(Change::Raise(UNFINISHED_RESTORE));
