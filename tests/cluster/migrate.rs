@@ -20,6 +20,7 @@ use crate::harness::{Cluster, braid, free_url, http_get, texts, wait_for};
 use crate::kill::counted;
 use crate::tls::Files;
 
+const PAGE: &str = include_str!("../../docs/operations/migration.md");
 /// The lease with which a move claims its etcd.
 const CLAIM: &str = "0000006272616964";
 
@@ -299,10 +300,10 @@ async fn an_etcd_under_load_moves_with_every_revision_and_goes_back() {
     new.put("while", "nobody follows");
     new.lines(&["lease", "revoke", &ended]);
     grant("800");
-    let (done, said) = this.run(&["cut-over", "--at-most", "1s"]);
+    let (done, said) = this.run(&["undo", "--at-most", "1s"]);
     assert!(!done && said.contains("clients stay"), "its servers hear of it later: {said}");
     new.put("while", "it is given up");
-    let (done, said) = this.run(&["cut-over"]);
+    let (done, said) = this.run(&["undo"]);
     assert!(done, "{said}");
     assert_eq!(keys(&old, &[]), keys(&new, &[]));
     assert_eq!(leases(&old), leases(&new));
@@ -425,7 +426,7 @@ fn etcd_is_kept_in_sync_and_goes_on_when_the_new_cluster_is_gone() {
     this.reaches(new.revision_of("last"));
     _ = running.interrupt().rest();
 
-    let (done, said) = this.run(&["cut-over"]);
+    let (done, said) = this.run(&["undo"]);
     assert!(!done && said.contains("has users"), "etcd would serve everyone: {said}");
     let seems_gone = |this: &Move| !this.run(&["undo", "--new-side-is-gone"]).1.contains("still accepts connections");
     assert!(!seems_gone(&this));
@@ -487,12 +488,12 @@ fn no_server_of_the_new_side_is_passed_over_and_leases_outlive_the_way_back() {
     etcd.restart();
 
     cluster.process("n3").pause().expect("it can be paused");
-    let (done, said) = this.run(&["cut-over"]);
+    let (done, said) = this.run(&["undo"]);
     assert!(!done && said.contains("n3") && said.contains("does not answer"), "{said}");
     // The new side is open again.
     new.put("clients", "stay");
     cluster.process("n3").resume().expect("it goes on");
-    let (done, said) = this.run(&["cut-over"]);
+    let (done, said) = this.run(&["undo"]);
     assert!(done, "{said}");
     assert_eq!([old.get("svc/x"), old.get("clients")].concat(), ["svc/x", "up", "clients", "stay"]);
     for endpoint in &cluster.endpoints {
@@ -529,6 +530,7 @@ fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
     cluster.process("dev").pause().expect("it can be paused");
     let (done, said) = this.run(&["undo"]);
     assert!(done && said.contains("continues with the same new cluster"), "{said}");
+    assert!(!old.lines(&["lease", "list"]).contains(&CLAIM.to_owned()), "the notes may be deleted now");
     cluster.process("dev").resume().expect("it goes on");
     let (done, said) = this.run(&["cut-over"]);
     assert!(done, "{said}");
@@ -551,7 +553,7 @@ fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
 
     // No other cluster than that of the move is touched.
     let from = std::mem::replace(&mut this.from, this.to.clone());
-    let (done, said) = this.run(&["cut-over"]);
+    let (done, said) = this.run(&["undo"]);
     assert!(!done && said.contains("belongs to a move"), "{said}");
     this.from = from;
 
@@ -562,10 +564,10 @@ fn what_etcd_compacts_while_its_snapshot_is_copied_is_not_missed() {
     old.put("goes", "on");
     assert!(new.error(&["put", "late", "1"], b"").contains("corrupt cluster"));
 
-    // As if a cut-over back had been killed after closing the new side. Then etcd is lost.
+    // As if an undo had been killed after closing the new side. Then etcd is lost.
     this.is_at("returning");
     etcd.process.kill().expect("it can be killed");
-    let (done, said) = this.run(&["undo"]);
+    let (done, said) = this.run(&["cut-over"]);
     assert!(done, "{said}");
     new.put("clients", "stay");
 }
@@ -610,6 +612,46 @@ fn a_cluster_that_may_have_leases_follows_no_more_and_one_that_has_lost_its_etcd
     new.put("clients", "go on");
     assert!(new.revision_of("clients") > newest + 1_000_000_000, "clients may have seen revisions that are lost");
     assert!(this.run(&without_etcd).1.contains("this move is finished"));
+}
+
+/// Whichever command of the page is repeated, clients stay on the side that it names.
+#[test]
+fn the_commands_of_the_manual_can_each_be_given_twice_and_leave_etcd_as_it_was() {
+    let commands =
+        PAGE.lines().filter_map(|line| line.trim().strip_prefix("$ braid migrate ")?.strip_suffix(" $NOTES"));
+    let commands: Vec<&str> = commands.collect();
+    assert_eq!(commands, ["follow", "cut-over", "follow", "undo"]);
+    let (etcd, cluster) = (Etcd::start(), Cluster::dev(&[]));
+    let (old, new) = (Etcdctl::at(&etcd.url), Etcdctl::of(&cluster));
+    let this = Move::new(&etcd.url, &cluster.endpoints[0]);
+    let (mut open, mut closed, mut written) = (&old, &new, Vec::new());
+    for (step, command) in commands.into_iter().flat_map(|command| [command; 2]).enumerate() {
+        match (command, step % 2) {
+            ("follow", _) => {
+                _ = this.follow("behind").interrupt().rest();
+                if step > 1 {
+                    this.refuses(&["cut-over"], "clients use the new side already");
+                }
+            }
+            ("cut-over", 0) => {
+                this.does(&[command]);
+                (open, closed) = (&new, &old);
+            }
+            ("cut-over", _) => this.refuses(&[command], "clients use the new side already"),
+            _ => {
+                assert!(this.does(&[command]).contains("its folder can be deleted"));
+                (open, closed) = (&old, &new);
+            }
+        }
+        let key = format!("step/{step}");
+        open.put(&key, command);
+        written.extend([key, command.to_owned()]);
+        assert!(!closed.output(&["put", "late", "1"], b"").status.success(), "after {command}, step {step}");
+    }
+    drop((this, cluster));
+    assert_eq!(old.lines(&["get", "", "--prefix"]), written);
+    assert_eq!(old.lines(&["lease", "list"]), ["found 0 leases"]);
+    assert!([["user", "list"], ["role", "list"], ["alarm", "list"]].iter().all(|list| old.lines(list).is_empty()));
 }
 
 #[test]

@@ -7,8 +7,10 @@
 //!  undo      new side refuses writes ─► no client has written to it? ─► old side opens again, also if the new side is gone
 //!
 //!  follow    after that cut-over: old side ◄─ every revision, as one transaction ─ watch ─ new side
-//!  cut-over  after that: new side refuses writes ─► the last revisions ─► both sides compared ─► old side opens
+//!  undo      after that: new side refuses writes ─► the last revisions ─► both sides compared ─► old side opens
 //! ```
+//!
+//! `cut-over` only ever opens the new side, and `undo` the old one. Each fails unless it has done so, and either may be repeated.
 //!
 //! A move has a [`claim`] on each side. At most one of the two accepts writes; the other is blocked by a [`fence`], which survives
 //! restarts. The progress is saved in the [`notes`]. They may lag behind, because the new side skips what it already has.
@@ -58,9 +60,9 @@ pub async fn run(program: &impl Program, args: MigrateArgs) -> Result<()> {
         CutOver { at_most, old_side_is_gone, .. } => {
             cut_over::run(program, &sides, &mut notes, at_most, old_side_is_gone).await
         }
-        Undo { lose_writes, new_side_is_gone, .. } => {
+        Undo { at_most, lose_writes, new_side_is_gone, .. } => {
             let given_up = GivenUp { writes: lose_writes, new_side: new_side_is_gone };
-            undo::run(&sides, &mut notes, given_up).await
+            undo::run(program, &sides, &mut notes, at_most, given_up).await
         }
     };
     // Another move may have won the new side, and this one's fence would block it.

@@ -104,8 +104,7 @@ pub enum MigrateCommand {
         #[arg(long, value_name = "URLS", value_delimiter = ',', value_parser = Url::or_socket)]
         listen_metrics_urls: Vec<Url>,
     },
-    /// Makes etcd refuse writes for some seconds, copies the last changes, compares both sides, and opens the new cluster. The next
-    /// cut-over goes back
+    /// Makes etcd refuse writes for some seconds, copies the last changes, compares both sides, and opens the new cluster
     CutOver {
         /// The folder for notes.
         #[command(flatten)]
@@ -117,11 +116,15 @@ pub enum MigrateCommand {
         #[arg(long)]
         old_side_is_gone: bool,
     },
-    /// Closes the new cluster, and lets etcd continue as before the cut-over. Before a cut-over, it leaves etcd to another move
+    /// Closes the new cluster, opens etcd, and confirms that nothing of the move is left there. If etcd is kept in sync, it gets all writes
+    /// first
     Undo {
         /// The folder for notes.
         #[command(flatten)]
         notes: NotesArgs,
+        /// If etcd is kept in sync: give up, and let the new cluster accept writes again, if they are refused for longer than this
+        #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
+        at_most: Duration,
         /// Go back even if clients have written to the new cluster: etcd will not have those writes
         #[arg(long)]
         lose_writes: bool,

@@ -42,14 +42,14 @@ const NEAR: i64 = 200;
 /// TTL in seconds of a lease that has already ended on the new side. Its keys are about to be deleted.
 const ENDED_TTL: i64 = 60;
 /// What follows once something else has written to the old side.
-const DIVERGED: &str = "the old side can no longer be kept in sync, and refuses writes again; to go back, restore a snapshot of the new side";
+const DIVERGED: &str = "the old side can no longer be kept in sync, and refuses writes again; to go back, restore a snapshot of the new side, or give up its later writes with braid migrate undo --lose-writes";
 
 /// Changes the old side from refusing all writes to accepting only ours. Returns connections that can write to it. Idempotent.
 pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<Sides> {
     sides.must_be(&notes.state()?.clone()).await?;
     ensure!(
         !fence::is_up(&sides.new, notes.state()?.id).await.context(NEW)?,
-        "a cut-over was interrupted, and {NEW} refuses writes: run braid migrate cut-over again, or braid migrate undo"
+        "an undo was interrupted, and {NEW} refuses writes: run braid migrate undo again, or cut-over to stay there"
     );
     if notes.state()?.stage == Stage::Moved {
         if let Some(why) = gate::leak(sides).await? {
@@ -196,7 +196,7 @@ impl Replaying<'_> {
     }
 }
 
-/// Moves clients back to the old side.
+/// Moves clients back to an old side that was kept in sync, without losing a write.
 pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Stop) -> Result<()> {
     let moving = async {
         let before = prepare(sides, notes).await?;
@@ -211,14 +211,14 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
     };
     let why = match moved {
         Ok(seconds) => {
-            say(format_args!("clients may use the old side again; writes were refused for {seconds:.1} s"));
+            say(format_args!("the old side has all writes; they were refused for {seconds:.1} s"));
             return Ok(());
         }
         Err(why) => why,
     };
     if notes.state()?.stage == Stage::Reopening {
         return Err(
-            why.context("the old side may be open, and the new one refuses writes: run braid migrate cut-over again")
+            why.context("the old side may be open, and the new one refuses writes: run braid migrate undo again")
         );
     }
     // Even if this command has not closed it: an earlier one may have, and was killed.
@@ -229,8 +229,8 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
     match reopened.await {
         Ok(()) => Err(why.context("clients stay on the new side, which accepts writes as before")),
         Err(error) => Err(why.context(format!(
-            "clients were not moved, and the new side may still refuse writes ({error:#}): run braid migrate undo, or \
-             cut-over again"
+            "clients were not moved, and the new side may still refuse writes ({error:#}): run braid migrate undo again, \
+             or cut-over to stay there"
         ))),
     }
 }
@@ -238,13 +238,11 @@ pub async fn run(sides: &Sides, notes: &mut Notes, at_most: Duration, stop: &Sto
 /// Does whatever takes long while clients still write to the new side.
 async fn prepare(sides: &Sides, notes: &mut Notes) -> Result<Same> {
     sides.must_be_old(notes.state()?).await?;
-    if notes.state()?.stage == Stage::Reopening {
-        return Ok(Same::default());
-    }
     // The command that started this may have been killed before.
     lock(sides, notes).await?;
     let ready = async {
-        sides.must_be_new(notes.state()?).await?;
+        let hint = "if the new cluster is lost for good, use --new-side-is-gone";
+        sides.must_be_new(notes.state()?).await.context(hint)?;
         must_have_no_users(sides).await?;
         servers::must_answer(sides, notes.state()?).await?;
         leases::copy_back(sides).await
@@ -264,11 +262,9 @@ async fn must_have_no_users(sides: &Sides) -> Result<()> {
 }
 
 async fn go(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
-    if notes.state()?.stage == Stage::Returning {
-        let closed = alive::during(sides, close(sides, notes, before)).await;
-        fence_if_diverged(sides, notes, closed).await?;
-        notes.is_at(Stage::Reopening)?;
-    }
+    let closed = alive::during(sides, close(sides, notes, before)).await;
+    fence_if_diverged(sides, notes, closed).await?;
+    notes.is_at(Stage::Reopening)?;
     claim::new_must_be_closed(sides, notes.state()?).await?;
     undo::reopen(sides, notes).await
 }

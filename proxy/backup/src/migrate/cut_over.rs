@@ -25,7 +25,7 @@ use super::notes::{MoveState, Notes, Stage};
 use super::sides::{self, NEW, OLD, Sides};
 use super::undo::GivenUp;
 use super::users::Users;
-use super::{alive, back, claim, compare, fence, leases, servers, take_over, undo, users};
+use super::{alive, claim, compare, fence, leases, servers, take_over, undo, users};
 use crate::Program;
 use crate::backup::say;
 use crate::reach::Unanswered;
@@ -44,7 +44,7 @@ pub async fn run(
     old_side_is_gone: bool,
 ) -> Result<()> {
     // Once the new side has everything, the old one is not needed in any case.
-    if old_side_is_gone && !matches!(notes.state()?.stage, Stage::Opening | Stage::Moved) {
+    if old_side_is_gone && !matches!(notes.state()?.stage, Stage::Opening | Stage::Moved | Stage::Returning) {
         return take_over::run(sides, notes).await;
     }
     let stop = program.stop_on_signals().context("cannot watch for signals")?;
@@ -52,9 +52,10 @@ pub async fn run(
         Stage::Begun | Stage::Following | Stage::Moving | Stage::Granting => {}
         // The new side has everything, and the old one may be gone by now.
         Stage::Opening => sides.must_be_new(notes.state()?).await?,
-        Stage::Moved => return reopen(sides, notes.state()?).await,
-        Stage::Returning | Stage::Reopening => return back::run(sides, notes, at_most, &stop).await,
-        Stage::Undoing => bail!("clients are being moved back to the old side: run braid migrate undo again"),
+        Stage::Moved | Stage::Returning => return reopen(sides, notes.state()?).await,
+        Stage::Undoing | Stage::Reopening => {
+            bail!("clients are being moved back to the old side: run braid migrate undo again")
+        }
         Stage::Undone => {
             bail!("this move was undone; start again with empty folders for the new cluster and for this move")
         }
@@ -143,7 +144,8 @@ async fn reopen(sides: &Sides, state: &MoveState) -> Result<()> {
     sides.must_be_new(state).await?;
     ensure!(
         fence::is_up(&sides.new, state.id).await.context(NEW)?,
-        "this move is finished; to go back, use braid migrate follow or braid migrate undo"
+        "this move is finished, and clients use the new side already. braid migrate follow keeps the old side in sync, \
+         and braid migrate undo goes back"
     );
     claim::open_new(sides, state).await?;
     say("clients can use the new cluster again");

@@ -100,8 +100,10 @@ pub async fn begin(sides: &Sides, notes: &mut Notes) -> Result<()> {
             "a cut-over was interrupted, and {OLD} may refuse writes: run braid migrate cut-over again, or braid \
              migrate undo"
         ),
-        Stage::Moved | Stage::Returning | Stage::Reopening => bail!("this move is finished"),
-        Stage::Undoing => bail!("clients are being moved back to the old side: run braid migrate undo again"),
+        Stage::Moved | Stage::Returning => bail!("this move is finished"),
+        Stage::Undoing | Stage::Reopening => {
+            bail!("clients are being moved back to the old side: run braid migrate undo again")
+        }
         Stage::Undone => bail!(
             "this move was undone, and the new cluster can no longer be used: start again with empty folders for it \
              and for this move"

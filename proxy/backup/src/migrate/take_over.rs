@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use braid_proto::pb::RestoredLease;
 use bytes::Bytes;
 
@@ -32,14 +32,11 @@ const TTL: i64 = 60;
 /// Runs the command.
 pub async fn run(sides: &Sides, notes: &mut Notes) -> Result<()> {
     let state = notes.state()?.clone();
-    match state.stage {
-        Stage::Returning => bail!("clients use the new side already: stop braid migrate follow, and let them stay"),
-        Stage::Undone => bail!(
-            "this move was undone, so {NEW} lacks what clients have written to {OLD} since: start a new cluster from a \
-             backup"
-        ),
-        _ => {}
-    }
+    ensure!(
+        state.stage != Stage::Undone,
+        "this move was undone, so {NEW} lacks what clients have written to {OLD} since: start a new cluster from a \
+         backup"
+    );
     ensure!(
         state.revision >= state.base,
         "{NEW} does not have all keys yet. Start again there with empty folders, and restore the snapshot of {OLD}, which \

@@ -1,7 +1,8 @@
 //! `braid migrate undo`: moves clients back to the old side.
 //!
-//! The old side still has the data from when it was fenced, or whatever `braid migrate follow` has brought it since. What clients have
-//! written to the new side beyond that is lost, so that has to be confirmed. If the new side is gone for good, nothing is asked of it.
+//! An old side that `braid migrate follow` keeps in sync gets the last writes first ([`mod@back`]). Otherwise it has the data from when it
+//! was fenced. What clients have written to the new side beyond that is lost, so that has to be confirmed. If the new side is gone for
+//! good, nothing is asked of it.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use super::events::{ChangeBatch, Events};
 use super::interruption::Interruption;
 use super::notes::{ClosedRevisions, MoveState, Notes, Stage};
 use super::sides::{self, NEW, OLD, Sides};
-use super::{alive, claim, fence, gate, replay, seen, servers, users};
+use super::{alive, back, claim, fence, gate, replay, seen, servers, users};
+use crate::Program;
 use crate::backup::say;
 use crate::reach::{Reach, Unanswered};
 
@@ -33,34 +35,31 @@ pub struct GivenUp {
 }
 
 /// Runs the command.
-pub async fn run(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
+pub async fn run(
+    program: &impl Program,
+    sides: &Sides,
+    notes: &mut Notes,
+    at_most: Duration,
+    given_up: GivenUp,
+) -> Result<()> {
     let state = notes.state()?.clone();
     match state.stage {
-        Stage::Begun | Stage::Following => {
-            sides.must_be_old(&state).await?;
-            claim::release_old(sides, state.id).await?;
-            say("no clients were moved; another move can use the old side now, and needs an empty cluster");
-            return Ok(());
+        Stage::Begun | Stage::Following => sides.must_be_old(&state).await?,
+        Stage::Returning if !given_up.writes && !given_up.new_side => {
+            let stop = program.stop_on_signals().context("cannot watch for signals")?;
+            back::run(sides, notes, at_most, &stop).await?;
         }
-        _ if given_up.new_side => {
-            sides.must_be_old(&state).await?;
-            servers::must_be_gone(sides, &state).await?;
-        }
-        // The new side is closed, or was never open. It may be out of reach.
-        Stage::Moving | Stage::Granting | Stage::Undoing | Stage::Reopening | Stage::Undone => {
-            sides.must_be_old(&state).await?;
-        }
-        stage if stays(stage, given_up) => sides.must_be_new(&state).await?,
         _ => {
-            let hint = "cannot ask both clusters; if the new one is lost for good, use --new-side-is-gone";
-            sides.must_be(&state).await.context(hint)?;
+            must_reach(sides, &state, given_up).await?;
+            back(sides, notes, given_up).await?;
         }
     }
-    back(sides, notes, given_up).await?;
+    claim::release_old(sides, state.id).await?;
+    must_be_as_before(sides, &state).await?;
     say(match notes.state()?.stage {
-        Stage::Returning => "the new side accepts writes, and braid migrate follow keeps the old one in sync",
-        Stage::Following => {
-            "the old side accepts writes again; braid migrate follow continues with the same new cluster"
+        Stage::Begun | Stage::Following => {
+            "no clients were moved. braid migrate follow continues with the same new cluster; another move needs an \
+             empty one"
         }
         _ if given_up.new_side => "the old side accepts writes again; never start the new cluster again as it was",
         _ => {
@@ -68,18 +67,39 @@ pub async fn run(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<
              one's folders"
         }
     });
+    say("nothing of this move is left on the old side, so its folder can be deleted");
     Ok(())
 }
 
-/// Whether clients stay on the new side, because they were not moved back. The old side, which may be gone, is not needed for that.
-fn stays(stage: Stage, given_up: GivenUp) -> bool {
-    stage == Stage::Returning && !given_up.writes && !given_up.new_side
+/// Fails unless the sides that are needed answer, and those that are given up are gone.
+async fn must_reach(sides: &Sides, state: &MoveState, given_up: GivenUp) -> Result<()> {
+    match state.stage {
+        _ if given_up.new_side => {
+            sides.must_be_old(state).await?;
+            servers::must_be_gone(sides, state).await
+        }
+        Stage::Opening | Stage::Moved | Stage::Returning => {
+            let hint = "cannot ask both clusters; if the new one is lost for good, use --new-side-is-gone";
+            sides.must_be(state).await.context(hint).map(drop)
+        }
+        // The new side is closed, or was never open. It may be out of reach.
+        _ => sides.must_be_old(state).await,
+    }
 }
 
-/// Undoes what was done last: reopens the side that clients have used before.
+/// Fails if the old side still has the lock or the fence of this move. It is asked without the password in the notes, as after their loss.
+async fn must_be_as_before(sides: &Sides, before: &MoveState) -> Result<()> {
+    let old = sides.old_anew()?;
+    let keep = "keep this move's folder, and run braid migrate undo again";
+    let is_locked = before.has_gate() && gate::has_users(&old).await.context(OLD).context(keep)?;
+    let is_fenced = fence::is_up(&old, before.id).await.context(OLD).context(keep)?;
+    ensure!(!is_locked && !is_fenced, "{OLD} is still closed by this move: {keep}");
+    Ok(())
+}
+
+/// Opens the old side without bringing it anything more.
 pub async fn back(sides: &Sides, notes: &mut Notes, given_up: GivenUp) -> Result<()> {
     match notes.state()?.stage {
-        stage if stays(stage, given_up) => return claim::open_new(sides, notes.state()?).await,
         Stage::Opening | Stage::Moved | Stage::Returning => {
             renew_leases(sides, notes).await?;
             if !given_up.new_side {
@@ -149,7 +169,7 @@ async fn stay(sides: &Sides, notes: &mut Notes, why: anyhow::Error) -> anyhow::E
     };
     match reopened.await {
         Ok(()) => why,
-        Err(error) => why.context(format!("{NEW} may still refuse writes ({error:#}): run braid migrate undo again")),
+        Err(error) => why.context(format!("{NEW} may still refuse writes ({error:#}): run braid migrate cut-over")),
     }
 }
 
