@@ -210,6 +210,30 @@ fn a_new_cluster_that_was_restarted_and_read_can_still_be_restored() {
     assert_eq!(server.lines(&by_root(&["get", "leased", "--print-value-only", "--consistency=s"])), ["later"]);
 }
 
+/// The second cluster has skipped a billion revisions, as one does at a recovery.
+#[test]
+fn a_restore_continues_above_the_revisions_of_later_backups() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let dest = folder.path().join("backups").display().to_string();
+    let put_and_back_up = |cluster: &Cluster| {
+        let server = Etcdctl::of(cluster);
+        server.put("a", "1");
+        assert!(run(&["backup", "create", "--full", &dest, "--endpoints", &cluster.endpoints[0]]).status.success());
+        server.revision_of("a")
+    };
+    let mut seen = put_and_back_up(&Cluster::dev(&[]));
+    let listed = String::from_utf8(run(&["backup", "list", "--simple", &dest]).stdout).expect("text");
+    let first = listed.split('\t').next().expect("its cluster");
+    for _ in 0..2 {
+        let cluster = Cluster::dev(&[]);
+        let (done, said) = restore(&[&dest, "--cluster", first, "--endpoints", &cluster.endpoints[0]]);
+        assert!(done, "{said}");
+        let next = put_and_back_up(&cluster);
+        assert!(next > seen + 1_000_000_000, "{next} after {seen}");
+        seen = next;
+    }
+}
+
 /// The restored keys are older than the revision at which the empty cluster was backed up.
 #[test]
 fn a_backup_of_the_empty_cluster_is_not_continued_after_a_restore() {

@@ -48,8 +48,8 @@ const SENT: &str = "{bar:40} {pos} of {len} changes, {eta} left";
 /// Runs the command.
 pub async fn run(program: &impl Program, args: RestoreArgs) -> Result<()> {
     let source = Arc::new(Source::open(&args).await.with_context(|| failed(&args))?);
-    if let Some(prefix) = &args.prefix {
-        return prefix::run(&args, source, &prefix.0).await;
+    if let Some((start, end)) = args.keys() {
+        return prefix::run(&args, source, &start, end).await;
     }
     match args.branch.clone() {
         Some(url) => branch::run(program, args, source, url).await,
@@ -79,7 +79,11 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
         })
     };
     let (summary, sample) = checked.await?.with_context(|| failed(args))?;
-    let end = end(args, &summary)?;
+    let highest = match &*source {
+        Source::Own(past, _) if args.bump_revision > 0 => past.highest_revision().await?,
+        _ => summary.revision,
+    };
+    let end = end(args, &summary, highest)?;
     let (url, channel) = connect(&args.reach).await?;
 
     let (parts, ready) = mpsc::channel(PARTS_READY);
@@ -127,10 +131,10 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
     Ok(())
 }
 
-/// The revision at which the cluster continues.
-fn end(args: &RestoreArgs, summary: &Summary) -> Result<RestoreEnd> {
+/// The revision at which the cluster continues. `highest` may be far above the restored one: recoveries and restores skip revisions too.
+fn end(args: &RestoreArgs, summary: &Summary, highest: i64) -> Result<RestoreEnd> {
     let bump = i64::try_from(args.bump_revision).unwrap_or(i64::MAX);
-    let revision = summary.revision.checked_add(bump).filter(|revision| *revision < 1 << 61);
+    let revision = highest.checked_add(bump).filter(|revision| *revision < 1 << 61);
     let revision = revision.with_context(|| format!("--bump-revision {bump} is too large"))?;
     let mark = args.mark_compacted.unwrap_or(bump > 0);
     if mark && bump == 0 {

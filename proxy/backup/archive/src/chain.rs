@@ -67,15 +67,24 @@ fn follow(backups: &[Name], base: Name, revision: i64) -> Option<Vec<Name>> {
 
 /// The full backups, and those that a chain from one of them reaches, sorted. `backups` are those of one cluster.
 pub fn linked(backups: &[Name]) -> Vec<Name> {
-    let (mut linked, mut reached) = (backups.to_vec(), 0);
-    linked.sort_unstable();
-    linked.retain(|backup| {
-        let is_linked = backup.after <= reached;
-        if is_linked {
-            reached = backup.revision;
+    let mut all = backups.to_vec();
+    all.sort_unstable();
+    let (mut linked, mut unlinked) = (Vec::<Name>::new(), Vec::<Name>::new());
+    for backup in all {
+        if backup.after > linked.last().map_or(0, |last| last.revision) {
+            unlinked.push(backup);
+            continue;
         }
-        is_linked
-    });
+        // One that has replaced several others also reaches the backups of users that were made between them.
+        if !backup.is_full() {
+            let from = linked[linked.partition_point(|link| link.revision < backup.after)].revision;
+            let within = unlinked.split_off(unlinked.partition_point(|other| other.revision < from));
+            for other in within {
+                linked.insert(linked.partition_point(|link| *link < other), other);
+            }
+        }
+        linked.push(backup);
+    }
     linked
 }
 
@@ -177,6 +186,13 @@ mod tests {
     fn backups_behind_a_gap_are_not_linked() {
         let all = [name(0, 10), name(10, 20), name(30, 40), name(40, 40), name(0, 45), name(40, 50)];
         assert_eq!(linked(&all), [all[0], all[1], all[4], all[5]]);
+    }
+
+    #[test]
+    fn a_backup_of_users_is_linked_by_one_that_covers_its_revision() {
+        let all = [name(0, 10), name(20, 20), name(0, 25), name(10, 30)];
+        assert_eq!(linked(&all), all);
+        assert_eq!(linked(&all[1..]), all[2..], "nothing has the keys of revision 20");
     }
 
     #[test]

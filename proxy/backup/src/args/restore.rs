@@ -1,8 +1,10 @@
 //! The flags of `braid restore`.
 
 use braid_admin::args::types::{Key, Url};
+use braid_proto::key::prefix_end;
+use bytes::Bytes;
 use clap::builder::BoolishValueParser;
-use clap::{ArgAction, Args};
+use clap::{ArgAction, ArgGroup, Args};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -10,6 +12,7 @@ use super::backup::ReachArgs;
 
 /// `braid restore`. Run once for the whole cluster, while its servers are running; their folders must have been empty.
 #[derive(Args, Clone, Debug)]
+#[command(group(ArgGroup::new("keys").multiple(true).conflicts_with_all(["branch", "mark_compacted"])))]
 pub struct RestoreArgs {
     /// Folder or s3://bucket/prefix with backups by `braid backup`, or a file saved by `etcdctl snapshot save`
     #[arg(value_name = "BACKUP")]
@@ -32,19 +35,27 @@ pub struct RestoreArgs {
     pub cluster: Option<u64>,
 
     /// Restore only keys with this prefix, into a cluster that is in use; keys with a lease are skipped
-    #[arg(long, value_name = "KEY", conflicts_with_all = ["branch", "mark_compacted"])]
+    #[arg(long, value_name = "KEY", group = "keys", conflicts_with_all = ["from", "to"])]
     pub prefix: Option<Key>,
 
+    /// Like --prefix, for the keys from this one on
+    #[arg(long, value_name = "KEY", group = "keys")]
+    pub from: Option<Key>,
+
+    /// Like --prefix, for the keys below this one; together with --from, for those in between
+    #[arg(long, value_name = "KEY", group = "keys")]
+    pub to: Option<Key>,
+
     /// With --prefix: delete keys that did not exist then
-    #[arg(long, requires = "prefix")]
+    #[arg(long, requires = "keys")]
     pub delete: bool,
 
     /// With --prefix: only list what would change, one key per line
-    #[arg(long, requires = "prefix")]
+    #[arg(long, requires = "keys")]
     pub dry_run: bool,
 
     /// With --prefix: do not ask for confirmation
-    #[arg(long, requires = "prefix")]
+    #[arg(long, requires = "keys")]
     pub yes: bool,
 
     /// Serve the backup as a separate cluster at URL until this command is stopped, then delete that cluster
@@ -55,13 +66,28 @@ pub struct RestoreArgs {
     #[arg(long)]
     pub skip_hash_check: bool,
 
-    /// How far above the backup's revision the new cluster starts, so that no revision is assigned twice; 0: exactly there
+    /// How far above all backups the new cluster starts, so that no revision is assigned twice; 0: exactly at the restored revision
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000_000)]
     pub bump_revision: u64,
 
     /// End watches from before with "compacted", so that clients read everything again; the default if revisions are raised
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub mark_compacted: Option<bool>,
+}
+
+impl RestoreArgs {
+    /// The first key to restore and the first one not to, if only some are restored. An empty one is no bound.
+    pub fn keys(&self) -> Option<(Bytes, Bytes)> {
+        let key = |key: &Option<Key>| key.as_ref().map(|key| key.0.clone());
+        match (key(&self.prefix), key(&self.from), key(&self.to)) {
+            (None, None, None) => None,
+            (None, from, to) => Some((from.unwrap_or_default(), to.unwrap_or_default())),
+            (Some(prefix), ..) => {
+                let end = prefix_end(&prefix);
+                Some((prefix, if end[..] == [0] { Bytes::new() } else { end }))
+            }
+        }
+    }
 }
 
 /// Length of a time up to its minutes.

@@ -114,6 +114,11 @@ impl Past {
         Others::find(&self.place, self.last(), self.revision, self.time).await
     }
 
+    /// The highest revision of any backup in the same place, of whichever cluster. Clients may have seen it.
+    pub async fn highest_revision(&self) -> Result<i64> {
+        Ok(self.place.find().await?.names().iter().map(|name| name.revision).fold(self.revision, i64::max))
+    }
+
     /// Whether the last backup ends exactly at the requested revision.
     pub fn is_at_an_end(&self) -> bool {
         self.last().revision == self.revision

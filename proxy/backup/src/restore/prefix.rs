@@ -20,7 +20,6 @@ use braid_proto::etcd::etcdserverpb::{
     response_op,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_proto::key::prefix_end;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use tokio::sync::mpsc;
@@ -73,18 +72,18 @@ struct Difference {
     leased: usize,
 }
 
-/// Runs the command.
-pub async fn run(args: &RestoreArgs, source: Arc<Source>, prefix: &Bytes) -> Result<()> {
-    let end = prefix_end(prefix);
-    // If there are no keys after the prefix, backups are read to their end.
-    let end = if end[..] == [0] { Bytes::new() } else { end };
+/// Runs the command for [`RestoreArgs::keys`].
+pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: Bytes) -> Result<()> {
+    if !end.is_empty() && (end <= *start || end[..] == [0]) {
+        bail!("there are no keys between --from and --to: --to has to be the higher one");
+    }
     let then = {
-        let (source, prefix, end) = (Arc::clone(&source), prefix.clone(), end.clone());
-        tokio::task::spawn_blocking(move || keys(&source, (&prefix, &end)))
+        let (source, start, end) = (Arc::clone(&source), start.clone(), end.clone());
+        tokio::task::spawn_blocking(move || keys(&source, (&start, &end)))
     };
     let then = then.await?.with_context(|| super::failed(args))?;
     let reach = Reach::open(&args.reach)?;
-    let Difference { puts, only_now, leased } = compare(&reach, then, prefix, &end).await?;
+    let Difference { puts, only_now, leased } = compare(&reach, then, start, &end).await?;
     if args.dry_run {
         let sign = |put: &Put| if put.seen == 0 { '+' } else { '~' };
         puts.iter().try_for_each(|(key, put)| print(format_args!("{} {}", sign(put), key_text::escape(key))))?;
@@ -106,7 +105,7 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, prefix: &Bytes) -> Res
         let what = format!("put {} keys and delete {}", puts.len(), deletes.len());
         confirm_or_warn(args.yes, &what, "This cluster is in use, and its clients see the old values at once.")?;
     }
-    let (done, changed) = carry_out(&reach, source, (prefix.clone(), end), puts, deletes).await?;
+    let (done, changed) = carry_out(&reach, source, (start.clone(), end), puts, deletes).await?;
     say(format_args!("{done} keys restored"));
     if changed > 0 {
         bail!("{changed} keys have changed in the meantime and were skipped; run the command again to see them");
@@ -134,12 +133,12 @@ fn keys(source: &Source, range: (&[u8], &[u8])) -> Result<BTreeMap<Bytes, OldSta
 async fn compare(
     reach: &Reach,
     mut then: BTreeMap<Bytes, OldState>,
-    prefix: &Bytes,
+    start: &Bytes,
     end: &Bytes,
 ) -> Result<Difference> {
     let leased = then.values().filter(|then| then.leased).count();
     let mut found = Difference { leased, ..Difference::default() };
-    let first = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };
+    let first = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
     let range_end = if end.is_empty() { Bytes::from_static(&[0]) } else { end.clone() };
     let mut page = RangeRequest { key: first, range_end, limit: PAGE, ..RangeRequest::default() };
     loop {

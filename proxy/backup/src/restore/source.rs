@@ -73,7 +73,7 @@ impl Source {
                 past.revision,
                 past.links.len()
             ));
-            let others = if args.prefix.is_some() { Others::default() } else { past.others().await? };
+            let others = if args.keys().is_some() { Others::default() } else { past.others().await? };
             return Ok(Self::Own(past, Box::new(others)));
         }
         let (path, skip_hash) = (path.to_owned(), args.skip_hash_check);
