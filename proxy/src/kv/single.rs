@@ -15,7 +15,7 @@ use braid_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse,
 };
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use hyper::body::Frame;
@@ -214,12 +214,13 @@ where
 fn http_response<A: Message>(answer: Response<A>, budget: &Budget) -> http::Response<Body> {
     let (metadata, message, extensions) = answer.into_parts();
     let length = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
+    // A `BytesMut` would take a call for each byte of a number.
+    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     bytes.put_u8(0);
     // Large responses are not in the message.
     bytes.put_u32(length as u32);
     message.encode_raw(&mut bytes);
-    let mut response = http::Response::new(Body::new(ResponseBody(Part::Message(budget.count(bytes.freeze())))));
+    let mut response = http::Response::new(Body::new(ResponseBody(Part::Message(budget.count(bytes.into())))));
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     *response.extensions_mut() = extensions;

@@ -294,10 +294,10 @@ impl Services {
         if let Some(method) = request.uri().path().strip_prefix(KV) {
             let (kv, bytes_max) = (Arc::clone(&self.kv), self.shared.config.receive_bytes_max());
             return match method {
-                "Range" => Box::pin(single::answer::<RangeRequest, B>(kv, request, bytes_max)),
-                "Put" => Box::pin(single::answer::<PutRequest, B>(kv, request, bytes_max)),
-                "Txn" => Box::pin(single::answer::<TxnRequest, B>(kv, request, bytes_max)),
-                "DeleteRange" => Box::pin(single::answer::<DeleteRangeRequest, B>(kv, request, bytes_max)),
+                "Range" => in_place(|| single::answer::<RangeRequest, B>(kv, request, bytes_max)),
+                "Put" => in_place(|| single::answer::<PutRequest, B>(kv, request, bytes_max)),
+                "Txn" => in_place(|| single::answer::<TxnRequest, B>(kv, request, bytes_max)),
+                "DeleteRange" => in_place(|| single::answer::<DeleteRangeRequest, B>(kv, request, bytes_max)),
                 _ => paid::call(kv::server(kv, bytes_max), request, &self.shared),
             };
         }
@@ -306,6 +306,11 @@ impl Services {
         }
         paid::call(self.rest.clone(), request, &self.shared)
     }
+}
+
+/// Like `Box::pin`, but allocates first, so that the future's kilobytes are not copied from the stack.
+fn in_place<F: Future>(future: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::into_pin(Box::write(Box::new_uninit(), future()))
 }
 
 impl shed::Judge for Front {
