@@ -2,6 +2,7 @@
 
 use std::sync::mpsc;
 
+use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{self, Region, RegionEpoch, TxnEffect};
 use braid_rows::{IteratorMode, Options, WriteBatch};
@@ -10,6 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::engine::{Ahead, EVENTS, EngineOptions, HISTORY, Page, RegionData, Unread, column_families};
+use crate::test_store::TestStore;
 
 const LIMIT: Duration = Duration::from_secs(20);
 const MB: u64 = 1 << 20;
@@ -121,15 +123,20 @@ fn a_pass_is_made_by_itself_once_it_frees_enough() {
 }
 
 /// Nothing is written after the delete, and its own revision is the newest that can be compacted.
-#[test]
-fn what_is_deleted_is_free_once_that_revision_is_compacted() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_deleted_is_free_once_that_revision_is_compacted() {
     let (keys, bytes) = (300, 128 << 10);
-    let scene = Scene::new(1, 0);
+    let store = TestStore::open(1);
+    let (db, boundary, (pass, passes)) = (store.host.db(), Arc::clone(&store.shared.boundary), mpsc::channel());
+    let done = move || _ = pass.send(());
+    let compaction = Compaction::start(db, boundary, Duration::ZERO, Duration::ZERO, done).expect("a thread");
+    compaction.serve(&store.regions);
     let value = Dice::new(1).bytes(bytes);
     let key = |revision: i64| user_key(format!("k{revision}").as_bytes());
     let apply = |revision, changes| {
         let txn = TxnEffect { revision, changes, ..Default::default() };
-        scene.data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
+        let region = store.regions.get(RegionId(1)).expect("a region");
+        region.data().apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
     };
     let newest = keys + 2;
     for revision in 2..newest {
@@ -139,11 +146,13 @@ fn what_is_deleted_is_free_once_that_revision_is_compacted() {
     }
     let delete = |revision| pb::Change { key: key(revision), supersedes: revision, delete: true, ..Default::default() };
     apply(newest, (2..newest).map(delete).collect());
-    let files = || scene.db.live_files().expect("readable").iter().map(|file| file.size as u64).sum::<u64>();
+    let files = || store.host.data_bytes();
     assert!(files() > 32 * MB);
-    scene.compaction.look(ClusterRevisions { compacted: newest, drop_below: 0, newest });
-    scene.passes.recv_timeout(LIMIT).expect("a pass");
+    compaction.look(ClusterRevisions { compacted: newest, drop_below: 0, newest });
+    passes.recv_timeout(LIMIT).expect("a pass");
     assert!(files() < MB, "{} bytes are left", files());
+    drop(compaction);
+    store.close().await;
 }
 
 #[test]
