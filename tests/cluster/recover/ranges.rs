@@ -1,6 +1,7 @@
 //! Some regions have lost their majority, or every copy, and others have not.
 
 use std::fs;
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -66,8 +67,11 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     put_with(&etcdctl, "gone", &unused);
     etcdctl.lines(&["del", "gone"]);
     let from = etcdctl.revision_of("lock").to_string();
-    let watch = Running::start(etcdctl.command().args(["watch", "l", "r", "--rev", &from]));
-    ["PUT", "lock", "leased"].iter().for_each(|line| watch.says(line));
+    // From "l" to "r". Unlike that of etcdctl, this watch does not end while a region has no leader.
+    let mut curl = Command::new("curl");
+    curl.args(["-sN", "--noproxy", "*", &format!("{}/v3/watch", cluster.endpoints[0])]);
+    let standing = Running::start(curl.args(["-d", r#"{"create_request":{"key":"bA==","range_end":"cg=="}}"#]));
+    assert!(standing.line().contains("created"));
 
     kill(&mut cluster, &["store-2"]);
     etcdctl.error(&["txn", "--command-timeout=2s"], b"\nput a torn\nput h torn\n\n\n");
@@ -78,7 +82,9 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     );
     let said = run(&cluster, "braid admin recover --lost store-2 --yes");
     assert_eq!(["a", "h", "q"].map(|key| value(&etcdctl, key)), ["", "newer", ""]);
-    ["DELETE", "lock", ""].iter().for_each(|line| watch.says(line));
+    let resumed = Running::start(etcdctl.command().args(["watch", "l", "r", "--rev", &from]));
+    ["PUT", "lock", "leased", "DELETE", "lock", ""].iter().for_each(|line| resumed.says(line));
+    assert!(standing.line().contains("DELETE"));
     wait_for("the lost lease to be refused", || {
         let put = etcdctl.output(&["put", "gone", "v", "--lease", &unused], b"");
         String::from_utf8_lossy(&put.stderr).contains("requested lease not found").then_some(())
@@ -90,7 +96,8 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     for command in commands {
         run(&cluster, &format!("{command} --endpoints {}", cluster.endpoints[0]));
     }
-    ["PUT", "q", "saved"].iter().for_each(|line| watch.says(line));
+    ["PUT", "q", "saved"].iter().for_each(|line| resumed.says(line));
+    assert!(standing.line().contains(r#""key":"cQ==""#));
     let all = ["a", "saved", "h", "newer", "q", "saved", "z", "newer"];
     assert_eq!(etcdctl.lines(&["get", "", "--prefix"]), all);
     run(&cluster, &format!("braid backup create BACKUP --full --endpoints {}", cluster.endpoints[0]));
