@@ -57,6 +57,14 @@ struct Step {
 }
 
 impl Disk {
+    /// Another disk with the same rows.
+    #[must_use]
+    pub fn copy(&self) -> Self {
+        let content = self.0.lock();
+        let (families, tables) = (content.families.clone(), content.tables.clone());
+        Self(Arc::new(Mutex::new(Content { families, tables, ..Content::default() })))
+    }
+
     /// How many batches a power failure could remove.
     pub fn unsynced(&self) -> usize {
         self.0.lock().unsynced.len()
