@@ -216,11 +216,8 @@ fn peers_that_were_given_up_do_not_return_when_the_new_database_is_lost() {
     cluster.stop(3);
     damage_the_last_record(&cluster, 3);
     cluster.start(3);
-    // One region has a new peer here already. The other one still counts on the old peer, so that is still set aside.
-    cluster.change(1, &voters(&[], &[3]));
-    cluster.change(1, &PeerChange::Remove(StoreId(3)));
-    cluster.change(1, &PeerChange::AddLearner(Peer::learner(43, 3)));
-    cluster.await_value(3, "a", "v");
+    // Both regions still count on the old peers, so these are still set aside.
+    assert_eq!(cluster.nodes[&3].host.missed().len(), 2);
     cluster.stop(3);
     fs::remove_dir_all(cluster.folder(3).join("kv")).unwrap();
     for _ in 0..2 {
