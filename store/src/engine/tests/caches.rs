@@ -11,7 +11,7 @@ const CACHE_BYTES: usize = 256 << 10;
 
 /// Neighbours differ only at the end, so the index needs whole keys.
 fn key(number: u64) -> String {
-    format!("{number:02000}")
+    format!("{}{number:08}", "0".repeat(2_000))
 }
 
 /// One file with the even keys, whose index is more than four times the cache.
