@@ -293,18 +293,18 @@ impl Operators {
         true
     }
 
-    /// Tells the stores in the map which moves they take part in, and which copies of data they still have to make.
+    /// Tells the stores in the map which moves of data they take part in, and which copies they still have to make.
     fn count_copies(&self, map: &mut RegionMap) {
         for store in map.stores_mut() {
             (store.receiving, store.sending, store.receiving_bytes) = (0, 0, 0);
             store.moves.clear();
         }
         for operator in self.active.values() {
+            let region = map.region(operator.plan.region).filter(|region| !region.has_no_data(map));
+            let Some(bytes) = region.map(|region| region.news.bytes) else { continue };
             for (id, part) in operator.plan.parts(operator.sender) {
                 map.store_mut(id).moves.push((part, operator.plan.priority));
             }
-            let region = map.region(operator.plan.region).filter(|region| !region.has_no_data(map));
-            let Some(bytes) = region.map(|region| region.news.bytes) else { continue };
             map.store_mut(operator.sender).sending += usize::from(receivers(operator.left()).next().is_some());
             for id in receivers(operator.left()) {
                 let store = map.store_mut(id);

@@ -180,7 +180,7 @@ impl Plan {
             config.namesakes.may_vote(region, &self.goal.stores)?;
         }
         if !self.receivers().any(|_| true) || region.has_no_data(map) {
-            return self.has_places(region.leader_store(), map, config);
+            return Ok(());
         }
         let urgent = self.priority >= Priority::Repair;
         if !urgent && !region.can_send(map, region.news.bytes) {

@@ -179,11 +179,11 @@ impl RegionView {
         map.store(self.leader_store()).is_none_or(|leader| bytes <= leader.sendable_bytes.max(REGION_BYTES_MIN))
     }
 
-    /// Whether there is nothing to copy: no keys, no writes, and no history to speak of. Only the report of a leader whose heartbeats
-    /// arrive shows that, so the region has at most the writes of a few seconds.
+    /// Whether there is nothing to copy: no keys, and no history to speak of. It may have been filled since its report, so that counts
+    /// only if heartbeats arrive from its leader's store, and show no writes there. Then it has at most the writes of a few seconds.
     pub fn has_no_data(&self, map: &RegionMap) -> bool {
-        let is_recent = self.is_sure() && map.store(self.leader_store()).is_some_and(StoreView::is_fresh);
-        is_recent && self.news.keys == 0 && self.news.load.written == 0 && self.news.bytes <= NO_DATA_BYTES_MAX
+        let is_quiet = map.store(self.leader_store()).is_some_and(|store| store.is_fresh() && store.held.written == 0);
+        is_quiet && self.is_sure() && self.news.keys == 0 && self.news.bytes <= NO_DATA_BYTES_MAX
     }
 
     /// Its size in sums of bytes.

@@ -149,10 +149,8 @@ fn a_region_that_may_have_been_filled_is_paced() {
     let sends = "s1 sends 1 replicas, as many as it may (snapshots-sending-max)";
     assert_eq!(waits(&|_| {}), "");
     assert_eq!(waits(&|map| (1..=2).for_each(|id| report(map, id, 1, 0))), sends);
-    assert_eq!(waits(&|map| (1..=2).for_each(|id| report(map, id, 0, 2_000))), sends);
+    assert_eq!(waits(&|map| report(map, 1, 0, 2_000)), sends, "clients write to its store");
     assert_eq!(waits(&|map| map.store_mut(StoreId(1)).silent_ms = 3_000), sends, "its reports are old");
-    let why = waits(&|map| map.store_mut(StoreId(1)).pace.wait_ms = 150);
-    assert!(why.starts_with("s1 takes part in as many moves as its clients leave room for"), "{why}");
 }
 
 #[test]

@@ -5,8 +5,8 @@
 //! 2. A store with room has no limit but those on copies. Every store has at least one place, so moves never stop altogether.
 //! 3. A repair counts only other repairs, while everything else counts repairs too. So it goes first.
 //!
-//! Moves of administrators count, but do not wait. Transfers and splits do neither. A region without data is exempt from the limits on
-//! copies, but not from these places: clients may be filling it. The stores themselves pace the bytes of a copy.
+//! Moves of administrators count, but do not wait. Transfers, splits and moves of regions without data do neither. The stores
+//! themselves pace the bytes of a copy.
 
 use braid_proto::id::StoreId;
 
