@@ -7,7 +7,7 @@ use super::super::priority::Priority;
 use super::RegionMap;
 use super::news::{Load, RegionNews, Source};
 use super::rest::Rest;
-use super::store::{StoreState, StoreView};
+use super::store::StoreState;
 use super::turnover::Turnover;
 
 /// The least that a region counts in sums of bytes. Even an empty region costs its store something, and empty regions should be spread,
