@@ -4,7 +4,7 @@
 //!  heartbeat ─► look(compacted, drop_below, newest) ─► thread: 1. raise the boundary
 //!                                                              2. after a while, or at once up to the revision that
 //!                                                                 somebody waits for: raise the floor, durably (rule C1)
-//!                                                              3. make the rewrite that frees the most (`reclaim`), and rest
+//!                                                              3. make the next rewrite (`reclaim`), and rest
 //!  heartbeat ◄─ dropped_below() ◄───────────────────────────── 4. record the floor for which all history was rewritten
 //! ```
 //!

@@ -1,4 +1,4 @@
-//! Frees disk space: decides which files are rewritten, and rewrites first what has the most dead bytes. [`crate::compaction`] runs the loop.
+//! Frees disk space: decides which files are rewritten, and in which order. [`crate::compaction`] runs the loop.
 //!
 //! RocksDB drops dead rows whenever it compacts their files, but it does that only where more is written. There are two kinds:
 //!
@@ -7,6 +7,9 @@
 //! - **Rows that a delete hides.** The delete has to meet them, so a range of keys is compacted through all levels (`ranges`). That is
 //!   done for replicas that have left, for deletes that are compacted, and for deletes that hold up reads. In a full store it is done for
 //!   all keys, because such a store accepts nothing that would make RocksDB compact.
+//!
+//! Ranges that hold up reads, other ranges, and the files of a pass take turns, so none of them can keep the others waiting. A full store
+//! begins with the pass, and gives it most turns: compacted history is dead for certain, while a range may be rewritten for one delete.
 //!
 //! Files are listed when new work is found, and when the last list is done. Looking for work does not list them.
 //!
@@ -18,7 +21,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::DataRange;
-use braid_rows::DB;
+use braid_rows::{DB, LiveFile};
 use tokio::time::Instant;
 
 use crate::engine::{ATTACHED, Boundary, EVENTS, HISTORY, LATEST, data_ranges};
@@ -50,6 +53,8 @@ const DEAD_BYTES_MIN: u64 = 1 << 20;
 /// A full store rests between two rewrites of all keys for so many times as long as it has worked, and at least for [`FULL_REST_MIN`].
 const FULL_REST: u32 = 5;
 const FULL_REST_MIN: Duration = Duration::from_secs(2);
+/// A full store begins each round of turns with so many files of the pass.
+const FULL_FILES_AHEAD: u32 = 16;
 /// Pause before files that were busy or too large are tried again. It doubles while nothing succeeds.
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(8);
@@ -93,6 +98,10 @@ pub struct Reclaimer {
     passes: Passes,
     /// The ranges to compact; the last one is next.
     jobs: Vec<Job>,
+    /// The range whose deletes hold up reads.
+    littered: Option<Job>,
+    /// The place in the round of [`Self::take_next`].
+    turn: u32,
     /// Ranges with dead rows that have no job yet, or whose job has found no room.
     dead: Vec<DataRange>,
     /// The floor at the last look.
@@ -107,6 +116,12 @@ pub struct Reclaimer {
     pause: Duration,
     /// Whether a rewrite has found no room since the last one that succeeded.
     lacks_room: bool,
+}
+
+/// One step of the work.
+enum Rewrite {
+    Range(Job),
+    File(LiveFile),
 }
 
 /// What is remembered between two surveys of the regions.
@@ -132,6 +147,8 @@ impl Reclaimer {
             boundary,
             passes: Passes::default(),
             jobs: Vec::new(),
+            littered: None,
+            turn: 0,
             dead: Vec::new(),
             survey: Survey::default(),
             all_keys: None,
@@ -148,6 +165,9 @@ impl Reclaimer {
     /// Memory cannot be written to files, or the files cannot be listed.
     pub fn look(&mut self, need: Need, regions: Option<&Regions>, now: Instant) -> Result<bool, Failure> {
         let floor_rose = std::mem::replace(&mut self.floor, self.boundary.floor()) < self.floor;
+        if self.is_idle() {
+            self.turn = 0;
+        }
         let known = self.dead.len();
         let takes_all = self.takes_all_keys(need.want, floor_rose, now);
         // At the quota too: in files, rows take less space, because overwritten values are left out.
@@ -158,7 +178,6 @@ impl Reclaimer {
             (self.all_keys, self.worked) = (Some((now, self.db.latest_sequence_number())), Duration::ZERO);
             self.dead.extend(FAMILIES.map(|cf| DataRange { cf, start: Vec::new(), end: Vec::new() }));
         }
-        let mut littered = None;
         // With each new floor, so that a pass that begins now covers the deletes below it.
         let is_due = floor_rose || self.survey.last.is_none_or(|last| now >= last + SURVEY);
         if let Some(regions) = regions.filter(|_| is_due && self.db.disk().is_some()) {
@@ -167,7 +186,7 @@ impl Reclaimer {
             if floor_rose || !self.survey.postpones(busy_percent, need.want) {
                 self.survey_regions(regions)?;
             }
-            littered = self.in_the_way_of_reads(regions)?;
+            self.littered = self.in_the_way_of_reads(regions)?.or(self.littered.take());
         }
 
         let is_retry = self.retry.is_none_or(|retry| retry <= now);
@@ -181,39 +200,35 @@ impl Reclaimer {
             self.jobs = ranges::jobs(&self.db, &self.dead, need.want >= Want::WasFull)?;
             self.dead.clear();
         }
-        self.jobs.extend(littered);
         self.passes.look(&self.db, &self.boundary, need, is_retry)
     }
 
     /// Whether there is nothing to rewrite now.
     pub fn is_idle(&self) -> bool {
-        self.jobs.is_empty() && self.passes.next_dead_bytes().is_none()
+        self.littered.is_none() && self.jobs.is_empty() && !self.passes.has_files()
     }
 
-    /// Whether reads wait for the next rewrite.
+    /// Whether reads wait for a rewrite.
     pub fn reads_wait(&self) -> bool {
-        self.jobs.last().is_some_and(Job::is_for_reads)
+        self.littered.is_some()
     }
 
-    /// Makes the rewrite that frees the most, and returns how long it took.
+    /// Makes the next rewrite, and returns how long it took.
     ///
     /// # Errors
     /// The files cannot be read or written.
     pub fn step(&mut self, want: Want) -> Result<Duration, Failure> {
-        let Some(files) = self.db.disk() else { return Ok(Duration::ZERO) };
-        let (begun, floor, of_pass) = (Instant::now(), self.boundary.floor(), self.passes.next_dead_bytes());
-        let (outcome, frees) = match self.jobs.pop_if(|job| Some(job.dead_bytes) >= of_pass) {
-            Some(job) => {
+        let (Some(next), Some(files)) = (self.take_next(want), self.db.disk()) else { return Ok(Duration::ZERO) };
+        let (begun, floor) = (Instant::now(), self.boundary.floor());
+        let (outcome, frees) = match next {
+            Rewrite::Range(job) => {
                 let outcome = rewrite::through_levels(files, &job.range, floor)?;
                 if outcome == Outcome::NoRoom {
                     self.dead.push(job.range);
                 }
                 (outcome, job.dead_bytes > 0)
             }
-            None => match self.passes.take_file() {
-                Some(file) => (rewrite::in_place(files, &file, floor)?, true),
-                None => return Ok(Duration::ZERO),
-            },
+            Rewrite::File(file) => (rewrite::in_place(files, &file, floor)?, true),
         };
         match outcome {
             Outcome::Done => (self.retry, self.pause, self.lacks_room) = (None, RETRY_MIN, false),
@@ -232,6 +247,21 @@ impl Reclaimer {
         }
         self.worked += begun.elapsed();
         Ok(begun.elapsed())
+    }
+
+    /// Takes the rewrite whose turn it is. A kind that has no work is skipped.
+    fn take_next(&mut self, want: Want) -> Option<Rewrite> {
+        let ahead = if want >= Want::WasFull { FULL_FILES_AHEAD } else { 0 };
+        let round = ahead + 3;
+        (0..round).find_map(|_| {
+            let turn = self.turn % round;
+            self.turn = turn + 1;
+            match turn.checked_sub(ahead) {
+                Some(0) => self.littered.take().map(Rewrite::Range),
+                Some(1) => self.jobs.pop().map(Rewrite::Range),
+                _ => self.passes.take_file().map(Rewrite::File),
+            }
+        })
     }
 
     /// Whether all keys are due. That is much work for the disk, so it is repeated only if something has changed: at once after a compaction

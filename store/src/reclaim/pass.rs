@@ -2,6 +2,9 @@
 //!
 //! RocksDB numbers its files in the order in which it creates them, and filters always use the current floor. So a pass flushes, notes the
 //! highest number, and has ended when no file up to that number is left. It does not matter who has rewritten them.
+//!
+//! There is one exception. RocksDB filters a row before it creates the file that begins with it, so a compaction that the floor overtakes
+//! may put one dead row into a newer file. Such files are rewritten last.
 
 use braid_rows::{DB, LiveFile};
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
@@ -9,7 +12,7 @@ use tokio::time::Instant;
 
 use super::rewrite::{in_memory, write_down};
 use super::{DEAD_BYTES_MIN, Failure, Need, Want};
-use crate::engine::{Boundary, EVENTS, HISTORY};
+use crate::engine::{Boundary, EVENTS, Fate, HISTORY, fate};
 
 /// The column families with history and events.
 const PAST: [&str; 2] = [HISTORY, EVENTS];
@@ -43,6 +46,8 @@ struct Pass {
     is_flushed: bool,
     /// Bytes of history at its beginning.
     before: u64,
+    /// The numbers of newer files that begin with a dead row. They are looked for once, when all older files are gone.
+    late: Option<Vec<u64>>,
 }
 
 impl Passes {
@@ -56,9 +61,9 @@ impl Passes {
         self.current.is_some() && self.files.is_empty()
     }
 
-    /// An estimate of what the next file frees, if there is one.
-    pub fn next_dead_bytes(&self) -> Option<u64> {
-        self.files.last().map(|file| file.size as u64 / 2)
+    /// Whether there is a file to rewrite.
+    pub fn has_files(&self) -> bool {
+        !self.files.is_empty()
     }
 
     /// Takes the next file to rewrite.
@@ -73,12 +78,18 @@ impl Passes {
         } else if !is_retry || !self.files.is_empty() {
             return Ok(false);
         }
-        let Some(pass) = &self.current else { return Ok(false) };
+        let Some(pass) = &mut self.current else { return Ok(false) };
         let is_thorough = need.is_awaited || need.want > Want::Nothing;
         let young = self.young.filter(|(_, revision)| pass.floor <= *revision && !is_thorough);
         let files = db.live_files()?;
         let last_file = files.iter().map(number).max().unwrap_or(0);
-        self.files = due(files, pass.last_file, young.map_or(u64::MAX, |(file, _)| file));
+        self.files = due(files.clone(), pass.last_file, young.map_or(u64::MAX, |(file, _)| file));
+        if self.files.is_empty() {
+            let late = pass.late.get_or_insert_with(|| {
+                files.iter().filter(|file| begins_with_dead_row(db, file, pass.floor)).map(number).collect()
+            });
+            self.files = files.into_iter().filter(|file| late.contains(&number(file))).collect();
+        }
         if !self.files.is_empty() {
             return Ok(false);
         }
@@ -118,7 +129,7 @@ impl Passes {
         }
         let last_file = db.live_files()?.iter().map(number).max().unwrap_or(0);
         self.deleted_bytes = 0;
-        Ok(Some(Pass { begun, floor, newest: need.newest, last_file, is_flushed, before }))
+        Ok(Some(Pass { begun, floor, newest: need.newest, last_file, is_flushed, before, late: None }))
     }
 }
 
@@ -132,6 +143,14 @@ fn due(mut files: Vec<LiveFile>, last: u64, young: u64) -> Vec<LiveFile> {
     // RocksDB lists level 0 from the newest file to the oldest.
     files.sort_by_key(|file| file.level);
     files
+}
+
+/// A row that cannot be read counts as dead: the rewrite of its file reports the damage.
+fn begins_with_dead_row(db: &DB, file: &LiveFile, floor: i64) -> bool {
+    let (name, key) = (file.column_family_name.as_str(), file.start_key.as_deref().unwrap_or_default());
+    let Some(family) = db.cf_handle(name).filter(|_| PAST.contains(&name)) else { return false };
+    let Ok(row) = db.get_cf(family, key) else { return true };
+    row.is_some_and(|row| fate(name, key, &row, floor) != Fate::Stays)
 }
 
 fn number(file: &LiveFile) -> u64 {

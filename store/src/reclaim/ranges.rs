@@ -32,13 +32,6 @@ pub struct Job {
     pub dead_bytes: u64,
 }
 
-impl Job {
-    /// Whether it comes from [`most_littered`].
-    pub fn is_for_reads(&self) -> bool {
-        self.dead_bytes == u64::MAX
-    }
-}
-
 /// The jobs for the `dead` ranges; the last one frees the most. For a store that `is_full`, overwritten values are worth a job too.
 pub fn jobs(db: &DB, dead: &[DataRange], is_full: bool) -> Result<Vec<Job>, Error> {
     let all = db.live_files()?;
@@ -100,7 +93,7 @@ pub fn most_littered(db: &DB) -> Result<Option<Job>, Error> {
     let littered = db.live_files()?.into_iter().filter(is_littered);
     let cheap = littered.filter(|file| bytes(db, &keys_of(LATEST, file)) <= LITTERED_BYTES_MAX);
     let worst = cheap.max_by_key(|file| file.num_deletions);
-    Ok(worst.map(|file| Job { range: keys_of(LATEST, &file), dead_bytes: u64::MAX }))
+    Ok(worst.map(|file| Job { range: keys_of(LATEST, &file), dead_bytes: file.size as u64 }))
 }
 
 /// The keys of the column family `cf` that are in none of the `held` ranges.

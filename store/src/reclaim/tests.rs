@@ -112,6 +112,51 @@ fn a_pass_writes_what_it_keeps_once_while_clients_write() {
     assert_eq!((written, boundary.dropped()), (left, 201));
 }
 
+/// Writes a file of history with one version of `key`, which has ended at revision 5.
+fn flush_version(db: &DB, key: u8) {
+    let history = db.cf_handle(HISTORY).expect("a family");
+    let key = StoredKey::History { key: user_key(&[key]), revision: 1, sub: 0 };
+    db.put_cf(history, key.encode(), [5_u8, 0, 0, 1, 0, 1]).expect("written");
+    db.flush_cf(history).expect("flushed");
+}
+
+#[test]
+fn a_full_store_begins_with_its_history_and_no_kind_of_rewrite_starves() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (db, boundary) = open(&dir);
+    (0..20).for_each(|key| flush_version(&db, key));
+    let order = |want: Want, steps: usize| {
+        let mut reclaimer = Reclaimer::new(Arc::clone(&db), Arc::clone(&boundary));
+        reclaimer.look(Need { is_awaited: true, ..wanting(want) }, None, Instant::now()).expect("readable");
+        let job = |name| Job { range: range(name, "z"), dead_bytes: u64::MAX };
+        let next = |_| {
+            (reclaimer.littered, reclaimer.jobs) = (Some(job("r")), vec![job("j")]);
+            match reclaimer.take_next(want).expect("work") {
+                Rewrite::Range(job) => char::from(job.range.start[0]),
+                Rewrite::File(_) => 'f',
+            }
+        };
+        (0..steps).map(next).collect::<String>()
+    };
+    assert_eq!(order(Want::Nothing, 6), "rjfrjf");
+    assert_eq!(order(Want::Full, 20), "f".repeat(16) + "rjff");
+}
+
+#[test]
+fn a_pass_takes_a_newer_file_that_begins_with_a_dead_row() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (db, boundary) = open(&dir);
+    flush_version(&db, 1);
+    boundary.raise(9).expect("written");
+    let mut reclaimer = Reclaimer::new(Arc::clone(&db), Arc::clone(&boundary));
+    let need = Need { is_awaited: true, ..Need::default() };
+    assert!(!reclaimer.look(need, None, Instant::now()).expect("readable"));
+    flush_version(&db, 2);
+    work(&mut reclaimer, need, None, Instant::now());
+    let history = db.cf_handle(HISTORY).expect("a family");
+    assert_eq!((db.iterator_cf(history, IteratorMode::Start).count(), boundary.dropped()), (0, 9));
+}
+
 #[test]
 fn what_was_deleted_gives_its_bytes_back_though_nothing_more_is_written() {
     let dir = tempfile::tempdir().expect("a folder");
