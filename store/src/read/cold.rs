@@ -71,8 +71,10 @@ pub fn once_cached<R: Send + 'static>(
     Box::pin(trace::with_phases(move || async move {
         let begun = Instant::now();
         let warm = move |region: &RegionPeer| {
-            // The requests that wait for the disk share the readers.
-            let threads = READERS_MAX / (READERS_MAX - PLACES.available_permits()).max(1);
+            // Each further thread takes a place too. Half of the free ones are left to other requests.
+            let more = spans.len().saturating_sub(1).min(PLACES.available_permits() / 2);
+            let places = PLACES.try_acquire_many(more as u32);
+            let threads = if places.is_ok() { 1 + more } else { 1 };
             // If the data cannot be read, the evaluation finds that too, and reports it.
             _ = region.data().warm(&spans, threads);
         };
