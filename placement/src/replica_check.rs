@@ -80,12 +80,14 @@ async fn make_pass(comparer: &Comparer<'_>, mut pass: CheckPass) {
     let (shared, term) = (comparer.shared, comparer.term);
     let at_once = (shared.stores().len() / 3).clamp(1, REGIONS_AT_ONCE_MAX);
     let (mut next, mut under_way) = (Some(pass.next_key.clone()), FuturesOrdered::new());
+    // The pace counts from here: time without a leader says nothing about the rate that the data needs.
+    let (resumed_ms, done_before) = (world::unix_ms(), pass.regions);
     loop {
         shared.chronicle.change_check(term, |check| check.running = Some(pass.clone()));
         if let Some(period) = shared.setup.replica_check.interval {
-            let used = Duration::from_millis(world::unix_ms().saturating_sub(pass.began_ms)).div_duration_f64(period);
+            let used = Duration::from_millis(world::unix_ms().saturating_sub(resumed_ms)).div_duration_f64(period);
             let regions = shared.memory(term).map().regions().len().max(1);
-            comparer.pace.lock().note_progress(used, (pass.regions as f64 / regions as f64).min(1.0));
+            comparer.pace.lock().note_progress(used, ((pass.regions - done_before) as f64 / regions as f64).min(1.0));
         }
         while under_way.len() < at_once
             && let Some(start) = next.take()
