@@ -151,8 +151,8 @@ pub struct Shared {
     pub has_lost: watch::Sender<bool>,
     /// The newest generation that its process has heard of.
     pub generations: Generations,
-    /// Set when it has to end, because placement has gone on without it.
-    pub is_left_behind: watch::Sender<bool>,
+    /// Why it has to end, if placement has gone on without it.
+    pub left_behind: watch::Sender<Option<&'static str>>,
     /// Asks the other members.
     pub others: Arc<dyn Others>,
     /// The raft host, once it is open.
@@ -212,7 +212,7 @@ impl Shared {
             is_forced: AtomicBool::default(),
             has_lost: watch::Sender::default(),
             generations,
-            is_left_behind: watch::Sender::default(),
+            left_behind: watch::Sender::default(),
             others,
             host: OnceLock::new(),
             joining: tokio::sync::Mutex::default(),
@@ -291,6 +291,7 @@ impl Shared {
             generation: self.generation().0,
             log_term: log.term,
             log_index: log.last_index,
+            given_up: self.replica.read(|state| state.given_up().map(|record| record.store.id).collect()),
             takes_part,
             has_leader,
             leader: self.peer().and_then(|handle| handle.leader()).map_or(0, |leader| leader.store_id),
@@ -364,6 +365,14 @@ impl Shared {
     /// The current addresses of all members.
     pub fn addresses(&self) -> Vec<String> {
         self.members().iter().map(|member| self.others.addr_of(member)).collect()
+    }
+
+    /// The addresses of stores that were given up, unless other stores have them now.
+    pub fn given_up_addresses(&self) -> Vec<String> {
+        self.replica.read(|state| {
+            let is_free = |addr: &String| state.present_stores().all(|record| record.store.peer_addr != *addr);
+            state.given_up().map(|record| record.store.peer_addr.clone()).filter(is_free).collect()
+        })
     }
 
     /// Whether a member or a store of the cluster has this address.

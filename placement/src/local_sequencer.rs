@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use braid_host::PeerHandle;
+use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, PeerId, Revision, Term};
 use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
@@ -232,9 +233,9 @@ impl LocalSequencer {
     }
 
     /// A store reports the newest revision that it holds or has heard, outside a numbering request (rule N3).
-    pub fn hear(&self, heard: Revision) {
+    pub fn hear(&self, heard: Revision, followed: Generation) {
         let mut sequencer = self.sequencer.lock();
-        let prepared = sequencer.prepare_report(heard);
+        let prepared = sequencer.prepare_report(heard, followed);
         self.release(&mut sequencer, prepared);
     }
 

@@ -275,7 +275,7 @@ async fn ask_leader(shared: &Shared, peer_id: u64) -> Option<JoinResponse> {
     let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
     let me = shared.founders.iter().find(|member| member.id == member_id);
     let name = me.map(|me| me.name.clone()).unwrap_or_default();
-    let request = JoinRequest { cluster_id, member_id, peer_id, name };
+    let request = JoinRequest { cluster_id, member_id, peer_id, name, has_lost: false };
     for member in others(shared) {
         let Some(answer) = shared.others.join(&member, request.clone()).await else { continue };
         let Some(header) = &answer.header else { continue };

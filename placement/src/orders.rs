@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use braid_proto::generation::{Generations, Signed};
 use braid_proto::id::{ClusterId, StoreId};
+use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, MergeRegionRequest,
-    MergeRegionResponse, RegionRequest, RegionResponse, RequestFrame, SplitRegionRequest, SplitRegionResponse, Store,
-    TaggedRequest, TransferLeaderRequest, TransferLeaderResponse,
+    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, MemberRequest,
+    MemberResponse, MergeRegionRequest, MergeRegionResponse, RegionRequest, RegionResponse, RequestFrame,
+    SplitRegionRequest, SplitRegionResponse, Store, TaggedRequest, TransferLeaderRequest, TransferLeaderResponse,
 };
 use braid_proto::pool::{Peer, Who};
 use braid_proto::service::BoxFuture;
@@ -98,9 +99,10 @@ pub trait StoreOrders: Send + Sync + 'static {
     /// Serve one request at the store's replica, within the request's own time.
     fn ask_replica(&self, store: &Store, cluster: ClusterId, request: RegionRequest) -> Answer<RegionResponse>;
 
-    /// Calls a store without an order. If it follows a newer placement, this process hears of that (rule G3).
-    fn greet(&self, _: &Store, _patience: Duration) -> BoxFuture<()> {
-        Box::pin(async {})
+    /// Calls a store without an order. If it follows a newer placement, this process hears of that (rule G3). Returns what
+    /// the member in the store's process says, if there is one.
+    fn greet(&self, _: &Store, _patience: Duration) -> BoxFuture<Option<MemberResponse>> {
+        Box::pin(async { None })
     }
 }
 
@@ -150,10 +152,12 @@ impl StoreOrders for GrpcOrders {
         Box::pin(async move { in_time(id, patience, serve_one(client, frame)).await })
     }
 
-    fn greet(&self, store: &Store, patience: Duration) -> BoxFuture<()> {
+    fn greet(&self, store: &Store, patience: Duration) -> BoxFuture<Option<MemberResponse>> {
         let request = RegionRequest { timeout_ms: patience.as_millis() as u32, ..RegionRequest::default() };
         let answer = self.ask_replica(store, self.cluster_id, request);
-        Box::pin(async move { _ = answer.await })
+        let mut member = MembersClient::new(Peer::at(&store.peer_addr).link());
+        let (id, request) = (StoreId(store.id), MemberRequest { cluster_id: self.cluster_id.0 });
+        Box::pin(async move { tokio::join!(answer, in_time(id, patience, member.get_member(request))).1.ok() })
     }
 }
 

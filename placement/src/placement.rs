@@ -251,10 +251,13 @@ impl Placement {
 
     /// Resolves with the reason when the member has to end, because placement's group was recovered without it.
     pub fn left_behind(&self) -> impl Future<Output = &'static str> + Send + use<> {
-        let is_left = is_set(self.shared.is_left_behind.subscribe());
+        let mut why = self.shared.left_behind.subscribe();
         async move {
-            is_left.await;
-            outdated::LEFT_BEHIND
+            let why = why.wait_for(Option::is_some).await.ok().and_then(|why| *why);
+            match why {
+                Some(why) => why,
+                None => std::future::pending().await,
+            }
         }
     }
 
@@ -523,16 +526,14 @@ async fn take_roles(shared: &Shared) {
                 }
             }
             Role::Follows(term, leader) => {
-                if leader.is_some_and(|leader| leader != shared.member) {
-                    alone::is_made_up_for(shared);
-                }
-                let fetch = share::follow(shared, leader);
+                let fetch =
+                    async move { tokio::join!(share::follow(shared, leader), alone::report_loss(shared, leader)) };
                 let leader = leader.map(|leader| format!("{leader:016x}"));
                 tracing::info!(%term, leader, "this member follows in placement's group");
                 tokio::select! {
                     biased;
                     changed = roles.changed() => changed,
-                    () = fetch => unreachable!("a follower waits until its role changes"),
+                    _ = fetch => unreachable!("a follower waits until its role changes"),
                 }
             }
         };
@@ -545,7 +546,7 @@ async fn take_roles(shared: &Shared) {
 async fn lead(shared: &Shared, term: Term) {
     alone::make_up(shared, term).await;
     tokio::join!(
-        alone::hear_stores(shared, term),
+        alone::keep_making_up(shared, term),
         outdated::ask_stores(shared, term),
         keep_chronicle(shared, term),
         founding::found(shared, term),

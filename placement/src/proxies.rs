@@ -98,6 +98,7 @@ fn respond(shared: &Shared, term: Term, process: &Process<'_>) -> ProxyHeartbeat
         is_whole: true,
         alarms,
         placement: shared.addresses(),
+        given_up: shared.given_up_addresses(),
         leader_member,
         stores: shared.replica.read(|state| stores_size(state, &memory, now)),
         full: shared

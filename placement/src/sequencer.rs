@@ -408,9 +408,9 @@ impl Sequencer {
         Prepared { term: self.term, epoch: self.epoch, seq: request.seq, marks: self.marks, outcome }
     }
 
-    /// The same for what a store says it has heard, outside a numbering request.
-    pub fn prepare_report(&mut self, heard: Revision) -> Prepared {
-        let outcome = self.compare_heard(SequencerEpoch::INVALID, heard).map(|()| self.bound());
+    /// The same for what a store says it has heard, outside a numbering request. It comes from the generation `followed` at the latest.
+    pub fn prepare_report(&mut self, heard: Revision, followed: Generation) -> Prepared {
+        let outcome = self.compare_heard(SequencerEpoch(followed.first_epoch()), heard).map(|()| self.bound());
         Prepared { term: self.term, epoch: self.epoch, seq: 0, marks: self.marks, outcome }
     }
 
@@ -450,7 +450,7 @@ impl Sequencer {
 
     /// The same for callers that only want to know the newest revision.
     pub fn prepare_bound(&mut self) -> Prepared {
-        self.prepare_report(Revision::INITIAL)
+        self.prepare_report(Revision::INITIAL, Generation::FIRST)
     }
 
     /// From now on, answers contain these marks, or newer ones that were set before: callers may have read them in another order. Returns
@@ -564,8 +564,8 @@ impl Sequencer {
             }
             Phase::Serving if epoch > self.epoch || revision > self.counter => Err(Refusal::Behind(format!(
                 "a client has heard {revision} of {epoch}, this sequencer is {} at {}: placement's state was restored \
-                 from an old copy or belongs to another cluster; put its newest folders back, or start one member with \
-                 --force-new-cluster",
+                 from an old copy or belongs to another cluster; stop all members and put their newest folders back; if those \
+                 are lost, start only the member that leads now, with --force-new-cluster, and the others once it runs",
                 self.epoch, self.counter
             ))),
             Phase::Serving => Ok(()),

@@ -138,6 +138,11 @@ impl State {
         self.stores().filter(|record| record.removed.is_none())
     }
 
+    /// Those of them that a recovery has given up.
+    pub fn given_up(&self) -> impl Iterator<Item = &StoreRecord> {
+        self.stores().filter(|record| self.is_given_up(StoreId(record.store.id)))
+    }
+
     /// One store.
     pub fn store(&self, id: StoreId) -> Option<&StoreRecord> {
         self.stores.get(&id)

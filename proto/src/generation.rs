@@ -4,6 +4,8 @@
 //! Calls to a store state their sender's generation, and the store refuses them unless it has the same. A call teaches the store nothing: a
 //! copy of a folder that was recovered for a test could otherwise end the cluster. But the caller learns from the refusal.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use braid_world::sabotage;
@@ -50,19 +52,34 @@ impl Generation {
 
 /// The newest generation that a process has heard of. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Generations(watch::Sender<Generation>);
+pub struct Generations {
+    newest: watch::Sender<Generation>,
+    followed: Arc<AtomicU64>,
+}
 
 impl Generations {
     /// The newest one.
     pub fn newest(&self) -> Generation {
-        *self.0.borrow()
+        *self.newest.borrow()
+    }
+
+    /// The newest one that has accepted a report of this process's store, or that its folder remembered at the start. A store that returns
+    /// hears of a recovery before it reports, so [`Self::newest`] does not tell where its revisions come from.
+    pub fn followed(&self) -> Generation {
+        Generation(self.followed.load(Ordering::Relaxed)).max(Generation::FIRST)
+    }
+
+    /// See [`Self::followed`].
+    pub fn follow(&self, generation: Generation) {
+        self.followed.fetch_max(generation.0, Ordering::Relaxed);
+        self.hear(generation);
     }
 
     /// Notes that `generation` exists.
     pub fn hear(&self, generation: Generation) {
         sabotage!(G3, return);
         if generation > self.newest() {
-            self.0.send_modify(|newest| *newest = generation.max(*newest));
+            self.newest.send_modify(|newest| *newest = generation.max(*newest));
         }
     }
 
@@ -73,7 +90,7 @@ impl Generations {
 
     /// Resolves with the newest generation, once a recovery has ended `generation`.
     pub fn after(&self, generation: Generation) -> impl Future<Output = Generation> + Send + use<> {
-        let (newest, generation) = (self.0.clone(), generation.max(Generation::FIRST));
+        let (newest, generation) = (self.newest.clone(), generation.max(Generation::FIRST));
         async move { *newest.subscribe().wait_for(|newest| *newest > generation).await.expect("it has a sender") }
     }
 

@@ -313,6 +313,7 @@ impl Presence {
     fn take_in(&self, answer: &ProxyHeartbeatResponse, removed: Option<u64>, asked: Instant) -> Arc<ClusterStatus> {
         let now = Instant::now();
         self.placement.know(&answer.placement);
+        self.placement.shun(answer.given_up.clone());
         self.backups.lock().hear(&answer.backups, now);
         self.status.rcu(|status| status.after(answer, removed, asked, now));
         self.status()

@@ -87,6 +87,7 @@ impl Dev {
     /// Opens the stores and the proxy, with `member` as placement. Runs until a signal or a failure.
     async fn serve(&self, member: &Member, urls: Vec<Url>, ports: Waiting, peers: &mut PeerPort) -> Result<()> {
         let placement = Arc::new(PlacementClient::new(vec![self.membership.me().url.addr.clone()]));
+        placement.generations().follow(self.fabric.generations.followed());
         let links =
             Links::new(self.membership.cluster_id, placement, Some(member.number_service()), &self.args.process);
         let mut stores = Vec::new();

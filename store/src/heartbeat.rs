@@ -7,6 +7,7 @@ use std::time::Duration;
 use braid_host::Host;
 use braid_host::transport::AddressBook;
 use braid_placement_client::PlacementClient;
+use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, PeerId, RegionId, StoreId};
 use braid_proto::pb::{
     Domain, Holdings, LonelyPeer, Region, RegionEpoch, Store, StoreHeartbeatRequest, StoreHeartbeatResponse, StoreLink,
@@ -172,6 +173,7 @@ impl Heartbeat {
             stores_version: self.stores_version,
             unused: !self.reports.is_used(),
             generation: self.placement.generations().newest().0,
+            followed: self.placement.generations().followed().0,
             ..Default::default()
         };
         self.send(reports::parts(beat, leaders)).await
@@ -197,6 +199,10 @@ impl Heartbeat {
     fn take_in(&mut self, answer: StoreHeartbeatResponse) -> bool {
         self.unled.doubted = answer.doubted;
         self.placement.know(&answer.placement);
+        self.placement.shun(answer.given_up);
+        if let Some(header) = answer.header.as_ref().filter(|_| answer.failed.is_empty()) {
+            self.placement.generations().follow(Generation(header.generation));
+        }
         self.learn(&answer.stores);
         if let Some(own) = answer.stores.iter().find(|store| store.id == self.store_id.0) {
             self.placement.note_listed(Some(own.peer_addr.clone()));

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_proto::elections::reach;
-use braid_proto::generation::Generation;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::insight_client::InsightClient;
@@ -271,6 +270,11 @@ impl PlacementClient {
         }
     }
 
+    /// Updates the addresses of servers that placement has given up.
+    pub fn shun(&self, addresses: Vec<String>) {
+        self.state.lock().faces.given_up = addresses;
+    }
+
     /// Makes `leader` the next member to ask.
     pub(crate) fn learn_leader(&self, leader: &str) {
         self.state.lock().members.learn(leader);
@@ -296,7 +300,7 @@ impl PlacementClient {
     /// If it belongs to another cluster, or to a placement that a recovery has replaced.
     fn see(&self, member: &str, header: &PlacementHeader) -> Result<(), String> {
         self.state.lock().faces.see(member, header).inspect_err(|_| Peer::at(member).reconnect())?;
-        self.see_generation(member, Generation(header.generation))?;
+        self.state.lock().faces.see_generation(member, header, self.generations())?;
         if !header.refused && header.leader != 0 {
             self.leader.send_if_modified(|known| std::mem::replace(known, header.leader) != header.leader);
         }

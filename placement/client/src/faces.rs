@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use braid_proto::generation::{Generation, Generations};
 use braid_proto::id::ClusterId;
 use braid_proto::pb::PlacementHeader;
 
@@ -22,6 +23,8 @@ pub(crate) struct Leader {
 pub(crate) struct Faces {
     /// Only members of this cluster are accepted; invalid: those of any.
     pub(crate) cluster: ClusterId,
+    /// The addresses of servers that placement has given up.
+    pub(crate) given_up: Vec<String>,
     members: HashMap<String, u64>,
     strangers: HashMap<String, ClusterId>,
 }
@@ -49,6 +52,29 @@ impl Faces {
         Ok(())
     }
 
+    /// Tells `generations` of that of the member at `address`, if it is known to be of this cluster (rule G3).
+    ///
+    /// # Errors
+    /// If its placement does not count.
+    pub(crate) fn see_generation(
+        &self,
+        address: &str,
+        header: &PlacementHeader,
+        generations: &Generations,
+    ) -> Result<(), String> {
+        let generation = Generation(header.generation);
+        if generation > generations.newest() && self.given_up.iter().any(|known| known == address) {
+            return Err(format!("{address} was given up, and has recovered a placement of its own"));
+        }
+        if self.cluster.is_valid() && ClusterId(header.cluster_id) == self.cluster {
+            generations.hear(generation);
+        }
+        match generations.is_past(generation) {
+            true => Err(format!("{address} has placement's state from before a recovery")),
+            false => Ok(()),
+        }
+    }
+
     /// Whether it is known which member is at `address`.
     pub(crate) fn knows(&self, address: &str) -> bool {
         self.members.contains_key(address)
@@ -66,6 +92,20 @@ mod tests {
 
     fn of(cluster_id: u64, member: u64) -> PlacementHeader {
         PlacementHeader { cluster_id, member, ..PlacementHeader::default() }
+    }
+
+    #[test]
+    fn a_recovery_counts_only_in_the_own_cluster_and_not_at_a_server_that_was_given_up() {
+        let (mut faces, generations) = (Faces::default(), Generations::default());
+        let see = |faces: &Faces, address, cluster, generation| {
+            let seen = faces.see_generation(address, &PlacementHeader { generation, ..of(cluster, 1) }, &generations);
+            (seen.is_ok(), generations.newest().0)
+        };
+        assert_eq!(see(&faces, "a:1", 8, 20), (true, 0), "the own cluster is not known yet");
+        (faces.cluster, faces.given_up) = (ClusterId(7), vec!["b:1".to_owned()]);
+        assert_eq!(see(&faces, "a:1", 7, 9), (true, 9));
+        assert_eq!(see(&faces, "b:1", 7, 12), (false, 9));
+        assert_eq!(see(&faces, "c:1", 7, 1), (false, 9));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::elections::outlast;
-use braid_proto::generation::{Generation, Generations};
+use braid_proto::generation::Generations;
 
 use crate::{Numbers, PlacementClient};
 
@@ -15,18 +15,6 @@ impl PlacementClient {
     /// The newest generation of placement that this process has heard of. Answers of older ones are ignored.
     pub fn generations(&self) -> &Generations {
         &self.detours().generations
-    }
-
-    /// Takes in the generation of the member at the address `member`.
-    ///
-    /// # Errors
-    /// If it is out of date.
-    pub(crate) fn see_generation(&self, member: &str, generation: Generation) -> Result<(), String> {
-        self.generations().hear(generation);
-        match self.generations().is_past(generation) {
-            true => Err(format!("{member} has placement's state from before a recovery")),
-            false => Ok(()),
-        }
     }
 
     /// Resolves when this process has heard of a recovery, and no leader of the recovered placement answers it.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use braid_placement_client::{ClientError, PlacementClient};
+use braid_proto::generation::Generation;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::{RegisterStoreRequest, StatusRequest};
 use braid_proto::url::Url;
@@ -154,13 +155,14 @@ pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
     loop {
         let begun = Instant::now();
-        let leads = match placement.get_status(StatusRequest {}, begun + ATTEMPT_TIMEOUT).await {
-            Ok(status) => ClusterId(status.header.map_or(0, |header| header.cluster_id)),
+        let header = match placement.get_status(StatusRequest {}, begun + ATTEMPT_TIMEOUT).await {
+            Ok(status) => status.header.unwrap_or_default(),
             Err(error) => {
                 pause_after(&error, begun).await;
                 continue;
             }
         };
+        let leads = ClusterId(header.cluster_id);
         if !leads.is_valid() {
             bail!("placement does not report its cluster");
         }
@@ -169,6 +171,7 @@ pub async fn cluster_of(placement: &PlacementClient) -> Result<ClusterId> {
             Some(cluster) => {
                 placement.belong_to(cluster);
                 if cluster == leads {
+                    placement.generations().hear(Generation(header.generation));
                     return Ok(cluster);
                 }
             }

@@ -7,6 +7,7 @@
 //! 3. The member notes in its folder that entries are lost, and takes its log as the truth (`braid_host`'s `force`). `ACCEPT-LOSS` leaves
 //!    the same note.
 //! 4. A leader with that note answers nobody until it has made up for the lost entries ([`make_up`]). A crash before that only repeats it.
+//!    A follower with that note has its leader do so ([`report_loss`]): it may have been elected without those entries.
 //! 5. Other servers rejoin as long as their stores are not given up (`membership::outdated`, `membership::join`).
 
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ use braid_proto::alarm;
 use braid_proto::generation::Generation;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
-use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, OpenWindow, RegionEpoch, Roll};
+use braid_proto::pb::{AllocateIds, HoldPeers, JoinRequest, MemberResponse, OpenWindow, RegionEpoch, Roll};
 use braid_world::{durable, sabotage, world};
 use futures::future::join_all;
 use tokio::sync::oneshot;
@@ -57,6 +58,8 @@ const LISTENS: u32 = 5;
 const CAMPAIGNS_MAX: u32 = 100;
 /// Pause between two checks, and between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
+/// The longest pause between two reports of a loss. A leader of 0.2.0 never takes one.
+const REPORT_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// Requests that the member in `dir` becomes the only one of its group at its next start. Returns whether it will: not if that has already
 /// happened since the last call of [`forget`].
@@ -117,8 +120,8 @@ fn note_loss(shared: &Shared) -> Result<(), PlacementError> {
     Ok(())
 }
 
-/// Removes the note that entries are lost: this member has made up for them, or follows one that was elected for its newer log.
-pub(crate) fn is_made_up_for(shared: &Shared) {
+/// Removes the note that entries are lost: a leader has made up for them.
+fn is_made_up_for(shared: &Shared) {
     let dir = shared.folder.dir();
     if dir.join(LOST).exists()
         && let Err(error) = fs::remove_file(dir.join(LOST)).and_then(|()| durable::sync_dir(dir))
@@ -264,6 +267,7 @@ pub(crate) async fn make_up(shared: &Shared, term: Term) {
     if !*shared.has_lost.borrow() {
         return;
     }
+    shared.sequencer.step_down(term, String::new());
     while let Err(error) = commit_entries(shared, term).await {
         tracing::warn!(%error, "cannot make up for the entries that placement's log has lost; will try again");
         tokio::time::sleep(PAUSE * 10).await;
@@ -272,6 +276,40 @@ pub(crate) async fn make_up(shared: &Shared, term: Term) {
     is_made_up_for(shared);
     if shared.leads(term) && shared.may_lead() {
         shared.sequencer.begin(term);
+    }
+}
+
+/// Starts the sequencer of `term` after each loss, and makes up for those that followers report, for as long as it is polled.
+pub(crate) async fn keep_making_up(shared: &Shared, term: Term) {
+    loop {
+        hear_stores(shared, term).await;
+        _ = shared.has_lost.subscribe().wait_for(|has_lost| *has_lost).await;
+        make_up(shared, term).await;
+    }
+}
+
+/// The leader takes a follower's loss for its own. Returns when that is made up for.
+pub(crate) async fn make_up_for_another(shared: &Shared) {
+    shared.has_lost.send_replace(true);
+    _ = shared.has_lost.subscribe().wait_for(|has_lost| !has_lost).await;
+}
+
+/// If entries are lost, asks `leader` to make up for them until it has.
+pub(crate) async fn report_loss(shared: &Shared, leader: Option<u64>) {
+    let mut pause = PAUSE / 10;
+    // A request to continue alone is refused beside a leader.
+    while *shared.has_lost.borrow() && !shared.is_forced.load(Ordering::Relaxed) {
+        if let Some(leader) = super::others(shared).into_iter().find(|member| Some(member.id) == leader) {
+            let (cluster_id, member_id) = (shared.cluster_id.0, shared.member);
+            // With the id of its peer, a leader of 0.2.0 changes nothing.
+            let peer_id = shared.peer().map_or(0, |handle| handle.peer().id);
+            let request = JoinRequest { cluster_id, member_id, peer_id, name: String::new(), has_lost: true };
+            if peer_id != 0 && shared.others.join(&leader, request).await.is_some_and(|answer| answer.is_made_up_for) {
+                return is_made_up_for(shared);
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = REPORT_PAUSE_MAX.min(pause * 2);
     }
 }
 
@@ -311,7 +349,7 @@ fn next_generation(known: Generation, unix_ms: u64, rank: u64) -> Generation {
 
 /// After lost entries, lets the sequencer of `term` start once every store has reported its newest revision or is silent (rule G2). It
 /// waits for one store at least: that of a server opens after its member, and nothing is served without any.
-pub(crate) async fn hear_stores(shared: &Shared, term: Term) {
+async fn hear_stores(shared: &Shared, term: Term) {
     while shared.replica.read(|state| state.window().follows_a_loss()) {
         let (stores, now) = (shared.stores(), Instant::now());
         let are_heard = {

@@ -351,7 +351,13 @@ async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, patience: D
     })
     .await?;
     // The member would request its vote itself as soon as it has read this entry.
-    let request = JoinRequest { cluster_id: shared.cluster_id.0, member_id: id, peer_id, name: member.name.clone() };
+    let request = JoinRequest {
+        cluster_id: shared.cluster_id.0,
+        member_id: id,
+        peer_id,
+        name: member.name.clone(),
+        has_lost: false,
+    };
     let answer = join::join(shared, term, request).await;
     if !answer.joined {
         return Err(Failed::Unknown(format!("it does not have its vote yet: {}", answer.waits)));

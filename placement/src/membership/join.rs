@@ -17,7 +17,7 @@ use crate::leader::Shared;
 use crate::machine::propose_change;
 use crate::membership::others::Says;
 use crate::membership::roll::{self, MemberConfig};
-use crate::membership::{change, trust};
+use crate::membership::{alone, change, trust};
 use crate::overview::address;
 use crate::state::State;
 
@@ -69,6 +69,10 @@ fn objection(request: &JoinRequest, says: &Says) -> Option<String> {
 
 /// Does the next steps for a member, as far as possible. Called by the leader of `term`, for one member at a time.
 pub async fn join(shared: &Shared, term: Term, request: JoinRequest) -> JoinResponse {
+    if request.has_lost {
+        alone::make_up_for_another(shared).await;
+        return JoinResponse { is_made_up_for: true, ..Default::default() };
+    }
     let member = StoreId(request.member_id);
     let Some(handle) = shared.peer() else { return waits("placement's group has not begun".to_owned()) };
     let _one_at_a_time = shared.joining.lock().await;

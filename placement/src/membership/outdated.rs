@@ -4,6 +4,8 @@
 //!    store and proxy, and the heartbeats of other stores, tell it too.
 //! 2. From then on it neither votes nor leads, but keeps its copy: the recovered placement may be lost again.
 //! 3. If the leader of that placement takes it back, it ends its peer, and joins like any member without one. Otherwise its process ends.
+//!
+//! Nobody asks a server that was given up. If that one is recovered too, it finds this out by asking, and ends.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,20 +14,22 @@ use braid_host::{Host, has_leapt};
 use braid_proto::elections::{outlast, reach};
 use braid_proto::generation::Generation;
 use braid_proto::id::{PeerId, StoreId, Term};
-use braid_proto::pb::Store;
+use braid_proto::pb::{MemberResponse, Store};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::{Gate, JOIN_PAUSE, ask_leader, is_removed, others};
+use super::{Gate, JOIN_PAUSE, ask_leader, is_removed, others, roll};
 use crate::leader::Shared;
 use crate::machine::REGION;
 use crate::state::StoreRecord;
 
 /// Why the process ends.
-pub const LEFT_BEHIND: &str = "placement's group was recovered without this member, which cannot rejoin it: start this process \
+const LEFT_BEHIND: &str = "placement's group was recovered without this member, which cannot rejoin it: start this process \
     again when the recovered placement runs; if it ends again, export what you need with `braid admin recover --export`, \
     give up its store, and add it with an empty folder; only if the recovered placement is lost for good, start it with \
     --force-new-cluster";
+const GIVEN_UP: &str = "this server was given up by a placement that still runs, so its own recovery does not count: export what \
+    you need with `braid admin recover --export`, and add it with an empty folder";
 /// How long it looks for the leader of the recovered placement.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Pause between two rounds of questions. It grows while the same ones stay silent.
@@ -42,7 +46,10 @@ pub(super) async fn noticed(shared: &Shared) {
         }
         let ask = async {
             sleep(pause).await;
-            let asked = unheard(shared).into_iter().map(async |member| {
+            let given_up = shared.given_up_addresses();
+            let counts = |member: &u64| !given_up.contains(&shared.addr_of(*member));
+            let members: Vec<u64> = unheard(shared).into_iter().filter(counts).collect();
+            let asked = members.into_iter().map(async |member| {
                 let says = shared.ask(member).await.unwrap_or_default();
                 shared.generations.hear(Generation(says.generation));
             });
@@ -67,7 +74,7 @@ fn unheard(shared: &Shared) -> Vec<u64> {
 }
 
 /// Asks the stores that do not report to the leader of `term`, for as long as it is polled. After two recoveries, neither placement may
-/// have a member that knows the other, and each may have given up the other's stores.
+/// have a member that knows the other.
 pub async fn ask_stores(shared: &Shared, term: Term) {
     let mut pause = PAUSE;
     loop {
@@ -76,15 +83,25 @@ pub async fn ask_stores(shared: &Shared, term: Term) {
         let silent: Vec<Store> = {
             let (memory, now) = (shared.memory(term), Instant::now());
             shared.replica.read(|state| {
-                let is_silent = |record: &&StoreRecord| match record.removed {
-                    None => !memory.presence.is_up(StoreId(record.store.id), now),
-                    Some(_) => state.is_given_up(StoreId(record.store.id)),
-                };
-                state.stores().filter(is_silent).map(StoreRecord::as_seen).collect()
+                let is_silent = |record: &&StoreRecord| !memory.presence.is_up(StoreId(record.store.id), now);
+                state.present_stores().filter(is_silent).map(StoreRecord::as_seen).collect()
             })
         };
-        join_all(silent.iter().map(|store| shared.orders.greet(store, reach(PAUSE)))).await;
+        let answers = join_all(silent.iter().map(|store| shared.orders.greet(store, reach(PAUSE)))).await;
+        if answers.iter().flatten().any(|says| has_given_up(says, shared)) {
+            shared.left_behind.send_replace(Some(GIVEN_UP));
+        }
     }
+}
+
+/// Whether the member that `says` this belongs to an older placement that works, and has given up this server. It will not give way.
+fn has_given_up(says: &MemberResponse, shared: &Shared) -> bool {
+    let works = says.takes_part && says.has_leader && Generation(says.generation) < shared.generation();
+    works
+        && shared.replica.read(|state| {
+            let own = state.on_roll(shared.member).map(|me| roll::stores_of(state, me)).unwrap_or_default();
+            own.iter().any(|store| says.given_up.contains(&store.0))
+        })
 }
 
 /// Returns when the member is no longer outdated: its peer has ended, or it has been recovered itself.
@@ -111,7 +128,7 @@ pub(super) async fn give_way(shared: &Shared, host: &Host, gate: &Gate) {
                     host.destroy_peer(REGION, PeerId(handle.peer().id), epoch);
                 }
                 _ if knows_nobody || answered.elapsed() > outlast(PATIENCE) => {
-                    shared.is_left_behind.send_replace(true);
+                    shared.left_behind.send_replace(Some(LEFT_BEHIND));
                 }
                 _ => {}
             }

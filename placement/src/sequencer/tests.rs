@@ -327,9 +327,9 @@ fn a_report_of_a_store_is_compared_like_a_request() {
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     ask(&mut member, &request(1, 1, 9));
-    let fine = member.prepare_report(Revision(10));
+    let fine = member.prepare_report(Revision(10), Generation::FIRST);
     assert_eq!(member.release(fine, true).refusal, None);
-    let beyond = member.prepare_report(Revision(11));
+    let beyond = member.prepare_report(Revision(11), Generation::FIRST);
     assert!(matches!(member.release(beyond, true).refusal, Some(Refusal::Behind(_))));
 }
 
@@ -557,11 +557,14 @@ fn g2_after_a_recovery_revisions_go_on_above_every_store() {
         sequencer.on_window(&window, true, now).map(|started| (started.base.0, started.holes))
     };
     // It has followed another recovery.
-    _ = sequencer.prepare_report(Revision(SKIPPED + 5_000));
+    _ = sequencer.prepare_report(Revision(SKIPPED + 5_000), Generation(8));
     assert_eq!(sequencer.next_window(now), None, "other stores may have more");
     sequencer.stores_heard();
     assert_eq!(start(&mut sequencer), Some((2 * SKIPPED + 5_000, 0)));
     // One that was silent has even more.
-    _ = sequencer.prepare_report(Revision(3 * SKIPPED));
+    _ = sequencer.prepare_report(Revision(3 * SKIPPED), Generation(8));
     assert_eq!(start(&mut sequencer), Some((4 * SKIPPED, 0)));
+    // This one has followed the same recovery, so placement's state is an old copy (rule N3).
+    let beyond = sequencer.prepare_report(Revision(5 * SKIPPED), Generation(9));
+    assert!(matches!(sequencer.release(beyond, true).refusal, Some(Refusal::Behind(_))));
 }

@@ -320,8 +320,9 @@ impl PlacementService {
             let is_closed = self.shared.replica.read(|state| state.roll().alarms.iter().any(alarm::closes));
             let loads = is_closed || memory.presence.is_restoring(now);
             let held = if loads { 0 } else { stats.newest_revision };
+            let followed = if beat.followed == 0 { self.shared.generation() } else { Generation(beat.followed) };
             // Before the store counts as heard (rule G2).
-            self.shared.sequencer.hear(Revision(held.max(stats.heard_revision)));
+            self.shared.sequencer.hear(Revision(held.max(stats.heard_revision)), followed);
         }
         memory.is_used |= !beat.unused;
         memory.dispatch.listen(&mut beat);
@@ -406,6 +407,7 @@ impl Placement for PlacementService {
         self.hear(term, beat, &mut answer);
         self.describe(term, id, stores_version, &mut answer);
         answer.placement = self.shared.addresses();
+        answer.given_up = self.shared.given_up_addresses();
         answer.compacted = self.shared.replica.read(|state| state.marks().boundary());
         Ok(Response::new(answer))
     }

@@ -1,10 +1,13 @@
 //! However placement's group is recovered, one placement is left, with the newest state that answered.
 
+use std::fs;
+
 use braid_loadtest::process::Process;
 
-use super::restart_with;
+use super::{recover, restart_with};
 use crate::etcdctl::Etcdctl;
 use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+use crate::partial_folders::copy;
 
 const FLAG: &str = "--force-new-cluster";
 
@@ -16,6 +19,31 @@ fn force(cluster: &mut Cluster, name: &str) {
     restart_with(cluster, name, FLAG);
     let is_alone = || cluster.process(name).log_tail(1_000).contains("this member is now the only one").then_some(());
     wait_for(&format!("{name} to continue alone"), is_alone);
+}
+
+/// Copies placement's folder of the stopped n1.
+fn save_placement(cluster: &Cluster) {
+    copy(cluster.path("n1/placement").as_ref(), cluster.path("old").as_ref(), true);
+}
+
+fn put_placement_back(cluster: &Cluster) {
+    fs::remove_dir_all(cluster.path("n1/placement")).expect("it can be removed");
+    fs::rename(cluster.path("old"), cluster.path("n1/placement")).expect("it can be moved");
+}
+
+fn add_user(endpoint: &str) {
+    wait_for("a user", || {
+        let added = Etcdctl::at(endpoint).output(&["user", "add", "ann", "--no-password"], b"");
+        (added.status.success() || String::from_utf8_lossy(&added.stderr).contains("already exists")).then_some(())
+    });
+}
+
+/// The revision of a put at `endpoint`, as soon as one succeeds.
+fn put_at(endpoint: &str) -> i64 {
+    wait_for(&format!("a put at {endpoint}"), || {
+        let output = Etcdctl::at(endpoint).output(&["put", "key", "value", "-w", "json"], b"");
+        serde_json::from_slice::<serde_json::Value>(&output.stdout).ok()?["header"]["revision"].as_i64()
+    })
 }
 
 /// What `etcdctl member list` says, once it has so many lines.
@@ -60,10 +88,7 @@ fn a_member_is_not_recovered_beside_one_with_a_newer_log() {
     assert!(stop(cluster.process("n1")).success());
     // Without n3, the change needs n2.
     kill(&mut cluster, &["n3"]);
-    wait_for("a user", || {
-        let added = Etcdctl::at(&current).output(&["user", "add", "ann", "--no-password"], b"");
-        (added.status.success() || String::from_utf8_lossy(&added.stderr).contains("already exists")).then_some(())
-    });
+    add_user(&current);
     kill(&mut cluster, &["n4", "n5", "n2"]);
     cluster.process("n2").restart().expect("it starts again");
     wait_for("n2 to answer", || {
@@ -95,4 +120,74 @@ fn of_two_recoveries_the_later_one_counts() {
     let log = cluster.process("n1").log_tail(10);
     assert!(!status.success() && log.contains("was recovered without this member, which cannot rejoin"), "{log}");
     assert!(members(&cluster.endpoints[1], 1).contains("n2"));
+}
+
+#[test]
+fn an_old_copy_of_a_recovered_placement_stops_the_sequencer() {
+    let mut cluster = Cluster::servers_of(1, &[]);
+    cluster.wait_healthy();
+    let usual = cluster.process("n1").spec().clone();
+    force(&mut cluster, "n1");
+    put_at(&cluster.endpoints[0]);
+    assert!(stop(cluster.process("n1")).success());
+    save_placement(&cluster);
+    // After a kill the sequencer skips its window, which is as much as the old copy could ever skip.
+    for _ in 0..2 {
+        *cluster.process("n1") = Process::start(usual.clone()).expect("it starts");
+        put_at(&cluster.endpoints[0]);
+        kill(&mut cluster, &["n1"]);
+    }
+
+    put_placement_back(&cluster);
+    cluster.process("n1").restart().expect("it starts again");
+    wait_for("health to name the newer data", || {
+        let output = cluster.admin_output(&["health"]);
+        String::from_utf8_lossy(&output.stdout).contains("the sequencer has stopped").then_some(())
+    });
+}
+
+/// n3 lacks the last entries, but its log is newer than what n1 has left.
+#[test]
+fn a_leader_makes_up_for_the_entries_that_a_follower_has_lost() {
+    let mut cluster = Cluster::servers(&[]);
+    cluster.wait_healthy();
+    let endpoint = cluster.endpoints[1].clone();
+    kill(&mut cluster, &["n1"]);
+    save_placement(&cluster);
+    add_user(&endpoint);
+    kill(&mut cluster, &["n2", "n3"]);
+    for name in ["n1", "n2"] {
+        cluster.process(name).restart().expect("it starts again");
+    }
+    let before = put_at(&endpoint);
+    kill(&mut cluster, &["n1", "n2"]);
+
+    put_placement_back(&cluster);
+    fs::write(cluster.path("n1/placement/ACCEPT-LOSS"), "").expect("it can be written");
+    for name in ["n1", "n3"] {
+        cluster.process(name).restart().expect("it starts again");
+    }
+    wait_for("revisions to be skipped", || (put_at(&cluster.endpoints[2]) > before + 900_000_000).then_some(()));
+    wait_for("the note to go", || fs::metadata(cluster.path("n1/placement/ENTRIES-LOST")).err());
+}
+
+#[test]
+fn a_server_that_was_given_up_ends_although_its_recovery_is_the_later_one() {
+    let mut cluster = Cluster::servers(&[]);
+    cluster.wait_healthy();
+    put_at(&cluster.endpoints[0]);
+    kill(&mut cluster, &["n2", "n3"]);
+    force(&mut cluster, "n1");
+    members(&cluster.endpoints[0], 1);
+    recover(&cluster, "n2,n3");
+    let before = put_at(&cluster.endpoints[0]);
+
+    cluster.process("n1").pause().expect("it can be paused");
+    force(&mut cluster, "n2");
+    cluster.process("n1").resume().expect("it can be resumed");
+    let status = cluster.process("n2").wait(PATIENCE).expect("it ends");
+    let log = cluster.process("n2").log_tail(10);
+    assert!(!status.success() && log.contains("was given up by a placement that still runs"), "{log}");
+    assert!(put_at(&cluster.endpoints[0]) > before);
+    assert!(members(&cluster.endpoints[0], 1).contains("n1"));
 }

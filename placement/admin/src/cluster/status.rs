@@ -55,7 +55,7 @@ impl Answer for Status {
         );
         say("newest revision", Revision(self.revision).to_string());
         say("revisions reserved up to", Revision(self.revision_window_end).to_string());
-        say("sequencers so far", self.sequencer_epoch.to_string());
+        say("sequencer epoch", self.sequencer_epoch.to_string());
         say(
             "compacted",
             if self.compacted_revision > 0 {

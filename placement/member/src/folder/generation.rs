@@ -26,7 +26,7 @@ pub fn follow(folder: &Folder, generations: &Generations) -> Result<JoinSet<()>>
     };
     let unreadable = || format!("cannot read {}; copy it from another server, or delete it", path.display());
     let saved = Generation(saved.with_context(unreadable)?);
-    generations.hear(saved);
+    generations.follow(saved);
     let mut task = JoinSet::new();
     task.spawn(remember(Arc::from(folder.path()), saved, generations.clone()));
     Ok(task)
