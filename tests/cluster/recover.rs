@@ -12,8 +12,8 @@ use crate::kill::{prefixes, wait_whole};
 use crate::members::{add, wait_copies};
 
 mod copies;
-mod placement;
 mod export;
+mod placement;
 mod ranges;
 
 /// Regions of the cluster.

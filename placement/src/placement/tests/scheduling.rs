@@ -548,7 +548,8 @@ async fn a_merge_by_hand_takes_along_what_an_earlier_plan_left() {
     let why = world.plan(back).await.expect_err("a learner is in the way");
     assert!(why.contains(&format!("r{} has a learner left over on s{}", source.id, free(&source))), "{why}");
     let operator = world.plan(merge).await.expect("begun");
-    assert_eq!(world.until_ended(operator.id).await.state, "done");
+    let ended = world.until_ended(operator.id).await;
+    assert_eq!(ended.state, "done", "{ended:?}");
     let left = world.group.stores.regions();
     assert_eq!(left.len(), regions.len() - 1);
     assert!(left.iter().all(|region| region.id != source.id), "{left:?}");

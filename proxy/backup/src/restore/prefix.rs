@@ -130,12 +130,7 @@ fn keys(source: &Source, range: (&[u8], &[u8])) -> Result<BTreeMap<Bytes, OldSta
 }
 
 /// Compares the cluster with its old state.
-async fn compare(
-    reach: &Reach,
-    mut then: BTreeMap<Bytes, OldState>,
-    start: &Bytes,
-    end: &Bytes,
-) -> Result<Difference> {
+async fn compare(reach: &Reach, mut then: BTreeMap<Bytes, OldState>, start: &Bytes, end: &Bytes) -> Result<Difference> {
     let leased = then.values().filter(|then| then.leased).count();
     let mut found = Difference { leased, ..Difference::default() };
     let first = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };

@@ -259,13 +259,18 @@ fn a_freeze_that_is_refused_or_has_ended_leaves_the_term_whole() {
         let (sender, receiver) = mpsc::channel();
         let (from, key) = (handle.clone(), format!("x{n}"));
         let epoch = handle.region().region_epoch();
-        handle.propose_bump(term, epoch, Box::new(|ended| assert_eq!(ended, Ok(()))));
         let then = Box::new(move |ended: Answer| {
             assert!(ended.is_err());
             // This is before the worker is told of it.
             from.propose(term, format!("{key}=v").into(), Box::new(move |outcome| _ = sender.send(outcome)));
         });
-        handle.propose_freeze(term, (*target).clone(), then);
+        // On the apply thread, which cannot apply the bump before the freeze has been asked for.
+        let (asking, target) = (handle.clone(), (*target).clone());
+        let both = Box::new(move |_| {
+            asking.propose_bump(term, epoch, Box::new(|ended| assert_eq!(ended, Ok(()))));
+            asking.propose_freeze(term, target, then);
+        });
+        handle.propose(term, "x=v".into(), both);
         assert_eq!(receiver.recv().unwrap(), Outcome::Applied);
         eventually("the worker has heard of it", || handle.lease(term).then_some(()));
     }
