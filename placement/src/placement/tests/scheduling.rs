@@ -177,6 +177,14 @@ impl World {
             schedulers.iter().all(|one| !one.said.contains("still waiting for reports")).then_some(())
         };
         self.until("the schedulers are ready", ready).await;
+        // No store reports while a step of the start waits for a slow disk, and the schedulers hear of its return only at their next run.
+        let are_up = async |world: &World| {
+            let shared = &world.group.leader().await.shared;
+            let memory = shared.memory(shared.leading()?);
+            let is_up = |id: &u64| memory.map().store(StoreId(*id)).is_some_and(braid_planner::StoreView::is_up);
+            world.ids.iter().all(|id| world.group.stores.is_down(*id) || is_up(id)).then_some(())
+        };
+        self.until("the schedulers know that the stores are up", are_up).await;
     }
 }
 
