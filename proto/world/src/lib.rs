@@ -1,11 +1,15 @@
 //! What a process takes from its machine: clocks, syncs, threads, connections and randomness. A simulation replaces them.
+//!
+//! Also how long to wait: before a retry ([`backoff`]), and under a limit of bytes a second ([`pace`]).
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
+pub mod backoff;
 pub mod batch;
 pub mod clocks;
 pub mod durable;
 pub mod invariant;
 pub mod machine;
+pub mod pace;
 pub mod rules;
 pub mod world;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use braid_proto::pb::{RaftFrame, RaftMessage, Region, SnapshotManifest};
+use braid_world::pace::Pace;
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::mail::{Letter, Mail, Parcel, SnapshotDir};
-use crate::pace::Pace;
 use crate::shared::Core;
 use crate::support::Now;
 use crate::{Claim, Inbound, parse};

@@ -9,13 +9,13 @@ use arc_swap::ArcSwap;
 use braid_proto::id::{ClusterId, RegionId};
 use braid_proto::pb::{Domain, Peer, RaftFrame, Region};
 use braid_rows::DB;
+use braid_world::pace::Pace;
 use parking_lot::{Condvar, Mutex};
 
 use crate::bell::Ringing;
 use crate::handle::{PeerHandle, Post};
 use crate::log::LogStore;
 use crate::mail::Note;
-use crate::pace::Pace;
 use crate::peer::Env;
 use crate::room::Room;
 use crate::spill::AfterSync;

@@ -23,6 +23,7 @@ use std::thread;
 
 use braid_proto::pb::{Region, SnapshotFile, SnapshotManifest};
 use braid_rows::{DB, Options, RawRows, ReadOptions, WriteBatch, WriteOptions, until_it_fits};
+use braid_world::pace::Pace;
 use crossbeam_channel::Receiver;
 use prost::Message as _;
 use raft::eraftpb::Snapshot;
@@ -35,7 +36,6 @@ use crate::low_priority::lower_priority;
 use crate::mail::Note;
 use crate::merge::raised;
 use crate::meta::{ApplyState, CF_HOST, Key, PeerState, RegionState};
-use crate::pace::Pace;
 use crate::room::Claim;
 use crate::shared::Core;
 use crate::storage::{Permit, SnapshotFiles};

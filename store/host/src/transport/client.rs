@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{Domain, RaftFrame};
+use braid_world::pace::Pace;
 use metrics::counter;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
@@ -18,7 +19,6 @@ use super::{AddressBook, LocalRegistry, SNAPSHOTS_AT_ONCE};
 use crate::Transport;
 use crate::config::SNAPSHOT_BYTES_PER_SECOND;
 use crate::meters::SendMeters;
-use crate::pace::Pace;
 
 /// Settings for administrators.
 #[derive(Clone, Copy, Debug)]

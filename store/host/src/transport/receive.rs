@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use braid_proto::pb::{RaftFrame, SnapshotFile, SnapshotManifest};
 use braid_world::durable::sync_dir;
+use braid_world::pace::Pace;
 use braid_world::world;
 use bytes::Bytes;
 use metrics::counter;
@@ -26,7 +27,6 @@ use tokio::task::JoinHandle;
 use tonic::Status;
 
 use super::name;
-use crate::pace::Pace;
 use crate::{Inbound, parse};
 
 /// How long a snapshot waits until this process can receive it.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::{Domain, RaftFrame, SnapshotChunk};
 use braid_proto::pool::{Peer, explain};
+use braid_world::pace::Pace;
 use braid_world::world;
 use bytes::Bytes;
 use metrics::counter;
@@ -19,7 +20,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::receive::{self, Intake};
 use super::{AddressBook, LocalRegistry, MESSAGE_BYTES_MAX, name};
 use crate::meters::SendMeters;
-use crate::pace::Pace;
 
 /// Most bytes of one chunk.
 const CHUNK_BYTES: usize = 512 << 10;

@@ -11,6 +11,7 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::raft_client::RaftClient;
 use braid_proto::pb::raft_server::{Raft, RaftServer};
 use braid_proto::pb::{Domain, RaftFrame, RaftMessage};
+use braid_world::pace::Pace;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -19,7 +20,6 @@ use tonic::transport::{Channel, Server};
 
 use super::*;
 use crate::config::SNAPSHOT_BYTES_PER_SECOND;
-use crate::pace::Pace;
 use crate::room::Room;
 use crate::{Claim, Inbound, Transport};
 

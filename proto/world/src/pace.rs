@@ -1,11 +1,14 @@
-//! A bandwidth limit: each caller is told when its bytes may pass. Raft snapshots that repair a region get most of it.
+//! A limit of bytes a second: each caller is told when its bytes may pass. Copies that repair a region get most of it.
+//!
+//! Callers that know their bytes in advance wait before they send them ([`Pace::take`]). Readers wait afterwards ([`Pace::took`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use braid_world::world;
 use parking_lot::{Condvar, Mutex};
 use tokio::time::Instant;
+
+use crate::world;
 
 /// Pieces in which a second's bytes should pass, so that requests never wait long behind one.
 const PIECES: u64 = 50;
@@ -14,6 +17,8 @@ const PIECE_BYTES_MIN: usize = 16 << 10;
 /// For this long after a piece of a repair, other copies give way: after each of their pieces they leave room for this many more.
 const REPAIR_LASTS: Duration = Duration::from_secs(1);
 const GIVES_WAY: u32 = 7;
+/// Readers can catch up on this much unused time. It covers the read itself, which is over when its bytes are counted.
+const SLACK: Duration = Duration::from_millis(200);
 
 /// Shared by everything under one limit.
 #[derive(Debug, Default)]
@@ -47,7 +52,12 @@ impl Pace {
 
     /// Whether bytes have passed under a limit since `then`.
     pub fn was_used_since(&self, then: Instant) -> bool {
-        self.free_at.lock().is_some_and(|free_at| free_at > then)
+        self.free_at().is_some_and(|free_at| free_at > then)
+    }
+
+    /// When the next bytes may pass; `None` if none have passed under a limit.
+    pub fn free_at(&self) -> Option<Instant> {
+        *self.free_at.lock()
     }
 
     /// The most bytes that should pass at once.
@@ -63,6 +73,19 @@ impl Pace {
         if let Some(turn) = self.turn_of_copy(bytes, is_repair, Instant::now()) {
             tokio::time::sleep_until(turn).await;
         }
+    }
+
+    /// Counts `bytes` that were read, and waits until the next read is allowed.
+    pub async fn took(&self, bytes: usize) {
+        self.charge(bytes, Instant::now() - SLACK);
+        if let Some(free_at) = self.free_at() {
+            tokio::time::sleep_until(free_at).await;
+        }
+    }
+
+    /// Counts `bytes` that have passed without a turn. Their time begins at `since`, or after that of earlier bytes.
+    pub fn charge(&self, bytes: usize, since: Instant) {
+        _ = self.turn(bytes, since, Duration::MAX);
     }
 
     /// Blocks until `bytes` may pass. False: this was closed, and they may not.
@@ -164,6 +187,19 @@ mod tests {
         assert_eq!((next[0] - start).as_secs(), 9, "together they use all of it, and no more");
         let later = next[0] + 2 * REPAIR_LASTS;
         assert_eq!(pace.turn_of_copy(1, false, later), None, "the repair has ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_readers_share_one_rate() {
+        let (pace, begun) = (Pace::new(1_000_000), Instant::now());
+        let reader = async || {
+            for _ in 0..50 {
+                pace.took(100_000).await;
+            }
+        };
+        tokio::join!(reader(), reader());
+        let seconds = begun.elapsed().as_secs_f64();
+        assert!((9.5..10.1).contains(&seconds), "10 MB took {seconds} s");
     }
 
     #[test]
