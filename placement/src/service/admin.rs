@@ -207,9 +207,9 @@ impl Admin for AdminService {
             }));
         };
         shared.resync(term);
-        let findings = health::findings(shared, term, &members, &guards);
+        let found = health::findings(shared, term, &members, &guards);
         let replica_check = Some(crate::replica_check::summary(shared));
-        Ok(Response::new(HealthResponse { header: Some(header), findings, members, replica_check }))
+        Ok(Response::new(HealthResponse { header: Some(header), members, replica_check, ..found }))
     }
 
     async fn heat(&self, _: Request<HeatRequest>) -> Result<Response<HeatResponse>, Status> {

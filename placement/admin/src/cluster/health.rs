@@ -26,6 +26,8 @@ pub const UNKNOWN: u8 = 2;
 pub struct Health {
     healthy: bool,
     pub findings: Vec<Finding>,
+    /// Clients' own mistakes. They are shown first, but the cluster counts as healthy.
+    pub notices: Vec<Finding>,
     #[serde(skip_serializing_if = "Option::is_none")]
     replica_check: Option<Passes>,
 }
@@ -44,8 +46,11 @@ struct Passes {
 /// One problem.
 #[derive(Serialize)]
 pub struct Finding {
-    /// "error" or "warning".
+    /// "error" or "warning"; "notice" for a notice.
     pub severity: String,
+    /// A name that scripts can rely on. Version 0.2.0 gives none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub kind: String,
     /// What is wrong, and what to do about it.
     pub text: String,
 }
@@ -71,12 +76,22 @@ impl Finding {
     }
 }
 
+impl From<HealthFinding> for Finding {
+    fn from(HealthFinding { severity, text, kind }: HealthFinding) -> Self {
+        Self { severity, kind, text }
+    }
+}
+
 impl Health {
     /// Converts `findings`.
     pub fn new(findings: Vec<HealthFinding>) -> Self {
-        let findings = findings.into_iter().map(|HealthFinding { severity, text }| Finding { severity, text });
-        let findings: Vec<Finding> = findings.collect();
-        Self { healthy: findings.is_empty(), findings, replica_check: None }
+        let findings: Vec<Finding> = findings.into_iter().map(Finding::from).collect();
+        Self { healthy: findings.is_empty(), findings, notices: Vec::new(), replica_check: None }
+    }
+
+    /// Notices and findings, in the order in which they are shown.
+    pub fn shown(&self) -> Vec<&Finding> {
+        self.notices.iter().chain(&self.findings).collect()
     }
 
     /// The exit code.
@@ -88,7 +103,8 @@ impl Health {
     }
 
     fn findings_text(&self) -> String {
-        let Some((first, others)) = self.findings.split_first() else {
+        let shown = self.shown();
+        let Some((first, others)) = shown.split_first() else {
             return "healthy: nothing is wrong\n".to_owned();
         };
         let first = wrap(&plain(&first.text), columns(io::stdout()).unwrap_or(usize::MAX)).join("\n");
@@ -103,7 +119,8 @@ impl Health {
 
 impl From<HealthResponse> for Health {
     fn from(answer: HealthResponse) -> Self {
-        Self { replica_check: answer.replica_check.map(Passes::new), ..Self::new(answer.findings) }
+        let notices = answer.notices.into_iter().map(Finding::from).collect();
+        Self { notices, replica_check: answer.replica_check.map(Passes::new), ..Self::new(answer.findings) }
     }
 }
 
@@ -140,11 +157,27 @@ impl Answer for Health {
 mod tests {
     use super::*;
 
+    fn finding(severity: &str, kind: &str, text: &str) -> HealthFinding {
+        HealthFinding { severity: severity.to_owned(), kind: kind.to_owned(), text: text.to_owned() }
+    }
+
+    #[test]
+    fn a_notice_is_the_first_line_and_leaves_the_cluster_healthy() {
+        let notices = vec![finding("notice", "calls_refused", "all calls are refused")];
+        let alone = Health::from(HealthResponse { notices: notices.clone(), ..HealthResponse::default() });
+        assert_eq!((alone.code(), alone.healthy, alone.text().as_str()), (0, true, "all calls are refused\n"));
+        let findings = vec![finding("warning", "", "s3")];
+        let both = Health::from(HealthResponse { findings, notices, ..HealthResponse::default() });
+        assert_eq!(both.text(), "all calls are refused\n\nSEVERITY  FINDING\nwarning   s3\n");
+        let json = serde_json::to_value(both).unwrap();
+        assert_eq!(json["notices"][0]["kind"], "calls_refused");
+        assert_eq!(json["findings"], serde_json::json!([{"severity": "warning", "text": "s3"}]));
+    }
+
     #[test]
     fn the_worst_finding_decides() {
         let health = |severities: &[&str]| {
-            let finding = |severity: &&str| HealthFinding { severity: (*severity).to_owned(), text: "s3".to_owned() };
-            Health::new(severities.iter().map(finding).collect())
+            Health::new(severities.iter().map(|severity| finding(severity, "space", "s3")).collect())
         };
         assert_eq!(health(&[]).code(), 0);
         assert_eq!(health(&["warning", "warning"]).code(), 1);

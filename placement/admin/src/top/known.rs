@@ -84,6 +84,7 @@ pub mod tests {
         let finding = |(severity, text): &(&str, &str)| HealthFinding {
             severity: (*severity).to_owned(),
             text: (*text).to_owned(),
+            ..HealthFinding::default()
         };
         let member = |member_id: u64| MemberState {
             member_id,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use braid_planner::{RegionMap, Settings, StoreState, StoreView};
 use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::{HealthFinding, MemberState};
+use braid_proto::pb::{HealthFinding, HealthResponse, MemberState};
 use tokio::time::Instant;
 
 use crate::dispatch::Dispatch;
@@ -22,6 +22,7 @@ mod damage;
 mod differences;
 pub mod guards;
 mod impact;
+mod kind;
 mod links;
 mod members;
 pub mod namesakes;
@@ -33,6 +34,8 @@ mod sequencer;
 mod space;
 mod stores;
 mod zones;
+
+pub use kind::Kind;
 
 /// Adds the problems that it finds.
 type Look = fn(&Scene<'_>, &mut Findings);
@@ -66,41 +69,48 @@ pub enum Rank {
     Error,
     /// It could lead to that.
     Warning,
+    /// Only clients' own mistakes: the cluster still counts as healthy.
+    Notice,
 }
 
 /// The problems found.
 #[derive(Debug, Default)]
-pub struct Findings(Vec<(Rank, String)>);
+pub struct Findings(Vec<(Kind, Rank, String)>);
 
 impl Findings {
     /// Adds a problem.
-    pub fn add(&mut self, rank: Rank, text: String) {
-        self.0.push((rank, text));
+    pub fn add(&mut self, kind: Kind, rank: Rank, text: String) {
+        self.0.push((kind, rank, text));
     }
 
     /// Adds a [`Rank::Outage`].
-    pub fn outage(&mut self, text: String) {
-        self.add(Rank::Outage, text);
+    pub fn outage(&mut self, kind: Kind, text: String) {
+        self.add(kind, Rank::Outage, text);
     }
 
     /// Adds a [`Rank::Error`].
-    pub fn error(&mut self, text: String) {
-        self.add(Rank::Error, text);
+    pub fn error(&mut self, kind: Kind, text: String) {
+        self.add(kind, Rank::Error, text);
     }
 
     /// Adds a [`Rank::Warning`].
-    pub fn warning(&mut self, text: String) {
-        self.add(Rank::Warning, text);
+    pub fn warning(&mut self, kind: Kind, text: String) {
+        self.add(kind, Rank::Warning, text);
     }
 
-    /// The problems for administrators, the most urgent first.
-    fn sorted(mut self) -> Vec<HealthFinding> {
-        self.0.sort_by_key(|(rank, _)| *rank);
-        let finding = |(rank, text): (Rank, String)| {
-            let severity = if rank == Rank::Warning { "warning" } else { "error" };
-            HealthFinding { severity: severity.to_owned(), text }
-        };
-        self.0.into_iter().map(finding).collect()
+    /// The findings and notices of an answer. What clients get comes first, and then the most urgent.
+    pub fn into_response(mut self) -> HealthResponse {
+        self.0.sort_by_key(|(kind, rank, _)| (!matches!(kind, Kind::CallsFail | Kind::CallsRefused), *rank));
+        let mut response = HealthResponse::default();
+        for (kind, rank, text) in self.0 {
+            let (list, severity) = match rank {
+                Rank::Outage | Rank::Error => (&mut response.findings, "error"),
+                Rank::Warning => (&mut response.findings, "warning"),
+                Rank::Notice => (&mut response.notices, "notice"),
+            };
+            list.push(HealthFinding { severity: severity.to_owned(), text, kind: kind.name().to_owned() });
+        }
+        response
     }
 }
 
@@ -156,8 +166,8 @@ impl Scene<'_> {
     }
 }
 
-/// Everything that is wrong; empty: the cluster is healthy.
-pub fn findings(shared: &Shared, term: Term, members: &[MemberState], guards: &guards::Asked) -> Vec<HealthFinding> {
+/// An answer with the findings and notices alone. Without findings, the cluster is healthy.
+pub fn findings(shared: &Shared, term: Term, members: &[MemberState], guards: &guards::Asked) -> HealthResponse {
     let waiting_for = founding::waiting_for(shared, term);
     let record = |record: &StoreRecord| (StoreId(record.store.id), record.clone());
     let records = shared.replica.read(|state| state.stores().map(record).collect());
@@ -165,5 +175,25 @@ pub fn findings(shared: &Shared, term: Term, members: &[MemberState], guards: &g
     let scene = Scene { shared, memory: &memory, members, guards, waiting_for, records, now: Instant::now() };
     let mut found = Findings::default();
     LOOKS.iter().for_each(|look| look(&scene, &mut found));
-    found.sorted()
+    found.into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_clients_get_comes_first_and_their_mistakes_are_no_findings() {
+        let mut found = Findings::default();
+        found.warning(Kind::Space, String::new());
+        found.outage(Kind::NoQuorum, String::new());
+        found.add(Kind::CallsRefused, Rank::Notice, String::new());
+        found.warning(Kind::CallsFail, String::new());
+        let HealthResponse { findings, notices, .. } = found.into_response();
+        let short = |all: &[HealthFinding]| -> Vec<String> {
+            all.iter().map(|one| format!("{} {}", one.severity, one.kind)).collect()
+        };
+        assert_eq!(short(&findings), ["warning calls_fail", "error no_quorum", "warning space"]);
+        assert_eq!(short(&notices), ["notice calls_refused"]);
+    }
 }

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use braid_proto::elections;
-use braid_proto::pb::{HealthFinding, HealthResponse, MemberState, PlacementHeader, RegionReport};
+use braid_proto::pb::{HealthResponse, MemberState, PlacementHeader, RegionReport};
 use futures::future::join_all;
 use tokio::time::Instant;
 
+use super::health::{Findings, Kind};
 use crate::leader::Shared;
 use crate::membership::others::Says;
 use crate::membership::roll::{MemberConfig, quorum};
@@ -113,11 +114,12 @@ pub fn without_leader(shared: &Shared, members: Vec<MemberState>) -> HealthRespo
     let all = shared.members();
     let me = all.iter().find(|member| member.id == shared.member);
     let text = leaderless(me.map_or("", |me| &me.name), &members);
+    let mut found = Findings::default();
+    found.outage(Kind::NoPlacementLeader, text);
     HealthResponse {
         header: Some(PlacementHeader { cluster_id: shared.cluster_id.0, ..PlacementHeader::default() }),
-        findings: vec![HealthFinding { severity: "error".to_owned(), text }],
         members,
-        replica_check: None,
+        ..found.into_response()
     }
 }
 

@@ -3,11 +3,11 @@
 use braid_proto::etcd::etcdserverpb::AlarmType;
 use braid_proto::pb::RaisedAlarm;
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     if let Some(text) = scene.shared.replica.read(|state| judge(&state.roll().alarms)) {
-        found.outage(text.to_owned());
+        found.outage(Kind::Alarm, text.to_owned());
     }
 }
 

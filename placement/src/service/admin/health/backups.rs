@@ -3,16 +3,18 @@
 
 use braid_proto::alarm::UNFINISHED_RESTORE;
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     if scene.memory.presence.is_restoring(scene.now) {
         found.warning(
+            Kind::Restore,
             "a backup is being restored: its keys are not complete yet, and /health refuses clients until they are"
                 .to_owned(),
         );
     } else if scene.shared.replica.read(|state| state.roll().alarms.contains(&UNFINISHED_RESTORE)) {
         found.outage(
+            Kind::Restore,
             "every change is refused, because a restore into this cluster was not completed: start again with empty \
              folders"
                 .to_owned(),
@@ -24,9 +26,12 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
             true => format!("no backup in {place:?} has been completed in the last {minutes} minutes"),
             false => format!("the backup in {place:?} lacks the last {minutes} minutes"),
         };
-        found.warning(format!(
-            "{what}: check whether `braid backup` still runs, and its log; if you no longer need this backup, run \
+        found.warning(
+            Kind::BackupLate,
+            format!(
+                "{what}: check whether `braid backup` still runs, and its log; if you no longer need this backup, run \
              `braid backup forget` with its folder or bucket"
-        ));
+            ),
+        );
     }
 }

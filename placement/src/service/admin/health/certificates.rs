@@ -3,7 +3,7 @@
 use braid_proto::pb::CertificateEnd;
 use braid_world::world;
 
-use super::{Findings, Scene, processes};
+use super::{Findings, Kind, Scene, processes};
 
 /// A certificate that expires within this many seconds is reported.
 const SOON_SECONDS: i64 = 30 * DAY_SECONDS;
@@ -21,11 +21,11 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     for process in processes::all(scene) {
         let Some(certificate) = process.certificate else { continue };
         if let Some(what) = misses(&certificate) {
-            found.warning(format!("{}: {what}", process.who));
+            found.warning(Kind::CertificateName, format!("{}: {what}", process.who));
         }
         match judge(&certificate, now) {
-            Some(Judged::Ended(what)) => found.error(format!("{}: {what}", process.who)),
-            Some(Judged::Soon(what)) => found.warning(format!("{}: {what}", process.who)),
+            Some(Judged::Ended(what)) => found.error(Kind::CertificateExpiry, format!("{}: {what}", process.who)),
+            Some(Judged::Soon(what)) => found.warning(Kind::CertificateExpiry, format!("{}: {what}", process.who)),
             None => {}
         }
     }

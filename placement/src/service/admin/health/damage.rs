@@ -4,7 +4,7 @@ use braid_planner::StoreState;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::CopyRevision;
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 use crate::recovery::decision::revision_of;
 use crate::service::admin::texts::listed;
 
@@ -14,13 +14,13 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         let fenced = scene.memory.census.report(store.id).map_or(0, |report| report.fenced);
         newer_aside(scene, store.id, found);
         if fenced > 0 {
-            found.error(format!(
+            found.error(Kind::StoreDamaged, format!(
                 "{} has {fenced} replicas that wait after ACCEPT-LOSS: start all other stores, damaged ones with that \
                  file too; if this lasts, `braid admin recover` shows what can be done",
                 scene.name(store.id)
             ));
         } else if damaged > 0 {
-            found.error(format!(
+            found.error(Kind::StoreDamaged, format!(
                 "{} has damaged or lost {damaged} of its replicas, which are rebuilt if the other replicas are enough: its \
                  log says what was found; check its disk; if regions have no quorum, `braid admin recover` shows what can be done",
                 scene.name(store.id)
@@ -40,7 +40,7 @@ fn newer_aside(scene: &Scene<'_>, store: StoreId, found: &mut Findings) {
     };
     let newer: Vec<RegionId> = report.aside.iter().filter(is_newer).map(|copy| RegionId(copy.region_id)).collect();
     if !newer.is_empty() {
-        found.warning(format!(
+        found.warning(Kind::CopiesSetAside, format!(
             "{} has set aside copies of {} that are newer than those from which a recovery continued: their keys are \
              in store/aside/ of its data folder for a week; delete the files when you have what you need",
             scene.name(store),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use braid_proto::id::{RegionId, StoreId};
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 use crate::service::admin::texts::listed;
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
@@ -13,7 +13,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         by_stores.entry(difference.stores).or_default().push(RegionId(difference.region_id));
     }
     for (stores, regions) in by_stores {
-        found.error(format!(
+        found.error(Kind::ReplicasDiffer, format!(
             "the replicas of {} differ, on {}, so reads may return wrong data: confirm it with `braid admin region check \
              --region {}`, and remove nothing before you have read docs/operations/consistency.md: the majority can be wrong",
             listed(regions.iter()),

@@ -11,7 +11,7 @@ use braid_proto::{certificate, guards};
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 use crate::leader::Shared;
 
 /// How many processes are asked at a time.
@@ -64,7 +64,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     for (guard, owner) in expected.into_values() {
         let mut check = |who: String, has: Option<&Guards>| {
             if let Some(text) = judge(&who, has, guard, owner) {
-                found.error(text);
+                found.error(Kind::CertificateList, text);
             }
         };
         for store in stores.iter().filter(|store| presence.speaks(StoreId(store.id), scene.now)) {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use braid_proto::id::StoreId;
 use braid_proto::pb::StoreLink;
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 
 /// The link from a store to another one.
 type Way = (StoreId, StoreId);
@@ -58,8 +58,8 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         };
         let text = format!("{} {text}", scene.name(*store));
         match others.len() {
-            1 => found.warning(text),
-            _ => found.error(text),
+            1 => found.warning(Kind::LinkBroken, text),
+            _ => found.error(Kind::LinkBroken, text),
         }
     }
 }

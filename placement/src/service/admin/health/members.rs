@@ -3,7 +3,7 @@
 use braid_proto::pb::MemberState;
 
 use super::impact::Impact;
-use super::{Findings, Rank, Scene};
+use super::{Findings, Kind, Rank, Scene};
 
 /// What to do about a server that cannot be started as it was.
 const GIVEN_UP: &str =
@@ -46,6 +46,7 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
             };
             let MemberState { peer_addr, silent, .. } = member;
             found.add(
+                Kind::MemberDown,
                 rank,
                 format!(
                     "{name} {state}. {cure}. If it is running, see why: placement member {name} does not answer at \
@@ -53,14 +54,17 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
                 ),
             );
         } else if !member.votes && !member.learns {
-            found.warning(format!(
+            found.warning(Kind::MemberBehind, format!(
                 "placement member {name} answers, but does not take part in placement's group yet: its log says what \
                  it is waiting for; until then it counts as missing"
             ));
         } else if member.lags {
-            found.warning(format!(
-                "placement member {name} lacks much of the group's log: check whether its disk and network keep up"
-            ));
+            found.warning(
+                Kind::MemberBehind,
+                format!(
+                    "placement member {name} lacks much of the group's log: check whether its disk and network keep up"
+                ),
+            );
         }
     }
 }
@@ -86,7 +90,7 @@ mod tests {
         assert!(found.0.is_empty());
         judge(&letters.chars().enumerate().map(member).collect::<Vec<_>>(), |_| None, &mut found);
         let short = |text: String| text.split_whitespace().take(4).collect::<Vec<_>>().join(" ");
-        found.0.into_iter().map(|(rank, text)| (rank, short(text))).collect()
+        found.0.into_iter().map(|(_, rank, text)| (rank, short(text))).collect()
     }
 
     #[test]
@@ -115,7 +119,7 @@ mod tests {
         let said = |members: &[MemberState], impact: Option<Impact>| {
             let mut found = Findings::default();
             judge(members, |_| impact.clone(), &mut found);
-            found.0.remove(0).1
+            found.0.remove(0).2
         };
         let begins = |text: String, with: &str| assert!(text.starts_with(with), "{text}");
         let since = "It has been silent for 8 s".to_owned();

@@ -8,7 +8,7 @@ use braid_proto::pb::{CertificateEnd, ClientBound};
 use braid_proto::{certificate, elections};
 use braid_world::invariant;
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 
 /// Watches that are delayed by a region for this long are reported. An election takes less.
 const HELD_BACK_MIN: Duration = Duration::from_secs(5);
@@ -61,13 +61,13 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let held_back_min = elections::outlast(HELD_BACK_MIN);
     for proxy in scene.memory.presence.proxies(scene.now) {
         if let Some((region, waited)) = proxy.held_back.filter(|(_, waited)| *waited >= held_back_min) {
-            found.error(waiting_watches(&proxy.member.name, region, waited));
+            found.error(Kind::WatchesDelayed, waiting_watches(&proxy.member.name, region, waited));
         }
         // Stores that are down have findings of their own.
         let speaks = |id: &&StoreId| scene.memory.presence.speaks(**id, scene.now);
         for store in proxy.unanswering.iter().filter(speaks) {
             let (who, store) = (&proxy.member.name, scene.name(*store));
-            found.error(format!(
+            found.error(Kind::LinkBroken, format!(
                 "{who} gets no answers from {store}, which is up: its clients cannot use the keys that this store leads; check the \
                  network between them and both logs, and if there is no reason, restart {store}"
             ));
@@ -78,11 +78,14 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     }
     for Process { who, broken: times, .. } in all(scene).into_iter().filter(|process| process.broken > 0) {
         let invariants = if times == 1 { "invariant" } else { "invariants" };
-        found.error(format!(
-            "{who} has found {times} broken {invariants} since it started, which is a bug in braid: keep its log, \
+        found.error(
+            Kind::BrokenInvariant,
+            format!(
+                "{who} has found {times} broken {invariants} since it started, which is a bug in braid: keep its log, \
              where \"{}\" says what happened, report it, and restart the process",
-            invariant::MARK
-        ));
+                invariant::MARK
+            ),
+        );
     }
 }
 
@@ -91,33 +94,33 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
 fn turned_away(who: &str, bound: ClientBound, found: &mut Findings) {
     let log = format!("the log of {who} has its address");
     match bound {
-        ClientBound::Requests => found.error(format!(
+        ClientBound::Requests => found.error(Kind::LimitReached, format!(
             "{who} turns clients away, because it has as many requests in progress as it allows: spread clients over more \
              servers, or add proxies"
         )),
-        ClientBound::Resting => found.error(format!(
+        ClientBound::Resting => found.error(Kind::LimitReached, format!(
             "{who} refuses watches, keep-alives and locks, because it has as many open as it allows: check whether programs \
              forget to end theirs, spread clients over more servers, or add proxies"
         )),
-        ClientBound::Handshakes => found.error(format!(
+        ClientBound::Handshakes => found.error(Kind::LimitReached, format!(
             "{who} turns clients away that start a TLS connection, because too many do so at once: its log has their addresses"
         )),
-        ClientBound::Memory => found.warning(format!(
+        ClientBound::Memory => found.warning(Kind::LimitReached, format!(
             "{who} refuses large requests, because they need more memory than it has for requests: let clients read in pages and \
              send fewer large writes at once, or give it more memory"
         )),
-        ClientBound::Time => found.warning(format!(
+        ClientBound::Time => found.warning(Kind::LimitReached, format!(
             "{who} refuses requests that it cannot answer in time, from the clients that send most: `braid admin load` \
              names them; slow them down, or add stores or proxies"
         )),
-        ClientBound::TimeAtStore => found.warning(format!(
+        ClientBound::TimeAtStore => found.warning(Kind::LimitReached, format!(
             "{who} refuses requests that one of the stores cannot answer in time: `braid admin top` shows which is busy, \
              and `braid admin load` with what; slow those clients down, or add stores"
         )),
         ClientBound::RequestsOfOne => {
-            found.warning(format!("a client of {who} is refused requests, because it has too many in progress: {log}"));
+            found.warning(Kind::LimitReached, format!("a client of {who} is refused requests, because it has too many in progress: {log}"));
         }
-        ClientBound::RestingOfOne => found.warning(format!(
+        ClientBound::RestingOfOne => found.warning(Kind::LimitReached, format!(
             "a client of {who} is refused watches, keep-alives and locks, because it has too many open and ends none: {log}"
         )),
     }

@@ -7,7 +7,7 @@ use braid_planner::{Gaps, RegionMap, RegionView, StoreView};
 use braid_proto::elections;
 use braid_proto::id::{RegionId, StoreId};
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 use crate::service::admin::texts::listed;
 
 /// After a split or merge, reports may be missing for one or two heartbeats, which is less than this. After a failover, they are missing
@@ -27,7 +27,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
             true => "the stores of their replicas".to_owned(),
             false => listed(silent.into_iter().map(|id| scene.name(id))),
         };
-        found.outage(format!(
+        found.outage(Kind::NoQuorum, format!(
             "{count} regions have no quorum of healthy voters ({names}): their keys cannot be read or written; bring \
              {stores} back; if these are lost for good, `braid admin recover` continues with what is left"
         ));
@@ -35,16 +35,19 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let leaderless: BTreeSet<RegionId> = map.leaderless().filter(|id| !stopped.contains(id)).collect();
     if !leaderless.is_empty() {
         let (count, listed) = (leaderless.len(), listed(leaderless.iter()));
-        found.outage(format!(
-            "{count} regions have no known leader ({listed}): a new one is elected within seconds if a \
+        found.outage(
+            Kind::NoRegionLeader,
+            format!(
+                "{count} regions have no known leader ({listed}): a new one is elected within seconds if a \
              majority of their stores is up"
-        ));
+            ),
+        );
     }
     let ill = &stopped | &leaderless;
     restless(scene, found);
     frozen(scene, &ill, found);
     if let Some(gaps) = gaps(scene, |id| ill.contains(&id)) {
-        found.outage(format!(
+        found.outage(Kind::NoQuorum, format!(
             "no store that is up has a replica of {gaps}, or knows who leads them: start the stores that are silent; if \
              these are lost for good, `braid admin recover` continues with what is left"
         ));
@@ -62,7 +65,7 @@ fn restless(scene: &Scene<'_>, found: &mut Findings) {
     let (count, ids) = (restless.len(), listed(restless.iter().map(|region| region.id())));
     let stores: BTreeSet<StoreId> = restless.iter().flat_map(|region| region.voter_stores()).collect();
     let stores = listed(stores.into_iter().map(|id| scene.name(id)));
-    found.outage(format!(
+    found.outage(Kind::LeadersUnstable, format!(
         "{count} regions ({ids}) lose their leaders every few seconds: requests for their keys fail or wait; look for the \
          reason in the logs of {stores}"
     ));
@@ -82,9 +85,12 @@ fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
         false => "first bring the regions back that have no quorum or leader, because they may be the other halves"
             .to_owned(),
     };
-    found.outage(format!(
-        "{count} regions ({ids}) wait for a merge that does not end: their keys cannot be read or written; {help}"
-    ));
+    found.outage(
+        Kind::MergeStuck,
+        format!(
+            "{count} regions ({ids}) wait for a merge that does not end: their keys cannot be read or written; {help}"
+        ),
+    );
 }
 
 /// Keys that no store that is up has reported for longer than a split, a merge or an election takes. Leaves out regions that are `known` to

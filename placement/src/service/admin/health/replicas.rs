@@ -7,7 +7,7 @@ use braid_planner::map::LAGS_LONG_MS;
 use braid_proto::id::{RegionId, StoreId};
 
 use super::regions::{looked_at, without_quorum};
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 use crate::membership::roll;
 use crate::service::admin::texts::listed;
 
@@ -30,18 +30,23 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     // A leader that moves with its replica has an extra voter for a moment.
     let moves = |region: &RegionView| region.goal.as_ref().is_some_and(|goal| goal.stores.len() == wanted);
     let many = |region: &RegionView| !ill(region) && !moves(region) && region.voters().count() > wanted;
-    let classes: [(&Holds, &str); 3] = [
-        (&ill, "have replicas that do not answer: one more loss may stop them; see the findings about their stores"),
+    let classes: [(&Holds, Kind, &str); 3] = [
+        (
+            &ill,
+            Kind::ReplicasSilent,
+            "have replicas that do not answer: one more loss may stop them; see the findings about their stores",
+        ),
         (
             &few,
+            Kind::ReplicaCount,
             "have fewer replicas than they should: the repair scheduler adds them if there are stores that can take them",
         ),
-        (&many, "have more replicas than they should: the repair scheduler removes them"),
+        (&many, Kind::ReplicaCount, "have more replicas than they should: the repair scheduler removes them"),
     ];
-    for (holds, what) in classes {
+    for (holds, kind, what) in classes {
         let ids: Vec<RegionId> = serving.values().filter(|region| holds(region)).map(|region| region.id()).collect();
         if !ids.is_empty() {
-            found.warning(format!("{} regions ({}) {what}", ids.len(), listed(ids.iter().copied())));
+            found.warning(kind, format!("{} regions ({}) {what}", ids.len(), listed(ids.iter().copied())));
         }
     }
     not_replaced(scene, found);
@@ -55,10 +60,13 @@ fn not_replaced(scene: &Scene<'_>, found: &mut Findings) {
     let (has_lost, wanted) =
         scene.shared.replica.read(|state| (!state.recovery().lost.is_empty(), roll::copies_wanted(state)));
     if has_lost && copies < wanted {
-        found.warning(format!(
-            "regions have {copies} of {wanted} replicas, because servers were lost: add servers, or accept it with \
+        found.warning(
+            Kind::ReplicaCount,
+            format!(
+                "regions have {copies} of {wanted} replicas, because servers were lost: add servers, or accept it with \
              `braid admin scheduler set replicas={copies}`"
-        ));
+            ),
+        );
     }
 }
 
@@ -75,7 +83,7 @@ fn stuck(scene: &Scene<'_>, found: &mut Findings) {
     }
     for (store, (regions, why)) in on {
         let (name, count, listed) = (scene.name(store), regions.len(), listed(regions.iter().copied()));
-        found.warning(format!(
+        found.warning(Kind::StoreLags, format!(
             "{name} lacks the data of {count} regions ({listed}), and sending it has failed: {why}; this is repeated"
         ));
     }
@@ -93,7 +101,7 @@ fn lagging(scene: &Scene<'_>, found: &mut Findings) {
     }
     on.retain(|store, _| scene.map().store(*store).is_some_and(|store| store.is_up()));
     for (store, (regions, longest_ms)) in on {
-        found.warning(format!(
+        found.warning(Kind::StoreLags, format!(
             "{} lags: its replicas of {} regions ({}) have lacked much of what was written for {} s; if they do not \
              catch up, check whether its disk and network keep up",
             scene.name(store),

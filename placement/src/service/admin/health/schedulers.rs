@@ -1,8 +1,8 @@
 //! Paused schedulers, and drains that are waiting.
 
-use braid_planner::{Kind, StoreState, StoreView};
+use braid_planner::{Kind as Scheduler, StoreState, StoreView};
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 use crate::service::admin::texts::{begins_paused, drain_waits};
 use crate::state::StoreRecord;
 
@@ -11,23 +11,26 @@ const FORGOTTEN_MS: u64 = 3_600_000;
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let planner = scene.dispatch().planner();
-    let expected = |kind: Kind| begins_paused(kind, &scene.shared.setup.paused);
-    let paused: Vec<&str> =
-        Kind::ALL.into_iter().filter(|kind| planner.is_paused(*kind) && !expected(*kind)).map(Kind::name).collect();
+    let expected = |kind: Scheduler| begins_paused(kind, &scene.shared.setup.paused);
+    let paused: Vec<&str> = Scheduler::ALL
+        .into_iter()
+        .filter(|kind| planner.is_paused(*kind) && !expected(*kind))
+        .map(Scheduler::name)
+        .collect();
     if !paused.is_empty() {
-        found.warning(format!(
-            "schedulers are paused: {}; `braid admin scheduler resume` resumes them",
-            paused.join(", ")
-        ));
+        found.warning(
+            Kind::SchedulersPaused,
+            format!("schedulers are paused: {}; `braid admin scheduler resume` resumes them", paused.join(", ")),
+        );
     }
     for store in planner.map().stores().filter(|store| store.draining) {
         let why = drain_waits(scene.dispatch(), store.id);
         let (name, id, now_ms) = (scene.name(store.id), store.id, scene.dispatch().now_ms());
         if !why.is_empty() && store.state != StoreState::Removed {
             let advice = if store.is_up() { ", so keep it running" } else { "" };
-            found.warning(format!("the drain of {name} waits{advice}: {why}"));
+            found.warning(Kind::Drain, format!("the drain of {name} waits{advice}: {why}"));
         } else if scene.shared.record(id).is_some_and(|record| is_forgotten(store, &record, now_ms)) {
-            found.warning(format!(
+            found.warning(Kind::Drain, format!(
                 "{name} is up, but empty, because it was drained: use it again with `braid admin store drain {id} --stop`, \
                  or stop it and remove it"
             ));

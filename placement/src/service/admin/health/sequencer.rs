@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use braid_proto::elections;
 
-use super::{Findings, Scene, regions};
+use super::{Findings, Kind, Scene, regions};
 
 /// A sequencer starts faster than this.
 const STALLED: Duration = Duration::from_secs(5);
@@ -12,23 +12,32 @@ const STALLED: Duration = Duration::from_secs(5);
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let status = scene.shared.sequencer.status();
     if let Some(why) = status.behind {
-        found.outage(format!("the sequencer has stopped: {why}"));
+        found.outage(Kind::SequencerStopped, format!("the sequencer has stopped: {why}"));
     } else if let Some((time, why)) = status.stalled.filter(|(time, _)| *time >= elections::outlast(STALLED)) {
-        found.outage(format!("nothing can be written: no revision has been assigned for {} s: {why}", time.as_secs()));
+        found.outage(
+            Kind::SequencerStopped,
+            format!("nothing can be written: no revision has been assigned for {} s: {why}", time.as_secs()),
+        );
     }
     let waiting_for = &scene.waiting_for;
     if !waiting_for.is_empty() {
-        found.outage(format!("the cluster has not begun: {waiting_for}; start the stores that are missing"));
+        found.outage(
+            Kind::NotStarted,
+            format!("the cluster has not begun: {waiting_for}; start the stores that are missing"),
+        );
         return;
     }
     // A warning would tell scripts that availability is not at risk, which only the reports of all regions show (rule K2).
     if let Some(gaps) = regions::awaited(scene) {
-        found.error(format!(
-            "it is not known yet whether all keys can be read and written: placement's leader is new, and has no \
+        found.error(
+            Kind::NotKnownYet,
+            format!(
+                "it is not known yet whether all keys can be read and written: placement's leader is new, and has no \
              report on some ({gaps}); ask again in a few seconds"
-        ));
+            ),
+        );
     }
     if let Err(why) = scene.dispatch().ready() {
-        found.warning(format!("nothing is scheduled yet: {why}"));
+        found.warning(Kind::NotKnownYet, format!("nothing is scheduled yet: {why}"));
     }
 }

@@ -8,7 +8,7 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
 
-use super::{Findings, Rank, Scene, zones};
+use super::{Findings, Kind, Rank, Scene, zones};
 use crate::service::admin::texts::listed;
 
 /// Below this share of its disk or quota, a store is about to refuse puts.
@@ -35,7 +35,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
             true => enlarge.to_owned(),
             false => format!("add a store{}, {enlarge}, or {DELETE}", place.unwrap_or_default()),
         };
-        found.add(rank, format!("{} {what}: {advice}", scene.name(store.id)));
+        found.add(Kind::Space, rank, format!("{} {what}: {advice}", scene.name(store.id)));
     }
     let refuses = |region: &&RegionView| {
         let responding = region.voters().filter(|peer| region.responds(scene.map(), peer));
@@ -45,7 +45,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     };
     let refusing: Vec<_> = scene.map().regions().filter(refuses).map(RegionView::id).collect();
     if !refusing.is_empty() {
-        found.error(format!(
+        found.error(Kind::RegionsFull, format!(
             "{} regions ({}) lack a majority of replicas with room for puts: `braid admin why` says whether replicas can move",
             refusing.len(),
             listed(refusing.iter())

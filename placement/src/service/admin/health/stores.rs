@@ -3,7 +3,7 @@
 use braid_planner::{StoreState, StoreView};
 
 use super::impact::Impact;
-use super::{Findings, Scene, namesakes};
+use super::{Findings, Kind, Scene, namesakes};
 
 /// A store that needs this long to apply an entry is reported. A burst of writes takes less.
 const APPLY_LAG_SECONDS: u32 = 5;
@@ -14,24 +14,27 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let replaced = &scene.dispatch().planner().config().namesakes.replaced;
     map.stores().filter(|store| !replaced.contains_key(&store.id)).for_each(|store| silent(scene, store, found));
     let names = namesakes::findings(scene.shared, scene.memory, |id| scene.name(id));
-    names.into_iter().for_each(|text| found.warning(text));
+    names.into_iter().for_each(|text| found.warning(Kind::StoreName, text));
     let in_service = map.in_service().count();
     // Silent stores have findings of their own. Others are needed only once they are lost.
     let (now_ms, down_ms_max) = (scene.dispatch().now_ms(), config.store_down_ms_max);
     let may_return = |store: &&StoreView| !store.is_up() && !store.is_lost(now_ms, down_ms_max);
     if in_service + map.stores().filter(may_return).count() < config.replicas && map.stores().next().is_some() {
-        found.warning(format!(
-            "{in_service} stores are in service, {} replicas of a region need as many: add stores",
-            config.replicas
-        ));
+        found.warning(
+            Kind::TooFewStores,
+            format!(
+                "{in_service} stores are in service, {} replicas of a region need as many: add stores",
+                config.replicas
+            ),
+        );
     }
     for (store, slow) in map.stores().filter_map(|store| Some((store, store.slow?))) {
-        found.warning(format!("{} {slow}", scene.name(store.id)));
+        found.warning(Kind::StoreSlow, format!("{} {slow}", scene.name(store.id)));
     }
     for store in map.stores().filter(|store| store.is_up()) {
         let seconds = scene.memory.presence.pace(store.id).apply_lag_ms / 1_000;
         if seconds >= APPLY_LAG_SECONDS {
-            found.warning(format!(
+            found.warning(Kind::StoreLags, format!(
                 "{} lags {seconds} s in applying writes, and a failover to it would take as long: check its disk and processors, or \
                  give it more memory",
                 scene.name(store.id)
@@ -46,22 +49,27 @@ fn silent(scene: &Scene<'_>, store: &StoreView, found: &mut Findings) {
         StoreState::Up => {}
         StoreState::Removed if held == 0 => {}
         StoreState::Removed => {
-            found.warning(format!(
-                "{name} has been removed and {held} regions still depend on it: they are being repaired"
-            ));
+            found.warning(
+                Kind::StoreRemoved,
+                format!("{name} has been removed and {held} regions still depend on it: they are being repaired"),
+            );
         }
         // The store has responded again since the last run of the schedulers.
         _ if scene.memory.presence.is_up(id, scene.now) => {}
         // The finding about the placement member in the same process says it.
         _ if scene.members.iter().any(|member| !member.silent.is_empty() && scene.is_beside(id, member)) => {}
         _ if !scene.dispatch().may_need(id) => {
-            found.warning(format!(
+            found.warning(Kind::StoreDown, format!(
                 "{name} is down, and holds no replicas: start it again, or remove it with `braid admin store remove {id}`"
             ));
         }
         _ => {
             let impact = Impact::of(scene, &[store]);
-            found.add(impact.rank(), format!("{name} is down. {}. {}", impact.cure("the others"), impact.since));
+            found.add(
+                Kind::StoreDown,
+                impact.rank(),
+                format!("{name} is down. {}. {}", impact.cure("the others"), impact.since),
+            );
         }
     }
 }

@@ -6,7 +6,7 @@ use braid_planner::places::{self, Labels};
 use braid_planner::{StoreState, StoreView};
 use braid_proto::id::RegionId;
 
-use super::{Findings, Scene};
+use super::{Findings, Kind, Scene};
 use crate::service::admin::texts::listed;
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
@@ -22,7 +22,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     }
     for (place, regions) in exposed {
         let stop = format!("would stop {} regions ({})", regions.len(), listed(regions.iter()));
-        found.warning(match place {
+        found.warning(Kind::ZoneRisk, match place {
             "" => {
                 let lacking = present(scene).filter(|store| !store.labels.contains_key(label));
                 format!(

@@ -1,0 +1,80 @@
+//! The kinds of findings. Scripts rely on their names, so a released name keeps its meaning; texts may change.
+
+/// Declares [`Kind`], with the name of each variant.
+macro_rules! kinds {
+    ($($kind:ident = $name:literal,)*) => {
+        /// What a finding is about. docs/operations/health.md explains each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Kind {
+            $($kind,)*
+        }
+
+        impl Kind {
+            #[cfg(test)]
+            const ALL: &[Self] = &[$(Self::$kind,)*];
+
+            /// The name for scripts.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    CallsFail = "calls_fail",
+    CallsRefused = "calls_refused",
+    NotKnownYet = "not_known_yet",
+    NotStarted = "not_started",
+    NoPlacementLeader = "no_placement_leader",
+    SequencerStopped = "sequencer_stopped",
+    Alarm = "alarm",
+    MemberDown = "member_down",
+    MemberBehind = "member_behind",
+    StoreDown = "store_down",
+    StoreRemoved = "store_removed",
+    StoreName = "store_name",
+    TooFewStores = "too_few_stores",
+    StoreSlow = "store_slow",
+    StoreLags = "store_lags",
+    LinkBroken = "link_broken",
+    NoQuorum = "no_quorum",
+    NoRegionLeader = "no_region_leader",
+    LeadersUnstable = "leaders_unstable",
+    MergeStuck = "merge_stuck",
+    ReplicasSilent = "replicas_silent",
+    ReplicaCount = "replica_count",
+    ReplicasDiffer = "replicas_differ",
+    StoreDamaged = "store_damaged",
+    CopiesSetAside = "copies_set_aside",
+    Space = "space",
+    RegionsFull = "regions_full",
+    ZoneRisk = "zone_risk",
+    WatchesDelayed = "watches_delayed",
+    LimitReached = "limit_reached",
+    BrokenInvariant = "broken_invariant",
+    CertificateExpiry = "certificate_expiry",
+    CertificateName = "certificate_name",
+    CertificateList = "certificate_list",
+    Restore = "restore",
+    BackupLate = "backup_late",
+    SchedulersPaused = "schedulers_paused",
+    Drain = "drain",
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MANUAL: &str = include_str!("../../../../../docs/operations/health.md");
+
+    #[test]
+    fn the_manual_lists_every_kind_and_no_other() {
+        let table = MANUAL.lines().skip_while(|line| !line.starts_with("| Kind |"));
+        let rows = table.skip(2).take_while(|line| line.starts_with('|'));
+        let listed: Vec<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
+        assert_eq!(listed, Kind::ALL.iter().map(|kind| kind.name()).collect::<Vec<_>>());
+    }
+}
