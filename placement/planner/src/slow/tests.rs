@@ -15,6 +15,7 @@ const WELL: StorePace = StorePace {
     machine_percent: 0,
     wait_ms: 0,
     apply_lag_ms: 0,
+    wake_ms: 0,
 };
 
 fn disk(sync_ms: u32) -> StorePace {

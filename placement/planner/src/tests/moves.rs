@@ -10,7 +10,16 @@ const MIB: u64 = 1 << 20;
 const SATURATED: StorePace = pace(150, 100);
 
 const fn pace(wait_ms: u32, busy_percent: u32) -> StorePace {
-    StorePace { sync_ms: 0, late_ms: 0, round_trip_ms: 0, busy_percent, machine_percent: 0, wait_ms, apply_lag_ms: 0 }
+    StorePace {
+        sync_ms: 0,
+        late_ms: 0,
+        round_trip_ms: 0,
+        busy_percent,
+        machine_percent: 0,
+        wait_ms,
+        apply_lag_ms: 0,
+        wake_ms: 0,
+    }
 }
 
 /// s1 leads 24 regions, with followers on s2 and s3; s4 to s6 are empty. The limits are the default ones, and only `kinds` run.
