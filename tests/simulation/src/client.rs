@@ -33,11 +33,13 @@ mod compactor;
 mod copier;
 mod filler;
 mod flooder;
+mod inspector;
 mod leaders;
 mod lease_holder;
 mod lister;
 mod liveness;
 mod messenger;
+mod operator;
 mod racer;
 mod rights;
 mod splitter;
@@ -173,6 +175,7 @@ impl Book {
             Err(_) => Answer::refused(&Status::deadline_exceeded("no answer in time")),
         };
         self.record.borrow_mut().answered(asked, now(), answer.clone());
+        self.scene.history.borrow_mut().end_call(computers::elapsed(), answer.revision().is_some());
         if took_the_present && answer == Answer::refused(&Status::from(error::COMPACTED)) {
             self.violated("untrue words", "a request that names no revision is told that it is compacted".to_owned());
         }

@@ -52,6 +52,8 @@ enum Trouble {
     Dns,
     /// Some traffic comes late.
     Late,
+    /// The server's store fails most puts.
+    Failing(Address),
 }
 
 impl Trouble {
@@ -63,6 +65,7 @@ impl Trouble {
             | Self::Frozen(server)
             | Self::Stuck(server)
             | Self::Stopping(server)
+            | Self::Failing(server)
             | Self::Vanished(server, _) => Some(*server),
             Self::Cut(_)
             | Self::Slow(..)
@@ -80,6 +83,15 @@ impl Trouble {
             Self::Cut(Way { from, to, .. }) | Self::Slow(from, to) | Self::Flaps(from, to) => vec![*from, *to],
             Self::Stale(server) | Self::Missed(server) => vec![*server],
             _ => self.server().into_iter().collect(),
+        }
+    }
+
+    /// The links that it disturbs among so many `processes`. A fault of a process counts for the link from it to itself.
+    fn links(&self, processes: u64) -> Vec<(Address, Address)> {
+        match self.servers()[..] {
+            [] => (1..=processes).map(|server| (server, server)).collect(),
+            [server] => vec![(server, server)],
+            [one, .., other] => vec![(one, other)],
         }
     }
 
@@ -139,8 +151,8 @@ pub const ALWAYS: [Kind; 9] =
 
 /// Flapping connections break in one of this many steps.
 const FLAPS: u64 = 40;
-/// Faults that last are recorded again after this many milliseconds, because they also hit watches that have begun meanwhile.
-const REMINDER_MS: u128 = 20;
+/// Faults that last are recorded again after this time, because they also hit watches and questions that have begun meanwhile.
+pub(crate) const REMINDER: Duration = Duration::from_millis(20);
 
 /// Within this time, pings have found that a machine is gone, and its name was looked up again.
 const NOTICED: Duration = Duration::from_secs(5);
@@ -279,9 +291,12 @@ impl Faults {
                 *trouble = Trouble::Down(server);
             }
         }
-        if now.as_millis().is_multiple_of(REMINDER_MS) {
+        if now.as_millis().is_multiple_of(REMINDER.as_millis()) {
             let servers = self.troubles.iter().flat_map(|(_, trouble)| trouble.servers());
             servers.for_each(|server| on.book.record.borrow_mut().struck(&name(server)));
+            for (one, other) in self.troubles.iter().flat_map(|(_, trouble)| trouble.links(on.machines.len() as u64)) {
+                on.book.scene.history.borrow_mut().harm(one, other, now);
+            }
         }
         let is_affected = |server| self.troubles.iter().any(|(_, trouble)| trouble.affects(server));
         on.replace_refused(is_affected);
@@ -516,6 +531,7 @@ impl Struck<'_, '_> {
     /// Records that the traffic between these two is disturbed.
     fn disturb(&self, one: Address, other: Address) {
         [one, other].iter().for_each(|server| self.book.record.borrow_mut().struck(&name(*server)));
+        self.book.scene.history.borrow_mut().harm(one, other, self.computers.elapsed());
         self.book.scene.falls_silent(true, self.computers.elapsed());
     }
 
@@ -658,6 +674,10 @@ impl Struck<'_, '_> {
             Trouble::Stuck(server) => {
                 self.book.scene.falls_silent(false, self.computers.elapsed());
                 machine::gets_stuck(server, None);
+            }
+            Trouble::Failing(server) => {
+                self.book.scene.falls_silent(false, self.computers.elapsed());
+                self.machines[server as usize - 1].fails_puts.store(false, Ordering::Relaxed);
             }
             Trouble::Frozen(server) => {
                 let now = self.computers.elapsed();

@@ -74,7 +74,7 @@ const fn rare(name: &'static str, situation: fn(Setup) -> Setup, symptoms: Sympt
 }
 
 /// All rules, each with its symptoms, and the first seed that has noticed its breach.
-pub const RULES: [Rule; 68] = [
+pub const RULES: [Rule; 70] = [
     line("R1", &["repeated write", "repeated revision"]),
     part("R2", Bug::NumbersAhead, &["real time"]).since(5),
     rare("R3", restarts, HOLES),
@@ -123,6 +123,7 @@ pub const RULES: [Rule; 68] = [
     line("S4", &["cannot be merged"]).since(4),
     line("K1", &["destroyed replica"]).since(5),
     rare("K2", outage, &["has no quorum without it"]),
+    rare("K3", |setup| unlucky(Mishap::Handover, setup), &["false advice"]),
     recovery("G1", &["lost guard"]).since(7),
     recovery("G2", &["repeated revision", "older placement", "a put takes for ever"]).since(4),
     recovery("G3", &["older placement", "repeated revision", "two leaders"]),
@@ -139,6 +140,7 @@ pub const RULES: [Rule; 68] = [
     rare("V1", no_placement, KEPT_WAITING),
     rare("V2", hanging_disk, KEPT_WAITING).since(2),
     rare("V3", broken_link, KEPT_WAITING),
+    rare("V4", |setup| unlucky(Mishap::FailingStore, setup), &["missed outage"]),
     rare("P1", |setup| unlucky(Mishap::FailedNode, setup), OUT_OF_REACH),
     rare("P2", |setup| unlucky(Mishap::ReusedAddress, setup), OUT_OF_REACH),
     rare("P3", |setup| unlucky(Mishap::SlowDns, setup), OUT_OF_REACH),

@@ -132,6 +132,9 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let book = start_clients(&mut computers, &setup);
     let machines = start_servers(&mut computers, &setup, dir.path());
     book.scene.set(machines.clone());
+    for slow in setup.slow_disks.iter().map(|(slow, _)| *slow).chain(setup.late.map(|late| late.to)) {
+        book.scene.history.borrow_mut().harm(slow, slow, Duration::MAX);
+    }
     Faults::before_first_start(&setup, &machines);
     let (mut faults, mut leases, mut destructions) = (Faults::new(&setup), Leases::default(), Destructions::default());
     let troubles = TROUBLES
@@ -142,6 +145,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     let look = |computers: &Computers<'_>| {
         leases.look(computers, &machines);
         destructions.look(&book.scene);
+        book.scene.note_leaders(computers.elapsed());
         identities.check(computers.elapsed(), &machines);
     };
     let patience = patience(&setup, &book);
@@ -201,6 +205,7 @@ fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Ve
             disk_bytes: setup.disks.get(number as usize - 1).copied(),
             speed: setup.flood.map(|flood| flood.rate),
             bug: setup.bug,
+            mishap: setup.mishap,
             ..Machine::default()
         })
     };
@@ -290,6 +295,7 @@ fn start_clients(computers: &mut Computers<'_>, setup: &Setup) -> Book {
         clients.push(Box::pin(book.clone().follow_leaders(seed, cpu)));
     }
     clients.push(Box::pin(book.clone().audit(seed)));
+    clients.push(Box::pin(book.clone().inspect(seed)));
     clients.push(Box::pin(book.clone().probe_watches(seed)));
     clients.push(Box::pin(book.clone().witness()));
     start(computers, clients);

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_host::memory::{MemoryDisk, Replica};
@@ -12,6 +13,7 @@ use braid_store::engine::LOCKS;
 use prost::Message as _;
 
 use crate::faults::Blow;
+use crate::health::History;
 use crate::machine;
 use crate::net::{self, Address};
 use crate::server::Machine;
@@ -44,6 +46,10 @@ pub struct Scene {
     behind: Cell<Option<Address>>,
     /// A fault that a client has called for, until it is dealt.
     blow: Cell<Option<Blow>>,
+    /// The members that lead placement, a bit for each, and since when.
+    leaders: Cell<(u64, Duration)>,
+    /// What the judge of `health` remembers.
+    pub history: RefCell<History>,
 }
 
 /// The time since which nothing has changed in a cluster. Servers may be down.
@@ -70,6 +76,7 @@ impl Scene {
     /// Notes that a server is unavailable from now on.
     pub fn leaves(&self, server: Address, now: Duration) {
         self.gone.borrow_mut().entry(server).or_insert(now);
+        self.history.borrow_mut().harm(server, server, now);
         self.changed.set(now);
     }
 
@@ -138,6 +145,20 @@ impl Scene {
         self.blow.take()
     }
 
+    /// Notes who leads placement. A member that is killed or cut off may seem to lead beside its successor.
+    pub fn note_leaders(&self, now: Duration) {
+        let bit = |machine: &Arc<Machine>| u64::from(machine.leads.load(Ordering::Relaxed)) << machine.number;
+        let leaders: u64 = self.machines.borrow().iter().map(bit).sum();
+        if leaders != self.leaders.get().0 {
+            self.leaders.set((leaders, now));
+        }
+    }
+
+    /// When placement's leader last changed.
+    pub fn led_since(&self) -> Duration {
+        self.leaders.get().1
+    }
+
     /// Notes that a process was killed.
     pub fn ends(&self) {
         self.ended.set(true);
@@ -157,14 +178,25 @@ impl Scene {
     /// Whether requests for `keys` at `server` have what they need: it is one of some working servers that all reach each other, and hold a
     /// majority of placement's group, of each region of the keys, and of the primary of each lock on them. The cluster must be steady.
     pub fn serves(&self, server: Address, keys: &[KeyRange]) -> bool {
-        let count = self.machines.borrow().len() as u64;
         let works = |server: &Address| self.gone_since(*server).is_none() && !machine::has_stuck_disk(*server);
         let is_whole = |team: &BTreeSet<Address>| {
             team.iter().all(|one| works(one) && team.iter().all(|other| !net::is_cut(*one, *other)))
         };
-        let teams =
-            (0..1_u64 << count).rev().map(|bits| (1..=count).filter(|number| bits >> (number - 1) & 1 == 1).collect());
-        teams.filter(is_whole).any(|team| team.contains(&server) && self.team_serves(&team, keys))
+        self.teams().filter(is_whole).any(|team| team.contains(&server) && self.team_serves(&team, keys))
+    }
+
+    /// Whether some servers hold a majority of placement's group and of each region, and no fault has touched them, or a link between
+    /// them, at `since` or later.
+    pub fn has_majority_since(&self, since: Duration) -> bool {
+        let history = self.history.borrow();
+        let has_majority = |team: BTreeSet<Address>| self.has_placement(&team) && self.lost_ranges(&team).is_empty();
+        self.teams().filter(|team| history.has_spared(team, since)).any(has_majority)
+    }
+
+    /// Every set of servers, beginning with all of them.
+    fn teams(&self) -> impl Iterator<Item = BTreeSet<Address>> {
+        let count = self.machines.borrow().len() as u64;
+        (0..1_u64 << count).rev().map(move |bits| (1..=count).filter(|number| bits >> (number - 1) & 1 == 1).collect())
     }
 
     fn team_serves(&self, team: &BTreeSet<Address>, keys: &[KeyRange]) -> bool {

@@ -43,9 +43,10 @@ use tonic::transport::Server as GrpcServer;
 use tower::{ServiceExt, service_fn};
 
 use crate::computers::Outcome;
+use crate::faults::Mishap;
 use crate::net::{self, Address, Incoming};
 use crate::planted::{self, Bug};
-use crate::{addresses, files, machine, slow_disk, speed, work};
+use crate::{addresses, failing, files, machine, slow_disk, speed, work};
 
 /// Where placement's members listen.
 pub const PLACEMENT_PORT: u16 = 2380;
@@ -62,6 +63,8 @@ const PING_EVERY: Duration = Duration::from_secs(5);
 const PING_WAIT: Duration = Duration::from_secs(10);
 /// How often it is noted whether a member leads.
 const LOOK: Duration = Duration::from_millis(100);
+/// A third of the time between two heartbeats of a store.
+const STAGGER: Duration = Duration::from_millis(333);
 /// The lowest cost that bcrypt allows.
 const BCRYPT_COST: u32 = 4;
 
@@ -92,6 +95,10 @@ pub struct Machine {
     pub speed: Option<u32>,
     /// Its planted bug.
     pub bug: Option<Bug>,
+    /// What its cluster goes through.
+    pub mishap: Option<Mishap>,
+    /// Its store fails most puts at the moment. Only in [`Mishap::FailingStore`].
+    pub fails_puts: Arc<AtomicBool>,
     /// Its flags give its member another address than at first.
     pub has_moved: AtomicBool,
     /// Its flags have `--force-new-cluster`.
@@ -204,6 +211,10 @@ impl Machine {
         let regions = RegionClient::connect(cluster, Arc::clone(&client));
         let mut store = None;
         if let Some(registered) = registered {
+            if self.mishap == Some(Mishap::Handover) {
+                // Simulated stores start together, so a new leader of placement would hear all of them at once.
+                tokio::time::sleep(STAGGER * self.number as u32).await;
+            }
             let (config, book) = (store_config(folder.part(STORE)?, registered), fabric.addresses.clone());
             neighbours::recall(folder.path(), &book);
             tokio::spawn(neighbours::remember(Arc::from(folder.path()), book.clone()));
@@ -374,6 +385,9 @@ impl Machine {
         *self.leases.lock() = Some(Box::new(store.leases()));
         let real = store.local();
         let mut local = self.speed.map_or(Arc::clone(&real), |rate| speed::limit(real, rate));
+        if self.mishap == Some(Mishap::FailingStore) {
+            local = failing::wrap(local, Arc::clone(&self.fails_puts));
+        }
         let service = store.service().through(Arc::clone(&local));
         if let Some(bug) = self.bug {
             local = Arc::new(planted::Regions { real: local, bug, known: Arc::default() });

@@ -136,29 +136,41 @@ fn no_mishap_leaves_anything_behind() {
     apart::each(&setups, |(seed, mishap)| {
         let seen = Seen::listen();
         let report = run(unlucky(mishap, Setup::of(seed)));
-        assert!(report.faults > 0 && report.is_well(), "{report}");
+        assert!((report.faults == 0) == (mishap == Mishap::Handover) && report.is_well(), "{report}");
         let situation = match mishap {
             Mishap::LateWrite => "a put has failed at a broken link",
             Mishap::LateRevocation => "a lease was revoked and granted again while a request was on its way",
+            Mishap::FailingStore => "`health` has answered after half a minute of failing calls",
             _ => return,
         };
         assert!(seen.has(situation), "{mishap:?} with seed {seed} never came to: {situation}");
     });
 }
 
+fn is_found_without_its_rule(mishap: Mishap) {
+    let (rule, symptom) = match mishap {
+        Mishap::FailedNode => ("P1", "out of reach"),
+        Mishap::ReusedAddress => ("P2", "out of reach"),
+        Mishap::SlowDns | Mishap::DeadDns => ("P3", "out of reach"),
+        Mishap::LateWrite => ("P4", "late write"),
+        Mishap::LateRevocation => ("L5", "living lease"),
+        Mishap::FailingStore => ("V4", "missed outage"),
+        Mishap::Handover => ("K3", "false advice"),
+    };
+    let report = run(Setup { broken: Some(rule), ..unlucky(mishap, Setup::of(1)) });
+    assert!(report.findings().contains(symptom), "{mishap:?} without {rule}: {report}");
+    assert_eq!(report.faults == 0, mishap == Mishap::Handover);
+}
+
 #[test]
 fn every_mishap_is_found_without_its_rule() {
-    apart::each(&Mishap::ALL, |mishap| {
-        let (rule, symptom) = match mishap {
-            Mishap::FailedNode => ("P1", "out of reach"),
-            Mishap::ReusedAddress => ("P2", "out of reach"),
-            Mishap::SlowDns | Mishap::DeadDns => ("P3", "out of reach"),
-            Mishap::LateWrite => ("P4", "late write"),
-            Mishap::LateRevocation => ("L5", "living lease"),
-        };
-        let report = run(Setup { broken: Some(rule), ..unlucky(mishap, Setup::of(1)) });
-        assert!(report.faults > 0 && report.findings().contains(symptom), "{mishap:?} without {rule}: {report}");
-    });
+    apart::each(&Mishap::ALL, is_found_without_its_rule);
+}
+
+/// With the rules kept, [`no_mishap_leaves_anything_behind`] runs the same clusters.
+#[test]
+fn health_that_misses_failing_calls_or_takes_unheard_stores_for_lost_is_noticed() {
+    apart::each(&[Mishap::FailingStore, Mishap::Handover], is_found_without_its_rule);
 }
 
 #[test]

@@ -7,16 +7,14 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::admin_client::AdminClient;
-use braid_proto::pb::{
-    BalanceRequest, HealthRequest, HealthResponse, StoreListRequest, StoreRemoveRequest, StoreState,
-};
+use braid_proto::pb::{BalanceRequest, HealthResponse, StoreListRequest, StoreRemoveRequest, StoreState};
 use futures::future::join;
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 
 use super::channel::Channel;
 use super::{Book, PATIENCE, PAUSE};
 use crate::computers::{self, Outcome};
+use crate::health::CALLS_FAIL;
 use crate::planted::Words as _;
 
 /// Its client id in the record.
@@ -107,10 +105,10 @@ impl Book {
     }
 
     /// If `health` reports no errors, no region may have been without a quorum for long.
-    async fn check_health(&self, channel: Channel) {
+    pub(super) async fn check_health(&self, channel: Channel) {
         let asked = computers::elapsed();
-        let Ok(health) = health(channel).await else { return };
-        if risks(&health.falsified(self.bug)).next().is_some() {
+        let Ok(health) = self.ask_health(channel).await else { return };
+        if risks(&health).next().is_some() {
             return;
         }
         let truth = self.scene.truth();
@@ -204,7 +202,7 @@ impl Book {
         let begun = computers::elapsed();
         let recovered = if self.crawls { RECOVERED_CRAWLING } else { RECOVERED };
         loop {
-            let said = match health(self.connect(random)).await {
+            let said = match self.ask_health(self.connect(random)).await {
                 Ok(health) => risks(&health).collect::<Vec<_>>().join("; "),
                 Err(error) => error.to_string(),
             };
@@ -220,11 +218,8 @@ impl Book {
     }
 }
 
-async fn health(channel: Channel) -> Result<HealthResponse, Status> {
-    let asked = timeout(PATIENCE, { AdminClient::new(channel) }.health(HealthRequest::default())).await;
-    Ok(asked.map_err(|_| Status::deadline_exceeded("no answer in time"))??.into_inner())
-}
-
+/// The errors about the cluster's present state. The one about calls looks back by half a minute.
 fn risks(health: &HealthResponse) -> impl Iterator<Item = String> {
-    health.findings.iter().filter(|finding| finding.severity == "error").map(|finding| finding.text.clone())
+    let errors = health.findings.iter().filter(|finding| finding.severity == "error" && finding.kind != CALLS_FAIL);
+    errors.map(|finding| finding.text.clone())
 }

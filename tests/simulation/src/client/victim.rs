@@ -66,6 +66,11 @@ impl Book {
                 return self.fail_put(second, (third, first), BREAKS[1]).await;
             }
             Mishap::LateRevocation => return self.revoke_at_slow_link(seed, servers).await,
+            Mishap::FailingStore => {
+                self.put_at_failing_store(first, second).await;
+                return Ok(());
+            }
+            Mishap::Handover => return self.hand_over_placement(servers).await,
         }
         for leader in servers {
             self.lead_placement(leader).await?;
@@ -123,7 +128,8 @@ impl Book {
         soon(&format!("a put at n{server}"), send).await
     }
 
-    async fn lead_placement(&self, server: Address) -> Step {
+    /// Makes the member of `server` lead placement.
+    pub(super) async fn lead_placement(&self, server: Address) -> Step {
         let target_id = self.scene.machine(server).folder.lock().member_id;
         soon(&format!("making n{server} placement's leader"), async || {
             let status = MaintenanceClient::new(self.connect_at(server)).status(StatusRequest {}).await?.into_inner();

@@ -1,5 +1,6 @@
-//! Troubles of a cluster in pods. A client arranges the leaders, calls for the fault at the right moment, and judges what follows.
+//! Troubles that follow a script. A client arranges the leaders, calls for the fault at the right moment, and judges what follows.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Faults, Struck, Trouble};
@@ -22,12 +23,24 @@ pub enum Mishap {
     LateWrite,
     /// A revocation is sent into a link that has just become very slow, and its lease is granted again meanwhile.
     LateRevocation,
+    /// A store fails four of five puts for over half a minute, and looks well otherwise.
+    FailingStore,
+    /// Placement's leader is handed over again and again, while the stores report at different moments. Nothing fails.
+    Handover,
 }
 
 impl Mishap {
     /// All of them.
-    pub const ALL: [Self; 6] =
-        [Self::FailedNode, Self::ReusedAddress, Self::SlowDns, Self::DeadDns, Self::LateWrite, Self::LateRevocation];
+    pub const ALL: [Self; 8] = [
+        Self::FailedNode,
+        Self::ReusedAddress,
+        Self::SlowDns,
+        Self::DeadDns,
+        Self::LateWrite,
+        Self::LateRevocation,
+        Self::FailingStore,
+        Self::Handover,
+    ];
     /// The longest time that one lasts.
     pub const LENGTH: Duration = Duration::from_secs(180);
     /// How long DNS is stale if an address is reused.
@@ -49,6 +62,8 @@ pub enum Blow {
     Cut(Address, Address, Duration),
     /// For this long, what the first sends to the store of the second takes as long. It has left its kernel, so nobody can call it back.
     Delay(Address, Address, Duration),
+    /// See [`Mishap::FailingStore`]. The store of this server fails for this long.
+    FailPuts(Address, Duration),
 }
 
 /// How long it takes until a pod is back.
@@ -90,6 +105,11 @@ impl Faults {
                 on.disturb(from, to);
                 net::comes_late(Some(Late { to, from: Some(from), port, by: length.as_millis() as u64 }));
                 self.add(now + length, Trouble::Late);
+            }
+            Blow::FailPuts(server, length) => {
+                on.disturb(server, server);
+                on.machines[server as usize - 1].fails_puts.store(true, Ordering::Relaxed);
+                self.add(now + length, Trouble::Failing(server));
             }
         }
     }
