@@ -120,7 +120,7 @@ fn a_server_that_is_alive_but_cannot_work_keeps_nobody_waiting() {
         let report = run(Setup { orders: None, ..handicapped(handicap, Setup::of(seed)) });
         assert!(report.is_well(), "{report}");
         let reaction = match handicap {
-            Handicap::BrokenLink => "a process is reached only through a placement member: check the network to it",
+            Handicap::BrokenLink => "a process is reached only through a placement member",
             Handicap::HangingDisk => "this store cannot finish requests; others lead if they can",
             Handicap::StuckRows | Handicap::NoPlacement => "handed over by a leader that cannot finish requests",
             Handicap::NoStores | Handicap::Frozen => "a store has fallen silent: requests go to others",
