@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde::Serialize;
 
-use crate::cluster::{Binary, Cluster, Setup, System};
+use crate::cluster::{Binary, Cluster, Setup};
 use crate::keys::{Distribution, KeySpace};
 use crate::loader::Loader;
 use crate::measure::FILLERS;
@@ -29,7 +29,6 @@ use crate::watch::ShapeChange;
 use crate::workload::Workload;
 
 pub mod chart;
-mod goals;
 mod restart;
 pub mod roles;
 mod row;
@@ -97,11 +96,6 @@ impl Options {
     fn is_light(&self, row: Row) -> bool {
         row.is_light() && self.setups.iter().all(|setup| !setup.secure)
     }
-
-    /// Whether braid is compared with etcd, so that braid's goals apply.
-    fn has_goals(&self) -> bool {
-        self.binaries.each_ref().map(|binary| binary.system) == [System::Braid, System::Etcd]
-    }
 }
 
 /// How long a cluster may take to respond.
@@ -134,8 +128,6 @@ pub struct CompareReport {
     pub sides: [Side; 2],
     /// Both sides are the same program with the same settings, so all differences are noise.
     pub same: bool,
-    /// The goal for the first side's memory and disk space, relative to the second one's, if there is one.
-    pub footprint_wanted: Option<f64>,
     /// The rows in the order in which they were measured.
     pub rows: Vec<RowOutcome>,
 }
@@ -198,19 +190,10 @@ pub struct RowOutcome {
     pub times_less_server_cpu: Ratio,
     /// How many times as fast the first side is.
     pub ratio: Ratio,
-    /// The goal for `ratio`, if there is one.
-    pub wanted: Option<f64>,
     /// The ratio of the servers' CPU time for each operation, first side to second side.
     pub server_cpu_ratio: Ratio,
     /// Every measurement: by round, then by side.
     pub rounds: Vec<[Report; 2]>,
-}
-
-impl RowOutcome {
-    /// Whether it is slower than its goal.
-    pub fn is_missed(&self) -> bool {
-        self.wanted.is_some_and(|wanted| self.ratio.median < wanted)
-    }
 }
 
 /// Medians over the rounds of one row on one side.
@@ -289,10 +272,7 @@ pub fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyh
             rounds[number].push([side(a, &options.names[0])?, side(b, &options.names[1])?]);
         }
     }
-    let rows = options.rows.iter().zip(rounds).map(|(&row, rounds)| {
-        let outcome = summarize(row, rounds);
-        RowOutcome { wanted: goals::speed(&outcome.row).filter(|_| options.has_goals()), ..outcome }
-    });
+    let rows = options.rows.iter().zip(rounds).map(|(&row, rounds)| summarize(row, rounds));
     let side = |number: usize| -> anyhow::Result<Side> {
         Ok(Side {
             name: options.names[number].clone(),
@@ -310,7 +290,6 @@ pub fn run(options: &Options, folder: &Path, mut tell: impl FnMut(&str)) -> anyh
         value_bytes: options.keys.value_bytes,
         sides: [side(0)?, side(1)?],
         same,
-        footprint_wanted: options.has_goals().then_some(goals::FOOTPRINT),
         rows: rows.collect(),
     })
 }
@@ -421,7 +400,6 @@ fn summarize(row: Row, rounds: Vec<[Report; 2]>) -> RowOutcome {
         medians: [medians(0), medians(1)],
         times_less_server_cpu: ratios(|a, b| server_cpu(b) / server_cpu(a)),
         ratio,
-        wanted: None,
         server_cpu_ratio: ratios(|a, b| server_cpu(a) / server_cpu(b)),
         rounds,
     }

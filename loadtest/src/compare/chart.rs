@@ -1,10 +1,9 @@
-//! A comparison as a chart: for each row a bar, from 1 (equal) to the ratio of the servers' CPU time, with its spread. A dot shows the speed,
-//! and a short line its goal.
+//! A comparison as a chart: for each row a bar, from 1 (equal) to the ratio of the servers' CPU time, with its spread. A dot shows the speed.
 //!
 //! ```text
 //!              0.5×        1×         2×        4×       less CPU            as fast
-//!  put:64       ·          ├██████●███┼─┤   |    ·       2.10× (2.00..2.30)  1.60×, missed 3×
-//!  get:64       ·      ├─┼█┤          ·  |  ●    ·       0.80× (0.70..0.90)  4.10×
+//!  put:64       ·          ├██████●███┼─┤        ·       2.10× (2.00..2.30)  1.60×
+//!  get:64       ·      ├─┼█┤          ·     ●    ·       0.80× (0.70..0.90)  4.10×
 //! ```
 //!
 //! The axis is logarithmic, so that twice as fast and half as fast have the same length. The file contains colours for light and dark
@@ -25,8 +24,6 @@ pub struct Bar {
     pub speed: f64,
     /// Shown after the speed.
     pub note: &'static str,
-    /// The goal for the speed.
-    pub wanted: Option<f64>,
 }
 
 /// Of every chart.
@@ -50,11 +47,11 @@ const LEGEND: &str = "Bars: CPU time, with the lowest and the highest round. Dot
 const STYLE: &str = "\
   .back { fill: #ffffff } .text { fill: #1f2328 } .dim { fill: #59636e } .line { stroke: #d1d9e0 }
   .one { stroke: #59636e } .good { fill: #2f81c7 } .bad { fill: #d1622b } .spread { stroke: #1f2328 }
-  .speed { fill: #1f2328 } .goal { stroke: #d1622b }
+  .speed { fill: #1f2328 }
   @media (prefers-color-scheme: dark) {
     .back { fill: #0d1117 } .text { fill: #f0f6fc } .dim { fill: #9198a1 } .line { stroke: #3d444d }
     .one { stroke: #9198a1 } .good { fill: #4a9be8 } .bad { fill: #e58452 } .spread { stroke: #f0f6fc }
-    .speed { fill: #f0f6fc } .goal { stroke: #e58452 }
+    .speed { fill: #f0f6fc }
   }
   text { font: 13px system-ui, -apple-system, 'Segoe UI', sans-serif } .title { font-size: 16px; font-weight: 600 }";
 
@@ -69,7 +66,6 @@ pub fn of(outcome: &CompareReport) -> String {
             cpu: row.times_less_server_cpu,
             speed: row.ratio.median,
             note: row.yardstick.note(),
-            wanted: row.wanted,
         })
         .collect();
     let title = format!("{} over {}: CPU time of the servers for an operation, and speed", a.name, b.name);
@@ -86,8 +82,7 @@ pub fn svg(title: &str, below: &str, bars: &[Bar]) -> String {
     let plot_end = TOP + ROW * bars.len() as f64;
     let height = plot_end + BOTTOM;
     let mut out = head(title, height);
-    let goals = if bars.iter().any(|bar| bar.wanted.is_some()) { " Red lines: its goals." } else { "" };
-    small(&mut out, 42.0, &format!("{LEGEND}{goals}"));
+    small(&mut out, 42.0, LEGEND);
     for tick in axis.ticks() {
         let (x, class) = (axis.x(tick), if tick == 1.0 { "one" } else { "line" });
         push(
@@ -148,16 +143,7 @@ fn draw_cpu(out: &mut String, axis: &Axis, ratio: Ratio, middle: f64) {
 
 fn draw_speed(out: &mut String, axis: &Axis, bar: &Bar, middle: f64) {
     let figure = format!("{:.2}×{}", bar.speed, bar.note);
-    match bar.wanted.filter(|&wanted| bar.speed < wanted) {
-        Some(wanted) => {
-            text(out, "bad", "start", WIDTH - SPEED, middle + 4.5, &format!("{figure}, missed {wanted}×"));
-        }
-        None => text(out, "text", "start", WIDTH - SPEED, middle + 4.5, &figure),
-    }
-    if let Some(wanted) = bar.wanted {
-        let (x, top) = (axis.x(wanted), middle - BAR / 2.0 - 2.0);
-        push(out, format_args!(r#"<path class="goal" stroke-width="2" d="M{x:.1} {top:.1}v{:.1}"/>"#, BAR + 4.0));
-    }
+    text(out, "text", "start", WIDTH - SPEED, middle + 4.5, &figure);
     push(out, format_args!(r#"<circle class="speed" cx="{:.1}" cy="{middle:.1}" r="3.5"/>"#, axis.x(bar.speed)));
 }
 
@@ -170,7 +156,7 @@ struct Axis {
 impl Axis {
     /// From a power of two below all bars to one above.
     fn over(bars: &[Bar]) -> Self {
-        let all = bars.iter().flat_map(|bar| [bar.cpu.min, bar.cpu.max, bar.speed, bar.wanted.unwrap_or(1.0)]);
+        let all = bars.iter().flat_map(|bar| [bar.cpu.min, bar.cpu.max, bar.speed]);
         let finite = all.filter(|ratio| ratio.is_finite() && *ratio > 0.0);
         let (low, high) = finite.fold((0.5_f64, 2.0_f64), |(low, high), ratio| (low.min(ratio), high.max(ratio)));
         Self { low: low.max(LEAST).log2().floor(), high: high.min(MOST).log2().ceil() }
@@ -239,7 +225,7 @@ mod tests {
 
     fn bar(name: &str, median: f64) -> Bar {
         let cpu = Ratio { median, min: median * 0.9, max: median * 1.1 };
-        Bar { name: name.into(), cpu, speed: median, note: "", wanted: Some(3.0) }
+        Bar { name: name.into(), cpu, speed: median, note: "" }
     }
 
     /// Fails unless every element is closed by its own name, and no text contains characters that would end it.
@@ -266,8 +252,7 @@ mod tests {
         let bars = [bar("put:64", 2.0), bar("a<b>&\"c\"", 0.3), bar("huge", 1e9), bar("none", f64::NAN)];
         let picture = svg("A & <B>", "\"below\"", &bars);
         must_be_well_formed(&picture);
-        for want in ["a&lt;b&gt;&amp;&quot;c&quot;", "2.00× (1.80..2.20)", "2.00×, missed 3×", "–", "scheme: dark"]
-        {
+        for want in ["a&lt;b&gt;&amp;&quot;c&quot;", "2.00× (1.80..2.20)", ">2.00×<", "–", "scheme: dark"] {
             assert!(picture.contains(want), "{want} is missing in\n{picture}");
         }
         must_be_well_formed(&svg("nothing", "", &[]));

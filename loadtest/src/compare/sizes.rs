@@ -155,7 +155,7 @@ impl SizesReport {
         let bar = |cell: &Cell| {
             let speed = cell.ratio(|report| report.operations_per_second.recip())?.median;
             let name = format!("{}, {}", cell.size, cell.row);
-            Some(Bar { name, cpu: cell.ratio(server_cpu)?, speed, note: "", wanted: None })
+            Some(Bar { name, cpu: cell.ratio(server_cpu)?, speed, note: "" })
         };
         let bars: Vec<Bar> = self.cells.iter().filter_map(bar).collect();
         chart::svg("CPU time of the servers for an operation, and speed, by the size of the data", &self.about, &bars)

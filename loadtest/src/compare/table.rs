@@ -21,10 +21,10 @@ pub fn markdown(outcome: &CompareReport) -> String {
         &mut text,
         format_args!(
             "| row | times less server CPU (min..max) | server CPU µs/op {a} / {b} | ops/s {a} / {b} \
-         | times as fast (min..max) | wanted | p50 ms {a} / {b} | p99 ms {a} / {b} | client CPU µs/op {a} / {b} |"
+         | times as fast (min..max) | p50 ms {a} / {b} | p99 ms {a} / {b} | client CPU µs/op {a} / {b} |"
         ),
     );
-    push(&mut text, format_args!("|---|--:|--:|--:|--:|--:|--:|--:|--:|"));
+    push(&mut text, format_args!("|---|--:|--:|--:|--:|--:|--:|--:|"));
     outcome.rows.iter().for_each(|row| push(&mut text, format_args!("{}", line(row))));
     push(
         &mut text,
@@ -34,7 +34,6 @@ pub fn markdown(outcome: &CompareReport) -> String {
         ),
     );
     about_noise(&mut text, outcome);
-    about_goals(&mut text, outcome);
     about_roles(&mut text, outcome);
     about_footprints(&mut text, outcome);
     about_watches(&mut text, outcome);
@@ -51,7 +50,7 @@ fn line(row: &RowOutcome) -> String {
         false => format!("{:.digits$} / {:.digits$}", figure(a), figure(b)),
     };
     format!(
-        "| {} | {} | {} | {} / {} | {}{} | {} | {} | {} | {} |",
+        "| {} | {} | {} | {} / {} | {}{} | {} | {} | {} |",
         row.row,
         spread(row.times_less_server_cpu),
         pair(|medians| medians.server_cpu_us_per_operation, 1),
@@ -59,7 +58,6 @@ fn line(row: &RowOutcome) -> String {
         rate(b.operations_per_second),
         spread(row.ratio),
         row.yardstick.note(),
-        wanted(row.wanted, row.is_missed()),
         pair(|medians| medians.p50_us / 1e3, 2),
         pair(|medians| medians.p99_us / 1e3, 2),
         pair(|medians| medians.client_cpu_us_per_operation, 1),
@@ -70,12 +68,6 @@ fn line(row: &RowOutcome) -> String {
 pub(super) fn spread(ratio: Ratio) -> String {
     let Ratio { median, min, max } = ratio;
     if median.is_nan() { "–".to_owned() } else { format!("{median:.2} ({min:.2}..{max:.2})") }
-}
-
-/// A goal, marked if it is missed.
-fn wanted(goal: Option<f64>, missed: bool) -> String {
-    let mark = if missed { " **missed**" } else { "" };
-    goal.map_or_else(String::new, |goal| format!("{goal}{mark}"))
 }
 
 /// If both sides are the same, the ratios say how large a difference must be to mean something.
@@ -100,16 +92,6 @@ fn about_noise(text: &mut String, outcome: &CompareReport) {
              server CPU, and by up to {speed} in speed. Smaller differences between two builds mean nothing."
         ),
     );
-}
-
-/// Names all goals that are missed.
-fn about_goals(text: &mut String, outcome: &CompareReport) {
-    let rows = outcome.rows.iter().filter(|row| row.is_missed()).map(|row| row.row.as_str());
-    let footprints = footprints(outcome).into_iter().filter(Share::is_missed).map(|share| share.name);
-    let missed: Vec<_> = rows.chain(footprints).collect();
-    if !missed.is_empty() {
-        push(text, format_args!("\nGoals missed: {}.", missed.join(", ")));
-    }
 }
 
 /// Operations per second; small values have one more digit.
@@ -141,26 +123,8 @@ fn about_roles(text: &mut String, outcome: &CompareReport) {
 /// With fewer keys, in millions, memory and disk usage are mostly those of an empty server, so there is no value per million keys.
 const MILLIONS_MIN: f64 = 0.1;
 
-/// What members use on both sides.
-struct Share {
-    name: &'static str,
-    bytes: [u64; 2],
-    /// The goal for the ratio.
-    wanted: Option<f64>,
-}
-
-impl Share {
-    fn ratio(&self) -> f64 {
-        self.bytes[0] as f64 / self.bytes[1] as f64
-    }
-
-    fn is_missed(&self) -> bool {
-        self.wanted.is_some_and(|wanted| self.ratio() > wanted)
-    }
-}
-
-/// Memory and disk usage of all members. Disk space that is only reserved does not count.
-fn footprints(outcome: &CompareReport) -> Vec<Share> {
+/// Memory and disk usage of all members, by name and side. Disk space that is only reserved does not count.
+fn footprints(outcome: &CompareReport) -> Vec<(&'static str, [u64; 2])> {
     let memory = |of: Footprint| of.resident_bytes;
     let disk = |of: Footprint| of.written_bytes;
     let both = |of: fn(&Side) -> Option<Footprint>| {
@@ -169,16 +133,15 @@ fn footprints(outcome: &CompareReport) -> Vec<Share> {
     };
     let (loaded, end) = (both(|side| Some(side.loaded)), both(|side| Some(side.end)));
     let restarted = both(|side| side.restarted);
-    let goal = outcome.footprint_wanted;
     let all = [
-        ("memory after loading", loaded.map(|both| both.map(memory)), goal),
-        ("memory at the end", end.map(|both| both.map(memory)), goal),
-        ("memory after restarts", restarted.map(|both| both.map(memory)), None),
-        ("disk after loading", loaded.map(|both| both.map(disk)), goal),
-        ("disk at the end", end.map(|both| both.map(disk)), goal),
-        ("disk after restarts", restarted.map(|both| both.map(disk)), None),
+        ("memory after loading", loaded.map(|both| both.map(memory))),
+        ("memory at the end", end.map(|both| both.map(memory))),
+        ("memory after restarts", restarted.map(|both| both.map(memory))),
+        ("disk after loading", loaded.map(|both| both.map(disk))),
+        ("disk at the end", end.map(|both| both.map(disk))),
+        ("disk after restarts", restarted.map(|both| both.map(disk))),
     ];
-    all.into_iter().filter_map(|(name, bytes, wanted)| Some(Share { name, bytes: bytes?, wanted })).collect()
+    all.into_iter().filter_map(|(name, bytes)| Some((name, bytes?))).collect()
 }
 
 /// Memory and disk usage of a member, in total and per million keys.
@@ -188,8 +151,8 @@ fn about_footprints(text: &mut String, outcome: &CompareReport) {
     push(
         text,
         format_args!(
-            "\n| per member | {} | {} | ratio | wanted | per million keys |\n|---|--:|--:|--:|--:|--:|\n\
-             | keys loaded per second (cluster) | {:.0} | {:.0} | {:.2} | | |",
+            "\n| per member | {} | {} | ratio | per million keys |\n|---|--:|--:|--:|--:|\n\
+             | keys loaded per second (cluster) | {:.0} | {:.0} | {:.2} | |",
             a.name,
             b.name,
             a.load_puts_per_second,
@@ -197,14 +160,14 @@ fn about_footprints(text: &mut String, outcome: &CompareReport) {
             a.load_puts_per_second / b.load_puts_per_second
         ),
     );
-    for share in footprints(outcome) {
-        let [x, y] = share.bytes.map(|bytes| bytes as f64 / f64::from(1 << 20) / outcome.members as f64);
+    for (name, bytes) in footprints(outcome) {
+        let [x, y] = bytes.map(|bytes| bytes as f64 / f64::from(1 << 20) / outcome.members as f64);
         let per_million = match millions >= MILLIONS_MIN {
             true => format!("{:.0} / {:.0} MiB", x / millions, y / millions),
             false => "–".to_owned(),
         };
-        let (name, ratio, goal) = (share.name, share.ratio(), wanted(share.wanted, share.is_missed()));
-        push(text, format_args!("| {name} | {x:.0} MiB | {y:.0} MiB | {ratio:.2} | {goal} | {per_million} |"));
+        let ratio = x / y;
+        push(text, format_args!("| {name} | {x:.0} MiB | {y:.0} MiB | {ratio:.2} | {per_million} |"));
     }
     push(text, format_args!("\nDisk space that a server has only reserved does not count."));
 }

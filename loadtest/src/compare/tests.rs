@@ -1,5 +1,6 @@
 use super::table::markdown;
 use super::*;
+use crate::cluster::System;
 use crate::histogram::Summary;
 use crate::report::Watching;
 use crate::watch::{Scenario, Shape};
@@ -39,7 +40,6 @@ fn outcome(rounds: Vec<[Report; 2]>) -> CompareReport {
         value_bytes: 1,
         sides: [side("braid"), side("etcd")],
         same: false,
-        footprint_wanted: None,
         rows,
     }
 }
@@ -114,8 +114,8 @@ fn the_table_shows_both_sides_and_hides_no_failure() {
     assert_eq!(outcome.failed(), 5);
     let text = markdown(&outcome);
     for want in [
-        "| put:64 | 1.00 (1.00..1.00) | 100.0 / 100.0 | 10000 / 5000 | 2.00 (2.00..2.00) |  | 1.00 / 2.00 | 2.00 / 4.00 | 10.0 / 10.0 |",
-        "| disk at the end | 2 MiB | 2 MiB | 1.00 |  | – |",
+        "| put:64 | 1.00 (1.00..1.00) | 100.0 / 100.0 | 10000 / 5000 | 2.00 (2.00..2.00) | 1.00 / 2.00 | 2.00 / 4.00 | 10.0 / 10.0 |",
+        "| disk at the end | 2 MiB | 2 MiB | 1.00 | – |",
         "put:64 on etcd: 3 operations failed: Unavailable: gone",
         "put:64 on etcd: 2 clients never got an answer",
     ] {
@@ -132,22 +132,14 @@ fn rows_at_a_rate_are_compared_by_latency() {
 }
 
 #[test]
-fn missed_goals_are_marked_and_named() {
-    let mut outcome = outcome(vec![[report(10_000.0, 1_000.0), report(5_000.0, 1_000.0)]]);
-    assert!(!markdown(&outcome).contains("missed"), "there is no goal");
-    outcome.rows[0].wanted = Some(3.0);
-    outcome.footprint_wanted = Some(0.5);
+fn a_footprint_is_the_first_sides_over_the_seconds() {
+    let mut outcome = outcome(Vec::new());
     outcome.sides[0].end.written_bytes /= 3;
     let text = markdown(&outcome);
-    for want in [
-        "| 2.00 (2.00..2.00) | 3 **missed** |",
-        "| memory at the end | 1 MiB | 1 MiB | 1.00 | 0.5 **missed** | – |",
-        "| disk at the end | 1 MiB | 2 MiB | 0.33 | 0.5 | – |",
-        "Goals missed: put:64, memory after loading, memory at the end, disk after loading.",
-    ] {
+    for want in ["| memory at the end | 1 MiB | 1 MiB | 1.00 | – |", "| disk at the end | 1 MiB | 2 MiB | 0.33 | – |"]
+    {
         assert!(text.contains(want), "{want:?} is missing in\n{text}");
     }
-    assert!(chart::of(&outcome).contains("missed"));
 }
 
 #[test]
@@ -185,11 +177,11 @@ fn footprints_are_told_for_each_million_of_keys() {
     outcome.keys = 500_000;
     outcome.sides[0].restarted = Some(outcome.sides[0].end);
     let text = markdown(&outcome);
-    assert!(text.contains("| memory after loading | 1 MiB | 1 MiB | 1.00 |  | 2 / 2 MiB |"), "{text}");
+    assert!(text.contains("| memory after loading | 1 MiB | 1 MiB | 1.00 | 2 / 2 MiB |"), "{text}");
     assert!(!text.contains("after restarts"), "only one side was restarted:\n{text}");
     outcome.keys = 1_000;
     let text = markdown(&outcome);
-    assert!(text.contains("| memory after loading | 1 MiB | 1 MiB | 1.00 |  | – |"), "{text}");
+    assert!(text.contains("| memory after loading | 1 MiB | 1 MiB | 1.00 | – |"), "{text}");
 }
 
 #[test]
