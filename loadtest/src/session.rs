@@ -12,6 +12,7 @@ use std::time::Duration;
 use braid_proto::etcd::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
 };
+use braid_world::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
@@ -33,8 +34,7 @@ impl Default for Policy {
     }
 }
 
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::from_millis(10, 500);
 
 /// Connections that sessions share.
 #[derive(Debug, Clone)]
@@ -77,7 +77,7 @@ impl Session {
     /// Retries the call until it succeeds.
     pub async fn call<C: Idempotent>(&mut self, request: C) -> anyhow::Result<C::Reply> {
         let deadline = Instant::now() + self.pool.policy.total;
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF;
         loop {
             let status = match timeout(self.pool.policy.attempt, request.clone().send(&mut self.kv)).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
@@ -86,9 +86,9 @@ impl Session {
             };
             let what = || format!("{} failed: {} ({:?})", request.describe(), status.message(), status.code());
             anyhow::ensure!(is_transient(&status), "{}", what());
+            let pause = backoff.advance();
             anyhow::ensure!(Instant::now() + pause < deadline, "{}, for {:?}", what(), self.pool.policy.total);
             sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
             self.advance();
             self.retries += 1;
         }

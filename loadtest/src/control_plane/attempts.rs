@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use braid_world::backoff::Backoff;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 /// Longest time for one attempt.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// As long as a kubelet waits before it renews its lease again.
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// At most as long as a kubelet waits before it renews its lease again.
+const BACKOFF: Backoff = Backoff::from_millis(10, 200);
 
 /// The attempts of one call.
 #[derive(Debug)]
@@ -18,13 +18,13 @@ pub struct Attempts {
     first: usize,
     endpoints: usize,
     failed: usize,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl Attempts {
     /// Begins at one of so many endpoints.
     pub fn new(first: usize, endpoints: usize) -> Self {
-        Self { first, endpoints, failed: 0, pause: PAUSE_MIN }
+        Self { first, endpoints, failed: 0, backoff: BACKOFF }
     }
 
     /// The endpoint to use.
@@ -36,8 +36,7 @@ impl Attempts {
     pub async fn on_failure(&mut self) {
         self.failed += 1;
         if self.failed >= self.endpoints {
-            sleep(self.pause).await;
-            self.pause = (self.pause * 2).min(PAUSE_MAX);
+            sleep(self.backoff.advance()).await;
         }
     }
 

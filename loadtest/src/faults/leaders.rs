@@ -1,11 +1,10 @@
 //! Finds the leaders of a cluster that was started here, and moves them, so that a fault hits a process that has work.
 
-use std::time::Duration;
-
 use anyhow::{Context, bail, ensure};
 use braid_proto::key::{strip_user, user_key};
 use braid_proto::pb::region_plan_request::Plan;
 use braid_proto::pb::{MovePeer, Region};
+use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
@@ -14,8 +13,8 @@ use crate::admin::{Admin, PATIENCE};
 use crate::cluster::{Cluster, Role, System};
 use crate::metrics::Page;
 
-/// The pause between two attempts doubles, from the first of these to the second.
-const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// Between two attempts.
+const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// The member that leads placement, or etcd.
 pub async fn of_cluster(cluster: &Cluster) -> anyhow::Result<usize> {
@@ -95,12 +94,11 @@ async fn regions(admin: &mut Admin) -> anyhow::Result<Vec<(Region, u64)>> {
 }
 
 async fn retry<T>(mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let (deadline, [mut pause, longest]) = (Instant::now() + READY, PAUSES);
+    let (deadline, mut backoff) = (Instant::now() + READY, BACKOFF);
     loop {
         match attempt().await {
-            Err(_) if Instant::now() < deadline => sleep(pause).await,
+            Err(_) if Instant::now() < deadline => sleep(backoff.advance()).await,
             ended => return ended,
         }
-        pause = longest.min(pause * 2);
     }
 }

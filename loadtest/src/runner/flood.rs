@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use braid_world::backoff::Backoff;
+
 use super::light::Line;
 use super::light::http2::{self, Ended};
 use crate::client::Address;
@@ -63,8 +65,8 @@ pub enum Pace {
 /// Sending and receiving in batches makes a request cheap. It is also the resolution of latencies.
 const TICK: Duration = Duration::from_millis(1);
 
-/// The pause before a connection is opened again doubles, from the first of these to the second.
-const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
+/// Before a connection is opened again.
+const BACKOFF: Backoff = Backoff::from_millis(10, 1_000);
 
 impl Flood {
     /// Runs it on this thread. No further request is due once `stop` is set.
@@ -131,7 +133,7 @@ struct Link {
     /// The deadline and the stream of each request that was sent on it, in order. Many have ended already.
     deadlines: VecDeque<(Duration, u32)>,
     reopen_at: Duration,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl<'a> Run<'a> {
@@ -139,7 +141,7 @@ impl<'a> Run<'a> {
         anyhow::ensure!(!flood.endpoints.is_empty() && flood.connections > 0, "a flood needs a connection");
         flood.request.check_keys(&flood.keys)?;
         let link =
-            |line| Link { line: Some(line), deadlines: VecDeque::new(), reopen_at: Duration::ZERO, pause: PAUSES[0] };
+            |line| Link { line: Some(line), deadlines: VecDeque::new(), reopen_at: Duration::ZERO, backoff: BACKOFF };
         Ok(Self {
             flood,
             links: (0..flood.connections).map(|number| flood.connect(number).map(link)).collect::<Result<_, _>>()?,
@@ -158,7 +160,7 @@ impl<'a> Run<'a> {
                 let has_more = line.receive(&mut ended);
                 let now = self.start.elapsed();
                 for call in ended.drain(..) {
-                    link.pause = PAUSES[0];
+                    link.backoff = BACKOFF;
                     self.tally.end(now, outcome(self.flood, &call, now));
                 }
                 match has_more {
@@ -256,8 +258,7 @@ impl Link {
         let calls = self.line.take().map_or(0, |line| line.http.calls());
         tally.lose(now, calls as u64, format!("{error:#}"));
         self.deadlines.clear();
-        self.reopen_at = now + self.pause;
-        self.pause = PAUSES[1].min(self.pause * 2);
+        self.reopen_at = now + self.backoff.advance();
     }
 }
 

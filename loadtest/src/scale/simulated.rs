@@ -13,6 +13,7 @@ use braid_proto::pb::{
     Peer, PlacementHeader, Region, RegionEpoch, RegionReport, RegisterStoreRequest, StoreHeartbeatRequest, StoreState,
     StoreStats,
 };
+use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -32,8 +33,8 @@ const REGION_BYTES: u64 = 200 << 20;
 /// Between two heartbeats, and how long each may take: as in a real store.
 const INTERVAL: Duration = Duration::from_secs(1);
 const ATTEMPT: Duration = Duration::from_secs(3);
-/// The first pause before another member is asked. It doubles up to [`INTERVAL`].
-const PAUSE: Duration = Duration::from_millis(50);
+/// Before another member is asked.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), INTERVAL);
 
 /// Stores that send heartbeats until this is dropped.
 #[derive(Debug)]
@@ -94,7 +95,7 @@ struct Store {
     members: Vec<PlacementClient<Channel>>,
     /// Position of the member that is asked next.
     leader: usize,
-    pause: Duration,
+    backoff: Backoff,
     /// The next heartbeat, without regions.
     beat: StoreHeartbeatRequest,
 }
@@ -105,7 +106,7 @@ impl Store {
         port.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         let members = members.iter().map(|member| PlacementClient::new(member.channel_lazy())).collect();
         let beat = StoreHeartbeatRequest { incarnation: 1, life: 1, full: true, ..StoreHeartbeatRequest::default() };
-        Ok(Self { port, members, leader, pause: PAUSE, beat })
+        Ok(Self { port, members, leader, backoff: BACKOFF, beat })
     }
 
     /// The first answer offers an id, and the second request binds it.
@@ -167,12 +168,11 @@ impl Store {
     /// Returns whether the leader has answered. If not, turns to the next member after a pause.
     async fn follow(&mut self, header: Option<&PlacementHeader>) -> bool {
         if let Some(header) = header.filter(|header| !header.refused) {
-            (self.beat.cluster_id, self.pause) = (header.cluster_id, PAUSE);
+            (self.beat.cluster_id, self.backoff) = (header.cluster_id, BACKOFF);
             return true;
         }
         self.leader = (self.leader + 1) % self.members.len();
-        sleep(self.pause).await;
-        self.pause = INTERVAL.min(self.pause * 2);
+        sleep(self.backoff.advance()).await;
         false
     }
 }
