@@ -1,7 +1,7 @@
 //! A model of etcd's KV service: the right answer to every request, one after the other, in memory.
 //!
-//! It exists for comparison, so it is simple where a server must be fast: every key has its whole history in a list, a range looks at every
-//! key, and all checks of a transaction come first, so a refused one has changed nothing. It shares no code with any server.
+//! It exists for comparison, so it is simple where a server must be fast: every key has its whole history in a list, a range fetches all
+//! its keys, and all checks of a transaction come first, so a refused one has changed nothing. It shares no code with any server.
 //!
 //! - `check`: what is refused before anything is read; `refusal`: the error texts.
 //! - `range`, `txn`: the two requests with rules of their own.
@@ -11,6 +11,7 @@
 //! `create_revision` count within a life. Revisions below the compacted one cannot be read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::str::FromStr;
 
 use braid_proto::etcd::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
@@ -64,6 +65,8 @@ pub struct Model {
     leases: BTreeSet<i64>,
     /// Oldest change first. Keys are never removed from the map.
     histories: BTreeMap<Bytes, Vec<Change>>,
+    /// Every change, oldest first: its revision, its key, and its position in that key's history.
+    log: Vec<(i64, Bytes, usize)>,
 }
 
 /// One change of a key.
@@ -88,12 +91,23 @@ impl Model {
     /// A store without keys at `revision`. What it held before is unknown: reads at revisions between `compacted` and `revision` see an
     /// empty store.
     pub fn starting_at(dialect: Dialect, revision: i64, compacted: i64) -> Self {
-        Self { dialect, revision, compacted, leases: BTreeSet::new(), histories: BTreeMap::new() }
+        Self { dialect, revision, compacted, leases: BTreeSet::new(), histories: BTreeMap::new(), log: Vec::new() }
     }
 
     /// Adds a lease, so that keys can be attached to it.
     pub fn grant(&mut self, lease: i64) {
         self.leases.insert(lease);
+    }
+
+    /// Removes a lease. The caller deletes its keys.
+    pub fn revoke(&mut self, lease: i64) {
+        self.leases.remove(&lease);
+    }
+
+    /// Goes on to a revision without changing a key, as a region does while other regions take revisions.
+    pub fn advance_to(&mut self, revision: i64) {
+        assert!(revision >= self.revision, "{revision} is below {}", self.revision);
+        self.revision = revision;
     }
 
     /// Revision of the newest change.
@@ -117,16 +131,19 @@ impl Model {
         self.get_at(key, self.revision)
     }
 
-    /// The events of a revision that a watch on all keys receives, in key order.
+    /// The events of a revision, in the order of its operations.
     pub fn events(&self, revision: i64) -> Vec<Event> {
-        let changed = self.histories.iter().filter_map(|(key, history)| {
-            let after = &history.iter().find(|change| change.revision == revision)?.key_value;
+        let first = self.log.partition_point(|(made, ..)| *made < revision);
+        let changes = self.log[first..].iter().take_while(|(made, ..)| *made == revision);
+        let events = changes.map(|(_, key, position)| {
+            let history = &self.histories[key];
+            let after = history[*position].key_value.clone();
             let kind = if after.is_some() { EventType::Put } else { EventType::Delete };
             let gone = KeyValue { key: key.clone(), mod_revision: revision, ..KeyValue::default() };
-            let prev_kv = self.get_at(key, revision - 1);
-            Some(Event { r#type: kind.into(), kv: Some(after.clone().unwrap_or(gone)), prev_kv })
+            let prev_kv = history[..*position].last().and_then(|before| before.key_value.clone());
+            Event { r#type: kind.into(), kv: Some(after.unwrap_or(gone)), prev_kv }
         });
-        changed.collect()
+        events.collect()
     }
 
     /// Answers a request.
@@ -135,25 +152,30 @@ impl Model {
     /// etcd's error. Nothing has changed then.
     pub fn answer(&mut self, request: &Request) -> Result<Reply, Refusal> {
         match request {
-            Request::Range(request) => {
-                check::range(request)?;
-                self.range(request, self.revision).map(Reply::Range)
-            }
-            Request::Put(request) => {
-                check::put(request)?;
-                self.put_alone(request)
-            }
+            Request::Range(request) => check::range(request)?,
+            Request::Put(request) => check::put(request)?,
+            Request::DeleteRange(request) => check::delete_range(request)?,
+            Request::Txn(request) => check::txn(request)?,
+            Request::Compact(_) => {}
+        }
+        self.execute(request)
+    }
+
+    /// Answers a request without checking its form, as a region does: a transaction may be of any size, and change a key twice.
+    ///
+    /// # Errors
+    /// etcd's error. Nothing has changed then.
+    pub fn execute(&mut self, request: &Request) -> Result<Reply, Refusal> {
+        match request {
+            Request::Range(request) => self.range(request, self.revision).map(Reply::Range),
+            Request::Put(request) => self.put_alone(request),
             Request::DeleteRange(request) => {
-                check::delete_range(request)?;
                 let mut write = Write::new(self);
                 let reply = write.delete_range(request);
                 write.end();
                 Ok(reply)
             }
-            Request::Txn(request) => {
-                check::txn(request)?;
-                self.txn(request).map(Reply::Txn)
-            }
+            Request::Txn(request) => self.txn(request).map(Reply::Txn),
             Request::Compact(request) => self.compact(request),
         }
     }
@@ -194,15 +216,20 @@ impl Model {
     }
 
     fn get_at(&self, key: &[u8], revision: i64) -> Option<KeyValue> {
-        let history = self.histories.get(key)?;
-        history.iter().rfind(|change| change.revision <= revision)?.key_value.clone()
+        record_at(self.histories.get(key)?, revision)
     }
 
     /// Everything in `(key, range_end)` at a revision, in key order.
     fn all_at(&self, key: &[u8], range_end: &[u8], revision: i64) -> Vec<KeyValue> {
-        let keys = self.histories.keys().filter(|candidate| covers(key, range_end, candidate));
-        keys.filter_map(|key| self.get_at(key, revision)).collect()
+        let onwards = self.histories.range::<[u8], _>((Bound::Included(key), Bound::Unbounded));
+        let inside = onwards.take_while(|(candidate, _)| covers(key, range_end, candidate));
+        inside.filter_map(|(_, history)| record_at(history, revision)).collect()
     }
+}
+
+/// What a key with this history was at a revision.
+fn record_at(history: &[Change], revision: i64) -> Option<KeyValue> {
+    history.iter().rfind(|change| change.revision <= revision)?.key_value.clone()
 }
 
 /// A change in progress. Its operations see each other's effects, and share one revision if any of them changes a key.
@@ -268,7 +295,9 @@ impl<'a> Write<'a> {
 
     fn change(&mut self, key: &Bytes, key_value: Option<KeyValue>) {
         let change = Change { revision: self.next(), key_value };
-        self.model.histories.entry(key.clone()).or_default().push(change);
+        let history = self.model.histories.entry(key.clone()).or_default();
+        self.model.log.push((change.revision, key.clone(), history.len()));
+        history.push(change);
         self.changed = true;
     }
 

@@ -450,3 +450,25 @@ fn an_older_view_answers_as_the_store_did_then() {
     assert_eq!(then.get(get("a", "")).shown(0), key_value("a", "1", 2, 2, 1));
     assert_eq!(then.get(get("a", "")).revision, 2);
 }
+
+#[test]
+fn a_put_keeps_nothing_of_a_key_that_its_transaction_has_deleted() {
+    let mut store = Store::new();
+    store.put("a", "1");
+    let keep = RequestOp { request: Some(Op::RequestPut(PutRequest { ignore_value: true, ..put("a", "") })) };
+    assert_eq!(store.try_txn(then(vec![delete_op("a", "\0"), keep])), Err(KEY_NOT_FOUND));
+    assert_eq!(store.0.get(b"a"), Some(key_value("a", "1", 2, 2, 1)));
+}
+
+#[test]
+fn events_follow_the_operations_also_if_a_key_changes_twice() {
+    let mut model = Model::new(Dialect::Etcd);
+    model.advance_to(9);
+    let twice = Request::Txn(then(vec![put_op("b", "1"), put_op("a", "1"), put_op("b", "2")]));
+    assert_eq!(model.answer(&twice), Err(DUPLICATE_KEY));
+    model.execute(&twice).unwrap();
+    let events: Vec<_> = model.events(10).into_iter().map(|event| (event.prev_kv, event.kv.unwrap())).collect();
+    let (a, b) = (key_value("a", "1", 10, 10, 1), key_value("b", "1", 10, 10, 1));
+    assert_eq!(events, [(None, b.clone()), (None, a), (Some(b), key_value("b", "2", 10, 10, 2))]);
+    assert!(model.events(9).is_empty());
+}

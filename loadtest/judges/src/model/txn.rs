@@ -4,7 +4,6 @@
 //! 2. The operations of the branches that will run are checked on that state, in their order. An old etcd checks all puts first, then all
 //!    ranges.
 //! 3. The operations run in the order in which they are listed, and see each other's effects.
-//! 3. They run in the order they are listed and see each other's effects.
 
 use std::cmp::Ordering;
 
@@ -13,8 +12,9 @@ use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 use braid_proto::etcd::mvccpb::KeyValue;
 
-use super::refusal::{COMPACTED, FUTURE};
+use super::refusal::{COMPACTED, FUTURE, KEY_NOT_FOUND};
 use super::{Dialect, Model, Refusal, Reply, TxnReply, Write};
+use crate::ranges::covers;
 
 /// A transaction whose comparisons are decided.
 struct Decided<'a> {
@@ -35,6 +35,7 @@ impl Model {
             self.check(&decided, |op| matches!(op, Op::RequestPut(_)))?;
         }
         self.check(&decided, |_| true)?;
+        check_kept_after_delete(&decided, &mut Vec::new())?;
         let mut write = Write::new(self);
         let replies = write.run(&decided);
         Ok(TxnReply { revision: write.end(), succeeded: decided.succeeded, replies })
@@ -111,6 +112,32 @@ impl Write<'_> {
         }
         replies
     }
+}
+
+/// A put cannot keep the value or lease of a key that an `earlier` operation of its transaction has deleted.
+fn check_kept_after_delete<'a>(decided: &Decided<'a>, earlier: &mut Vec<&'a Op>) -> Result<(), Refusal> {
+    for step in &decided.ops {
+        match *step {
+            Step::Nested(ref nested) => check_kept_after_delete(nested, earlier)?,
+            Step::Plain(Op::RequestPut(put))
+                if (put.ignore_value || put.ignore_lease) && deletes(earlier, &put.key) =>
+            {
+                return Err(KEY_NOT_FOUND);
+            }
+            Step::Plain(op) => earlier.push(op),
+        }
+    }
+    Ok(())
+}
+
+/// Whether the last of `ops` that changes `key` is a delete.
+fn deletes(ops: &[&Op], key: &[u8]) -> bool {
+    let last = ops.iter().rev().find_map(|op| match op {
+        Op::RequestPut(put) if put.key[..] == *key => Some(false),
+        Op::RequestDeleteRange(delete) if covers(&delete.key, &delete.range_end, key) => Some(true),
+        _ => None,
+    });
+    last.unwrap_or(false)
 }
 
 fn holds_for(compare: &Compare, key_value: &KeyValue) -> bool {

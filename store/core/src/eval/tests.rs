@@ -1,11 +1,11 @@
-//! Tables of requests and their results ([`script`] explains the notation), and random programs that are compared with a naive model of
+//! Tables of requests and their results ([`script`] explains the notation), and random programs that are compared with the model of
 //! etcd ([`random`]).
 
 mod compares;
 mod costs;
 mod deletes;
+pub(crate) mod etcd;
 mod in_flight;
-mod naive;
 mod puts;
 mod random;
 mod ranges;

@@ -1,8 +1,10 @@
 //! Random programs, evaluated with an overlay while numbers arrive and writes are applied and pruned late, in any legal order. The result
-//! of each request is compared with that of a naive etcd, which runs it when its number is assigned.
+//! of each request is compared with that of the model of etcd, which runs it when its number is assigned.
 
 use std::collections::VecDeque;
 
+use braid_judges::Answer;
+use braid_judges::model::{Dialect, Model as Etcd};
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{
@@ -12,7 +14,7 @@ use braid_proto::pb::{Change, EtcdError, region_response};
 use braid_scripts::dice::Dice;
 use bytes::Bytes;
 
-use super::naive::{Failure, Naive};
+use super::etcd::{self, Expected};
 use crate::eval::{Context, Evaluated, Leases, Request, WaitFor, evaluate, fill, fill_changes};
 use crate::overlay::Overlay;
 use crate::view::View;
@@ -25,7 +27,6 @@ struct Waiting {
     /// 0 if it changes nothing.
     seq: u64,
     rests_on: Option<u64>,
-    compacted: i64,
 }
 
 /// A number or bound that the sequencer has sent, and that has not arrived.
@@ -33,8 +34,7 @@ struct Posted {
     item: Waiting,
     before: i64,
     own: i64,
-    /// The result in the naive etcd.
-    expected: Result<(region_response::Result, Vec<Change>), Failure>,
+    expected: Expected,
 }
 
 enum Outcome {
@@ -43,10 +43,10 @@ enum Outcome {
     Write(Vec<Change>, region_response::Result),
 }
 
-/// A region's leader and its sequencer, and the naive etcd to compare with.
+/// A region's leader and its sequencer, and etcd to compare with.
 struct World {
     random: Dice,
-    naive: Naive,
+    etcd: Etcd,
     base: Model,
     overlay: Overlay,
     /// The newest revision that the sequencer has assigned.
@@ -69,7 +69,7 @@ impl World {
     fn new(seed: u64) -> Self {
         Self {
             random: Dice::new(seed),
-            naive: Naive::default(),
+            etcd: Etcd::new(Dialect::Etcd),
             base: Model::default(),
             overlay: Overlay::default(),
             counter: 1,
@@ -97,7 +97,7 @@ impl World {
             let context = Context {
                 heard: self.heard,
                 heard_is_fresh,
-                compacted: self.naive.compacted,
+                compacted: self.compacted(),
                 leases: Leases { attached: None, missing: &missing },
                 ..Context::default()
             };
@@ -151,9 +151,8 @@ impl World {
             seq = self.seq;
             self.overlay.push(seq, self.heard, changes);
         }
-        let compacted = self.naive.compacted;
         let at_once = fresh || matches!(outcome, Outcome::Fail(_));
-        self.waiting.push_back(Waiting { request, outcome, seq, rests_on, compacted });
+        self.waiting.push_back(Waiting { request, outcome, seq, rests_on });
         while at_once && !self.waiting.is_empty() {
             // A revision that is in the future now may not be so later.
             self.give_in_place();
@@ -179,14 +178,13 @@ impl World {
     fn give_in_place(&mut self) {
         let Some(item) = self.waiting.pop_front() else { return };
         let (before, own) = (self.counter, self.counter + 1);
-        let compacted = std::mem::replace(&mut self.naive.compacted, item.compacted);
-        let expected = self.naive.run(&item.request, before, own);
-        self.naive.compacted = compacted;
+        self.etcd.advance_to(before);
+        let expected = etcd::run(&mut self.etcd, &item.request);
         self.counter += i64::from(item.seq > 0);
         self.posted.push_back(Posted { item, before, own, expected });
     }
 
-    /// Delivers the oldest answer in transit. The result of its item must be the same as in the naive etcd.
+    /// Delivers the oldest answer in transit. The result of its item must be the same as in etcd.
     fn deliver_next(&mut self) {
         let Some(Posted { item, before, own, expected }) = self.posted.pop_front() else { return };
         let numbers = &self.numbers;
@@ -194,10 +192,10 @@ impl World {
         match (item.outcome, expected) {
             (Outcome::Fail(error), Err(failure)) => {
                 self.failures += 1;
-                assert_eq!(error.message, failure, "{:?}", item.request);
+                assert_eq!(error.message, failure.message, "{:?}", item.request);
             }
             (Outcome::Read(mut response), Ok((expected, changes))) => {
-                assert_eq!(changes, [], "naive etcd changes something: {:?}", item.request);
+                assert_eq!(changes, [], "etcd changes something: {:?}", item.request);
                 fill(&mut response, &lookup, None, before);
                 assert_eq!(response, expected, "{:?}", item.request);
             }
@@ -241,9 +239,21 @@ impl World {
             8 => self.number_all(),
             9 if self.random.one_in(10) && self.waiting.is_empty() && self.posted.is_empty() => {
                 let step = self.random.below(5) as i64;
-                self.naive.compacted = (self.naive.compacted + step).min(self.counter);
+                self.compact((self.compacted() + step).min(self.counter));
             }
             _ => {}
+        }
+    }
+
+    /// 0 before the first compaction.
+    fn compacted(&self) -> i64 {
+        self.etcd.compacted().max(0)
+    }
+
+    fn compact(&mut self, revision: i64) {
+        if revision > self.compacted() {
+            self.etcd.advance_to(self.counter);
+            self.etcd.answer(&braid_judges::Request::compact(revision)).expect("not in the future");
         }
     }
 
@@ -400,7 +410,9 @@ fn random_programs_end_as_in_etcd() {
         }
         world.prune();
         assert!(world.overlay.is_empty(), "seed {seed}");
-        let left: Vec<Bytes> = world.naive.live().into_values().map(|kv| kv.value).collect();
+        let everything = Answer::of(world.etcd.answer(&braid_judges::Request::everything(0)));
+        let Answer::Range(everything) = everything else { panic!("{everything:?}") };
+        let left: Vec<Bytes> = everything.kvs.into_iter().map(|kv| kv.value).collect();
         let all = braid_proto::key::KeyRange::user(b"\0", b"\0");
         let live: Vec<Bytes> =
             world.base.live_at(&all, i64::MAX).into_iter().map(|(_, record)| record.value.clone()).collect();

@@ -1,0 +1,46 @@
+//! What etcd does with a request, in a region's terms. The judges' model decides, which shares no code with the store.
+
+use braid_judges::Answer;
+use braid_judges::model::{Model, Refusal};
+use braid_proto::etcd::mvccpb::Event;
+use braid_proto::etcd::mvccpb::event::EventType;
+use braid_proto::key::user_key;
+use braid_proto::pb::{Change, region_response};
+
+use crate::eval::Request;
+
+/// The response to a request and its changes, or etcd's error.
+pub type Expected = Result<(region_response::Result, Vec<Change>), Refusal>;
+
+/// Runs `request`. If it changes anything, it takes the next revision.
+pub fn run(etcd: &mut Model, request: &Request) -> Expected {
+    let request: braid_judges::Request = match request {
+        Request::Put(put) => put.clone().into(),
+        Request::DeleteRange(delete) => delete.clone().into(),
+        Request::Txn(txn) => txn.clone().into(),
+    };
+    let own = etcd.revision() + 1;
+    let reply = etcd.execute(&request)?;
+    let response = match Answer::of(Ok(reply)) {
+        Answer::Put(put) => region_response::Result::Put(put),
+        Answer::DeleteRange(delete) => region_response::Result::DeleteRange(delete),
+        Answer::Txn(txn) => region_response::Result::Txn(txn),
+        other => unreachable!("{other:?} answers no write"),
+    };
+    Ok((response, etcd.events(own).into_iter().map(change).collect()))
+}
+
+fn change(event: Event) -> Change {
+    let delete = event.r#type() == EventType::Delete;
+    let kv = event.kv.expect("every event has a key");
+    Change {
+        key: user_key(&kv.key),
+        supersedes: event.prev_kv.map_or(0, |before| before.mod_revision),
+        delete,
+        create_revision: kv.create_revision,
+        version: kv.version,
+        lease: kv.lease,
+        value: kv.value,
+        superseded: bytes::Bytes::new(),
+    }
+}
