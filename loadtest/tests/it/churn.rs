@@ -1,33 +1,33 @@
 //! The judge of watches with its clients and writers, against a server with one bug: each bug is found, and no others are reported.
 
-mod server;
-
 use std::time::Duration;
 
 use braid_judges::Violation;
 use braid_loadtest::faults::churn::{Churn, Plan};
 use braid_loadtest::faults::weather::Weather;
-use server::Planted;
+
+use crate::memory::{Memory, WatchFault};
 
 /// How long a step may take on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Number of writes between two checks.
 const ROUND: u64 = 200;
 
-async fn start(planted: Planted) -> Churn {
+async fn start(planted: WatchFault) -> (Memory, Churn) {
+    let server = Memory::with_watch_fault(planted).await;
     let plan = Plan {
-        endpoints: vec![server::start(planted).await],
+        endpoints: vec![server.address.clone()],
         prefixes: ["a/", "b/", "c/"].map(str::to_owned).to_vec(),
         writers: 4,
         visitors: 6,
         seed: 1,
     };
-    Churn::start(plan, Weather::new(1)).await.expect("the load starts")
+    (server, Churn::start(plan, Weather::new(1)).await.expect("the load starts"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_tells_everything_is_not_blamed() {
-    let mut churn = start(Planted::Nothing).await;
+    let (_server, mut churn) = start(WatchFault::None).await;
     while churn.counts().watches < 200 || churn.counts().reports < 20 {
         churn.wrote_more(ROUND, PATIENCE).await.expect("the load goes on");
     }
@@ -40,15 +40,15 @@ async fn a_server_that_tells_everything_is_not_blamed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_planted_fault_is_found() {
     for (planted, property) in [
-        (Planted::TakesAlong, "lost event"),
-        (Planted::Repeats, "repeated event"),
-        (Planted::Tears, "torn revision"),
-        (Planted::RunsAhead, "report ahead"),
-        (Planted::Forgets, "wrong prev_kv"),
-        (Planted::Compacts, "wrong end"),
-        (Planted::Overhears, "strange event"),
+        (WatchFault::TakesAlong, "lost event"),
+        (WatchFault::Repeats, "repeated event"),
+        (WatchFault::Tears, "torn revision"),
+        (WatchFault::RunsAhead, "report ahead"),
+        (WatchFault::Forgets, "wrong prev_kv"),
+        (WatchFault::Compacts, "wrong end"),
+        (WatchFault::Overhears, "strange event"),
     ] {
-        let mut churn = start(planted).await;
+        let (_server, mut churn) = start(planted).await;
         let begin = std::time::Instant::now();
         let is_found = |violations: &[Violation]| violations.iter().any(|violation| violation.property == property);
         while !is_found(&churn.violations()) {

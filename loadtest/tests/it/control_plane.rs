@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::memory::{Fault, Faults, Memory};
+use braid_judges::Request;
 use braid_loadtest::control_plane::{self, Disturbance, Plan, Report};
 use braid_loadtest::workload::kubernetes::compactor::Compactor;
 
@@ -23,7 +24,7 @@ async fn live(txn_faults: Faults, disturbances: &[Disturbance]) -> (Memory, anyh
     };
     let (endpoints, objects) = ([server.address.clone()], plan.objects());
     control_plane::load(&endpoints, &objects).await.unwrap();
-    assert_eq!(server.state.lock().await.keys.len() as u64, objects.total());
+    assert_eq!(server.state.lock().await.keys().len() as u64, objects.total());
     server.state.lock().await.txn_faults = txn_faults;
     let report = control_plane::measure(&endpoints, &[std::process::id()], &plan, objects).await;
     (server, report)
@@ -50,7 +51,7 @@ async fn a_control_plane_lives_and_its_watches_see_everything() {
         assert!(steady.requests.get(name).is_some_and(|outcome| outcome.latency.count > 0), "no {name}");
     }
     assert!(steady.events.count > 0 && server_cpus > Some(0.0) && server_memory_bytes > Some(0));
-    assert!(server.state.lock().await.compacted > 0);
+    assert!(server.state.lock().await.model.compacted() > 0);
     let [relist, kill] = &disturbances[..] else { panic!("{disturbances:?}") };
     assert!(relist.done && relist.seen.requests["list"].latency.count == 8, "{relist:?}");
     assert!(!kill.done && kill.text.contains("members that loadtest has started"), "{kill:?}");
@@ -78,11 +79,12 @@ async fn a_cluster_can_be_compacted_although_its_current_revision_is_compacted_a
     let server = Memory::start(|_| Fault::None).await;
     let before = {
         let mut state = server.state.lock().await;
-        state.compacted = state.revision;
-        state.compacted
+        let revision = state.model.revision();
+        state.answer(Request::compact(revision)).unwrap();
+        revision
     };
     let mut kv = server.address.connect().await.unwrap();
     let mut compactor = Compactor::start(&mut kv).await.unwrap();
     assert!(compactor.compact(&mut kv).await.unwrap());
-    assert!(server.state.lock().await.compacted > before);
+    assert!(server.state.lock().await.model.compacted() > before);
 }

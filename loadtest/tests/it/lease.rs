@@ -32,8 +32,8 @@ async fn run(measure: Measure, rate: Option<f64>, fault: LeaseFault) -> anyhow::
         tokio::task::spawn_blocking(move || measure.run(&plan, ShapeChange::default(), &ProgressBar::hidden()));
     let report = report.await?;
     if report.is_ok() {
-        let state = server.state.lock().await;
-        assert!(state.keys.keys().all(|key| key.len() == b"bench/".len() + 10), "keys of leases are left");
+        let keys = server.state.lock().await.keys();
+        assert!(keys.iter().all(|kv| kv.key.len() == b"bench/".len() + 10), "keys of leases are left");
     }
     report
 }

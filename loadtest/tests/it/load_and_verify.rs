@@ -1,4 +1,4 @@
-//! Loads a data set and reads it back, with a server in memory whose data the test can change.
+//! Loads a data set and reads it back, with a server in memory.
 
 use std::time::Duration;
 
@@ -69,15 +69,8 @@ async fn a_lost_write_and_a_changed_byte_are_found() {
     assert_eq!(verified.problems, 2, "{:#?}", verified.first_problems);
     assert!(verified.first_problems[0].contains("is missing"), "{:#?}", verified.first_problems);
 
-    let server = Memory::start(|_| Fault::None).await;
+    let server = Memory::start(|put| if put == 700 { Fault::Corrupted } else { Fault::None }).await;
     load(&server, Policy::default()).await.unwrap();
-    {
-        let mut state = server.state.lock().await;
-        let kv = state.keys.values_mut().nth(700).unwrap();
-        let mut value = kv.value.to_vec();
-        *value.last_mut().unwrap() ^= 1;
-        kv.value = value.into();
-    }
     let verified = read_back(&server).await;
     assert_eq!(verified.problems, 1);
     assert!(verified.first_problems[0].contains("is wrong"), "{:#?}", verified.first_problems);

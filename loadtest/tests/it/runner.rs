@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::memory::{Fault, Faults, Memory};
+use braid_judges::{Answer, Request};
 use braid_loadtest::client::Address;
 use braid_loadtest::keys::{Distribution, KeySpace};
 use braid_loadtest::loader::Loader;
@@ -146,7 +147,8 @@ async fn a_range_that_shows_too_few_keys_is_no_success() {
     let plan = plan("range-100".parse().unwrap(), &server.address);
     Measure::Operations(plan.workload).fill(&plan).await.unwrap();
     let middle = plan.keys.key(250);
-    assert!(server.state.lock().await.keys.remove(&middle).is_some());
+    let deleted = server.state.lock().await.answer(Request::delete(middle)).unwrap();
+    assert!(matches!(deleted, Answer::DeleteRange(response) if response.deleted == 1));
     let report =
         tokio::task::spawn_blocking(move || runner::run(&plan, &ProgressBar::hidden())).await.unwrap().unwrap();
     // Some ranges contain the missing key.
@@ -193,11 +195,12 @@ async fn kubernetes_reports_its_parts() {
     }
     // Watch events are not operations.
     assert_eq!(report.latency.count, report.operations);
-    let state = server.state.lock().await;
-    assert!(state.compacted > 0);
-    let events = state.keys.keys().filter(|key| key.starts_with(b"/registry/events/"));
+    let mut state = server.state.lock().await;
+    assert!(state.model.compacted() > 0);
+    let keys = state.keys();
+    let events = keys.iter().filter(|kv| kv.key.starts_with(b"/registry/events/"));
     assert_eq!(events.count(), 0, "the events went with their leases");
-    let pods = state.keys.keys().filter(|key| key.starts_with(b"/registry/pods/"));
+    let pods = keys.iter().filter(|kv| kv.key.starts_with(b"/registry/pods/"));
     assert_eq!(pods.count(), 1_200);
 }
 
@@ -209,7 +212,7 @@ async fn a_load_puts_every_key() {
     let report = tokio::task::spawn_blocking(run).await.unwrap().unwrap();
     assert_eq!((report.operations, report.latency.count), (500, 500));
     assert!(report.to_string().starts_with("load: "), "{report}");
-    assert_eq!(server.state.lock().await.keys.len(), 500);
+    assert_eq!(server.state.lock().await.keys().len(), 500);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,15 +1,17 @@
 //! Leases that really expire, locks that wait, and possible bugs of a server with them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use braid_judges::Request as KvRequest;
 use braid_proto::etcd::etcdserverpb::lease_server::Lease as LeaseService;
+use braid_proto::etcd::etcdserverpb::request_op::Request as Op;
 use braid_proto::etcd::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse, PutRequest,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RequestOp, TxnRequest,
 };
 use braid_proto::etcd::v3lockpb::lock_server::Lock;
 use braid_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
@@ -46,19 +48,28 @@ pub enum LeaseFault {
 pub struct Lease {
     ttl: i64,
     expires: Instant,
-    /// Keys that were put with it last.
-    pub keys: BTreeSet<Bytes>,
 }
 
 impl State {
+    fn keys_of(&mut self, lease: i64) -> Vec<Bytes> {
+        self.keys().into_iter().filter(|kv| kv.lease == lease).map(|kv| kv.key).collect()
+    }
+
     fn end_lease(&mut self, id: i64) -> bool {
-        let Some(lease) = self.leases.remove(&id) else { return false };
+        if self.leases.remove(&id).is_none() {
+            return false;
+        }
+        self.model.revoke(id);
         if self.lease_fault != LeaseFault::KeysStay {
-            let together = self.revision + 1;
-            for key in lease.keys {
-                let revision = if self.lease_fault == LeaseFault::Scattered { self.revision + 1 } else { together };
-                self.delete(&key, revision);
+            let delete = |key| Op::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() });
+            let deletes: Vec<_> =
+                self.keys_of(id).into_iter().map(|key| RequestOp { request: Some(delete(key)) }).collect();
+            let together = if self.lease_fault == LeaseFault::Scattered { 1 } else { usize::MAX };
+            for success in deletes.chunks(together).map(<[RequestOp]>::to_vec) {
+                let txn = KvRequest::Txn(TxnRequest { success, ..TxnRequest::default() });
+                self.model.execute(&txn).expect("deletes are never refused");
             }
+            self.changed.send_replace(());
         }
         true
     }
@@ -77,11 +88,13 @@ impl LeaseService for Leases {
 
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
         let (mut state, ttl) = (self.state.lock().await, request.get_ref().ttl);
-        let id = state.leases.last_key_value().map_or(1, |(id, _)| id + 1);
+        state.granted += 1;
+        let id = state.granted;
         let early = if state.lease_fault == LeaseFault::Early { Duration::from_secs(1) } else { Duration::ZERO };
         let expires = Instant::now() + Duration::from_secs(ttl.cast_unsigned()) - early;
         if state.lease_fault != LeaseFault::Forgotten {
-            state.leases.insert(id, Lease { ttl, expires, keys: BTreeSet::new() });
+            state.leases.insert(id, Lease { ttl, expires });
+            state.model.grant(id);
         }
         tokio::spawn(expire(Arc::clone(&self.state), id, expires));
         Ok(Response::new(LeaseGrantResponse { header: state.header(), id, ttl, error: String::new() }))
@@ -129,13 +142,12 @@ impl LeaseService for Leases {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let (state, id) = (self.state.lock().await, request.get_ref().id);
-        let header = state.header();
+        let (mut state, id) = (self.state.lock().await, request.get_ref().id);
+        let (header, keys) = (state.header(), state.keys_of(id));
         let Some(lease) = state.leases.get(&id) else {
             return Ok(Response::new(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() }));
         };
         let ttl = lease.expires.saturating_duration_since(Instant::now()).as_secs().cast_signed();
-        let keys = lease.keys.iter().cloned().collect();
         Ok(Response::new(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.ttl, keys }))
     }
 
@@ -190,7 +202,7 @@ impl Lock for Locks {
         }
         let mut state = self.state.lock().await;
         let key: Bytes = [&name[..], format!("/{lease:x}").as_bytes()].concat().into();
-        state.put(&PutRequest { key: key.clone(), lease, ..PutRequest::default() });
+        state.answer(PutRequest { key: key.clone(), lease, ..PutRequest::default() })?;
         Ok(Response::new(LockResponse { header: state.header(), key }))
     }
 
@@ -199,8 +211,7 @@ impl Lock for Locks {
         let name = key.rsplitn(2, |&byte| byte == b'/').nth(1).unwrap_or_default();
         let free = self.free(name).await;
         let mut state = self.state.lock().await;
-        let revision = state.revision + 1;
-        state.delete(&key, revision);
+        state.answer(KvRequest::delete(key))?;
         free.add_permits(1);
         Ok(Response::new(UnlockResponse { header: state.header() }))
     }
