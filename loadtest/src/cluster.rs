@@ -22,10 +22,12 @@ use crate::relay::Relays;
 use crate::resources;
 
 mod binary;
+mod command_line;
 mod role;
 mod secure;
 
 pub use binary::{Binary, System, progress_flag};
+pub use command_line::CommandLine;
 pub use role::Role;
 
 /// How to set up a cluster, except for its location.
@@ -35,6 +37,10 @@ pub struct Setup {
     pub members: usize,
     /// In place of each `braid server`, start a proxy, a placement member and a store. Does not work with `secure`.
     pub separate_roles: bool,
+    /// With separate roles: how many proxies, placement members and stores there are, if not `members` of each.
+    pub role_counts: Option<[usize; 3]>,
+    /// With separate roles: the replicas of each region, if not one for each member up to three.
+    pub replicas: Option<usize>,
     /// `--quota-backend-bytes` of each.
     pub quota_bytes: u64,
     /// Further flags of each.
@@ -47,6 +53,8 @@ pub struct Setup {
     pub env: Vec<(String, String)>,
     /// `braid store` processes in addition to the members.
     pub stores: usize,
+    /// Further flags of these extra stores.
+    pub store_flags: Vec<String>,
     /// Processes connect to the members through relays, so that traffic between members can be blocked. The cluster must then be started
     /// inside a runtime.
     pub relays: bool,
@@ -60,6 +68,8 @@ pub struct Setup {
     pub peer_ports: Option<Vec<u16>>,
     /// The folder of the control group that each member starts in, if any.
     pub groups: Vec<PathBuf>,
+    /// The output of each process goes to `<name>.log` in this folder, instead of its own.
+    pub logs: Option<PathBuf>,
 }
 
 impl Default for Setup {
@@ -68,18 +78,22 @@ impl Default for Setup {
         Self {
             members: 3,
             separate_roles: false,
+            role_counts: None,
+            replicas: None,
             quota_bytes: 8 << 30,
             flags: Vec::new(),
             proxy_flags: Vec::new(),
             placement_flags: Vec::new(),
             env: Vec::new(),
             stores: 0,
+            store_flags: Vec::new(),
             relays: false,
             secure: false,
             users: 0,
             disks: None,
             peer_ports: None,
             groups: Vec::new(),
+            logs: None,
         }
     }
 }
@@ -89,7 +103,30 @@ impl Setup {
     fn roles(&self) -> Vec<(Role, String)> {
         let roles: &[Role] =
             if self.separate_roles { &[Role::Proxy, Role::Placement, Role::Store] } else { &[Role::Server] };
-        roles.iter().flat_map(|role| (1..=self.members).map(|number| (*role, role.name(number)))).collect()
+        let counts = roles.iter().zip(self.role_counts.unwrap_or([self.members; 3]));
+        counts.flat_map(|(role, count)| (1..=count).map(move |number| (*role, role.name(number)))).collect()
+    }
+
+    /// The flags of a member besides its [`CommandLine`]. `cluster` and `token` are those of a new cluster.
+    fn flags_of(&self, role: Role, cluster: &str, token: &str) -> Vec<String> {
+        let mut flags = Vec::new();
+        if role.includes(Role::Placement) {
+            let new =
+                ["--initial-cluster", cluster, "--initial-cluster-token", token, "--initial-cluster-state", "new"];
+            flags.extend(new.map(str::to_owned));
+        }
+        if role == Role::Placement {
+            flags.extend(["--replicas".to_owned(), self.replicas.unwrap_or(self.members.min(3)).to_string()]);
+        }
+        flags.extend(self.proxy_flags.iter().filter(|_| role.includes(Role::Proxy)).cloned());
+        flags.extend(self.placement_flags.iter().filter(|_| role.includes(Role::Placement)).cloned());
+        flags.extend(self.flags.iter().cloned());
+        flags
+    }
+
+    /// The file for the output of a process of the cluster in `folder`.
+    fn log(&self, folder: &Path, name: &str) -> PathBuf {
+        self.logs.as_ref().map_or_else(|| folder.join(name).join("log"), |logs| logs.join(format!("{name}.log")))
     }
 }
 
@@ -118,9 +155,10 @@ pub struct Cluster {
     /// The URL at which other processes reach each member of placement, or of etcd.
     pub peers: Vec<String>,
     /// Extra stores, which clients do not connect to.
-    pub stores: Vec<Process>,
+    pub stores: Vec<Member>,
     /// Relays between the members, if requested.
     pub relays: Option<Relays>,
+    setup: Box<Setup>,
     /// Users that still have to be created, besides the one that loadtest uses; none if clients need not log in.
     lacks_users: Option<usize>,
     /// The disk of each member with data, by its number, if requested. They are dropped after the processes that use them.
@@ -162,25 +200,26 @@ impl Cluster {
                 }
                 _ => home.join("data"),
             };
-            let (listen, peer) = (url(listening[number]), &url(dialled[number]));
+            let (listen, peer) = (url(listening[number]), url(dialled[number]));
             let client = if role.includes(Role::Proxy) { url(clients[number]) } else { listen.clone() };
-            let flags = Flags {
+            let line = CommandLine {
                 role,
                 name: &name,
+                data_dir: &data_dir,
                 client: &client,
                 listen: &listen,
-                peer,
-                cluster: &cluster,
+                advertised: Some(&peer),
                 placement: &peers,
-                token: &token,
+                quota_bytes: Some(setup.quota_bytes),
             };
+            let flags = setup.flags_of(role, &cluster, &token);
             let spec = Spec {
                 name: format!("{} {name}", binary.system),
                 program: binary.path.clone(),
-                args: [flags.args(binary.system, &data_dir, setup), secure.clone().unwrap_or_default()].concat(),
+                args: [line.args(binary.system), flags, secure.clone().unwrap_or_default()].concat(),
                 env: setup.env.clone(),
                 env_hidden_prefixes: vec!["ETCD_".into(), "BRAID_".into()],
-                log: home.join("log"),
+                log: setup.log(folder, &name),
             };
             let process = Process::start(match setup.groups.get(number) {
                 Some(group) => spec.in_group(group),
@@ -192,10 +231,11 @@ impl Cluster {
             };
             members.push(Member { name, role, client, data_dir, process });
         }
-        let stores = (0..setup.stores).map(|index| start_store(binary, store_name(&members, index), &peers, folder));
+        let stores =
+            (0..setup.stores).map(|index| start_store(binary, setup, store_name(&members, index), &peers, folder));
         let stores = stores.collect::<anyhow::Result<Vec<_>>>()?;
         if let Some(relays) = &relays {
-            let processes = members.iter().map(|member| &member.process).chain(&stores);
+            let processes = members.iter().chain(&stores).map(|member| &member.process);
             relays.know(processes.map(Process::present_pid).collect());
         }
         Ok(Self {
@@ -205,6 +245,7 @@ impl Cluster {
             stores,
             relays,
             disks,
+            setup: Box::new(setup.clone()),
             lacks_users: setup.secure.then_some(setup.users),
         })
     }
@@ -228,7 +269,7 @@ impl Cluster {
     /// Starts one more extra store. `folder` is the cluster's. Returns the store's name.
     pub fn add_store(&mut self, binary: &Binary, folder: &Path) -> anyhow::Result<String> {
         let name = store_name(&self.members, self.stores.len());
-        self.stores.push(start_store(binary, name.clone(), &self.peers, folder)?);
+        self.stores.push(start_store(binary, &self.setup, name.clone(), &self.peers, folder)?);
         Ok(name)
     }
 
@@ -246,7 +287,7 @@ impl Cluster {
     pub fn process_name(&self, number: usize) -> String {
         match self.members.get(number) {
             Some(member) => member.name.clone(),
-            None => store_name(&self.members, number - self.members.len()),
+            None => self.stores[number - self.members.len()].name.clone(),
         }
     }
 
@@ -318,82 +359,41 @@ impl Member {
 }
 
 /// Starts an extra store. `peers` are the addresses of the members' cluster ports.
-fn start_store(binary: &Binary, name: String, peers: &[String], folder: &Path) -> anyhow::Result<Process> {
+fn start_store(
+    binary: &Binary,
+    setup: &Setup,
+    name: String,
+    peers: &[String],
+    folder: &Path,
+) -> anyhow::Result<Member> {
     ensure!(binary.system == System::Braid, "only braid has extra stores");
     let home = folder.join(&name);
     fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
-    let (data_dir, url) = (home.join("data").display().to_string(), url(free_port()?));
-    let flags = [
-        ("--name", &name),
-        ("--data-dir", &data_dir),
-        ("--placement-endpoints", &peers.join(",")),
-        ("--listen-peer-urls", &url),
-    ];
-    let flags = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value.clone()]);
-    Process::start(Spec {
+    let (role, data_dir, listen) = (Role::Store, home.join("data"), url(free_port()?));
+    let line = CommandLine {
+        role,
+        name: &name,
+        data_dir: &data_dir,
+        client: &listen,
+        listen: &listen,
+        advertised: None,
+        placement: peers,
+        quota_bytes: None,
+    };
+    let process = Process::start(Spec {
         name: format!("braid {name}"),
         program: binary.path.clone(),
-        args: std::iter::once("store".to_owned()).chain(flags).collect(),
+        args: [line.args(binary.system), setup.store_flags.clone()].concat(),
         env: Vec::new(),
         env_hidden_prefixes: vec!["BRAID_".into()],
-        log: home.join("log"),
-    })
+        log: setup.log(folder, &name),
+    })?;
+    Ok(Member { name, role, client: listen.parse().map_err(anyhow::Error::msg)?, data_dir, process })
 }
 
 /// The name of the extra store with this index.
 fn store_name(members: &[Member], index: usize) -> String {
     Role::Store.name(members.iter().filter(|member| member.role == Role::Store).count() + index + 1)
-}
-
-/// What differs from member to member.
-struct Flags<'a> {
-    role: Role,
-    name: &'a str,
-    client: &'a str,
-    /// Its address for other processes.
-    listen: &'a str,
-    /// The address that other processes connect to.
-    peer: &'a str,
-    cluster: &'a str,
-    placement: &'a [String],
-    token: &'a str,
-}
-
-impl Flags<'_> {
-    fn args(&self, system: System, data_dir: &Path, setup: &Setup) -> Vec<String> {
-        let mut args = match system {
-            System::Braid => vec![self.role.command().to_owned()],
-            System::Etcd => Vec::new(),
-        };
-        let data_dir = data_dir.to_string_lossy();
-        let quota = setup.quota_bytes.to_string();
-        let (placement, replicas) = (self.placement.join(","), setup.members.min(3).to_string());
-        let [is_proxy, is_placement, is_store] =
-            [Role::Proxy, Role::Placement, Role::Store].map(|role| self.role.includes(role));
-        let has_data = is_placement || is_store;
-        for (applies, flag, value) in [
-            (true, "--name", self.name),
-            (has_data, "--data-dir", &data_dir),
-            (is_proxy, "--listen-client-urls", self.client),
-            (is_proxy, "--advertise-client-urls", self.client),
-            (has_data, "--listen-peer-urls", self.listen),
-            (has_data, "--initial-advertise-peer-urls", self.peer),
-            (is_placement, "--initial-cluster", self.cluster),
-            (is_placement, "--initial-cluster-token", self.token),
-            (is_placement, "--initial-cluster-state", "new"),
-            (!is_placement, "--placement-endpoints", &placement),
-            (self.role == Role::Placement, "--replicas", &replicas),
-            (is_store, "--quota-backend-bytes", &quota),
-        ] {
-            if applies {
-                args.extend([flag.to_owned(), value.to_owned()]);
-            }
-        }
-        args.extend(setup.proxy_flags.iter().filter(|_| is_proxy).cloned());
-        args.extend(setup.placement_flags.iter().filter(|_| is_placement).cloned());
-        args.extend(setup.flags.iter().cloned());
-        args
-    }
 }
 
 fn url(port: u16) -> String {

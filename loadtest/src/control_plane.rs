@@ -177,7 +177,7 @@ async fn run_braid(binary: &Binary, words: &[&str], folder: &Path, endpoints: &[
 /// Servers that have exited, or have logged a broken invariant.
 fn troubles(cluster: &mut Cluster) -> anyhow::Result<Vec<String>> {
     let mut troubles = Vec::new();
-    for process in cluster.members.iter_mut().map(|member| &mut member.process).chain(&mut cluster.stores) {
+    for process in cluster.members.iter_mut().chain(&mut cluster.stores).map(|member| &mut member.process) {
         troubles.extend(logs::of_process(process)?.into_iter().map(|violation| violation.text));
         if let Some(status) = process.ended()? {
             troubles.push(format!("{} has exited ({status}); {}", process.spec().name, process.log_tail(10)));

@@ -8,6 +8,7 @@ use std::process::{Command, ExitStatus, Output};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use braid_loadtest::cluster::{CommandLine, Role, System};
 use braid_loadtest::process::{Process, Spec, free_port};
 use braid_world::invariant;
 use parking_lot::{Condvar, Mutex};
@@ -143,7 +144,7 @@ pub fn must_run(process: &mut Process) {
 
 /// Bytes that each store of a test may hold. Placement counts with them, so that how full this machine's disk is decides
 /// nothing.
-const QUOTA: &str = "1073741824";
+const QUOTA: u64 = 1 << 30;
 
 /// Asks a process to stop and waits until it has.
 pub fn stop(process: &mut Process) -> ExitStatus {
@@ -175,7 +176,7 @@ impl Cluster {
         let url = free_url();
         let mut args = texts(&["dev", "--log-level", "info", "--listen-client-urls", &url, "--data-dir"]);
         args.push(cluster.path("dev"));
-        args.extend(texts(&["--quota-backend-bytes", QUOTA]));
+        args.extend(texts(&["--quota-backend-bytes", &QUOTA.to_string()]));
         args.extend(texts(flags));
         cluster.spawn("dev", args);
         cluster.endpoints.push(url);
@@ -207,15 +208,26 @@ impl Cluster {
 
     /// The same, where other flags say who the members are.
     pub fn member(&mut self, name: &str, peer: &str, flags: &[&str]) {
-        let client = free_url();
-        let mut args = texts(&["server", "--name", name]);
-        args.extend(texts(&["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]));
-        args.extend(texts(&["--listen-client-urls", &client, "--advertise-client-urls", &client]));
-        args.extend(["--data-dir".to_owned(), self.path(name)]);
-        args.extend(texts(&["--quota-backend-bytes", QUOTA]));
-        args.extend(texts(flags));
-        self.spawn(name, args);
-        self.endpoints.push(client);
+        self.start_role(Role::Server, name, peer, &[], flags);
+    }
+
+    /// Starts a process that listens for others at `listen`, and finds placement at `placement` unless it is a member.
+    fn start_role(&mut self, role: Role, name: &str, listen: &str, placement: &[String], flags: &[&str]) {
+        let client = role.includes(Role::Proxy).then(free_url);
+        let data_dir = self.dir.path().join(name);
+        let line = CommandLine {
+            role,
+            name,
+            data_dir: &data_dir,
+            client: client.as_deref().unwrap_or(listen),
+            listen,
+            // The other roles show that the defaults work.
+            advertised: (role == Role::Server).then_some(listen),
+            placement,
+            quota_bytes: Some(QUOTA),
+        };
+        self.spawn(name, [line.args(System::Braid), texts(flags)].concat());
+        self.endpoints.extend(client);
     }
 
     /// `placement` placement members, `stores` stores and `proxies` proxies, all processes of their own. `placement`
@@ -224,29 +236,16 @@ impl Cluster {
         let mut cluster = Self::empty();
         let peers: Vec<String> = (0..members).map(|_| free_url()).collect();
         let all: Vec<String> = peers.iter().enumerate().map(|(i, url)| format!("placement-{}={url}", i + 1)).collect();
+        let all = all.join(",");
+        let placement = [&["--initial-cluster", all.as_str()], placement].concat();
         for (i, peer) in peers.iter().enumerate() {
-            let name = format!("placement-{}", i + 1);
-            let mut args = texts(&["placement", "--name", &name, "--initial-cluster", &all.join(",")]);
-            args.extend(texts(&["--listen-peer-urls", peer]));
-            args.extend(["--data-dir".to_owned(), cluster.path(&name)]);
-            args.extend(texts(placement));
-            cluster.spawn(&name, args);
+            cluster.start_role(Role::Placement, &format!("placement-{}", i + 1), peer, &peers, &placement);
         }
         for i in 1..=stores {
-            let name = format!("store-{i}");
-            let mut args = texts(&["store", "--name", &name, "--placement-endpoints", &peers.join(",")]);
-            args.extend(texts(&["--listen-peer-urls", &free_url()]));
-            args.extend(["--data-dir".to_owned(), cluster.path(&name)]);
-            args.extend(texts(&["--quota-backend-bytes", QUOTA]));
-            args.extend(texts(store));
-            cluster.spawn(&name, args);
+            cluster.start_role(Role::Store, &format!("store-{i}"), &free_url(), &peers, store);
         }
         for i in 1..=proxies {
-            let (name, client) = (format!("proxy-{i}"), free_url());
-            let mut args = texts(&["proxy", "--name", &name, "--placement-endpoints", &peers.join(",")]);
-            args.extend(texts(&["--listen-client-urls", &client]));
-            cluster.spawn(&name, args);
-            cluster.endpoints.push(client);
+            cluster.start_role(Role::Proxy, &format!("proxy-{i}"), "", &peers, &[]);
         }
         cluster.wait_healthy();
         cluster.wait_stores(stores);

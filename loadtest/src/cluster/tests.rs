@@ -2,18 +2,18 @@ use super::binary::is_program;
 use super::*;
 
 fn flags(system: System) -> Vec<String> {
-    let (listen, peer) = ("http://l", "http://p");
-    let flags = Flags {
+    let line = CommandLine {
         role: Role::Server,
         name: "n1",
+        data_dir: Path::new("/d"),
         client: "http://c",
-        listen,
-        peer,
-        cluster: "n1=http://p",
+        listen: "http://l",
+        advertised: Some("http://p"),
         placement: &[],
-        token: "t",
+        quota_bytes: Some(Setup::default().quota_bytes),
     };
-    flags.args(system, Path::new("/d"), &Setup { flags: vec!["--more".into()], ..Setup::default() })
+    let setup = Setup { flags: vec!["--more".into()], ..Setup::default() };
+    [line.args(system), setup.flags_of(line.role, "n1=http://p", "t")].concat()
 }
 
 #[test]

@@ -16,7 +16,7 @@ const TOLD: usize = 20;
 /// Every line that reports a broken invariant, up to a limit for each process.
 pub fn broken_invariants(targets: &Targets) -> anyhow::Result<Vec<Violation>> {
     let Targets::Own(cluster) = targets else { return Ok(Vec::new()) };
-    let processes = cluster.members.iter().map(|member| &member.process).chain(&cluster.stores);
+    let processes = cluster.members.iter().chain(&cluster.stores).map(|member| &member.process);
     processes.map(of_process).collect::<anyhow::Result<Vec<_>>>().map(|violations| violations.concat())
 }
 

@@ -1,19 +1,19 @@
-//! A local cluster of separate processes: placement members, proxies, stores. Stores can be added while it runs, and each can be limited to
-//! a share of a CPU.
+//! What measurements of scale need of a [local cluster](crate::cluster): stores that join with a share of a CPU each, and a view of every
+//! process.
 
-use std::fs;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use tokio::time::{Instant, sleep};
 
 use super::cgroup::{Group, Limiter};
 use crate::admin::Admin;
 use crate::client::Address;
-use crate::cluster::{Binary, Member, Role};
+use crate::cluster::{self as local, Binary, Member, Role};
 use crate::metrics::Page;
-use crate::process::{Process, Spec, free_port};
+use crate::process::Process;
 
 /// How long the processes may take to start.
 const READY: Duration = Duration::from_secs(120);
@@ -45,22 +45,12 @@ pub struct Setup {
 #[derive(Debug)]
 pub struct Cluster {
     binary: Binary,
-    setup: Setup,
     folder: PathBuf,
-    /// Addresses of the placement members' cluster ports.
-    placement_urls: Vec<String>,
-    placements: Vec<Node>,
-    proxies: Vec<Member>,
-    stores: Vec<Node>,
-}
-
-/// A process that clients do not connect to.
-#[derive(Debug)]
-struct Node {
-    // Dropped in this order: a group can only be removed after its process has exited.
-    process: Process,
-    group: Option<Group>,
-    metrics: Address,
+    limiter: Option<Limiter>,
+    /// All its stores are extra stores, so that each gets its share as soon as it has started.
+    local: local::Cluster,
+    /// By the name of their store. After `local`, because a group can only be removed after its process has exited.
+    groups: BTreeMap<String, Group>,
 }
 
 /// What is needed to observe a process.
@@ -86,58 +76,62 @@ impl Cluster {
             setup.stores,
             setup.replicas
         );
+        let roles = local::Setup {
+            separate_roles: true,
+            role_counts: Some([setup.proxies, setup.placements, 0]),
+            replicas: Some(setup.replicas),
+            placement_flags: setup.placement_flags.clone(),
+            store_flags: setup.store_flags.clone(),
+            logs: setup.logs.clone(),
+            ..local::Setup::default()
+        };
         let mut cluster = Self {
             binary: binary.clone(),
-            setup: setup.clone(),
             folder: folder.to_owned(),
-            placement_urls: (0..setup.placements).map(|_| url()).collect::<anyhow::Result<_>>()?,
-            placements: Vec::new(),
-            proxies: Vec::new(),
-            stores: Vec::new(),
+            limiter: setup.limiter.clone(),
+            local: local::Cluster::start(binary, &roles, folder)?,
+            groups: BTreeMap::new(),
         };
-        for number in 0..setup.placements {
-            cluster.add_placement(number)?;
-        }
-        for number in 0..setup.proxies {
-            cluster.add_proxy(number)?;
-        }
         cluster.spawn_stores(setup.stores)?;
-        cluster.ready().await?;
+        let ready = cluster.local.ready(READY).await;
+        // The error of another process may explain this one.
+        cluster.check()?;
+        ready?;
+        cluster.stores_up().await?;
         Ok(cluster)
     }
 
     /// Starts more stores, up to this number, and waits until placement reports them as up.
     pub async fn grow_to(&mut self, stores: usize) -> anyhow::Result<()> {
-        self.spawn_stores(stores.saturating_sub(self.stores.len()))?;
+        self.spawn_stores(stores.saturating_sub(self.stores()))?;
         self.stores_up().await
     }
 
     /// Changes the share of all stores, present and future. The cluster must have been started with one.
     pub fn limit(&mut self, limiter: Limiter) -> anyhow::Result<()> {
-        self.stores.iter().filter_map(|store| store.group.as_ref()).try_for_each(|group| limiter.apply(group))?;
-        self.setup.limiter = Some(limiter);
+        self.groups.values().try_for_each(|group| limiter.apply(group))?;
+        self.limiter = Some(limiter);
         Ok(())
     }
 
     /// How many stores there are.
     pub fn stores(&self) -> usize {
-        self.stores.len()
+        self.local.stores.len()
     }
 
     /// The proxies' addresses for clients.
     pub fn endpoints(&self) -> Vec<Address> {
-        self.proxies.iter().map(|proxy| proxy.client.clone()).collect()
+        self.local.endpoints()
     }
 
     /// The admin service at the first proxy.
     pub async fn admin(&self) -> anyhow::Result<Admin> {
-        Admin::connect(&self.proxies[0].client).await
+        Admin::connect(&self.local.members[0].client).await
     }
 
     /// Returns an error if a process has exited.
     pub fn check(&mut self) -> anyhow::Result<()> {
-        let nodes = self.placements.iter_mut().chain(&mut self.stores).map(|node| &mut node.process);
-        for process in nodes.chain(self.proxies.iter_mut().map(|proxy| &mut proxy.process)) {
+        for Member { process, .. } in self.local.members.iter_mut().chain(&mut self.local.stores) {
             if let Some(status) = process.ended()? {
                 bail!("{} exited ({status})\n{}", process.spec().name, process.log_tail(15));
             }
@@ -147,28 +141,25 @@ impl Cluster {
 
     /// All processes.
     pub fn processes(&self) -> Vec<Observable<'_>> {
-        let nodes = self.placements.iter().chain(&self.stores);
-        let nodes = nodes.map(|node| (&node.process, &node.metrics, node.group.as_ref()));
-        let all = nodes.chain(self.proxies.iter().map(|proxy| (&proxy.process, &proxy.client, None)));
-        all.map(|(process, metrics, group)| Observable {
-            name: &process.spec().name,
-            pid: process.pid(),
-            metrics,
-            group,
-        })
-        .collect()
+        let all = self.local.members.iter().chain(&self.local.stores).map(|member| Observable {
+            name: &member.name,
+            pid: member.process.pid(),
+            metrics: &member.client,
+            group: self.groups.get(&member.name),
+        });
+        all.collect()
     }
 
     /// The addresses at which stores reach placement's members.
     pub fn placement_endpoints(&self) -> anyhow::Result<Vec<Address>> {
-        self.placement_urls.iter().map(|url| address(url)).collect()
+        self.local.peers.iter().map(|url| url.parse().map_err(anyhow::Error::msg)).collect()
     }
 
     /// The process that leads placement.
     pub async fn placement_leader(&mut self) -> anyhow::Result<&mut Process> {
-        for node in &mut self.placements {
-            if Page::read(&node.metrics).await?.sum("braid_placement_is_leader") > 0 {
-                return Ok(&mut node.process);
+        for member in self.local.members.iter_mut().filter(|member| member.role == Role::Placement) {
+            if Page::read(&member.client).await?.sum("braid_placement_is_leader") > 0 {
+                return Ok(&mut member.process);
             }
         }
         bail!("placement has no leader")
@@ -177,24 +168,14 @@ impl Cluster {
     /// Waits until all members of placement serve their metrics.
     pub async fn placements_ready(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + READY;
-        for Node { process, metrics, .. } in &self.placements {
-            while let Err(error) = Page::read(metrics).await {
-                ensure!(Instant::now() < deadline, "{} is not ready: {error:#}", process.spec().name);
+        for number in self.local.with_role(Role::Placement) {
+            let Member { name, client, .. } = &self.local.members[number];
+            while let Err(error) = Page::read(client).await {
+                ensure!(Instant::now() < deadline, "{name} is not ready: {error:#}");
                 sleep(LOOK).await;
             }
         }
         Ok(())
-    }
-
-    async fn ready(&mut self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + READY;
-        for number in 0..self.proxies.len() {
-            let ready = self.proxies[number].ready(deadline).await;
-            // The error of another process may explain this one.
-            self.check()?;
-            ready.with_context(|| format!("{} is not ready", self.proxies[number].process.spec().name))?;
-        }
-        self.stores_up().await
     }
 
     async fn stores_up(&mut self) -> anyhow::Result<()> {
@@ -203,102 +184,24 @@ impl Cluster {
         loop {
             self.check()?;
             let up = admin.stores_up().await.map(|stores| stores.len());
-            if up.as_ref().is_ok_and(|up| *up >= self.stores.len()) {
+            if up.as_ref().is_ok_and(|up| *up >= self.stores()) {
                 return Ok(());
             }
-            ensure!(
-                Instant::now() < deadline,
-                "not all of {} stores are up after {READY:?}: {up:?}",
-                self.stores.len()
-            );
+            ensure!(Instant::now() < deadline, "not all of {} stores are up after {READY:?}: {up:?}", self.stores());
             sleep(LOOK).await;
         }
     }
 
-    fn add_placement(&mut self, number: usize) -> anyhow::Result<()> {
-        let name = |number: usize| format!("placement-{}", number + 1);
-        let all = self.placement_urls.iter().enumerate().map(|(number, url)| format!("{}={url}", name(number)));
-        let metrics = url()?;
-        let (own, url) = (name(number), self.placement_urls[number].clone());
-        let mut flags = vec![
-            ("--listen-peer-urls", url.clone()),
-            ("--initial-advertise-peer-urls", url),
-            ("--initial-cluster", all.collect::<Vec<_>>().join(",")),
-            ("--initial-cluster-token", self.folder.display().to_string()),
-            ("--listen-metrics-urls", metrics.clone()),
-            ("--replicas", self.setup.replicas.to_string()),
-        ];
-        let (process, _) = self.spawn("placement", &own, &mut flags, &self.setup.placement_flags, true)?;
-        self.placements.push(Node { process, group: None, metrics: address(&metrics)? });
-        Ok(())
-    }
-
-    fn add_proxy(&mut self, number: usize) -> anyhow::Result<()> {
-        let (name, client) = (format!("proxy-{}", number + 1), url()?);
-        let mut flags = vec![
-            ("--placement-endpoints", self.placement_urls.join(",")),
-            ("--listen-client-urls", client.clone()),
-            ("--advertise-client-urls", client.clone()),
-        ];
-        let (process, data_dir) = self.spawn("proxy", &name, &mut flags, &[], false)?;
-        let client = address(&client)?;
-        self.proxies.push(Member { name, role: Role::Proxy, client, data_dir, process });
-        Ok(())
-    }
-
     fn spawn_stores(&mut self, count: usize) -> anyhow::Result<()> {
         for _ in 0..count {
-            let name = format!("store-{}", self.stores.len() + 1);
-            let metrics = url()?;
-            let mut flags = vec![
-                ("--placement-endpoints", self.placement_urls.join(",")),
-                ("--listen-peer-urls", url()?),
-                ("--listen-metrics-urls", metrics.clone()),
-            ];
-            let (process, _) = self.spawn("store", &name, &mut flags, &self.setup.store_flags, true)?;
-            let limit = |limiter: &Limiter| limiter.limit(&name, process.pid());
-            let group = self.setup.limiter.as_ref().map(limit).transpose()?;
-            self.stores.push(Node { process, group, metrics: address(&metrics)? });
+            let name = self.local.add_store(&self.binary, &self.folder)?;
+            if let Some((limiter, store)) = self.limiter.as_ref().zip(self.local.stores.last()) {
+                let group = limiter.limit(&name, store.process.pid())?;
+                self.groups.insert(name, group);
+            }
         }
         Ok(())
     }
-
-    /// Starts a process with a role and its own folder.
-    fn spawn(
-        &self,
-        role: &str,
-        name: &str,
-        flags: &mut Vec<(&str, String)>,
-        more: &[String],
-        has_data: bool,
-    ) -> anyhow::Result<(Process, PathBuf)> {
-        let home = self.folder.join(name);
-        fs::create_dir(&home).with_context(|| format!("cannot create the folder {}", home.display()))?;
-        let data_dir = home.join("data");
-        flags.push(("--name", name.to_owned()));
-        if has_data {
-            flags.push(("--data-dir", data_dir.display().to_string()));
-        }
-        let flags = flags.iter().flat_map(|(flag, value)| [(*flag).to_owned(), value.clone()]);
-        let process = Process::start(Spec {
-            name: name.to_owned(),
-            program: self.binary.path.clone(),
-            args: std::iter::once(role.to_owned()).chain(flags).chain(more.iter().cloned()).collect(),
-            env: Vec::new(),
-            env_hidden_prefixes: vec!["BRAID_".into()],
-            log: self.setup.logs.as_ref().unwrap_or(&self.folder).join(format!("{name}.log")),
-        })?;
-        Ok((process, data_dir))
-    }
-}
-
-/// An address on a free port.
-fn url() -> anyhow::Result<String> {
-    Ok(format!("http://127.0.0.1:{}", free_port()?))
-}
-
-fn address(url: &str) -> anyhow::Result<Address> {
-    url.parse().map_err(anyhow::Error::msg)
 }
 
 #[cfg(test)]
