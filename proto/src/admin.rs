@@ -8,6 +8,14 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("admi
 /// repeats the order. Released servers use the same words.
 pub const TOO_EARLY: &str = "try again in a moment";
 
+/// Metadata key of a login for questions about the cluster's state. Such a login succeeds also while placement has no leader, but then its
+/// token is valid for nothing else.
+pub const DIAGNOSIS_LOGIN: &str = "braid-diagnosis";
+
+/// The error of a server that knows no users yet. It tells anyone which members are missing.
+pub const USERS_UNKNOWN: &str = "braid: this server has not heard from a leader since it started, so it cannot check rights; \
+                                 give --endpoints its --listen-peer-urls instead";
+
 /// Up to this size of a region, every change of its number of keys is reported. `braid admin` and the console rely on this figure.
 pub const COUNTED_BYTES_MAX: u64 = 16 << 20;
 

@@ -10,7 +10,7 @@
 //! 2. Otherwise the caller is identified by its token, which this proxy can check by itself (`tokens`).
 //! 3. The caller's rights are checked before anything is done. After a read they are checked again if they have changed in the meantime.
 //! 4. The proxy may only decide while placement allows it to (rule A1). After that, requests wait until it may again; serializable reads
-//!    and watches continue with the last known rights, as in etcd.
+//!    and watches continue with the last known rights, as in etcd. Administrators can still log in, to ask about the state of the cluster.
 //!
 //! This module depends on no service. Rights to leases need their keys, so [`crate::lease::rights`] checks them.
 
@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_auth::{Access, Book, Keys, Needs};
+use braid_proto::admin::USERS_UNKNOWN;
 use braid_proto::error::{self, EtcdStatus};
 use braid_store_client::admission::caller;
 use braid_store_client::bound;
@@ -48,6 +49,8 @@ use tokens::{Refused, Tokens};
 
 /// How long a token waits if this proxy does not know its key yet.
 const NEW_KEY_PATIENCE: Duration = Duration::from_secs(1);
+/// How long a call that must work without a leader waits for a proxy that has just started to learn of the users.
+const FIRST_USERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The target of log lines about logins and changes of users. `--log-level` may name it.
 pub(crate) const LOG_TARGET: &str = "braid_proxy::auth::service";
@@ -67,7 +70,7 @@ pub enum RightsAge {
     Newest,
     /// Those that this proxy knows.
     Known,
-    /// Any. Before placement has answered, everyone may query the state of the cluster.
+    /// Any, for queries of the cluster's state. Limited tokens count, and before placement has answered, everyone may ask.
     Any,
 }
 
@@ -187,8 +190,8 @@ impl Auth {
         patience: Patience,
     ) -> Result<Caller, Status> {
         self.heard(rights, patience).await?;
-        let name = match self.name(credentials) {
-            Err(Refused::NewKey) => self.name_by_new_key(credentials, patience).await,
+        let name = match self.name(credentials, rights) {
+            Err(Refused::NewKey) => self.name_by_new_key(credentials, rights, patience).await,
             name => name,
         };
         self.named(name)
@@ -205,7 +208,7 @@ impl Auth {
         if rights == RightsAge::Newest && !state.decides() {
             return None;
         }
-        match self.name_in(&state, shown) {
+        match self.name_in(&state, shown, rights) {
             Err(Refused::NewKey) => None,
             name => Some(self.named(name.map(Some))),
         }
@@ -214,7 +217,7 @@ impl Auth {
     /// The user of a call, as far as this proxy can tell at once. It decides about the call's turn, not about its rights.
     pub(crate) fn known_user(&self, headers: &HeaderMap, common_name: Option<&CommonName>) -> Option<Arc<str>> {
         let is_on = self.gate.load(Ordering::Acquire) == ON;
-        is_on.then(|| self.name_in(&self.state.read(), Shown::new(headers, common_name)).ok()).flatten()
+        is_on.then(|| self.name_in(&self.state.read(), Shown::new(headers, common_name), RightsAge::Any).ok()).flatten()
     }
 
     /// Checks a password against the users that this proxy knows. Returns the revision of their book.
@@ -231,7 +234,8 @@ impl Auth {
         Ok(revision)
     }
 
-    /// Identifies a caller without a token, with [`RightsAge::Known`].
+    /// Identifies a caller without a token, with [`RightsAge::Known`]. `braid admin bundle` needs this beside 0.2.0, which has no limited
+    /// tokens.
     pub(crate) async fn caller_by_password(self: &Arc<Self>, name: &str, password: String) -> Result<Caller, Status> {
         self.check_password(name, password).await?;
         self.named(Ok(Some(name.into())))
@@ -246,12 +250,13 @@ impl Auth {
     async fn name_by_new_key(
         &self,
         credentials: &Credentials,
+        rights: RightsAge,
         patience: Patience,
     ) -> Result<Option<Arc<str>>, Refused> {
         let until = patience.deadline.min(Instant::now() + NEW_KEY_PATIENCE);
         let mut heard = self.heard.subscribe();
         loop {
-            match self.name(credentials) {
+            match self.name(credentials, rights) {
                 Err(Refused::NewKey) if matches!(timeout_at(until, heard.changed()).await, Ok(Ok(()))) => {}
                 name => return name,
             }
@@ -275,6 +280,12 @@ impl Auth {
         Ok(())
     }
 
+    /// Waits briefly until any rights are known.
+    pub(crate) async fn heard_once(&self) -> Result<(), Status> {
+        let heard = self.heard(RightsAge::Known, Patience::within(FIRST_USERS_TIMEOUT)).await;
+        heard.map_err(|_| Status::unavailable(USERS_UNKNOWN))
+    }
+
     /// Whether the known rights are as recent as `rights` demands.
     pub(crate) fn knows(&self, rights: RightsAge) -> bool {
         match self.gate.load(Ordering::Acquire) {
@@ -286,15 +297,16 @@ impl Auth {
     }
 
     /// The user with these credentials; `None` if authentication is off.
-    fn name(&self, credentials: &Credentials) -> Result<Option<Arc<str>>, Refused> {
+    fn name(&self, credentials: &Credentials, rights: RightsAge) -> Result<Option<Arc<str>>, Refused> {
         if self.gate.load(Ordering::Acquire) != ON {
             return Ok(None);
         }
-        self.name_in(&self.state.read(), credentials.shown()).map(Some)
+        self.name_in(&self.state.read(), credentials.shown(), rights).map(Some)
     }
 
-    fn name_in(&self, state: &State, shown: Shown<'_>) -> Result<Arc<str>, Refused> {
+    fn name_in(&self, state: &State, shown: Shown<'_>, rights: RightsAge) -> Result<Arc<str>, Refused> {
         match (shown.token, shown.common_name) {
+            (Some(token), _) if rights == RightsAge::Any => self.tokens.check_limited(token, &state.book),
             (Some(token), _) => self.tokens.check(token, &state.book),
             (None, Some(name)) => Ok(Arc::clone(name)),
             (None, None) => Err(Refused::Nobody),
@@ -322,6 +334,13 @@ impl Auth {
     /// There is no key to sign it with.
     pub fn issue(&self, name: &str, revision: u64) -> Result<String, Status> {
         self.tokens.issue(name, revision, &self.state.read().book)
+    }
+
+    /// The same while placement has no leader: only for administrators, and only for calls with [`RightsAge::Any`].
+    pub(crate) fn issue_limited(&self, name: &str, revision: u64) -> Result<String, Status> {
+        let state = self.state.read();
+        state.book.administers(name).map_err(|_| error::NO_LEADER)?;
+        self.tokens.issue_limited(name, revision, &state.book)
     }
 
     fn may(&self, name: &str, ranges: &[(Access, Keys)]) -> Result<(), EtcdStatus> {

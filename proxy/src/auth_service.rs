@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_auth::Book;
 use braid_placement_client::ClientError;
+use braid_proto::admin::DIAGNOSIS_LOGIN;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::auth_server::Auth as EtcdAuth;
 use braid_proto::etcd::etcdserverpb::*;
@@ -129,14 +130,18 @@ impl EtcdAuth for AuthService {
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let patience = self.shared.patience(request.metadata());
         let auth = &self.shared.auth;
-        auth.heard(RightsAge::Newest, patience).await?;
+        // etcd's clients never ask for a limited token. They would take it for a full one.
+        let is_limited = match request.metadata().contains_key(DIAGNOSIS_LOGIN) {
+            true => auth.heard_once().await.map(|()| !auth.knows(RightsAge::Newest))?,
+            false => auth.heard(RightsAge::Newest, patience).await.map(|()| false)?,
+        };
         if auth.is_off() {
             return Err(error::AUTH_NOT_ENABLED.into());
         }
         let AuthenticateRequest { name, password } = request.into_inner();
         let revision = auth.check_password(&name, password).await?;
         // If the password has changed in the meantime, the token belongs to the old password and is void.
-        let token = auth.issue(&name, revision)?;
+        let token = if is_limited { auth.issue_limited(&name, revision)? } else { auth.issue(&name, revision)? };
         Ok(Response::new(AuthenticateResponse { header: self.header().await, token }))
     }
 

@@ -89,6 +89,25 @@ async fn a_proxy_that_placement_has_left_alone_decides_nothing_new() {
     world::simulate(None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_login_without_a_leader_is_for_administrators_and_for_the_state_of_the_cluster() {
+    let (auth, book) = (Auth::new(&AuthConfig::default()), book());
+    assert_eq!(auth.heard_once().await.expect_err("it knows nobody").message(), USERS_UNKNOWN);
+    auth.take_in(None, whole(&book, 0), Moment::now());
+    auth.heard_once().await.expect("it knows the users");
+    let refused = auth.issue_limited("ann", book.revision()).expect_err("she is no administrator");
+    assert_eq!(refused.message(), error::NO_LEADER.message);
+    let token = auth.issue_limited("root", book.revision()).expect("signed");
+    assert_eq!(caller(&auth, Some(&token), RightsAge::Any).await.expect("known").name(), Some("root"));
+    auth.take_in(None, whole(&book, 600_000), Moment::now());
+    for rights in [RightsAge::Known, RightsAge::Newest] {
+        let refused = caller(&auth, Some(&token), rights).await.err().expect("it is limited, also with a leader");
+        assert_eq!(refused.message(), error::INVALID_AUTH_TOKEN.message);
+    }
+    let viewer = Viewer::new(auth, Credentials { token: Some(token.into()), common_name: None });
+    assert!(viewer.may_begin(&braid_proto::key::all_leases()).is_err_and(|why| why.contains("invalid auth token")));
+}
+
 /// Requests arrive all the time while a proxy starts, so one is decided at the very moment at which it learns of users.
 #[test]
 fn nobody_passes_while_a_proxy_learns_that_authentication_is_on() {
@@ -210,7 +229,8 @@ async fn callers_are_known_by_token_or_else_by_certificate() {
     auth.take_in(None, whole(&book, 3_000), Moment::now());
     let token = auth.issue("root", book.revision()).expect("signed");
     let (mut metadata, ann) = (MetadataMap::new(), CommonName("ann".into()));
-    let name = |metadata: &MetadataMap, common_name| auth.name(&Credentials::new(metadata, common_name));
+    let name =
+        |metadata: &MetadataMap, common_name| auth.name(&Credentials::new(metadata, common_name), RightsAge::Known);
     assert_eq!(name(&metadata, None), Err(Refused::Nobody));
     assert_eq!(name(&metadata, Some(&ann)).expect("a certificate").as_deref(), Some("ann"));
     metadata.insert("authorization", format!("Bearer {token}").parse().expect("plain"));

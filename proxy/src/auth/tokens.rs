@@ -3,6 +3,9 @@
 //! A simple token is signed text that any proxy can check: key, auth revision, time and name, followed by an HMAC. It survives restarts and
 //! changes of leader. As in etcd, it is valid for as long as it is used, so each proxy remembers when it last saw the token. This compares
 //! wall clocks; a wrong one only makes tokens live longer or shorter.
+//!
+//! A limited token is issued without a leader, by a password that may have been changed since. It is a simple token behind a prefix, which
+//! the signature covers. So [`Tokens::check`] refuses it, and so does 0.2.0.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
@@ -28,6 +31,8 @@ const SEEN_MAX: usize = 100_000;
 const HEAD: usize = 24;
 /// Size of the signature.
 const TAIL: usize = 32;
+/// The prefix of limited tokens.
+const LIMITED: &str = "diagnosis.";
 
 /// Why no user could be identified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +94,7 @@ impl Tokens {
     /// There is no key to sign with.
     pub fn issue(&self, name: &str, revision: u64, book: &Book) -> Result<String, Status> {
         match &self.kind {
-            TokenKind::Simple => sign(name, revision, world::unix_ms(), book),
+            TokenKind::Simple => sign("", name, revision, world::unix_ms(), book),
             TokenKind::Jwt(jwt) => jwt.sign(name, revision, world::unix_ms()),
         }
     }
@@ -129,9 +134,23 @@ impl Tokens {
         }
     }
 
+    /// Like [`Self::issue`], for a limited token.
+    pub(super) fn issue_limited(&self, name: &str, revision: u64, book: &Book) -> Result<String, Status> {
+        sign(LIMITED, name, revision, world::unix_ms(), book)
+    }
+
+    /// Like [`Self::check`], but accepts limited tokens too. Using them does not renew them.
+    pub(super) fn check_limited(&self, token: &str, book: &Book) -> Result<Arc<str>, Refused> {
+        if !token.starts_with(LIMITED) {
+            return self.check(token, book);
+        }
+        let Claims { name, revision, until_ms } = read(LIMITED, token, self.ttl_ms(), book)?;
+        (until_ms > world::unix_ms() && book.honours(&name, revision)).then_some(name).ok_or(Refused::Invalid)
+    }
+
     fn read(&self, token: &str, book: &Book) -> Result<Claims, Refused> {
         match &self.kind {
-            TokenKind::Simple => read(token, self.ttl_ms(), book),
+            TokenKind::Simple => read("", token, self.ttl_ms(), book),
             TokenKind::Jwt(jwt) => jwt.read(token, world::unix_ms()).ok_or(Refused::Invalid),
         }
     }
@@ -154,19 +173,21 @@ impl Tokens {
     }
 }
 
-fn sign(name: &str, revision: u64, now: u64, book: &Book) -> Result<String, Status> {
+fn sign(prefix: &str, name: &str, revision: u64, now: u64, book: &Book) -> Result<String, Status> {
     let key = book.token_keys().last().ok_or_else(|| Status::internal("braid: there is no key for tokens"))?;
     let mut text = Vec::with_capacity(HEAD + name.len() + TAIL);
     for number in [key.id, revision, now] {
         text.extend_from_slice(&number.to_be_bytes());
     }
     text.extend_from_slice(name.as_bytes());
-    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.secret), &text);
+    let signature =
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.secret), &[prefix.as_bytes(), &text[..]].concat());
     text.extend_from_slice(signature.as_ref());
-    Ok(URL_SAFE_NO_PAD.encode(text))
+    Ok(format!("{prefix}{}", URL_SAFE_NO_PAD.encode(text)))
 }
 
-fn read(token: &str, ttl_ms: u64, book: &Book) -> Result<Claims, Refused> {
+fn read(prefix: &str, token: &str, ttl_ms: u64, book: &Book) -> Result<Claims, Refused> {
+    let token = token.strip_prefix(prefix).ok_or(Refused::Invalid)?;
     let text = URL_SAFE_NO_PAD.decode(token).map_err(|_| Refused::Invalid)?;
     let (text, signature) = text.split_last_chunk::<TAIL>().ok_or(Refused::Invalid)?;
     let (head, name) = text.split_first_chunk::<HEAD>().ok_or(Refused::Invalid)?;
@@ -177,7 +198,7 @@ fn read(token: &str, ttl_ms: u64, book: &Book) -> Result<Claims, Refused> {
         return Err(if id == newest + 1 { Refused::NewKey } else { Refused::Invalid });
     };
     let key = hmac::Key::new(hmac::HMAC_SHA256, &key.secret);
-    hmac::verify(&key, text, signature).map_err(|_| Refused::Invalid)?;
+    hmac::verify(&key, &[prefix.as_bytes(), text].concat(), signature).map_err(|_| Refused::Invalid)?;
     let name = std::str::from_utf8(name).map_err(|_| Refused::Invalid)?;
     Ok(Claims { name: name.into(), revision, until_ms: made.saturating_add(ttl_ms) })
 }
@@ -241,10 +262,25 @@ mod tests {
     }
 
     #[test]
+    fn a_limited_token_cannot_be_made_a_full_one_and_ends_with_its_password_or_its_time() {
+        let mut book = book();
+        let token = tokens().issue_limited("ann", book.revision(), &book).expect("signed");
+        assert_eq!(tokens().check_limited(&token, &book).as_deref(), Ok("ann"));
+        for shown in [&token[..], &token[LIMITED.len()..]] {
+            assert_eq!(tokens().check(shown, &book), Err(Refused::Invalid));
+        }
+        let old = sign(LIMITED, "ann", book.revision(), world::unix_ms() - 400_000, &book).expect("signed");
+        assert_eq!(tokens().check_limited(&old, &book), Err(Refused::Invalid));
+        let change = AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() };
+        book.apply(Change::ChangePassword(change)).expect("done");
+        assert_eq!(tokens().check_limited(&token, &book), Err(Refused::Invalid));
+    }
+
+    #[test]
     fn a_token_that_nobody_uses_ends() {
         let book = book();
         let made = world::unix_ms() - 400_000;
-        let old = sign("ann", book.revision(), made, &book).expect("signed");
+        let old = sign("", "ann", book.revision(), made, &book).expect("signed");
         assert_eq!(tokens().check(&old, &book), Err(Refused::Invalid));
         let longer = AuthConfig { token_ttl: Duration::from_secs(500), ..AuthConfig::default() };
         assert!(Tokens::new(&longer).check(&old, &book).is_ok());

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::tokens::Refused;
-use super::{Auth, Credentials};
+use super::{Auth, Credentials, RightsAge};
 use crate::user_range::user_range;
 
 // Clients compare these texts with etcd's errors as Go prints them, and create the watch again after the first two.
@@ -56,7 +56,7 @@ impl Viewer {
     /// # Errors
     /// The reason, in etcd's words.
     pub fn may_begin(&self, range: &KeyRange) -> Result<(), &'static str> {
-        let name = self.auth.name(&self.credentials).map_err(|refused| match refused {
+        let name = self.auth.name(&self.credentials, RightsAge::Known).map_err(|refused| match refused {
             Refused::Nobody => NOBODY,
             Refused::Invalid | Refused::NewKey => INVALID,
             Refused::Old => OLD,
@@ -78,7 +78,7 @@ impl Viewer {
         match (name, range) {
             (Some(name), Some(range)) => self.may(&name, range),
             // The client can create it again if it identifies itself.
-            _ => Err(if self.auth.name(&self.credentials).is_ok() { OLD } else { NOBODY }),
+            _ => Err(if self.auth.name(&self.credentials, RightsAge::Known).is_ok() { OLD } else { NOBODY }),
         }
     }
 

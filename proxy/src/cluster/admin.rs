@@ -7,7 +7,7 @@ use braid_proto::pb;
 use braid_proto::pb::admin_server::Admin;
 use tonic::{Code, Request, Response, Status};
 
-use crate::auth::RightsAge;
+use crate::auth::{Credentials, RightsAge};
 use crate::shared::Shared;
 use redact::Redact as _;
 
@@ -33,12 +33,15 @@ macro_rules! hand_on {
     (diagnosis: $self:ident, $request:ident, $method:ident) => {{
         let shared = &$self.shared;
         let patience = shared.patience($request.metadata());
-        let newest = shared.caller(&$request, RightsAge::Newest, patience);
-        shared.caller(&$request, RightsAge::Any, patience).await?.administers()?;
+        let credentials = Credentials::of(&$request);
+        let mut caller = shared.caller(&$request, RightsAge::Any, patience).await?;
+        caller.administers()?;
         let answer = $self.placement.$method($request.into_inner(), patience.deadline).await.map_err(refusal)?;
         let is_led = answer.header.as_ref().is_some_and(|header| header.leader != 0);
         if is_led || answer.members.iter().any(|member| member.leads) {
-            newest.await?.administers()?;
+            shared.auth.heard(RightsAge::Newest, patience).await?;
+            caller = shared.auth.caller(&credentials, RightsAge::Any, patience).await?;
+            caller.administers()?;
         }
         Ok(Response::new(answer))
     }};

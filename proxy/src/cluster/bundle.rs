@@ -38,12 +38,7 @@ impl BundleService {
 
     async fn require_root(&self, request: &Request<DescribeRequest>, patience: Patience) -> Result<(), Status> {
         let (auth, DescribeRequest { user, password, .. }) = (&self.shared.auth, request.get_ref());
-        auth.heard(RightsAge::Known, patience).await.map_err(|_| {
-            Status::unavailable(
-                "braid: this server has not heard from a leader since it started, so it cannot check rights; give \
-                 --endpoints its --listen-peer-urls instead",
-            )
-        })?;
+        auth.heard_once().await?;
         if user.is_empty() || auth.is_off() {
             return self.shared.caller(request, RightsAge::Known, patience).await?.root();
         }
