@@ -2,11 +2,16 @@
 //! says why, and what to do.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use braid_proto::elections;
 use braid_proto::id::{RegionId, StoreId};
+use braid_proto::pb::admin_client::AdminClient;
 use braid_proto::pb::admin_server::Admin;
 use braid_proto::pb::*;
-use tokio::time::Instant;
+use braid_proto::pool::door::CLUSTER_KEY;
+use braid_proto::pool::{Peer as Process, Who};
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::insight;
@@ -21,6 +26,9 @@ mod schedulers;
 mod silent;
 mod stores;
 mod texts;
+
+/// How long another member waits for the leader's findings. The leader itself waits a few seconds for silent processes.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why something was not done, for the administrator.
 type Failed = String;
@@ -42,6 +50,16 @@ fn not_committed(error: CommitError) -> Failed {
         CommitError::Refused(why) => why,
         CommitError::Propose(error) => format!("{error}; check the current state, and try again"),
     }
+}
+
+/// Asks `leader` for the cluster's health. `None`: no answer. The call names the cluster, so it is not passed on again.
+async fn health_at(shared: &Shared, leader: &MemberState) -> Option<HealthResponse> {
+    let mut request = Request::new(HealthRequest {});
+    request.metadata_mut().insert(CLUSTER_KEY, shared.cluster_id.to_string().parse().expect("an id is ASCII"));
+    let link = Process::at(&leader.peer_addr).link().to(Who::Member(shared.cluster_id, leader.member_id));
+    let mut client = AdminClient::new(link);
+    let answer = timeout(elections::reach(HEALTH_TIMEOUT), Box::pin(client.health(request))).await;
+    Some(answer.ok()?.ok()?.into_inner())
 }
 
 /// Responds with the leader's result. Another member only returns the leader's address.
@@ -194,17 +212,21 @@ impl Admin for AdminService {
         })
     }
 
-    async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
+    async fn health(&self, request: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
         let shared = &*self.shared;
         let members = members::led(shared).await;
         let guards = health::guards::ask(shared, &members).await;
         let (header, term) = shared.header();
         let Some(term) = term else {
-            // If there is a leader, the client has to ask it.
-            return Ok(Response::new(match members.iter().any(|member| member.leads) {
-                true => HealthResponse { header: Some(header), ..Default::default() },
-                false => members::without_leader(shared, members),
-            }));
+            let Some(leader) = members.iter().find(|member| member.leads) else {
+                return Ok(Response::new(members::without_leader(shared, members)));
+            };
+            // Processes of the cluster go to the leader themselves. A command may be able to reach only this port.
+            let is_command = !request.metadata().contains_key(CLUSTER_KEY);
+            let answer = if is_command { health_at(shared, leader).await } else { None };
+            return Ok(Response::new(
+                answer.unwrap_or_else(|| HealthResponse { header: Some(header), ..Default::default() }),
+            ));
         };
         shared.resync(term);
         let found = health::findings(shared, term, &members, &guards);
