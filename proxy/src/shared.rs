@@ -187,11 +187,13 @@ impl Shared {
         self.header(header.unwrap_or_default().revision)
     }
 
-    /// The current revision or, if the sequencer does not respond, the newest one that this process has heard of.
+    /// The current revision or, if the sequencer does not respond, the newest one that this process has returned or heard of. 0 means
+    /// unknown: until a sequencer has answered this process, what it knows may be older than what it returned before its restart.
     pub async fn revision(&self) -> i64 {
         match bound::take(&self.numbers, Patience::within(REVISION_PATIENCE)).await {
             Ok(bound) => bound.revision,
-            Err(_) => self.numbers.heard().1,
+            Err(_) if self.numbers.progress().0 == 0 => 0,
+            Err(_) => self.watch_starts.heard().revision,
         }
     }
 }

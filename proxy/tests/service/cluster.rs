@@ -47,7 +47,7 @@ pub struct Cluster {
     pub serving: JoinHandle<()>,
     placement_process: Process,
     _feeds: Option<Process>,
-    numbers: Arc<Numbers>,
+    pub numbers: Arc<Numbers>,
 }
 
 impl Cluster {

@@ -184,6 +184,24 @@ async fn status_without_placement_names_the_trouble() {
 }
 
 #[tokio::test]
+async fn status_without_a_sequencer_gives_no_revision_below_an_earlier_answer() {
+    let revision = async |cluster: &Cluster| {
+        let status = MaintenanceClient::new(cluster.channel().await).status(StatusRequest {}).await;
+        status.expect("served").into_inner().header.expect("a header").revision
+    };
+    let mut cluster = Cluster::local(&[]).await;
+    while revision(&cluster).await == 0 {}
+    let put = PutRequest { key: "a".into(), ..Default::default() };
+    let put = KvClient::new(cluster.channel().await).put(put).await.expect("served").into_inner();
+    cluster.kill_placement();
+    assert_eq!(revision(&cluster).await, put.header.expect("a header").revision);
+
+    let restarted = Cluster::silent(World::new(&[]), |_| {}).await;
+    restarted.numbers.hear(1, 40);
+    assert_eq!(revision(&restarted).await, 0, "another process may be behind what this one has answered");
+}
+
+#[tokio::test]
 async fn only_the_leader_hands_over_and_only_to_a_member() {
     let cluster = Cluster::local(&[]).await;
     let mut client = MaintenanceClient::new(cluster.channel().await);
