@@ -37,6 +37,7 @@ use braid_proto::pb::{
     RestorePart, RestoreRequest, RestoreStep, RestoredChange, RestoredLease, RestoredSetting, RestoredTxn, UserChange,
     region_request, region_response,
 };
+use braid_proto::pool::explain;
 use braid_store_client::bound::unheard;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::route::Route;
@@ -494,7 +495,7 @@ async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest
                 return Ok(SentPart { lane, left: Some(left) });
             }
             Err(NoAnswer::Failed(status)) if is_unknown(&status) && attempt < ATTEMPTS => {
-                tracing::info!(%status, attempt, "sending a part of a backup again");
+                tracing::info!(why = explain(&status), attempt, "sending a part of a backup again");
                 (request.again, request.once_more) = (true, true);
                 attempt += 1;
             }
@@ -513,7 +514,7 @@ where
     loop {
         match change(again).await {
             Err(status) if is_unknown(&status) && attempt < ATTEMPTS => {
-                tracing::info!(%status, attempt, "repeating a change whose outcome is unknown");
+                tracing::info!(why = explain(&status), attempt, "repeating a change whose outcome is unknown");
                 sleep(PAUSE * attempt).await;
                 (again, attempt) = (true, attempt + 1);
             }
@@ -557,7 +558,7 @@ where
             Err(ClientError::Refused(status))
                 if status.code() == Code::FailedPrecondition && begun.elapsed() < SILENT =>
             {
-                tracing::info!(%status, "placement does not accept a change of users yet");
+                tracing::info!(why = explain(&status), "placement does not accept a change of users yet");
                 sleep(pause).await;
                 pause *= 2;
             }

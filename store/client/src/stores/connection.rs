@@ -4,6 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use braid_proto::elections::reach;
+use braid_proto::pool::explain;
 use thiserror::Error;
 use tokio::time::{error::Elapsed, timeout};
 use tonic::{Response, Status};
@@ -18,7 +19,7 @@ pub enum Down {
     #[error("its address is unknown")]
     Unknown,
     /// It cannot be reached.
-    #[error("cannot connect: {0}")]
+    #[error("cannot connect: {}", explain(.0))]
     Connect(#[from] tonic::transport::Error),
     /// It does not answer.
     #[error("no answer in time")]
@@ -27,7 +28,7 @@ pub enum Down {
     #[error("it owes answers and is silent")]
     Mute,
     /// It refuses, or the connection broke.
-    #[error("{0}")]
+    #[error("{}", explain(.0))]
     Refused(#[from] Status),
     /// It has closed the stream.
     #[error("the store has closed it")]
@@ -55,5 +56,11 @@ mod tests {
         assert!(matches!(silent, Err(Down::Silent(_))));
         let refused = opened(std::future::ready(Err::<Response<()>, _>(Status::unimplemented("no")))).await;
         assert!(matches!(refused, Err(Down::Refused(status)) if status.message() == "no"));
+    }
+
+    #[test]
+    fn a_reason_has_no_quotes_because_bundles_hide_what_is_in_them() {
+        let broken = Status::from_error(Box::new(std::io::Error::other("broken pipe")));
+        assert_eq!(Down::from(broken).to_string(), "broken pipe");
     }
 }
