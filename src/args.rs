@@ -171,7 +171,7 @@ fn parse_with(argv: impl IntoIterator<Item = OsString>, variables: &Variables) -
         remarks.extend(process.protocol.leave_out_old_suites());
         remarks.extend(process.elections.read().1);
         process.remarks = remarks;
-        process.effective = Effective::of(&flags, matches.subcommand_matches(&role).expect("it is the command"));
+        process.effective = Effective::of(&flags, matches.subcommand_matches(&role).expect("it is the command"), &argv);
     }
     Ok(cli)
 }

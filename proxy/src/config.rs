@@ -119,6 +119,8 @@ pub struct ProxyConfig {
     pub door: Door,
     /// Describes the process.
     pub describe: Describe,
+    /// Its command line without secrets, for `/debug/vars`, which everyone can read.
+    pub command_line: Vec<String>,
     /// Renders `/metrics`.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
 }
@@ -155,6 +157,7 @@ impl ProxyConfig {
             auth: AuthConfig::default(),
             door: Door::default(),
             describe: Arc::new(|_| DescribeResponse::default()),
+            command_line: Vec::new(),
             metrics: Arc::new(String::new),
         }
     }

@@ -125,9 +125,8 @@ async fn readyz_check(
 async fn vars(State(shared): State<Arc<Shared>>) -> Response {
     let (status, myself) = (shared.presence.status(), shared.config.member_id);
     let leader = status.leader();
-    let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
     let vars = json!({
-        "cmdline": without_passwords(arguments),
+        "cmdline": shared.config.command_line,
         "raft.status": {
             "id": format!("{myself:x}"),
             "lead": format!("{leader:x}"),
@@ -138,21 +137,6 @@ async fn vars(State(shared): State<Arc<Shared>>) -> Response {
         },
     });
     ([(CONTENT_TYPE, "application/json; charset=utf-8")], vars.to_string()).into_response()
-}
-
-/// Hides the values of flags that may contain a password, because everyone can read the page.
-fn without_passwords(arguments: impl Iterator<Item = String>) -> Vec<String> {
-    let mut is_value = false;
-    let show = |argument: String| {
-        let (name, value) = argument.split_once('=').map_or((&*argument, None), |(name, value)| (name, Some(value)));
-        let is_secret = name.starts_with('-') && (name.ends_with("user") || name.ends_with("password"));
-        match std::mem::replace(&mut is_value, is_secret && value.is_none()) {
-            true => "...".to_owned(),
-            false if is_secret && value.is_some() => format!("{name}=..."),
-            false => argument,
-        }
-    };
-    arguments.map(show).collect()
 }
 
 async fn metrics(State(shared): State<Arc<Shared>>) -> Response {
@@ -196,15 +180,6 @@ fn query_values<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<Item
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn passwords_in_the_command_line_are_hidden() {
-        let shown = |line: &str| without_passwords(line.split(' ').map(str::to_owned)).join(" ");
-        assert_eq!(
-            shown("braid server --discovery-password secret --discovery-user=ann:secret --name n1"),
-            "braid server --discovery-password ... --discovery-user=... --name n1"
-        );
-    }
 
     #[test]
     fn reads_parameters() {

@@ -1,9 +1,13 @@
-//! The settings that a process runs with, from all sources, as `braid admin bundle` shows them.
+//! The settings that a process runs with, from all sources, as `braid admin bundle` and `/debug/vars` show them.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 
 use braid_admin::redact::HIDDEN;
 use clap::{Arg, ArgMatches, Command};
+
+use super::go_flags::split;
+use super::layers::find_flag;
 
 /// Flags that take one of these are hidden. `TEXT` is anything, for a flag of etcd that braid does not read.
 const HIDDEN_KINDS: [&str; 2] = ["KEYS", "TEXT"];
@@ -21,29 +25,50 @@ pub struct Effective {
     pub shown: HashMap<String, String>,
     /// The values of the secret ones.
     pub secrets: Vec<String>,
+    /// The command line, without secrets and keys.
+    pub command_line: Vec<String>,
 }
 
 impl Effective {
     /// Reads the values of all flags of `role`.
-    pub fn of(role: &Command, given: &ArgMatches) -> Self {
-        let mut all = Self { role: role.get_name().to_owned(), ..Self::default() };
+    pub fn of(role: &Command, given: &ArgMatches, argv: &[OsString]) -> Self {
+        let mut all =
+            Self { role: role.get_name().to_owned(), command_line: command_line(role, argv), ..Self::default() };
         for arg in role.get_arguments() {
             let (Some(flag), Ok(Some(values))) = (arg.get_long(), given.try_get_raw(arg.get_id().as_str())) else {
                 continue;
             };
             let value = values.map(|value| value.to_string_lossy()).collect::<Vec<_>>().join(",");
-            let is_secret = flag != NO_SECRET && SECRET_ENDINGS.iter().any(|ending| flag.ends_with(ending));
-            if is_secret {
+            if is_secret(arg) {
                 all.secrets.push(value.clone());
             }
-            all.shown.insert(flag.to_owned(), if is_secret || is_hidden_kind(arg) { HIDDEN.to_owned() } else { value });
+            all.shown.insert(flag.to_owned(), if is_hidden(arg) { HIDDEN.to_owned() } else { value });
         }
         all
     }
 }
 
-fn is_hidden_kind(arg: &Arg) -> bool {
-    arg.get_value_names().unwrap_or_default().iter().any(|kind| HIDDEN_KINDS.contains(&kind.as_str()))
+/// `argv` without the values of hidden flags.
+fn command_line(role: &Command, argv: &[OsString]) -> Vec<String> {
+    let mut is_value = false;
+    let show = |word: &OsString| {
+        let word = word.to_string_lossy();
+        let hidden = split(&word).filter(|(name, _)| find_flag(role, name).is_some_and(is_hidden));
+        match (std::mem::replace(&mut is_value, matches!(hidden, Some((_, None)))), hidden) {
+            (true, _) => HIDDEN.to_owned(),
+            (false, Some((name, Some(_)))) => format!("--{name}={HIDDEN}"),
+            _ => word.to_string(),
+        }
+    };
+    argv.iter().map(show).collect()
+}
+
+fn is_secret(arg: &Arg) -> bool {
+    arg.get_long().is_some_and(|flag| flag != NO_SECRET && SECRET_ENDINGS.iter().any(|ending| flag.ends_with(ending)))
+}
+
+fn is_hidden(arg: &Arg) -> bool {
+    is_secret(arg) || arg.get_value_names().unwrap_or_default().iter().any(|kind| HIDDEN_KINDS.contains(&kind.as_str()))
 }
 
 #[cfg(test)]
@@ -52,8 +77,8 @@ mod tests {
 
     #[test]
     fn secrets_and_keys_are_hidden() {
-        let line = "braid server --name n1 --discovery-user ann:zq1 --discovery-password zq2 --discovery-token zq3 \
-                    --initial-cluster-token zq4 --initial-split-keys zq5,zq6";
+        let line = "braid server --name n1 --discovery-user ann:zq1 --discovery-password=zq2 -discovery-token zq3 \
+                    --initial-cluster-token zq4 --initial-split-keys zq5,zq6 --data-dir d";
         let cli = parse(line.split_whitespace().map(Into::into)).unwrap();
         let settings = &cli.command.process().unwrap().effective;
         assert!(!format!("{:?}", settings.shown).contains("zq"), "{settings:?}");
@@ -62,5 +87,8 @@ mod tests {
             ["server", "n1", "simple"]
         );
         assert_eq!(settings.secrets.len(), 4);
+        let line = settings.command_line.join(" ");
+        assert!(!line.contains("zq") && line.contains("--name n1") && line.contains("--data-dir d"), "{line}");
+        assert!(line.contains("--discovery-user (hidden) --discovery-password=(hidden)"), "{line}");
     }
 }

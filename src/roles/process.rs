@@ -56,6 +56,8 @@ pub struct Process {
     pub metrics: Metrics,
     /// Describes it for a bundle.
     pub describe: Describe,
+    /// Its command line, without secrets.
+    pub command_line: Vec<String>,
     /// Its certificates and guards.
     pub security: Security,
     /// Requests to stop.
@@ -86,6 +88,7 @@ impl Process {
         Ok(Self {
             metrics,
             describe,
+            command_line: args.effective.command_line.clone(),
             security: security.clone(),
             stop,
             health: Arc::default(),

@@ -124,6 +124,7 @@ impl ProxyPart {
             },
             door: client.http.door(),
             describe: Arc::clone(&process.describe),
+            command_line: process.command_line.clone(),
             metrics: process.render(),
             ..ProxyConfig::new(identity.cluster_id, identity.member_id, identity.name)
         }
