@@ -389,7 +389,7 @@ fn wrong_flags_say_what_to_do() {
         ("admin operator cancel", "give <REGION|--all>"),
         ("admin operator cancel 7 --all", "cannot be used with"),
         ("admin rebalance --status --timeout 5", "cannot be used with"),
-        ("admin rebalance --timeout 0", "--timeout: 0 is not in 1.."),
+        ("admin rebalance --timeout 0", "--timeout: give a number of seconds above 0"),
     ];
     for (text, expect) in cases {
         let error = must_refuse(text);

@@ -23,7 +23,7 @@ use recover::RecoverArgs;
 use region::RegionCommand;
 use scheduler::{OperatorCommand, SchedulerCommand};
 use store::StoreCommand;
-use types::{Output, Target};
+use types::{Output, Target, seconds};
 
 /// `braid admin`.
 #[derive(Args, Clone, Debug)]
@@ -55,7 +55,7 @@ pub struct WayArgs {
     pub security: SecurityArgs,
 
     /// Seconds to wait for a response
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, global = true, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, global = true, value_parser = seconds::<3600>)]
     pub command_timeout: u64,
 
     /// User with the role braid-admin or root, if authentication is enabled; may be NAME:PASSWORD
@@ -166,7 +166,7 @@ pub enum AdminCommand {
         #[arg(long)]
         status: bool,
         /// Seconds after which to give up
-        #[arg(long, value_name = "SECONDS", default_value_t = 3600, conflicts_with = "status", value_parser = clap::value_parser!(u64).range(1..))]
+        #[arg(long, value_name = "SECONDS", default_value_t = 3600, conflicts_with = "status", value_parser = seconds::<{ u64::MAX }>)]
         timeout: u64,
     },
     /// Gives up stores that are lost for good, and continues regions that have no majority without them from what is left
@@ -202,7 +202,7 @@ pub struct Wait {
     #[arg(long)]
     pub wait: bool,
     /// Seconds after which --wait gives up; the change continues
-    #[arg(long, value_name = "SECONDS", default_value_t = 3600, requires = "wait", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600, requires = "wait", value_parser = seconds::<{ u64::MAX }>)]
     pub timeout: u64,
 }
 

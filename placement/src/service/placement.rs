@@ -516,6 +516,12 @@ fn answer_status(
         header: Some(header),
         bootstrapped: shared.replica.read(crate::state::State::regions_started),
         leader_member: shared.member,
+        leader_name: shared
+            .members()
+            .into_iter()
+            .find(|me| me.id == shared.member)
+            .map(|me| me.name)
+            .unwrap_or_default(),
         term: term.0,
         applied_index: shared.replica.handle().map_or(0, |handle| handle.applied_index()),
         revision: sequencer.revision.0,

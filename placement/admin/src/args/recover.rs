@@ -7,6 +7,7 @@ use clap::Args;
 
 use super::Yes;
 use super::store::WhichStore;
+use super::types::seconds;
 
 /// `braid admin recover`.
 #[derive(Args, Clone, Debug)]
@@ -24,7 +25,7 @@ pub struct RecoverArgs {
     #[command(flatten)]
     pub yes: Yes,
     /// Seconds after which to stop waiting; the recovery continues
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = seconds::<{ u64::MAX }>)]
     pub timeout: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Values of flags: URLs, keys, ids, the output format.
+//! Values of flags: URLs, keys, ids, time limits, the output format.
 
 use std::str::FromStr;
 
@@ -7,6 +7,7 @@ pub use braid_proto::url::{Target, Url, host};
 use bytes::Bytes;
 use clap::ValueEnum;
 
+use super::duration::duration;
 use crate::key_text::{self, KeyTextError};
 
 /// An etcd key as text, `\xNN` for bytes that cannot be typed.
@@ -52,6 +53,15 @@ impl<const PREFIX: char> FromStr for Id<PREFIX> {
     }
 }
 
+/// Reads a time limit of up to `MAX` seconds: a number, or a duration as in other flags, which is rounded up.
+pub fn seconds<const MAX: u64>(text: &str) -> Result<u64, String> {
+    match text.parse::<u64>().ok().or_else(|| Some(duration(text)?.as_secs_f64().ceil() as u64)) {
+        None | Some(0) => Err("give a number of seconds above 0, or a duration such as 90s or 5m".to_owned()),
+        Some(seconds) if seconds > MAX => Err(format!("give at most {MAX} seconds")),
+        Some(seconds) => Ok(seconds),
+    }
+}
+
 /// Output format of admin commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Output {
@@ -64,6 +74,12 @@ pub enum Output {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn time_limits_are_numbers_or_durations() {
+        assert_eq!(["10", "10s", "1m", "300ms"].map(|text| seconds::<60>(text).unwrap()), [10, 10, 60, 1]);
+        assert!(["0", "0s", "61", "2m", "soon", ""].iter().all(|text| seconds::<60>(text).is_err()));
+    }
 
     #[test]
     fn ids_are_read_as_printed_or_bare() {

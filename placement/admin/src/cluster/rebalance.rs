@@ -214,7 +214,10 @@ impl Answer for Balance {
             sheet.say("time to go", format_args!("about {}", span(seconds)));
         }
         let done = count(self.operators_done, "operator");
-        sheet.say("done so far", format_args!("{done}, {} moved", size(self.bytes_moved)));
+        sheet.say(
+            "done so far",
+            format_args!("{done}, {} moved, under this leader of placement", size(self.bytes_moved)),
+        );
         sheet.say_lines("waiting for", self.waits_for.iter().cloned(), "nothing");
         if !self.stays.is_empty() {
             sheet.say_lines("left as it is", self.stays.iter().cloned(), "nothing");

@@ -17,6 +17,8 @@ pub struct Status {
     #[serde(skip_serializing_if = "String::is_empty")]
     waiting_for: String,
     placement_leader: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    placement_leader_name: String,
     placement_term: u64,
     placement_applied_index: u64,
     revision: i64,
@@ -33,6 +35,7 @@ pub async fn run(connection: &mut Connection) -> Result<Status> {
         bootstrapped: answer.bootstrapped,
         waiting_for: answer.waiting_for,
         placement_leader: format!("{:016x}", answer.leader_member),
+        placement_leader_name: answer.leader_name,
         placement_term: answer.term,
         placement_applied_index: answer.applied_index,
         revision: answer.revision,
@@ -48,7 +51,10 @@ impl Answer for Status {
         let mut say = |what: &str, now: String| table.say(what, now);
         say("cluster", self.cluster_id.clone());
         say("state", if self.bootstrapped { "running".to_owned() } else { format!("starting: {}", self.waiting_for) });
-        say("placement leader", self.placement_leader.clone());
+        say(
+            "placement leader",
+            format!("{} {}", self.placement_leader_name, self.placement_leader).trim_start().to_owned(),
+        );
         say(
             "placement term, applied index",
             format!("{}, {}", Term(self.placement_term), self.placement_applied_index),
