@@ -9,7 +9,7 @@ use etcd_client::{Client, ConnectOptions, Error, GetOptions};
 
 use crate::clients;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, must_run, wait_for};
+use crate::harness::{Cluster, must_run, run, wait_for};
 
 const CHEAP: [&str; 2] = ["--bcrypt-cost", "4"];
 
@@ -114,6 +114,44 @@ fn rights_hold_at_every_server_at_once_also_after_one_is_killed() {
     two.lines(&by("root:secret", &["auth", "disable"]));
     assert_eq!(one.lines(&["get", "open"]), ["open", "to all"]);
     cluster.processes.iter_mut().filter(|process| process.spec().name != "n3").for_each(must_run);
+}
+
+#[test]
+fn every_cluster_port_answers_and_root_learns_who_is_missing_without_a_leader() {
+    let mut cluster = Cluster::servers(&CHEAP);
+    let one = Etcdctl::at(&cluster.endpoints[0]);
+    for command in ["user add root:secret", "user grant-role root root", "user add ann:pass", "auth enable"] {
+        one.lines(&command.split(' ').collect::<Vec<_>>());
+    }
+    for name in ["n1", "n2", "n3"] {
+        let port = cluster.metrics_of(name);
+        // During an election, a member may have asked one that no longer leads.
+        wait_for("the members at a cluster port", || {
+            let output = run(&["admin", "--endpoints", &port, "member", "list"]);
+            String::from_utf8_lossy(&output.stdout).contains("n3").then_some(())
+        });
+    }
+
+    for name in ["n2", "n3"] {
+        cluster.process(name).kill().expect("it is killed");
+    }
+    let members_for = |user| cluster.admin_output(&by(user, &["member", "list"]));
+    wait_for("the rights to be too old", || {
+        String::from_utf8_lossy(&members_for("ann:pass").stderr).contains("no leader").then_some(())
+    });
+    assert!(cluster.admin_refuses(&by("root:wrong", &["member", "list"])).contains("wrong name or password"));
+    let must_be_told = |cluster: &Cluster| {
+        wait_for("health to name the missing servers", || {
+            let output = cluster.admin_output(&by("root:secret", &["health"]));
+            String::from_utf8_lossy(&output.stdout).contains("n2 and n3 are down").then_some(())
+        });
+    };
+    must_be_told(&cluster);
+
+    // After a restart it knows no users.
+    cluster.process("n1").kill().expect("it is killed");
+    cluster.process("n1").restart().expect("it starts");
+    must_be_told(&cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]

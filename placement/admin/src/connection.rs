@@ -90,7 +90,7 @@ impl Connection {
         let mut why = Vec::new();
         for (at, endpoint) in self.endpoints.iter().enumerate() {
             let time_limit = self.timeout / self.endpoints.len() as u32;
-            let answer = timeout(time_limit, login::token(&endpoint.channel, name, password)).await;
+            let answer = timeout(time_limit, login::diagnosis_token(&endpoint.channel, name, password)).await;
             match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(""))) {
                 Ok(token) => {
                     self.token = token;
