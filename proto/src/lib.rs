@@ -20,6 +20,7 @@ pub mod id;
 pub mod key;
 pub mod key_set;
 pub mod limits_reached;
+pub mod pace;
 pub mod pieces;
 pub mod pool;
 pub mod range;

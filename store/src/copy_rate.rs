@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use braid_host::Host;
 use braid_host::config::SNAPSHOT_BYTES_PER_SECOND as USUAL;
+use braid_proto::pace::{NOTICED_MS, WAIT_FULL_MS, WAIT_TIGHT_MS};
 use braid_proto::pb::StorePace;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -24,11 +25,6 @@ const RATE_MAX: u64 = 8 * USUAL;
 /// The lowest rate with a core or more, and with the smallest part of one.
 const LOWEST: u64 = 8 << 20;
 const LOWEST_MIN: u64 = 256 << 10;
-/// Clients notice a sync, a late tick or a round trip of this many milliseconds.
-const SLOW_MS: u32 = 10;
-/// While requests wait less than this the store has room, and from the other one on it has none.
-const ROOMY_MS: u32 = 25;
-const FULL_MS: u32 = 100;
 
 /// Adapts the rate of `host` until `stop` is set.
 pub async fn run(host: Arc<Host>, mut stop: watch::Receiver<bool>) {
@@ -51,13 +47,13 @@ fn lowest(cores: f64) -> u64 {
 
 /// `lowest` is `None` for a store without requests.
 fn next(rate: u64, copies: bool, pace: &StorePace, lowest: Option<u64>) -> u64 {
-    let is_slow = pace.sync_ms.max(pace.late_ms).max(pace.round_trip_ms) >= SLOW_MS;
+    let is_slow = pace.sync_ms.max(pace.late_ms).max(pace.round_trip_ms) >= NOTICED_MS;
     let wanted = match pace.wait_ms {
-        FULL_MS.. => rate / 2,
+        WAIT_FULL_MS.. => rate / 2,
         _ if !copies && lowest.is_some() => rate - rate / 8,
         _ if is_slow && rate >= USUAL => USUAL.max(rate - rate / 6),
         _ if !copies => rate.saturating_sub(STEP / 4),
-        ROOMY_MS.. => rate + STEP.min(rate / 16),
+        WAIT_TIGHT_MS.. => rate + STEP.min(rate / 16),
         _ => rate + STEP.min(rate / 4),
     };
     wanted.clamp(lowest.unwrap_or(USUAL), RATE_MAX)

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use braid_proto::id::StoreId;
+use braid_proto::pace::{BUSY_PERCENT, OCCUPIED_PERCENT, SLOW_MS, SLOW_ROUND_TRIP_MS};
 use braid_proto::pb::StorePace;
 
 pub use super::condition::{Measure, Slowness};
@@ -33,10 +34,6 @@ const PROBATION_MS: u64 = 60_000;
 const RELAPSE_MS: u64 = 10 * PROBATION_MS;
 /// How often the probation is doubled: up to 16 minutes.
 const DOUBLED_MAX: u32 = 4;
-/// A store that uses this many per cent of its CPU delays its own work.
-const BUSY_PERCENT: u32 = 60;
-/// A store that uses this many per cent cannot take all the leaders of a busy one.
-const OCCUPIED_PERCENT: u32 = 35;
 /// The delay that is put down to load, if a store is busy and most others are occupied.
 const QUEUEING_MS: u32 = 1_000;
 
@@ -51,11 +48,11 @@ impl Measure {
         }
     }
 
-    /// Milliseconds below which no store is slow. Stores at distant sites respond within the limit for the network.
+    /// Milliseconds below which no store is slow.
     fn bound(self) -> u32 {
         match self {
-            Self::Disk | Self::Processor => 100,
-            Self::Network => 150,
+            Self::Disk | Self::Processor => SLOW_MS,
+            Self::Network => SLOW_ROUND_TRIP_MS,
         }
     }
 }

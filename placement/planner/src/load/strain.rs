@@ -6,6 +6,8 @@
 //! Each store that leads has rounds of its own, and each round costs every replica a sync. So if every store has every region, leaders
 //! gather beside the sequencer until a store is saturated. They return only when the load has long been so low that one store bears it.
 
+use braid_proto::pace::{self, SATURATED_SYNC_MS};
+
 use crate::condition::Strain;
 use crate::map::{Load, RegionMap, StoreView};
 use crate::{Config, choose};
@@ -16,19 +18,15 @@ const LASTS_MS: u64 = 5_000;
 const LINGERS_MS: u64 = 20_000;
 /// How long spreading and gathering go on after their load has ended, so that bursts do not move leaders back and forth.
 pub const MEMORY_MS: u64 = 10 * 60_000;
-/// A disk counts as fully used if many bytes are written to it, and a sync takes this long. The share of the time in which it syncs says
-/// nothing: the next sync begins as soon as one write waits.
-const SATURATED_SYNC_MS: u32 = 40;
 /// Usages that are this many per cent apart differ clearly.
 const CLEARLY: f64 = 20.0;
 /// If every store has every region, more regions make all writes dearer. That is worth it only at this usage, for this long, and if another
 /// store is this far below it, on a machine that is used less than the last figure: servers may share their cores.
-const SATURATED_PERCENT: f64 = 90.0;
+const SATURATED_PERCENT: f64 = pace::SATURATED_PERCENT as f64;
 const SATURATED_MS: u64 = 30_000;
 const SPARE_PERCENT: f64 = 50.0;
 const MACHINE_PERCENT_MAX: u32 = 70;
-/// Leaders gather while their store uses less of its CPU than this.
-pub(super) const GATHER_PERCENT: f64 = 70.0;
+pub(super) const GATHER_PERCENT: f64 = pace::GATHER_PERCENT as f64;
 /// Most regions with which even idle leaders gather. All of them elect if the store fails, and follow placement's leader.
 const SMALL_REGIONS_MAX: usize = 256;
 /// Ticks over which the lasting usage is smoothed.

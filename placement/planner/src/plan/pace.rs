@@ -9,20 +9,13 @@
 //! themselves pace the bytes of a copy.
 
 use braid_proto::id::StoreId;
+use braid_proto::pace::{FEWER_MOVES_PERCENT, WAIT_FREE_MS, WAIT_FULL_MS};
 
 use super::{Plan, Priority};
 use crate::Config;
 use crate::condition::Part;
 use crate::map::{RegionMap, StoreView};
 use crate::step::Step;
-
-/// Requests wait up to this many milliseconds at a store with room.
-const ROOM_MS: usize = 10;
-/// From this wait on, a store is saturated, and has one place whatever the settings are.
-const SATURATED_MS: usize = 100;
-/// A store that serves clients has half of its places from this usage on. Requests wait only after moves have begun, and stores of older
-/// versions do not report it.
-const BUSY_PERCENT: u32 = 50;
 
 impl Plan {
     /// The stores that take part in it if `sender` makes its copies; none if it copies nothing.
@@ -63,15 +56,15 @@ impl Plan {
 /// How many moves a store may have this part in; `None`: any number.
 fn places(store: &StoreView, part: Part, config: &Config) -> Option<usize> {
     let serves = store.held.ops > 0 || store.held.written > 0;
-    let is_busy = serves && store.pace.busy_percent >= BUSY_PERCENT && part != Part::Gives;
+    let is_busy = serves && store.pace.busy_percent >= FEWER_MOVES_PERCENT && part != Part::Gives;
     let most = match part {
         Part::Receives => config.snapshots_receiving_max,
         Part::Sends | Part::Gives => config.snapshots_sending_max,
     };
     let most = if is_busy { most.div_ceil(2) } else { most };
-    match store.pace.wait_ms as usize {
-        0..=ROOM_MS => is_busy.then_some(most),
-        SATURATED_MS.. => Some(1),
-        wait_ms => Some((most * ROOM_MS / wait_ms).max(1)),
+    match store.pace.wait_ms {
+        0..=WAIT_FREE_MS => is_busy.then_some(most),
+        WAIT_FULL_MS.. => Some(1),
+        wait_ms => Some((most * WAIT_FREE_MS as usize / wait_ms as usize).max(1)),
     }
 }

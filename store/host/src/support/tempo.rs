@@ -16,6 +16,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use braid_proto::pace::DOUBTFUL_SYNC_MS;
 use braid_proto::pb::{RoundTrip, StoreFigures, StorePace};
 use parking_lot::Mutex;
 
@@ -31,9 +32,7 @@ const UNTAKEN_MAX: usize = 16;
 const ENOUGH: usize = 3;
 /// A write that has been running for this long is not a hiccup.
 const HANGS: Duration = Duration::from_secs(3);
-/// A disk whose synced writes take this long may be a slow one.
-const DOUBTFUL: Duration = Duration::from_millis(20);
-/// This long after its last synced write, such a disk is tested.
+/// This long after its last synced write, a disk that may be slow is tested.
 const PROOF_EVERY: Duration = Duration::from_secs(2);
 /// Hosts that have not responded for this long say nothing about the network.
 const SILENT: Duration = Duration::from_secs(5);
@@ -91,7 +90,7 @@ impl Tempo {
         let state = self.0.lock();
         state.writing.is_none()
             && now.since(state.writes.newest) >= PROOF_EVERY
-            && median(&state.writes.closed).is_some_and(|median| median >= DOUBTFUL)
+            && millis(median(&state.writes.closed)) >= DOUBTFUL_SYNC_MS
     }
 
     /// The current measurements.
