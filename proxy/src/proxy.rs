@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use braid_placement_client::{Numbers, PlacementClient, report_steps};
+use braid_placement_client::{Numbers, PlacementClient, ProcessMeter, report_steps};
 use braid_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use braid_proto::etcd::etcdserverpb::cluster_server::ClusterServer;
 use braid_proto::etcd::etcdserverpb::lease_server::LeaseServer;
@@ -183,12 +183,15 @@ impl Drop for Proxy {
 
 async fn report(shared: Arc<Shared>, calls: Arc<CallMetrics>) {
     let reporter = Reporter { store_id: 0, member_id: shared.config.member_id, name: shared.config.name.clone() };
+    // In a server, the store reports the vitals of the process.
+    let mut meter = shared.config.peer_urls.is_empty().then(|| ProcessMeter::start("proxy"));
     let take = || {
         let (slow_requests, load) = shared.requests.take();
         InsightStep {
             calls: calls.recent.take(),
             slow_requests,
             load: load.total.is_some().then_some(load),
+            process: meter.as_mut().map(ProcessMeter::take),
             ..InsightStep::default()
         }
     };

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use anyhow::Result;
 use braid_host::transport::TransportConfig;
 use braid_member::Member;
-use braid_member::cluster::MemberList;
+use braid_member::cluster::{MemberList, Membership};
 use braid_member::fabric::Fabric;
 use braid_member::folder::Folder;
 use braid_member::folder::identity::Role;
+use braid_placement_client::{PlacementClient, ProcessMeter, report_steps};
 use braid_proto::generation::Generations;
+use braid_proto::pb::{InsightStep, Reporter};
 use braid_proto::pool::Peer;
 
 use super::member::{self, Settled};
@@ -59,10 +61,21 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
             () = member.removed() => Ok(member::say_removed()),
             error = member.left_behind() => Err(error),
             error = peers.failed() => Err(error),
+            () = report_vitals(&membership) => unreachable!("reports do not end"),
         }
     };
     let result = serving.await;
     member.shutdown().await;
     peers.stop().await;
     result
+}
+
+/// Runs until it is dropped.
+async fn report_vitals(membership: &Membership) {
+    let placement = Arc::new(PlacementClient::new(membership.endpoints()));
+    placement.belong_to(membership.cluster_id);
+    let reporter = Reporter { store_id: 0, member_id: membership.me().id, name: membership.me().name.clone() };
+    let mut meter = ProcessMeter::start("placement");
+    let take = move || InsightStep { process: Some(meter.take()), ..InsightStep::default() };
+    report_steps(placement, membership.cluster_id, reporter, take).await;
 }

@@ -50,7 +50,6 @@ mod machine;
 mod merge;
 mod multi;
 mod orders;
-mod process;
 mod read;
 pub mod readiness;
 mod reclaim;

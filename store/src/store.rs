@@ -15,6 +15,7 @@ use braid_proto::pb::{Domain, InsightStep, Region, Reporter, StoreVitals};
 use braid_proto::service::RegionService;
 use braid_store_client::RegionClient;
 use braid_world::clocks::Now;
+use braid_world::usage::Meter;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch as signal};
@@ -36,7 +37,6 @@ use crate::regions::Regions;
 use crate::reports::Reports;
 use crate::service::{LocalRegions, RegionStoreService};
 use crate::space::{self, Space, SpaceLimits};
-use crate::vitals::VitalsMeter;
 use crate::watch::{self, Following, Publisher, RegionWatchService};
 use braid_world::world;
 
@@ -286,8 +286,8 @@ impl Store {
 
     /// Returns a function that measures the store since its last call, without keeping the store open. After a stop it returns `None`.
     pub fn vitals(&self) -> impl FnMut() -> Option<StoreVitals> + Send + use<> {
-        let (host, mut meter) = (Arc::downgrade(&self.host), VitalsMeter::start(self.config.store_id));
-        move || host.upgrade().map(|host| meter.take(&host))
+        let (id, host, mut meter) = (self.config.store_id, Arc::downgrade(&self.host), Meter::start());
+        move || host.upgrade().map(|host| crate::vitals::take(id, &host, &mut meter))
     }
 
     /// Returns a function that lists the regions of which the peer here has a leader lease, without keeping the store open. No other store may

@@ -3,7 +3,7 @@
 //! - [`PlacementClient`]: one method per call. It finds the leader, follows hints to a new one, and retries until the caller's deadline.
 //! - [`Numbers`]: gets revisions for this process. It batches, repeats and orders numbering requests (rules N2, N5, N6, Q1).
 //! - [`Detours`]: reaches members and stores through another member while the link to them is broken.
-//! - [`report_steps`]: reports a proxy's or a store's last hour.
+//! - [`report_steps`]: reports the last hour of a proxy, a store or a separate member, with the vitals of its process.
 //!
 //! This crate does not depend on the placement service, only on its messages.
 
@@ -18,6 +18,7 @@ mod members;
 mod numbers;
 mod numbers_core;
 mod reporter;
+mod vitals;
 
 pub use braid_proto::pool::door::CLUSTER_KEY;
 pub use client::{ClientError, PlacementClient};
@@ -25,3 +26,4 @@ pub use detours::Detours;
 pub use numbers::{Done, Numbers, NumbersConfig};
 pub use numbers_core::{Block, NumberError};
 pub use reporter::report_steps;
+pub use vitals::{ProcessMeter, take_vitals};

@@ -1,4 +1,4 @@
-//! Ends the steps of a proxy's or a store's last hour, and reports them to placement's leader. [`Journal`] decides what is sent.
+//! Ends the steps of a reporter's last hour, and reports them to placement's leader. [`Journal`] decides what is sent.
 
 use std::sync::Arc;
 use std::time::Duration;

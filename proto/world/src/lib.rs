@@ -12,4 +12,5 @@ pub mod invariant;
 pub mod machine;
 pub mod pace;
 pub mod rules;
+pub mod usage;
 pub mod world;

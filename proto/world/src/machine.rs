@@ -15,16 +15,23 @@ pub fn memory(root: &Path) -> Option<u64> {
 /// Cores. Unlike the standard library, this does not round a quota.
 pub fn cores() -> f64 {
     let whole = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-    cpu_quota(Path::new("/")).filter(|quota| *quota < whole + 1.0).unwrap_or(whole)
+    cpu_quota(Path::new("/")).map(|(quota, _)| quota).filter(|quota| *quota < whole + 1.0).unwrap_or(whole)
 }
 
-fn cpu_quota(root: &Path) -> Option<f64> {
+/// In how many periods the lowest CPU quota was used up, and how many there were, by the files below `root`.
+pub(crate) fn throttling(root: &Path) -> [u64; 2] {
+    let stat = cpu_quota(root).map(|(_, group)| read(&group, "cpu.stat")).unwrap_or_default();
+    ["nr_throttled ", "nr_periods "].map(|name| field(&stat, name))
+}
+
+/// The lowest quota, and the folder of its group.
+fn cpu_quota(root: &Path) -> Option<(f64, PathBuf)> {
     let quota = |group: PathBuf| {
         let text = ["cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"].map(|file| read(&group, file)).join(" ");
         let mut numbers = text.split_whitespace().map(|word| word.parse::<u32>().ok().map(f64::from));
-        Some(numbers.next()?? / numbers.next()??)
+        Some((numbers.next()?? / numbers.next()??, group))
     };
-    groups(root, "cpu").into_iter().filter_map(quota).reduce(f64::min)
+    groups(root, "cpu").into_iter().filter_map(quota).min_by(|(a, _), (b, _)| a.total_cmp(b))
 }
 
 /// The folders of the process's control group for `controller`, and of those above it.
@@ -44,15 +51,20 @@ fn groups(root: &Path, controller: &str) -> Vec<PathBuf> {
 }
 
 /// Empty if there is no such file.
-fn read(folder: &Path, file: &str) -> String {
+pub(crate) fn read(folder: &Path, file: &str) -> String {
     std::fs::read_to_string(folder.join(file)).unwrap_or_default()
+}
+
+/// The number in the line of `text` that begins with `name`; 0 if there is none.
+pub(crate) fn field(text: &str, name: &str) -> u64 {
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn quota(groups: &str, files: &[(&str, &str)]) -> Option<f64> {
+    fn machine(groups: &str, files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         let write = |path: PathBuf, text: &str| {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -60,7 +72,22 @@ mod tests {
         };
         write(root.path().join("proc/self/cgroup"), groups);
         files.iter().for_each(|(name, text)| write(root.path().join("sys/fs/cgroup").join(name), text));
-        cpu_quota(root.path())
+        root
+    }
+
+    fn quota(groups: &str, files: &[(&str, &str)]) -> Option<f64> {
+        cpu_quota(machine(groups, files).path()).map(|(quota, _)| quota)
+    }
+
+    #[test]
+    fn throttling_is_that_of_the_group_with_the_lowest_quota() {
+        let files = [
+            ("a/b/cpu.max", "200000 100000"),
+            ("a/b/cpu.stat", "nr_periods 90\nnr_throttled 0"),
+            ("a/cpu.max", "50000 100000"),
+            ("a/cpu.stat", "usage_usec 7\nnr_periods 90\nnr_throttled 40"),
+        ];
+        assert_eq!(["0::/a/b", "0::/"].map(|groups| throttling(machine(groups, &files).path())), [[40, 90], [0, 0]]);
     }
 
     #[test]

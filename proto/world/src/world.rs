@@ -59,7 +59,7 @@ pub trait Simulated {
         None
     }
 
-    /// See [`cpu_percent`].
+    /// How much of its CPU the machine uses, for [`Meter`](crate::usage::Meter); 0: it does not tell.
     fn cpu_percent(&self) -> u32 {
         0
     }
@@ -254,9 +254,9 @@ pub fn disk(path: &Path) -> io::Result<DiskBytes> {
     Ok(DiskBytes { total, free, available })
 }
 
-/// How much of its CPU a simulated machine uses, or 0 if it does not tell; `None`: measure the real one.
-pub fn cpu_percent() -> Option<u32> {
-    here().map(|simulated| simulated.cpu_percent())
+/// How much of its CPU a simulated machine uses, or 0 if it does not tell.
+pub(crate) fn cpu_percent() -> u32 {
+    here().map_or(0, |simulated| simulated.cpu_percent())
 }
 
 /// A limit on how much is done or stored at once. On a machine it is `usual`. A simulation may return a small one, so that a little data is
