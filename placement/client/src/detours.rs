@@ -15,6 +15,7 @@ use std::time::Duration;
 use braid_proto::elections::reach;
 use braid_proto::generation::Generations;
 use braid_proto::pool::{self, Peer};
+use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -27,8 +28,8 @@ const DIRECT_TIMEOUT: Duration = Duration::from_millis(250);
 const RELAYED_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shortest pause between two searches for one address.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// The longest pause while there is a detour.
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Added to it while there is a detour.
+const BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_secs(8));
 
 /// The detours of a process. The default knows no members, and so finds none.
 #[derive(Default)]
@@ -129,10 +130,11 @@ impl Detours {
 }
 
 async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>) {
-    let mut pause = PAUSE_MIN;
+    let mut backoff = BACKOFF;
     while let Some(detours) = detours.upgrade() {
         let via = detours.search(&peer).await;
         detours.set(peer.address(), via.as_deref());
+        let pause = backoff.advance();
         let rest = async {
             sleep(PAUSE_MIN).await;
             // Without a detour, only a doubt that has come meanwhile is a reason to go on.
@@ -145,7 +147,6 @@ async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>
                 return drop(detours.state.lock().searches.remove(peer.address()));
             }
         }
-        pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 

@@ -8,6 +8,7 @@ use braid_insight::journal::Journal;
 use braid_insight::view::REPORTED_AFTER_MS;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{InsightReportRequest, InsightStep, Reporter};
+use braid_world::backoff::Backoff;
 use braid_world::clocks::Now;
 use braid_world::world;
 use tokio::time::{Instant, timeout};
@@ -16,8 +17,8 @@ use crate::PlacementClient;
 
 /// Time limit of a report, including the search for the leader.
 const TIMEOUT_MS: u64 = 4_000;
-/// The pause after a failure. It doubles up to the length of a step.
-const PAUSE_MS: u64 = 500;
+/// The pause after a failure.
+const BACKOFF: Backoff = Backoff::from_millis(500, STEP_MS);
 
 /// Reports what `take` returns at the end of each step. Runs until it is dropped.
 pub async fn report_steps(
@@ -32,7 +33,7 @@ pub async fn report_steps(
     let mut leaders = placement.leaders();
     // All steps end at the same time. This spreads the reports.
     let delay_ms = life % (REPORTED_AFTER_MS * 3 / 4);
-    let (mut not_before_ms, mut pause_ms) = (now_ms() + delay_ms, PAUSE_MS);
+    let (mut not_before_ms, mut backoff) = (now_ms() + delay_ms, BACKOFF);
     loop {
         let (now, step_due_ms) = (now_ms(), journal.step_due_ms());
         let report_due_ms = journal.report_due_ms().unwrap_or(u64::MAX).max(not_before_ms);
@@ -46,11 +47,10 @@ pub async fn report_steps(
                 not_before_ms = now_ms() + delay_ms;
             }
         } else if timeout(until(step_due_ms), send(&placement, &mut journal)).await.unwrap_or(false) {
-            pause_ms = PAUSE_MS;
+            backoff = BACKOFF;
         } else {
             journal.forget_leader();
-            not_before_ms = now_ms() + pause_ms;
-            pause_ms = STEP_MS.min(pause_ms * 2);
+            not_before_ms = now_ms() + backoff.advance().as_millis() as u64;
         }
     }
 }
