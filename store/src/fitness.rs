@@ -28,7 +28,7 @@ pub async fn run(
     placement: Arc<PlacementClient>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let (mut contact, mut stalled) = (Contact::default(), None);
+    let (mut contact, mut complaint) = (Contact::default(), None);
     host.vitals().note(Part::Sequencer, Now::monotonic());
     while timeout(CHECK_EVERY, stop.changed()).await.is_err() {
         let (now, (numbers, waits)) = (Now::monotonic(), shared.numbers.progress());
@@ -37,15 +37,13 @@ pub async fn run(
             Finding::Probe => shared.numbers.request(0, Box::new(drop)),
             Finding::Unanswered => {}
         }
-        let before = std::mem::replace(&mut stalled, host.vitals().stalled(now));
-        match stalled {
-            _ if stalled == before => {}
-            Some(part) => {
-                tracing::warn!(why = part.complaint(), "this store cannot finish requests; others lead if they can")
-            }
+        let before = std::mem::replace(&mut complaint, host.vitals().complaint(now));
+        match complaint {
+            _ if complaint == before => {}
+            Some(why) => tracing::warn!(why, "this store cannot finish requests; others lead if they can"),
             None => tracing::info!("this store can finish requests again"),
         }
-        let hangs = matches!(stalled, Some(Part::Log(_)));
+        let hangs = matches!(host.vitals().stalled(now), Some(Part::Log(_)));
         sabotage!(V2, let hangs = false);
         shared.log_hangs.store(hangs, Ordering::Relaxed);
         if hangs {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_host::config::HostConfig;
-use braid_host::fitness::Part;
 use braid_host::transport::AddressBook;
 use braid_host::{Host, Inbound, PeerHandle, Transport};
 use braid_placement_client::{Numbers, PlacementClient, report_steps};
@@ -279,7 +278,7 @@ impl Store {
                 capacity_bytes: space.sizes().0,
                 damaged_regions: all.iter().filter(|region| region.is_damaged()).count(),
                 leaderless_regions: all.iter().filter(|region| region.handle().leader().is_none()).count(),
-                unfit: host.vitals().stalled(Now::monotonic()).map(Part::complaint),
+                unfit: host.vitals().complaint(Now::monotonic()),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Samples how long tasks wait for the threads that serve requests, for [`braid_host::waits`].
+//! Samples how long tasks wait for the threads that serve requests, for [`Host::note_wake`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use braid_host::Host;
 use braid_host::support::Now;
-use braid_host::waits::Queue;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -29,7 +28,7 @@ pub async fn run(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver
         if shared.is_asked.swap(false, Ordering::Relaxed) {
             waits.note_work(now);
         }
-        waits.note(Queue::Runtime, due.elapsed(), now);
+        host.note_wake(due.elapsed(), now);
         shared.rounds.note_cpu_wait(waits.of_request().unwrap_or_default());
     }
 }

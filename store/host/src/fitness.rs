@@ -25,6 +25,9 @@ use crate::support::Now;
 const DOUBT: Duration = Duration::from_millis(400);
 /// It stays so for this long afterwards, while others recover, too.
 const PROBATION: Duration = Duration::from_millis(1_500);
+/// A process whose workers have not woken up for this long has stood still as a whole. Their samples are much closer together.
+const PAUSE: Duration = Duration::from_secs(1);
+const WAS_PAUSED: &str = "this store's process was paused, or got no CPU: check its machine and its CPU limit";
 
 /// Something that a leader needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +42,7 @@ pub enum Part {
 
 impl Part {
     /// What is wrong if it has stalled, and what to do.
-    pub fn complaint(self) -> &'static str {
+    fn complaint(self) -> &'static str {
         match self {
             Self::Log(_) => "this store cannot write its raft log: check its disk",
             Self::Apply(_) => "this store cannot write its database: check its disk",
@@ -64,8 +67,10 @@ pub struct Vitals(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// The last sign of life of each part.
-    signs: Vec<(Part, Now)>,
+    /// The last sign of life of each part, and for how long the process has been paused since.
+    signs: Vec<(Part, Now, Duration)>,
+    /// When the workers last woke up, if that is sampled.
+    woke: Option<Now>,
     /// The host is at best unsure before this time.
     sure_from: Now,
 }
@@ -74,19 +79,36 @@ impl Vitals {
     /// `part` has made progress, or has nothing to do.
     pub fn note(&self, part: Part, now: Now) {
         let state = &mut *self.0.lock();
-        let Some((_, last)) = state.signs.iter_mut().find(|(known, _)| *known == part) else {
-            return state.signs.push((part, now));
+        let Some((_, last, paused)) = state.signs.iter_mut().find(|(known, ..)| *known == part) else {
+            return state.signs.push((part, now, Duration::ZERO));
         };
+        *paused = Duration::ZERO;
         if now.since(std::mem::replace(last, now)) >= reach(DOUBT) {
             state.sure_from = now.plus(PROBATION);
         }
     }
 
-    /// The part that makes the host unfit, if there is one. The log comes first, because all else waits for it.
+    /// The workers have woken up.
+    pub(crate) fn note_wake(&self, now: Now) {
+        let state = &mut *self.0.lock();
+        let woke = state.woke.replace(now);
+        state.signs.iter_mut().for_each(|(_, last, paused)| *paused += pause(woke, *last, now));
+    }
+
+    /// The part that makes the host unfit, if there is one.
     pub fn stalled(&self, now: Now) -> Option<Part> {
         let state = self.0.lock();
-        let stalled = state.signs.iter().filter(|(part, last)| now.since(*last) >= part.timeout());
-        stalled.map(|(part, _)| *part).min_by_key(|part| !matches!(part, Part::Log(_)))
+        first(state.signs.iter().filter(|(part, last, _)| now.since(*last) >= part.timeout()))
+    }
+
+    /// Why the host is unfit, if it is, and what to do. A part is not blamed for time in which the whole process stood still.
+    pub fn complaint(&self, now: Now) -> Option<&'static str> {
+        self.stalled(now)?;
+        let state = self.0.lock();
+        let at_fault = state.signs.iter().filter(|(part, last, paused)| {
+            now.since(*last) >= part.timeout() + *paused + pause(state.woke, *last, now)
+        });
+        Some(first(at_fault).map_or(WAS_PAUSED, Part::complaint))
     }
 
     /// The fitness of the host.
@@ -97,9 +119,20 @@ impl Vitals {
             return Fitness::Unfit;
         }
         let state = self.0.lock();
-        let is_unsure = now < state.sure_from || state.signs.iter().any(|(_, last)| now.since(*last) >= reach(DOUBT));
+        let is_unsure =
+            now < state.sure_from || state.signs.iter().any(|(_, last, _)| now.since(*last) >= reach(DOUBT));
         if is_unsure { Fitness::Unsure } else { Fitness::Fit }
     }
+}
+
+/// How much of the time from `begun` to `now` lies in a pause of the process, whose workers last woke up at `woke`.
+pub(crate) fn pause(woke: Option<Now>, begun: Now, now: Now) -> Duration {
+    woke.filter(|woke| now.since(*woke) >= PAUSE).map_or(Duration::ZERO, |woke| now.since(woke.max(begun)))
+}
+
+/// The log comes first, because all else waits for it.
+fn first<'a>(signs: impl Iterator<Item = &'a (Part, Now, Duration)>) -> Option<Part> {
+    signs.map(|(part, ..)| *part).min_by_key(|part| !matches!(part, Part::Log(_)))
 }
 
 #[cfg(test)]
@@ -129,6 +162,22 @@ mod tests {
     #[test]
     fn a_host_that_does_not_say_how_it_is_gets_no_leaders_from_unfit_ones() {
         assert_eq!(braid_proto::pb::Support::default().fitness(), Fitness::Unsure);
+    }
+
+    #[test]
+    fn a_process_that_was_paused_blames_its_disk_only_if_that_goes_on_hanging() {
+        let vitals = Vitals::default();
+        vitals.note(Part::Log(0), at(0));
+        vitals.note_wake(at(100));
+        assert_eq!([1_000, 9_000].map(|ms| vitals.complaint(at(ms))), [None, Some(WAS_PAUSED)]);
+        let awake = |ms| {
+            vitals.note_wake(at(ms));
+            vitals.complaint(at(ms))
+        };
+        let disk = Part::Log(0).complaint();
+        assert_eq!([9_000, 9_700, 10_400].map(awake), [WAS_PAUSED, WAS_PAUSED, disk].map(Some));
+        vitals.note(Part::Log(0), at(10_500));
+        assert_eq!([11_200, 12_000].map(awake), [None, Some(disk)]);
     }
 
     #[test]

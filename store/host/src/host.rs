@@ -239,6 +239,13 @@ impl Host {
         self.core.env.support.fitness_of(other, Now::monotonic())
     }
 
+    /// A timer of the workers, which serve connections, has fired `late`.
+    pub fn note_wake(&self, late: Duration, now: Now) {
+        self.core.waits.note(crate::waits::Queue::Runtime, late, now);
+        self.core.env.support.tempo().woke(late, now);
+        self.vitals().note_wake(now);
+    }
+
     /// How quickly this host has done its own work recently.
     pub fn pace(&self) -> braid_proto::pb::StorePace {
         let wait_ms = self.core.waits.of_request().map_or(0, |wait| wait.as_millis() as u32);

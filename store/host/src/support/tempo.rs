@@ -3,8 +3,9 @@
 //! | measured | what it shows |
 //! |---|---|
 //! | synced writes of the log | a slow disk |
-//! | ticks of the raft worker that come late | too little CPU, or pauses |
-//! | round trips of support | a slow network |
+//! | ticks of the raft worker that come late | too little CPU, pauses, or a slow disk |
+//! | timers of the workers that fire late | too little CPU, or pauses |
+//! | round trips of support | a slow network, or too little CPU at either end |
 //!
 //! Measurements are combined for each second. The result is the median of the last five seconds that have any, once there are three. So
 //! neither a single hiccup nor the start of the process matters, and the last result stands until there is a new one. A disk that was slow
@@ -21,6 +22,7 @@ use braid_proto::pb::{RoundTrip, StoreFigures, StorePace};
 use parking_lot::Mutex;
 
 use super::Now;
+use crate::fitness::pause;
 
 /// Measurements within this time are combined.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -44,9 +46,12 @@ pub struct Tempo(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     writes: Series,
-    /// Start of a write that is in progress.
+    /// Start of a write that is in progress, moved by the pauses of the process.
     writing: Option<Now>,
     ticks: Series,
+    wakes: Series,
+    /// When the workers last woke up, if that is sampled.
+    woke: Option<Now>,
     /// The last round trips to each host, and when the newest ended.
     trips: BTreeMap<u64, (VecDeque<Duration>, Now)>,
 }
@@ -64,14 +69,23 @@ impl Tempo {
     /// Called when a measured write has ended.
     pub fn write_ends(&self, now: Now) {
         let mut state = self.0.lock();
-        if let Some(begun) = state.writing.take() {
-            state.writes.add(now.since(begun), now);
+        if let Some(took) = state.written_for(now) {
+            state.writing = None;
+            state.writes.add(took, now);
         }
     }
 
     /// Called for each tick of the raft worker, with its delay.
     pub fn ticked(&self, late: Duration, now: Now) {
         self.0.lock().ticks.add(late, now);
+    }
+
+    /// Called for each sample of the workers, with its delay.
+    pub fn woke(&self, late: Duration, now: Now) {
+        let mut state = self.0.lock();
+        state.writing = state.written_for(now).map(|took| now.minus(took));
+        state.woke = Some(now);
+        state.wakes.add(late, now);
     }
 
     /// Called when `host` has responded.
@@ -99,12 +113,13 @@ impl Tempo {
         StorePace {
             sync_ms: millis(state.hanging_write(now).max(median(&state.writes.closed))),
             late_ms: millis(median(&state.ticks.closed)),
+            wake_ms: millis(median(&state.wakes.closed)),
             round_trip_ms: usual_micros(&state.round_trips(now)) / 1_000,
             ..StorePace::default()
         }
     }
 
-    /// The times of syncs and ticks since the last call, and the current round trips, the slowest first.
+    /// The times of syncs, ticks and wake-ups since the last call, and the current round trips, the slowest first.
     pub fn take_timings(&self, now: Now) -> (StoreFigures, Vec<RoundTrip>) {
         let mut state = self.0.lock();
         let (hanging, trips) = (state.hanging_write(now).unwrap_or_default(), state.round_trips(now));
@@ -114,6 +129,7 @@ impl Tempo {
             sync_micros_max: micros(sync_max.max(hanging)),
             // A tick also waits for a sync in progress, which says nothing about the CPU.
             late_micros: micros(state.ticks.take().0.saturating_sub(sync)),
+            wake_micros: micros(state.wakes.take().0),
             round_trip_micros: usual_micros(&trips),
             ..StoreFigures::default()
         };
@@ -122,8 +138,13 @@ impl Tempo {
 }
 
 impl State {
+    /// How long the write in progress has taken. A pause of the whole process is not the disk's time.
+    fn written_for(&self, now: Now) -> Option<Duration> {
+        self.writing.map(|begun| now.since(begun).saturating_sub(pause(self.woke, begun, now)))
+    }
+
     fn hanging_write(&self, now: Now) -> Option<Duration> {
-        self.writing.map(|begun| now.since(begun)).filter(|takes| *takes >= HANGS)
+        self.written_for(now).filter(|takes| *takes >= HANGS)
     }
 
     /// To the hosts that respond, the slowest first.
@@ -284,6 +305,29 @@ mod tests {
         assert!(!tempo.write_begins(at(16_500)), "another worker waits for the same disk");
         assert_eq!((sync_ms(&tempo, 17_000), sync_ms(&tempo, 19_000)), (2, 4_000));
         assert!(!tempo.wants_proof(at(19_000)));
+    }
+
+    #[test]
+    fn a_pause_of_the_process_is_no_slow_sync_whichever_thread_wakes_up_first() {
+        for are_workers_first in [true, false] {
+            let tempo = Tempo::default();
+            tempo.write_begins(at(10_000));
+            tempo.woke(Duration::ZERO, at(10_002));
+            assert_eq!(sync_ms(&tempo, 30_000), 0);
+            if are_workers_first {
+                tempo.woke(Duration::from_secs(20), at(30_000));
+            }
+            tempo.write_ends(at(30_000));
+            assert_eq!(tempo.take_timings(at(30_000)).0.sync_micros_max, 2_000);
+        }
+    }
+
+    #[test]
+    fn late_workers_show_although_the_raft_thread_is_on_time() {
+        let tempo = Tempo::default();
+        (10_000..16_000).step_by(100).for_each(|now| tempo.woke(Duration::from_millis(40), at(now)));
+        let (pace, figures) = (tempo.pace(at(16_000)), tempo.take_timings(at(16_000)).0);
+        assert_eq!([pace.wake_ms, figures.wake_micros, pace.late_ms], [40, 40_000, 0]);
     }
 
     #[test]
