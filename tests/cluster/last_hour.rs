@@ -53,6 +53,13 @@ fn every_call_counts_once_although_placements_leader_and_a_proxy_are_killed() {
     put(&second, "b", "");
     wait_for("all to report", || (await_puts(&first, 13)["reporting"] == 3).then_some(()));
     wait_for("the store's vitals", || ask(&first, "Vitals", "").ok()?["stores"].get(0).cloned());
+    wait_for("the vitals of both proxies and of the members that are left", || {
+        let vitals = cluster.admin(&["vitals"]);
+        let running = vitals["processes"].as_array()?.iter().filter(|process| process["name"] != leader.as_str());
+        let measured = running.filter(|process| process["memory_bytes"].as_u64() > Some(0));
+        let roles: Vec<&str> = measured.filter_map(|process| process["role"].as_str()).collect();
+        (roles == ["placement", "placement", "proxy", "proxy"]).then_some(())
+    });
 }
 
 #[test]

@@ -18,6 +18,8 @@ pub enum Measure {
 pub struct Slowness {
     /// What it is slow at.
     pub measure: Measure,
+    /// What is to blame. Everything that is measured also waits for a CPU, and the raft thread for the disk.
+    pub cause: Measure,
     /// How many milliseconds that takes.
     pub ms: u32,
     /// Half of the stores take at most this many milliseconds.

@@ -12,6 +12,8 @@
 //!
 //! A new leader of placement starts from nothing: stores that are slow at that moment count at once, and probations are forgotten. What a
 //! store says about other stores is deliberately not used.
+//!
+//! People are shown the [`suspects`]: the stores that are slow by the same figures and limits now, also if moving leaders would not help.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -55,6 +57,19 @@ impl Measure {
             Self::Network => SLOW_ROUND_TRIP_MS,
         }
     }
+
+    /// What is to blame if this measure of `pace` is slow. Waits for a CPU are, if they explain half of it.
+    fn cause(self, pace: StorePace, usual: Usual) -> Self {
+        // A round trip waits twice at each end.
+        let trip_waits_ms = pace.cpu_wait_ms().saturating_add(usual.cpu_wait_ms).saturating_mul(2);
+        let is_disks = pace.sync_ms / 2 > pace.wake_ms;
+        match self {
+            Self::Disk if !is_disks => Self::Processor,
+            Self::Processor if is_disks && pace.late_ms / 2 <= pace.sync_ms => Self::Disk,
+            Self::Network if pace.round_trip_ms / 2 <= trip_waits_ms => Self::Processor,
+            _ => self,
+        }
+    }
 }
 
 impl Slowness {
@@ -63,21 +78,35 @@ impl Slowness {
         self.ms.saturating_mul(100) / self.measure.bound()
     }
 
+    /// Whether most stores are much faster.
+    pub fn stands_out(self) -> bool {
+        self.ms >= self.usual_ms.saturating_mul(FACTOR)
+    }
+
     /// Describes what takes how long.
-    pub(super) fn figure(self) -> String {
+    pub fn figure(self) -> String {
         let what = match self.measure {
             Measure::Disk => "a synced write of its log takes",
             Measure::Processor => "its raft thread wakes up late, by",
             Measure::Network => "the answers of other stores take",
         };
-        let usual = if self.usual_ms == 0 { "less than 1".to_owned() } else { self.usual_ms.to_string() };
-        format!("{what} {} ms, and {usual} ms on most stores", self.ms)
+        let why = match self.cause {
+            cause if cause == self.measure => "",
+            Measure::Disk => " with waits for the disk",
+            Measure::Processor | Measure::Network => " with waits for a CPU",
+        };
+        let usual = match self.usual_ms {
+            _ if !self.stands_out() => String::new(),
+            0 => ", and less than 1 ms on most stores".to_owned(),
+            ms => format!(", and {ms} ms on most stores"),
+        };
+        format!("{what} {} ms{why}{usual}", self.ms)
     }
 }
 
 impl fmt::Display for Slowness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cause = match self.measure {
+        let cause = match self.cause {
             Measure::Disk => "its disk",
             Measure::Processor => "what else uses its processors",
             Measure::Network => "its network",
@@ -88,6 +117,45 @@ impl fmt::Display for Slowness {
             "is much slower than the others: {figure}; other stores lead its regions until it has recovered; check {cause}"
         )
     }
+}
+
+/// The medians of the stores that are heard.
+#[derive(Clone, Copy)]
+struct Usual {
+    /// In the order of [`Measure::ALL`].
+    ms: [u32; 3],
+    cpu_wait_ms: u32,
+}
+
+impl Usual {
+    fn of(map: &RegionMap) -> Self {
+        let paces = || map.stores().filter(|store| store.is_fresh()).map(|store| store.pace);
+        let ms = Measure::ALL.map(|measure| median(paces().map(|pace| measure.of(pace)).collect()));
+        Self { ms, cpu_wait_ms: median(paces().map(|pace| pace.cpu_wait_ms()).collect()) }
+    }
+
+    /// How `pace` compares, in each measure.
+    fn compare(self, pace: StorePace) -> impl Iterator<Item = Slowness> {
+        Measure::ALL.into_iter().zip(self.ms).map(move |(measure, usual_ms)| Slowness {
+            measure,
+            cause: measure.cause(pace, self),
+            ms: measure.of(pace),
+            usual_ms,
+        })
+    }
+
+    /// The most telling of the measures that have reached their limit.
+    fn slowness(self, pace: StorePace) -> Option<Slowness> {
+        let slow = self.compare(pace).filter(|it| it.ms >= it.measure.bound());
+        slow.max_by_key(|it| (it.stands_out(), it.cause == it.measure, it.degree()))
+    }
+}
+
+/// The stores that are slow at the moment, whether they stand out or not.
+pub fn suspects(map: &RegionMap) -> Vec<(StoreId, Slowness)> {
+    let usual = Usual::of(map);
+    let heard = map.stores().filter(|store| store.is_fresh());
+    heard.filter_map(|store| Some((store.id, usual.slowness(store.pace)?))).collect()
 }
 
 /// Decides which stores are slow, from the current figures and earlier ones.
@@ -115,7 +183,7 @@ impl Judge {
         let there = || map.stores().filter(|store| store.state != StoreState::Removed);
         self.0.retain(|id, _| map.store(*id).is_some_and(|store| store.state != StoreState::Removed));
         let heard = || there().filter(|store| store.is_fresh());
-        let usual = Measure::ALL.map(|measure| median(heard().map(|store| measure.of(store.pace)).collect()));
+        let usual = Usual::of(map);
         // Stores that have just joined cannot take leaders.
         let holders = heard().filter(|store| !store.replicas.is_empty()).count();
         let occupied = heard().filter(|store| store.pace.busy_percent >= OCCUPIED_PERCENT).count();
@@ -158,17 +226,13 @@ impl Judge {
 
 impl Course {
     /// `since_ms`: since when it is slow, if it was not slow before.
-    fn take(&mut self, pace: StorePace, usual: [u32; 3], now_ms: u64, since_ms: u64) {
-        let measured =
-            || Measure::ALL.into_iter().zip(usual).map(move |(measure, usual)| (measure, measure.of(pace), usual));
-        let is_slow =
-            |(measure, ms, usual): &(Measure, u32, u32)| *ms >= measure.bound() && *ms >= usual.saturating_mul(FACTOR);
-        let slownesses = measured().filter(is_slow).map(|(measure, ms, usual_ms)| Slowness { measure, ms, usual_ms });
-        let slowness = slownesses.max_by_key(|slowness| slowness.degree());
+    fn take(&mut self, pace: StorePace, usual: Usual, now_ms: u64, since_ms: u64) {
+        let slowness = usual.slowness(pace).filter(|slowness| slowness.stands_out());
         self.slow = slowness.map(|slowness| (slowness, self.slow.map_or(since_ms, |(_, since_ms)| since_ms)));
         // Half of what makes a store slow, so that a store near the limit does not switch back and forth.
-        let well =
-            measured().all(|(measure, ms, usual)| ms < measure.bound() / 2 || ms < usual.saturating_mul(FACTOR) / 2);
+        let well = usual
+            .compare(pace)
+            .all(|it| it.ms < it.measure.bound() / 2 || it.ms < it.usual_ms.saturating_mul(FACTOR) / 2);
         self.well_since_ms = well.then(|| self.well_since_ms.unwrap_or(now_ms));
         let over = |since_ms: u64| now_ms.saturating_sub(since_ms) >= PROBATION_MS << self.doubled;
         if self.counts.is_some() && self.well_since_ms.is_some_and(over) {

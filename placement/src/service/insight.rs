@@ -3,8 +3,12 @@
 use std::sync::Arc;
 
 use braid_insight::view::Answers;
-use braid_proto::id::{ClusterId, Term};
+use braid_insight::vitals::SlowStore;
+use braid_planner::RegionMap;
+use braid_planner::slow::{self, Measure, Slowness};
+use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::insight_server::Insight;
+use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{InsightReportRequest, InsightReportResponse, Reporter};
 use tonic::{Request, Response, Status};
 
@@ -48,10 +52,29 @@ pub async fn ask<T: Send + 'static>(
 ) -> Result<T, Status> {
     let (leader, expected) = (Arc::clone(shared), shared.replica.read(reporters));
     let job = async move {
-        leader.last_hour.with(term, |view, now_ms| question(Answers { view, expected: &expected, now_ms }))
+        let slow = slow_stores(leader.memory(term).map());
+        leader.last_hour.with(term, |view, now_ms| {
+            view.set_slow_stores(slow);
+            question(Answers { view, expected: &expected, now_ms })
+        })
     };
     let answer = shared.last_hour.thread().run::<T>(Box::pin(job)).await;
     answer.ok_or_else(|| Status::unavailable("this placement member is stopping"))
+}
+
+fn slow_stores(map: &RegionMap) -> Vec<SlowStore> {
+    let shown = |(store, slowness): (StoreId, Slowness)| {
+        let kind = match (slowness.cause, slowness.measure) {
+            // The other ends may be the ones that lack CPU. Their own vitals name them.
+            (Measure::Processor, Measure::Network) => return None,
+            (Measure::Processor, _) => Kind::ShortOfCpu,
+            (Measure::Disk, _) => Kind::SlowDisk,
+            (Measure::Network, _) => Kind::SlowNetwork,
+        };
+        let (evidence, stands_out) = (slowness.figure(), slowness.stands_out());
+        Some(SlowStore { store_id: store.0, kind, evidence, ms: slowness.ms, stands_out })
+    };
+    slow::suspects(map).into_iter().filter_map(shown).collect()
 }
 
 /// All that should report.

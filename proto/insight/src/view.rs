@@ -10,7 +10,7 @@ use braid_proto::pb::{InsightReportRequest, InsightReportResponse, InsightStep, 
 use prost::Message;
 
 use crate::calls::CallSums;
-use crate::vitals::Stores;
+use crate::vitals::{SlowStore, Stores};
 use crate::{STEP_MS, STEPS, journal, load};
 
 mod answers;
@@ -84,7 +84,7 @@ impl View {
             oldest_ms = oldest_ms.min(from_ms);
             if (self.horizon_ms..=now_ms).contains(&from_ms) {
                 // A copy, because each key that is kept would otherwise keep the buffer of the whole report.
-                self.merge(from_ms, journal::decode(&step.encode_to_vec()), &reporter.name);
+                self.merge(from_ms, journal::decode(&step.encode_to_vec()), &reporter);
             }
         }
         self.reporters.insert(id, Contact { heard_ms: now_ms, oldest_ms });
@@ -101,7 +101,15 @@ impl View {
         }
     }
 
-    fn merge(&mut self, from_ms: u64, reported: InsightStep, name: &str) {
+    /// Takes the planner's newest verdicts.
+    pub fn set_slow_stores(&mut self, slow: Vec<SlowStore>) {
+        self.stores.slow = slow;
+    }
+
+    fn merge(&mut self, from_ms: u64, reported: InsightStep, reporter: &Reporter) {
+        if let Some(process) = reported.process {
+            self.stores.add_process(from_ms, reporter, process);
+        }
         if let Some(vitals) = reported.vitals {
             self.stores.add(from_ms, vitals);
         }
@@ -110,7 +118,8 @@ impl View {
         if let Some(sources) = &reported.load {
             load::merge(&mut step.load, sources);
         }
-        let named = reported.slow_requests.into_iter().map(|slow| SlowRequest { reporter: name.to_owned(), ..slow });
+        let named =
+            reported.slow_requests.into_iter().map(|slow| SlowRequest { reporter: reporter.name.clone(), ..slow });
         step.slow_requests.extend(named);
         if step.slow_requests.len() > SLOW_REQUESTS_MAX {
             keep_slowest(&mut step.slow_requests);

@@ -45,6 +45,9 @@ struct Figures {
 pub struct SuspectView {
     kind: String,
     store: Option<u64>,
+    /// Of a process without a store.
+    role: String,
+    process: String,
     client: String,
     key: Option<String>,
     evidence: String,
@@ -119,10 +122,16 @@ impl SuspectView {
     fn new(suspect: Suspect, stores: &StoreList) -> Self {
         let (kind, id, key) = (suspect.kind(), suspect.store_id, some_key(&suspect.key));
         let store = stores.title_of(StoreId(id));
+        let process = match suspect.role.as_str() {
+            "" => format!("Store {store}"),
+            "proxy" => format!("Proxy {}", suspect.process),
+            _ => format!("Placement member {}", suspect.process),
+        };
         let what = match kind {
             Kind::SlowDisk => format!("Store {store} has a slow disk"),
             Kind::SlowNetwork => format!("Store {store} has a slow network"),
-            Kind::ShortOfCpu => format!("Store {store} is short of CPU"),
+            Kind::ShortOfCpu => format!("{process} is short of CPU"),
+            Kind::ShortOfMemory => format!("{process} is short of memory"),
             Kind::HeavyClient if key.is_some() || suspect.client.is_empty() => {
                 format!("Lists of {} cause much of the load", keys(key.as_deref(), None, true))
             }
@@ -130,11 +139,17 @@ impl SuspectView {
             Kind::ContendedKey => format!("Clients contend for the key {}", keys(key.as_deref(), None, true)),
             Kind::Unknown => "A cause that this version of braid does not know".to_owned(),
         };
-        let command = if id == 0 { "load".to_owned() } else { format!("vitals {}", StoreId(id)) };
+        let command = match id {
+            0 if suspect.role.is_empty() => "load".to_owned(),
+            0 => "vitals".to_owned(),
+            _ => format!("vitals {}", StoreId(id)),
+        };
         Self {
             sentence: plain(&format!("{what}: {}. See `braid admin {command}`.", suspect.evidence)),
             kind: kind.as_str_name().to_lowercase(),
             store: some_id(id),
+            role: suspect.role,
+            process: suspect.process,
             client: suspect.client,
             key,
             evidence: suspect.evidence,

@@ -1,7 +1,7 @@
-//! `braid admin vitals`: what stores measure about themselves.
+//! `braid admin vitals`: what stores and other processes measure about themselves.
 
 use braid_proto::id::StoreId;
-use braid_proto::pb::{RoundTrip, StoreFigures, StoreVitals, ThreadCpu, VitalsResponse};
+use braid_proto::pb::{ProcessVitals, RoundTrip, StoreFigures, StoreVitals, ThreadCpu, VitalsResponse};
 use serde::Serialize;
 
 use super::coverage::CoverageView;
@@ -11,11 +11,13 @@ use crate::store::list::StoreList;
 use crate::store::view::StoreView;
 use crate::table::{Table, size};
 
-/// The newest figures of all stores that report.
+/// The newest figures of all processes that report.
 #[derive(Serialize)]
 pub struct VitalsList {
     coverage: CoverageView,
     stores: Vec<VitalsView>,
+    /// Those without a store.
+    processes: Vec<ProcessView>,
 }
 
 /// One store, now and over time.
@@ -40,6 +42,16 @@ struct VitalsView {
     round_trips: Vec<RoundTripView>,
 }
 
+#[derive(Serialize)]
+struct ProcessView {
+    role: String,
+    name: String,
+    #[serde(flatten)]
+    figures: Figures,
+    cpu_percent_limit: u32,
+    memory_bytes_limit: u64,
+}
+
 /// See [`StoreFigures`].
 #[derive(Serialize)]
 struct Figures {
@@ -51,6 +63,8 @@ struct Figures {
     sync_micros: u32,
     sync_micros_max: u32,
     late_micros: u32,
+    wake_micros: u32,
+    throttled_percent: u32,
     round_trip_micros: u32,
     cache_lookups: u32,
     cache_hits: u32,
@@ -75,7 +89,18 @@ impl VitalsList {
     /// Converts `answer`. `stores` has the names.
     pub fn new(answer: VitalsResponse, stores: &StoreList) -> Self {
         let stores = answer.stores.into_iter().map(|vitals| VitalsView::new(vitals, stores)).collect();
-        Self { coverage: CoverageView::new(answer.coverage, false), stores }
+        let process = |ProcessVitals { role, name, vitals }| {
+            let StoreVitals { figures, cpu_percent_limit, memory_bytes_limit, .. } = vitals.unwrap_or_default();
+            ProcessView {
+                role,
+                name,
+                figures: figures.unwrap_or_default().into(),
+                cpu_percent_limit,
+                memory_bytes_limit,
+            }
+        };
+        let processes = answer.processes.into_iter().map(process).collect();
+        Self { coverage: CoverageView::new(answer.coverage, false), stores, processes }
     }
 }
 
@@ -123,7 +148,13 @@ impl VitalsView {
             _ => format!("{name}: {cpu_percent} % in {threads} threads, the busiest {busiest_percent} %"),
         };
         sheet.say_lines("CPU by thread", self.threads.iter().filter(|one| one.cpu_percent > 0).map(thread), "all idle");
-        sheet.say("wait for a CPU", latency(now.late_micros));
+        sheet.say(
+            "wait for a CPU",
+            format_args!("workers {}, raft {}", latency(now.wake_micros), latency(now.late_micros)),
+        );
+        if now.throttled_percent > 0 {
+            sheet.say("CPU quota", format_args!("used up in {} % of the periods", now.throttled_percent));
+        }
         sheet.say("memory", format_args!("{} of {}", size(now.memory_bytes), size(self.memory_bytes_limit)));
         let sync = format!("{}, at most {}", latency(now.sync_micros), latency(now.sync_micros_max));
         sheet.say_lines("sync of the log", (now.sync_micros > 0).then_some(sync), "none");
@@ -145,6 +176,8 @@ impl From<StoreFigures> for Figures {
             sync_micros: figures.sync_micros,
             sync_micros_max: figures.sync_micros_max,
             late_micros: figures.late_micros,
+            wake_micros: figures.wake_micros,
+            throttled_percent: figures.throttled_percent,
             round_trip_micros: figures.round_trip_micros,
             cache_lookups: figures.cache_lookups,
             cache_hits: figures.cache_hits,
@@ -153,7 +186,7 @@ impl From<StoreFigures> for Figures {
 }
 
 fn table(first: &'static str) -> Table {
-    Table::new(&[first, "CPU", "MEMORY", "READ/S", "WRITTEN/S", "SYNC", "ROUND TRIP", "CACHE HITS"])
+    Table::new(&[first, "CPU", "CPU WAIT", "MEMORY", "READ/S", "WRITTEN/S", "SYNC", "ROUND TRIP", "CACHE HITS"])
 }
 
 /// A row of [`table`] with the highest figures of `steps`, and the cache hits of all of them.
@@ -163,6 +196,7 @@ fn row(first: String, steps: &[Figures]) -> Vec<String> {
     vec![
         first,
         format!("{} %", highest(|step| step.cpu_percent.into())),
+        latency(highest(|step| step.wake_micros.into())),
         size(highest(|step| step.memory_bytes)),
         size(highest(|step| step.disk_read_bytes_per_second)),
         size(highest(|step| step.disk_written_bytes_per_second)),
@@ -174,9 +208,12 @@ fn row(first: String, steps: &[Figures]) -> Vec<String> {
 
 impl Answer for VitalsList {
     fn text(&self) -> String {
-        let mut table = table("STORE");
+        let mut table = table(if self.processes.is_empty() { "STORE" } else { "PROCESS" });
         for store in &self.stores {
             table.row(row(StoreId(store.id).called(&store.name), std::slice::from_ref(&store.figures)));
+        }
+        for ProcessView { role, name, figures, .. } in &self.processes {
+            table.row(row(format!("{name} ({role})"), std::slice::from_ref(figures)));
         }
         self.coverage.gaps().iter().fold(table.to_string(), |text, gap| text + gap + "\n")
     }

@@ -281,3 +281,42 @@ fn load_does_not_excuse_a_slow_disk() {
     watch.says(1, StorePace { busy_percent: 90, ..disk(300) });
     assert_eq!(watch.after(10), [1]);
 }
+
+#[test]
+fn the_wait_for_a_cpu_is_ruled_out_before_a_disk_or_a_network_is_blamed() {
+    use Measure::{Disk, Network, Processor};
+    let pace = |[sync_ms, late_ms, round_trip_ms, wake_ms]: [u32; 4]| StorePace {
+        sync_ms,
+        late_ms,
+        round_trip_ms,
+        wake_ms,
+        ..WELL
+    };
+    for (case, own, others, cause) in [
+        ("slower, but quick", [90, 90, 140, 0], WELL, None),
+        ("a network", [2, 5, 300, 10], WELL, Some(Network)),
+        ("late workers", [2, 5, 300, 80], WELL, Some(Processor)),
+        ("late workers at the other ends", [2, 5, 300, 0], pace([2, 0, 1, 80]), Some(Processor)),
+        ("starved, in version 0.2.0", [2, 200, 400, 0], WELL, Some(Processor)),
+        ("a sync that waits for a CPU", [120, 90, 90, 70], WELL, Some(Processor)),
+        ("a disk that holds up the raft thread", [300, 500, 1, 0], WELL, Some(Disk)),
+        ("a disk among distant sites", [120, 0, 400, 0], pace([2, 0, 400, 0]), Some(Disk)),
+    ] {
+        let mut watch = Watch::new(3);
+        [(1, others), (2, pace(own)), (3, others)].into_iter().for_each(|(id, pace)| watch.says(id, pace));
+        let suspect = suspects(&watch.map).into_iter().find(|(id, _)| *id == StoreId(2)).map(|(_, slowness)| slowness);
+        assert_eq!(suspect.map(|slowness| slowness.cause), cause, "{case}");
+        watch.after(3);
+        assert_eq!(watch.judge.look(&watch.map, watch.now_ms).get(&StoreId(2)).copied(), suspect, "{case}");
+    }
+}
+
+#[test]
+fn the_only_store_is_a_suspect_while_it_is_slow_and_heard() {
+    let mut watch = Watch::new(1);
+    watch.says(1, disk(300));
+    assert!(watch.after(10).is_empty());
+    assert_eq!(suspects(&watch.map)[0].1.figure(), "a synced write of its log takes 300 ms");
+    watch.map.store_mut(StoreId(1)).silent_ms = 4_000;
+    assert!(suspects(&watch.map).is_empty());
+}

@@ -173,7 +173,7 @@ impl Sim {
 
     /// Lets only this store count as slow, until the next tick.
     pub fn count_as_slow(&mut self, store: u64) {
-        let slowness = Slowness { measure: Measure::Disk, ms: 200, usual_ms: 2 };
+        let slowness = Slowness { measure: Measure::Disk, cause: Measure::Disk, ms: 200, usual_ms: 2 };
         self.planner.map_mut().set_slow(&BTreeMap::from([(StoreId(store), slowness)]));
     }
 

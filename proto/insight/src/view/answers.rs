@@ -54,7 +54,11 @@ impl Answers<'_> {
         found.retain(|slow| request.method.is_empty() || slow.method.eq_ignore_ascii_case(&request.method));
         found.sort_by_key(|slow| Reverse(if request.slowest_first { slow.took_us } else { slow.unix_ms }));
         let omitted = found.len().saturating_sub(limit(request.limit)) as u32;
-        let requests = found.into_iter().take(limit(request.limit)).cloned().collect();
+        let marked = |slow: &SlowRequest| SlowRequest {
+            short_of_cpu: self.view.stores.short_of_cpu(slow, self.expected),
+            ..slow.clone()
+        };
+        let requests = found.into_iter().take(limit(request.limit)).map(marked).collect();
         SlowRequestsResponse { coverage: Some(self.coverage(&period)), requests, omitted, ..Default::default() }
     }
 
@@ -77,7 +81,7 @@ impl Answers<'_> {
         EventsResponse { header: None, coverage: Some(self.coverage(&period)), events, omitted }
     }
 
-    /// The newest figures of all stores, or all about one.
+    /// The newest figures of all processes, or all about one store.
     pub fn vitals(&self, request: &VitalsRequest) -> VitalsResponse {
         let period = self.period(request.period, HOUR_MS);
         let mut response = VitalsResponse { coverage: Some(self.coverage(&period)), ..VitalsResponse::default() };
@@ -87,6 +91,7 @@ impl Answers<'_> {
             let brief = |all: &StoreVitals| StoreVitals { threads: Vec::new(), round_trips: Vec::new(), ..*all };
             response.stores = newest.map(brief).collect();
             response.stores.sort_by_key(|vitals| vitals.store_id);
+            response.processes = self.view.stores.processes(self.now_ms);
         } else {
             response.stores = newest.filter(|vitals| vitals.store_id == request.store_id).cloned().collect();
             response.history = self.view.stores.hour(request.store_id);
