@@ -5,6 +5,7 @@
 //! 3. If a member gets through, the address gets another chance, because it may only have been busy or starting. If it misses that, too,
 //!    the member is its detour.
 //! 4. While there is a detour, the search is repeated with growing pauses, until the address answers or no member gets through.
+//!    Processes that lack CPU hear each other sooner or later. So the network is blamed only for a detour that lasts.
 //!
 //! Raft's messages take no detours: a majority does without the broken link.
 
@@ -30,6 +31,8 @@ const RELAYED_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 /// Added to it while there is a detour.
 const BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_secs(8));
+/// A detour lasts if this many searches in a row have found it.
+const LASTING_SEARCHES: u32 = 3;
 
 /// The detours of a process. The default knows no members, and so finds none.
 #[derive(Default)]
@@ -113,11 +116,7 @@ impl Detours {
         }
         match via {
             Some(via) => {
-                tracing::warn!(
-                    address,
-                    via,
-                    "a process is reached only through a placement member: check the network to it"
-                );
+                tracing::info!(address, via, "a process is reached only through a placement member");
                 self.vias.send_modify(|vias| _ = vias.insert(address.to_owned(), via.to_owned()));
             }
             None => {
@@ -130,9 +129,17 @@ impl Detours {
 }
 
 async fn keep_searching(detours: Weak<Detours>, peer: Peer, doubted: Arc<Notify>) {
-    let mut backoff = BACKOFF;
+    let (mut backoff, mut found) = (BACKOFF, 0);
     while let Some(detours) = detours.upgrade() {
         let via = detours.search(&peer).await;
+        let is_kept = via.is_some() && detours.via(peer.address()).is_some();
+        found = if is_kept { found + 1 } else { 1 };
+        if found == LASTING_SEARCHES {
+            tracing::warn!(
+                address = peer.address(),
+                "a process answers only through a placement member: check the network to it"
+            );
+        }
         detours.set(peer.address(), via.as_deref());
         let pause = backoff.advance();
         let rest = async {

@@ -4,10 +4,12 @@
 //!    store to another counts as broken only if both ends report it: after a restart, one of them may still report a problem that is over.
 //! 2. The store that most of the broken links have in common is reported, not those at their other ends. A single broken link between two
 //!    stores that others reach is reported as such.
+//! 3. A store that gets too little CPU answers late, too. If one is involved, that is named before the network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use braid_proto::id::StoreId;
+use braid_proto::pace::LATE_WORKERS_MS;
 use braid_proto::pb::StoreLink;
 
 use super::{Findings, Kind, Scene};
@@ -30,38 +32,38 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let up = scene.map().stores().filter(|store| store.is_up()).map(|store| store.id);
     let links: BTreeMap<StoreId, &[StoreLink]> = up.map(|id| (id, scene.memory.presence.links(id))).collect();
     for cut in judge(cut_ways(&links)) {
-        let (store, others, text) = match &cut {
-            Cut::Deaf(store, others) => {
+        let (Cut::Deaf(store, others) | Cut::Mute(store, others) | Cut::Apart(store, others)) = &cut;
+        let names = scene.names(others.iter().copied());
+        let (what, check) = match cut {
+            Cut::Deaf(..) => {
                 let addr = scene.shared.store(*store).map(|store| store.peer_addr).unwrap_or_default();
-                let text = format!(
-                    "cannot be reached by {} at {addr}, although it reaches them: its replicas miss what is written; \
-                     check whether it listens at that address, and the network between them (a firewall?)",
-                    scene.names(others.iter().copied())
-                );
-                (store, others, text)
+                (
+                    format!(
+                        "cannot be reached by {names} at {addr}, although it reaches them: its replicas miss what is written;"
+                    ),
+                    "whether it listens at that address, and the network between them (a firewall?)",
+                )
             }
-            Cut::Mute(store, others) => {
-                let text = format!(
-                    "does not reach {}, although they reach it: check the network between them, and whether it can resolve \
-                     their names",
-                    scene.names(others.iter().copied())
-                );
-                (store, others, text)
-            }
-            Cut::Apart(store, others) => {
-                let text = format!(
-                    "is cut off from {}, in both directions: check its network",
-                    scene.names(others.iter().copied())
-                );
-                (store, others, text)
-            }
+            Cut::Mute(..) => (
+                format!("does not reach {names}, although they reach it:"),
+                "the network between them, and whether it can resolve their names",
+            ),
+            Cut::Apart(..) => (format!("is cut off from {names}, in both directions:"), "its network"),
         };
-        let text = format!("{} {text}", scene.name(*store));
+        let cpu = cpu_first(scene, others.iter().chain([store]).copied());
+        let text = format!("{} {what} {cpu}check {check}", scene.name(*store));
         match others.len() {
             1 => found.warning(Kind::LinkBroken, text),
             _ => found.error(Kind::LinkBroken, text),
         }
     }
+}
+
+/// The words to put before "check the network", if one of `stores` is short of CPU; otherwise none.
+pub(super) fn cpu_first(scene: &Scene<'_>, stores: impl IntoIterator<Item = StoreId>) -> String {
+    let waits = stores.into_iter().map(|id| (scene.memory.presence.pace(id).cpu_wait_ms(), id));
+    let Some((ms, id)) = waits.max().filter(|(ms, _)| *ms >= LATE_WORKERS_MS) else { return String::new() };
+    format!("{} waits {ms} ms for a CPU, so give it more first; if that does not help, ", scene.name(id))
 }
 
 /// The links between stores that are up which both ends report as broken.
