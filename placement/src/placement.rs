@@ -14,6 +14,7 @@ use braid_planner::REPLICAS_MAX;
 use braid_proto::generation::Generations;
 use braid_proto::id::{ClusterId, PeerId, Term};
 use braid_proto::pb::admin_server::AdminServer;
+use braid_proto::pb::comparison_server::ComparisonServer;
 use braid_proto::pb::insight_server::InsightServer;
 use braid_proto::pb::members_server::MembersServer;
 use braid_proto::pb::placement_server::PlacementServer;
@@ -46,7 +47,8 @@ use crate::orders::{GrpcOrders, MESSAGE_BYTES_MAX, StoreOrders};
 use crate::planning::Planning;
 use crate::replica_check;
 use crate::service::{
-    AdminService, InsightService, MembersService, PlacementService, RelayService, SequencerService, UsersService,
+    AdminService, ComparisonService, InsightService, MembersService, PlacementService, RelayService, SequencerService,
+    UsersService,
 };
 use crate::users;
 
@@ -219,6 +221,7 @@ impl Placement {
                 placement.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX),
             ))
             .add_service(self.shared.last_hour.thread().serve(InsightServer::new(InsightService::new(shared()))))
+            .add_service(self.planning.serve(ComparisonServer::new(ComparisonService::new(shared()))))
             .add_service(SequencerServer::new(SequencerService::new(Arc::clone(&self.shared.sequencer))))
             .add_service(self.planning.serve(UsersServer::new(UsersService::new(shared()))))
             .add_service(self.planning.serve(admin.max_encoding_message_size(MESSAGE_BYTES_MAX)))

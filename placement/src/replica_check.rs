@@ -25,6 +25,7 @@ use crate::chronicle::event;
 use crate::leader::Shared;
 
 mod compare;
+pub mod on_request;
 mod pace;
 
 use compare::Comparer;

@@ -2,6 +2,7 @@
 //! address.
 
 pub(crate) mod admin;
+mod comparison;
 mod insight;
 mod members;
 mod placement;
@@ -10,6 +11,7 @@ mod sequencer;
 mod users;
 
 pub use admin::AdminService;
+pub use comparison::ComparisonService;
 pub use insight::InsightService;
 pub use members::MembersService;
 pub use placement::PlacementService;

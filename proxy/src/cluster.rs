@@ -9,7 +9,6 @@ pub mod hash_kv;
 pub mod inspect;
 pub mod maintenance;
 pub mod members;
-pub mod region_check;
 
 use std::sync::Arc;
 

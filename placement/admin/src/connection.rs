@@ -187,7 +187,7 @@ impl Connection {
         }
     }
 
-    /// Runs a check in which a proxy compares the data of stores. The check reads all data, so only one proxy is asked.
+    /// Runs a check in which placement's leader compares the data of stores. The check reads all data, so only one proxy is asked.
     pub async fn region_check(&mut self, message: RegionCheckRequest) -> Result<RegionCheckResponse> {
         let deadline = Instant::now() + self.timeout;
         let token = self.token.clone();

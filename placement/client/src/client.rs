@@ -12,6 +12,7 @@ use std::time::Duration;
 use braid_proto::elections::reach;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::admin_client::AdminClient;
+use braid_proto::pb::comparison_client::ComparisonClient;
 use braid_proto::pb::insight_client::InsightClient;
 use braid_proto::pb::members_client::MembersClient;
 use braid_proto::pb::placement_client::PlacementClient as Grpc;
@@ -232,6 +233,25 @@ impl PlacementClient {
             let patience_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
             let request = self.signed(ChangeMembersRequest { patience_ms, ..request.clone() });
             async move { MembersClient::new(channel).change_members(request).await }
+        };
+        Box::pin(self.call(Repeat::IfNotDone, deadline, send, |response| response.header.as_ref())).await
+    }
+
+    /// Has the leader compare the replicas of a region, or of all if `region_id` is 0. That reads all their data, so it is not repeated
+    /// once it may have begun. Time is limited as in [`Self::change_members`].
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn compare_replicas(
+        &self,
+        region_id: u64,
+        deadline: Instant,
+    ) -> Result<pb::CompareReplicasResponse, ClientError> {
+        let send = move |channel| {
+            let left = deadline.saturating_duration_since(Instant::now()) * 19 / 20;
+            let request = self.signed(pb::CompareReplicasRequest { region_id, patience_ms: left.as_millis() as u64 });
+            let mut client = ComparisonClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            async move { client.compare_replicas(request).await }
         };
         Box::pin(self.call(Repeat::IfNotDone, deadline, send, |response| response.header.as_ref())).await
     }

@@ -19,6 +19,7 @@ use stores::FakeStores;
 
 mod addresses;
 mod compaction;
+mod comparison;
 mod findings;
 mod founding;
 mod joining;

@@ -4,14 +4,14 @@
 //! without knowing it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use braid_world::pace::Pace;
 use tokio::time::Instant;
 
 /// What a store reads at most, on average, while the pass is on time.
 const BYTES_PER_SECOND: u64 = 4 << 20;
-/// What a request costs besides its bytes. This paces small regions.
-const REQUEST_COST: Duration = Duration::from_millis(50);
+/// What a request costs besides the bytes that it reads: 50 ms. This paces small regions.
+const REQUEST_BYTES: u64 = BYTES_PER_SECOND / 20;
 /// The rate doubles for each such share of its period that a pass is behind.
 const DOUBLES_AFTER: f64 = 1.0 / 16.0;
 /// How often it doubles at most: to 256 MiB a second.
@@ -19,13 +19,12 @@ const DOUBLINGS_MAX: u32 = 6;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
-pub struct Pace {
-    /// When each store may be asked again.
-    free_at: BTreeMap<u64, Instant>,
+pub struct StorePaces {
+    stores: BTreeMap<u64, Pace>,
     doublings: u32,
 }
 
-impl Pace {
+impl StorePaces {
     /// A pass has used this share of its `period`, and compared this share of the `regions`.
     pub fn note_progress(&mut self, period: f64, regions: f64) {
         self.doublings = DOUBLINGS_MAX.min(((period - regions / 2.0) / DOUBLES_AFTER) as u32);
@@ -36,33 +35,36 @@ impl Pace {
     /// # Errors
     /// When to try again.
     pub fn book(&mut self, stores: &[u64], now: Instant) -> Result<(), Instant> {
-        if let Some(at) = stores.iter().filter_map(|store| self.free_at.get(store)).max().filter(|at| **at > now) {
-            return Err(*at);
+        let free_at = stores.iter().filter_map(|store| self.stores.get(store)?.free_at()).max();
+        if let Some(at) = free_at.filter(|at| *at > now) {
+            return Err(at);
         }
-        let free_at = now + REQUEST_COST / (1 << self.doublings);
-        self.free_at.extend(stores.iter().map(|store| (*store, free_at)));
+        stores.iter().for_each(|store| self.charge(*store, REQUEST_BYTES, now));
         Ok(())
     }
 
     /// A store has read `bytes`. Its pause begins now, so a slow store is asked less often.
     pub fn charge(&mut self, store: u64, bytes: u64, now: Instant) {
-        let at = self.free_at.entry(store).or_insert(now);
-        *at = now.max(*at)
-            + Duration::from_micros(bytes.saturating_mul(1_000_000) / (BYTES_PER_SECOND << self.doublings));
+        let pace = self.stores.entry(store).or_default();
+        pace.set(BYTES_PER_SECOND << self.doublings);
+        pace.charge(bytes as usize, now);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn each_store_pauses_for_what_it_has_read() {
-        let (mut pace, now) = (Pace::default(), Instant::now());
+        let (mut pace, now) = (StorePaces::default(), Instant::now());
+        let cost = Duration::from_secs_f64(REQUEST_BYTES as f64 / BYTES_PER_SECOND as f64);
         assert_eq!(pace.book(&[1, 2], now), Ok(()));
-        assert_eq!(pace.book(&[2, 3], now), Err(now + REQUEST_COST));
+        assert_eq!(pace.book(&[2, 3], now), Err(now + cost));
         pace.charge(2, 3 * BYTES_PER_SECOND, now);
-        let later = now + REQUEST_COST + Duration::from_secs(3);
+        let later = now + cost + Duration::from_secs(3);
         assert_eq!(pace.book(&[1, 2], now), Err(later));
         assert_eq!(pace.book(&[3, 4], now), Ok(()));
         assert_eq!(pace.book(&[1, 2], later), Ok(()));
@@ -70,7 +72,7 @@ mod tests {
 
     /// The hours that a daily pass takes over 1,000 regions of these sizes, in MiB, on a store that hashes 500 MiB a second.
     fn hours(size_of: impl Fn(u32) -> u32) -> u64 {
-        let (mut pace, begun) = (Pace::default(), Instant::now());
+        let (mut pace, begun) = (StorePaces::default(), Instant::now());
         let mut now = begun;
         for region in 0..1_000 {
             pace.note_progress((now - begun).as_secs_f64() / 86_400.0, f64::from(region) / 1_000.0);

@@ -7,3 +7,25 @@ pub fn minority<H: PartialEq>(hashes: &[(u64, H)]) -> Vec<u64> {
     let is_tie = hashes.iter().filter(|(_, hash)| votes(hash) == most).count() > most;
     hashes.iter().filter(|(_, hash)| is_tie || votes(hash) < most).map(|(store, _)| *store).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_minority_differs_and_without_a_majority_everybody() {
+        let cases: [(&str, &[u64]); 8] = [
+            ("", &[]),
+            ("aaa", &[]),
+            ("aab", &[3]),
+            ("baa", &[1]),
+            ("ab", &[1, 2]),
+            ("abc", &[1, 2, 3]),
+            ("aabba", &[3, 4]),
+            ("aabbc", &[1, 2, 3, 4, 5]),
+        ];
+        for (hashes, stores) in cases {
+            assert_eq!(minority(&(1..).zip(hashes.chars()).collect::<Vec<_>>()), stores, "{hashes}");
+        }
+    }
+}

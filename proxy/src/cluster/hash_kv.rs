@@ -7,7 +7,7 @@
 //!
 //! What a read at a revision returns does not change until a later revision is compacted, so its hash is the same before and after its own
 //! compaction, and endpoints can be compared while one is in progress. For the same reason, etcd keeps the hash of each revision that it
-//! compacts, and reports it with the revision compacted before; so does this. [`crate::cluster::region_check`] compares history.
+//! compacts, and reports it with the revision compacted before; so does this. `braid admin region check` compares history.
 //!
 //! Stores keep the history that a long hash needs, as they do for a backup, so it outlasts compactions. If one has dropped it all the same,
 //! because it is full or the compaction was physical, everything is repeated with a newer bound.
@@ -36,7 +36,7 @@ use std::time::Duration;
 /// Maximum duration if the client sets no timeout, because all data is read.
 pub(crate) const HASHING_MAX: Duration = Duration::from_secs(3_600);
 /// Regions that are asked in parallel. Stores compute few hashes at once, so this only keeps several stores busy.
-pub(crate) const FANOUT: usize = 8;
+const FANOUT: usize = 8;
 /// After this time, stores are asked to keep the history. They keep it for far longer than that unasked (rule C1).
 const HOLD_AFTER: Duration = Duration::from_secs(2);
 /// What etcd returns if nothing was ever compacted.

@@ -6,11 +6,11 @@ use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::inspect_server::Inspect;
 use braid_proto::pb::{CancelRemovalRequest, CancelRemovalResponse, RegionCheckRequest, RegionCheckResponse};
 use braid_store_client::deadline::Patience;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
+use crate::cluster::admin::refusal;
 use crate::cluster::hash_kv::HASHING_MAX;
 use crate::cluster::members;
-use crate::cluster::region_check;
 use crate::shared::Shared;
 
 /// The Inspect service of one proxy.
@@ -33,7 +33,14 @@ impl Inspect for InspectService {
     ) -> Result<Response<RegionCheckResponse>, Status> {
         self.shared.administrator(&request).await?;
         let patience = Patience::of(request.metadata(), HASHING_MAX);
-        region_check::check(&self.shared, request.into_inner(), patience).await.map(Response::new)
+        let answer = self.shared.placement.compare_replicas(request.into_inner().region_id, patience.deadline).await;
+        match answer.map_err(refusal) {
+            Ok(answer) => Ok(Response::new(answer.check.unwrap_or_default())),
+            Err(status) if status.code() == Code::Unimplemented => Err(Status::failed_precondition(
+                "braid: placement's leader runs an older version, so nothing was compared: upgrade all members first",
+            )),
+            Err(status) => Err(status),
+        }
     }
 
     async fn cancel_removal(

@@ -39,12 +39,20 @@ func (u *upgrade) run(lines *lines, servers *cluster.Cluster) error {
 			if err := server.Ready(); err != nil {
 				return err
 			}
-			if err := u.admin(servers.Access.Endpoints, "region", "check"); err != nil {
+			if err := u.admin(servers.Access.Endpoints, "region", "check"); err != nil && !lacksComparison(err) {
 				return err
 			}
 		}
 	}
+	if err := u.admin(servers.Access.Endpoints, "region", "check"); err != nil {
+		return err
+	}
 	return lines.progress("all servers were upgraded")
+}
+
+// Whether a server of the next version has refused `region check`, because a released one leads placement.
+func lacksComparison(err error) bool {
+	return strings.Contains(err.Error(), "runs an older version, so nothing was compared")
 }
 
 // Has a cluster of the next version write something that the released one cannot read. That one must refuse the folder then, and leave it
@@ -102,8 +110,9 @@ func (u *upgrade) admin(endpoints []string, args ...string) error {
 		if err == nil {
 			return nil
 		}
-		if time.Now().After(late) {
-			return fmt.Errorf("braid %s: %w: %s", strings.Join(args, " "), err, said)
+		err = fmt.Errorf("braid %s: %w: %s", strings.Join(args, " "), err, said)
+		if time.Now().After(late) || lacksComparison(err) {
+			return err
 		}
 	}
 }

@@ -24,7 +24,7 @@ struct RegionVerdict {
     /// The comparison covers reads at revisions from `compacted_revision` (0: the first ever) to `revision`.
     revision: i64,
     compacted_revision: i64,
-    /// "same", "different", or "incomplete" if the others agree but some replica gave no answer.
+    /// "same", "different", or "incomplete" if some replica has no hash that counts, and the others agree.
     verdict: &'static str,
     /// Stores that differ from the majority; all of them if there is none.
     differing_stores: Vec<u64>,
@@ -55,7 +55,8 @@ impl RegionCheck {
     /// The result for `region`. Fails if nothing was compared.
     fn of(region: RegionId, answer: RegionCheckResponse) -> Result<Self> {
         if !answer.failed.is_empty() {
-            bail!("cannot check {region}: {}", answer.failed);
+            let what = if region.is_valid() { region.to_string() } else { "the regions".to_owned() };
+            bail!("cannot check {what}: {}", answer.failed);
         }
         if answer.regions.is_empty() {
             bail!("cannot check {region}: it was merged into another region meanwhile");

@@ -13,6 +13,15 @@ use super::removal::silence;
 use super::scheduling::{World, lively, paused};
 use super::*;
 
+impl World {
+    /// Raises or lowers an alarm.
+    pub async fn change_alarm(&self, change: Change) {
+        let service = MembersService::new(Arc::clone(&self.group.leader().await.shared));
+        let request = ChangeMembersRequest { cluster_id: CLUSTER.0, change: Some(change), ..Default::default() };
+        assert_eq!(service.change_members(Request::new(request)).await.expect("answered").into_inner().error, None);
+    }
+}
+
 /// Ends a member that does not lead, and the store in its process. Returns their number.
 async fn end_server(world: &mut World) -> usize {
     let leader = world.group.leader().await.id();
@@ -52,7 +61,6 @@ async fn a_server_that_is_down_is_one_finding_which_also_names_a_full_disk() {
 async fn a_cluster_that_refuses_changes_is_not_healthy() {
     let mut world = World::start(1, 3, paused).await;
     world.until_ready().await;
-    let service = MembersService::new(Arc::clone(&world.group.leader().await.shared));
     for (alarm, why) in [
         (UNFINISHED_RESTORE, "error: every change is refused, because a restore into this cluster was not completed"),
         (
@@ -60,10 +68,7 @@ async fn a_cluster_that_refuses_changes_is_not_healthy() {
             "error: every change is refused as \"corrupt cluster\"",
         ),
     ] {
-        let change = Some(Change::Raise(alarm));
-        let raise = ChangeMembersRequest { cluster_id: CLUSTER.0, change, ..Default::default() };
-        let answer = service.change_members(Request::new(raise)).await.expect("answered").into_inner();
-        assert_eq!(answer.error, None);
+        world.change_alarm(Change::Raise(alarm)).await;
         let health = world.health().await;
         assert!(health.contains(why), "{health}");
     }
@@ -84,13 +89,9 @@ async fn data_at_revisions_that_were_never_assigned_is_an_error_except_in_a_rest
         health.findings.iter().any(|finding| finding.text.contains("the sequencer has stopped"))
     };
     assert!(!is_found(&world, assigned).await);
-    let change = Some(Change::Raise(UNFINISHED_RESTORE));
-    let raise = ChangeMembersRequest { cluster_id: CLUSTER.0, change, ..Default::default() };
-    let lower = ChangeMembersRequest { change: Some(Change::Lower(UNFINISHED_RESTORE)), ..raise.clone() };
-    let members = MembersService::new(shared);
-    members.change_members(Request::new(raise)).await.expect("answered");
+    world.change_alarm(Change::Raise(UNFINISHED_RESTORE)).await;
     assert!(!is_found(&world, assigned + 1).await);
-    members.change_members(Request::new(lower)).await.expect("answered");
+    world.change_alarm(Change::Lower(UNFINISHED_RESTORE)).await;
     assert!(is_found(&world, assigned + 1).await);
     world.group.stop_all().await;
 }

@@ -8,10 +8,10 @@ use braid_proto::id::{ClusterId, RegionId, StoreId};
 use braid_proto::pb::change_peers_request::Change;
 use braid_proto::pb::refusal::Reason;
 use braid_proto::pb::{
-    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, EpochMismatch,
+    ChangePeersRequest, ChangePeersResponse, CreateRegionsRequest, CreateRegionsResponse, EpochMismatch, HashResponse,
     MergeRegionRequest, MergeRegionResponse, NotLeader, Peer, Refusal, Region, RegionEpoch, RegionReport,
     RegionRequest, RegionResponse, SplitRegionRequest, SplitRegionResponse, Store, StoreHeartbeatRequest, StoreStats,
-    TransferLeaderRequest, TransferLeaderResponse,
+    TransferLeaderRequest, TransferLeaderResponse, region_response,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -46,6 +46,8 @@ struct Inner {
     changes_lost: bool,
     /// Whether merges are unknown to this version.
     no_merges: bool,
+    /// The next answers of each store to requests for hashes. After them, all replicas have the same hash.
+    hashes: BTreeMap<u64, VecDeque<region_response::Result>>,
 }
 
 #[derive(Clone)]
@@ -99,6 +101,10 @@ impl FakeStores {
 
     pub fn know_no_merges(&self) {
         self.0.lock().no_merges = true;
+    }
+
+    pub fn answer_next_hashes(&self, store: u64, answers: Vec<region_response::Result>) {
+        self.0.lock().hashes.insert(store, answers.into());
     }
 
     /// How many orders have changed peers or merged regions.
@@ -356,8 +362,16 @@ impl Inner {
 }
 
 impl StoreOrders for FakeStores {
-    fn ask_replica(&self, store: &Store, _: ClusterId, _: RegionRequest) -> Answer<RegionResponse> {
-        self.answer(store, |_| RegionResponse::default())
+    fn ask_replica(&self, store: &Store, _: ClusterId, request: RegionRequest) -> Answer<RegionResponse> {
+        self.answer(store, |inner| {
+            let Some(led) = inner.regions.get(&request.region_id) else { return RegionResponse::default() };
+            let usual = match led.region.epoch == request.epoch {
+                true => region_response::Result::Hash(HashResponse::default()),
+                false => region_response::Result::Refusal(Refusal::default()),
+            };
+            let next = inner.hashes.get_mut(&store.id).and_then(VecDeque::pop_front);
+            RegionResponse { result: next.or(Some(usual)), ..RegionResponse::default() }
+        })
     }
 
     fn create_regions(

@@ -1,0 +1,105 @@
+//! `braid admin region check`: compares whole regions at full speed, and says what each replica has. [`super::compare`] decides what
+//! counts as a difference. Nothing is remembered.
+
+use braid_insight::replicas::minority;
+use braid_proto::id::{RegionId, Term};
+use braid_proto::key::KeyRange;
+use braid_proto::pb::checked_region::Verdict;
+use braid_proto::pb::{CheckedRegion, CheckedReplica, RegionCheckResponse};
+use futures::{StreamExt as _, stream};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::TICK;
+use super::compare::{Attempt, Comparer};
+use crate::leader::Shared;
+
+/// Regions that are compared at the same time. A store computes few hashes at once, so this only keeps several stores busy.
+const REGIONS_AT_ONCE: usize = 8;
+
+/// Compares the replicas of the region `only`, or of all regions if that is invalid. Replicas that have not answered by the `deadline`
+/// are listed without a hash. `None`: this member no longer leads in `term`.
+pub async fn check(shared: &Shared, term: Term, only: RegionId, deadline: Instant) -> Option<RegionCheckResponse> {
+    let comparer = Comparer::on_request(shared, term, deadline);
+    let deposed = async {
+        while shared.leads(term) {
+            sleep(TICK).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = deposed => None,
+        checked = check_regions(&comparer, only, deadline) => Some(match checked {
+            Ok(regions) => RegionCheckResponse { regions, failed: String::new() },
+            Err(why) => RegionCheckResponse { regions: Vec::new(), failed: why.to_owned() },
+        }),
+    }
+}
+
+async fn check_regions(
+    comparer: &Comparer<'_>,
+    only: RegionId,
+    deadline: Instant,
+) -> Result<Vec<CheckedRegion>, &'static str> {
+    if timeout_at(deadline, comparer.newest_window()).await.is_err() {
+        return Err("placement's leader is not ready: `braid admin health` says what it waits for");
+    }
+    let mut rest = Some(KeyRange::default());
+    if only.is_valid() {
+        let memory = comparer.shared.memory(comparer.term);
+        rest = Some(memory.map().region(only).ok_or("there is no such region")?.news.region.range());
+    }
+    let mut parts = Vec::new();
+    while let Some(keys) = rest {
+        let part = comparer.first_part(&keys);
+        rest = after(keys, &part);
+        parts.push(check_part(comparer, part));
+    }
+    let mut regions: Vec<CheckedRegion> = stream::iter(parts).buffered(REGIONS_AT_ONCE).concat().await;
+    let id = |checked: &CheckedRegion| checked.region.as_ref().map_or(0, |region| region.id);
+    if regions.iter().any(|checked| id(checked) == 0) {
+        return Err("no store has reported some of the keys: `braid admin health` names them");
+    }
+    // A region that has absorbed its neighbour meanwhile was compared for both parts.
+    regions.dedup_by(|next, before| next.region == before.region);
+    regions.retain(|checked| !only.is_valid() || id(checked) == only.0);
+    Ok(regions)
+}
+
+/// Compares the regions that have `keys`: one, unless it is split meanwhile.
+async fn check_part(comparer: &Comparer<'_>, keys: KeyRange) -> Vec<CheckedRegion> {
+    let (mut regions, mut rest) = (Vec::new(), Some(keys));
+    while let Some(keys) = rest {
+        let attempt = comparer.settle(&keys, &mut None, false).await;
+        rest = after(keys, &attempt.keys);
+        regions.push(checked(attempt));
+    }
+    regions
+}
+
+/// What is left of `keys` after their `first` part.
+fn after(keys: KeyRange, first: &KeyRange) -> Option<KeyRange> {
+    let rest = KeyRange { start: first.end.clone(), end: keys.end };
+    (!rest.start.is_empty() && !rest.is_empty()).then_some(rest)
+}
+
+fn checked(attempt: Attempt) -> CheckedRegion {
+    let differing_stores = minority(&attempt.pieces);
+    let verdict = match (differing_stores.is_empty(), attempt.missing.is_empty()) {
+        (false, _) => Verdict::Different,
+        (true, true) => Verdict::Same,
+        (true, false) => Verdict::Incomplete,
+    };
+    let hashed = attempt.pieces.into_iter().map(|(store, piece)| (store, piece.hash, String::new()));
+    let missing = attempt.missing.into_iter().map(|(store, why)| (store, None, why));
+    let mut replicas: Vec<CheckedReplica> =
+        hashed.chain(missing).map(|(store_id, hash, failed)| CheckedReplica { store_id, hash, failed }).collect();
+    replicas.sort_by_key(|replica| replica.store_id);
+    CheckedRegion {
+        region: Some(attempt.region),
+        revision: attempt.window.revision,
+        boundary: attempt.window.boundary,
+        replicas,
+        verdict: verdict.into(),
+        differing_stores,
+    }
+}

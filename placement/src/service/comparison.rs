@@ -1,0 +1,49 @@
+//! Compares replicas when a proxy asks for it on behalf of an administrator.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use braid_proto::id::RegionId;
+use braid_proto::pb::comparison_server::Comparison;
+use braid_proto::pb::{CompareReplicasRequest, CompareReplicasResponse};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use crate::leader::Shared;
+use crate::replica_check::on_request;
+
+/// The longest time that a request can ask for.
+const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+
+/// See the module's documentation.
+pub struct ComparisonService {
+    shared: Arc<Shared>,
+}
+
+impl ComparisonService {
+    /// Creates the service of a member.
+    pub fn new(shared: Arc<Shared>) -> Self {
+        Self { shared }
+    }
+}
+
+#[tonic::async_trait]
+impl Comparison for ComparisonService {
+    async fn compare_replicas(
+        &self,
+        request: Request<CompareReplicasRequest>,
+    ) -> Result<Response<CompareReplicasResponse>, Status> {
+        let CompareReplicasRequest { region_id, patience_ms } = request.into_inner();
+        let deadline = Instant::now() + Duration::from_millis(patience_ms).min(TIMEOUT_MAX);
+        loop {
+            let (header, term) = self.shared.header();
+            let check = match term {
+                Some(term) => on_request::check(&self.shared, term, RegionId(region_id), deadline).await,
+                None => None,
+            };
+            if check.is_some() || term.is_none() {
+                return Ok(Response::new(CompareReplicasResponse { header: Some(header), check }));
+            }
+        }
+    }
+}
