@@ -1,6 +1,7 @@
 //! Plain tables: each column is as wide as its longest cell, columns are two spaces apart, and there are no lines.
 //!
-//! On a terminal, tables are fitted to its width (`fit`). Otherwise each row is one line, for tools such as `grep`.
+//! On a terminal, tables are fitted to its width (`fit`). Otherwise each row is one line, for tools such as `grep`, and a very long cell
+//! shifts only the rest of its own row.
 
 use std::{fmt, io};
 
@@ -13,6 +14,11 @@ pub use plain::{is_interpreted, plain};
 pub use screen::{columns, size_of};
 
 use fit::{Column, GAP, fit};
+
+/// The room of a table that is not on a terminal.
+const UNLIMITED: usize = usize::MAX;
+/// There, longer cells do not widen their column.
+const ALIGNED_MAX: usize = 64;
 
 /// Rows under a header.
 pub struct Table {
@@ -49,20 +55,21 @@ impl Table {
         self.rows.push(cells.iter().map(|cell| plain(cell)).collect());
     }
 
-    fn widths(&self) -> Vec<usize> {
-        let cells = |column: usize| self.rows.iter().map(move |row| row[column].chars().count());
+    fn widths(&self, room: usize) -> Vec<usize> {
+        let counts = move |width: &usize| room != UNLIMITED || *width <= ALIGNED_MAX;
+        let cells = |column: usize| self.rows.iter().map(move |row| row[column].chars().count()).filter(counts);
         self.head.iter().enumerate().map(|(column, name)| cells(column).fold(name.len(), usize::max)).collect()
     }
 
     /// The lines of the header and of each row, at most `room` characters wide where possible.
     pub fn drawn(&self, room: usize) -> (Vec<String>, Vec<Vec<String>>) {
-        let columns = fit(&self.head, &self.widths(), room);
-        (row(&self.head, &columns), self.rows.iter().map(|cells| row(cells, &columns)).collect())
+        let columns = fit(&self.head, &self.widths(room), room);
+        (row(&self.head, &columns, room), self.rows.iter().map(|cells| row(cells, &columns, room)).collect())
     }
 
     /// The table in lines of at most `room` characters, where possible.
     fn shown(&self, room: usize) -> String {
-        let columns = fit(&self.head, &self.widths(), room);
+        let columns = fit(&self.head, &self.widths(room), room);
         let (mut lines, rows) = self.drawn(room);
         lines.extend(rows.into_iter().flatten());
         let missing: Vec<&str> =
@@ -77,13 +84,14 @@ impl Table {
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.shown(columns(io::stdout()).unwrap_or(usize::MAX)))
+        f.write_str(&self.shown(columns(io::stdout()).unwrap_or(UNLIMITED)))
     }
 }
 
-/// One row. Text that is wider than its column continues on the next line.
-fn row(cells: &[impl AsRef<str>], columns: &[Column]) -> Vec<String> {
-    let cells: Vec<Vec<String>> = columns.iter().map(|column| wrap(cells[column.at].as_ref(), column.width)).collect();
+/// One row. Text that is wider than its column continues on the next line, if `room` is limited.
+fn row(cells: &[impl AsRef<str>], columns: &[Column], room: usize) -> Vec<String> {
+    let lines = |column: &Column| wrap(cells[column.at].as_ref(), if room == UNLIMITED { room } else { column.width });
+    let cells: Vec<Vec<String>> = columns.iter().map(lines).collect();
     let height = cells.iter().map(Vec::len).max().unwrap_or(0);
     let line = |at: usize| {
         let parts = cells.iter().zip(columns).map(|(lines, Column { width, .. })| {
@@ -152,11 +160,12 @@ mod tests {
     }
 
     #[test]
-    fn a_very_long_key_has_one_line() {
+    fn a_very_long_key_has_one_line_and_widens_no_other() {
         let mut table = Table::new(&["START", "END"]);
         let key = "k".repeat(70_000);
         table.row(vec![key.clone(), "z".into()]);
-        assert_eq!(table.shown(usize::MAX).lines().nth(1), Some(&*format!("{key}  z")));
+        table.row(vec!["a".into(), "b".into()]);
+        assert_eq!(table.shown(UNLIMITED), format!("START  END\n{key}  z\na      b\n"));
     }
 
     #[test]
