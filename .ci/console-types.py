@@ -37,7 +37,9 @@ def main() -> None:
         print(f"interface {message} {{")
         for label, kind, name in FIELD.findall(ENUM.sub("", messages[message])):
             single = types[kind.split(".")[-1]]
-            whole = {"": single, "repeated ": f"({single})[]"}.get(label, f"Record<string, {single}>")
+            # The gateway sends a map as the list of its entries.
+            entries = f"{{ key?: string, value?: {single} }}[]"
+            whole = {"": single, "repeated ": f"({single})[]"}.get(label, entries)
             print(f"  {name}?: {whole};")
             if single in messages and single not in wanted:
                 wanted.append(single)

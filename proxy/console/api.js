@@ -49,8 +49,10 @@ export async function get(path, options) {
 }
 
 // If a login is needed, asks for it and then repeats the request, so that nothing typed into a dialog is lost.
-async function post(path, body, mayAsk = true) {
+async function post(path, body, isLogin = false) {
   const headers = { "content-type": "application/json" };
+  // Without a leader, administrators then get a token for questions about health.
+  if (isLogin) headers["grpc-metadata-braid-diagnosis"] = "true";
   const token = user.token;
   if (token) headers.authorization = token;
   const { response, text } = await get(path, { method: "POST", headers, body: JSON.stringify(body) });
@@ -65,7 +67,7 @@ async function post(path, body, mayAsk = true) {
   if (response.ok) return answer;
   if (answer.code === 12 && !answer.message) throw new Refusal("Placement's leader has an older version, which cannot answer this.", 12);
   const refusal = new Refusal(answer.message || answer.error || response.statusText, answer.code);
-  if (mayAsk && refusal.wantsUser && (user.token !== token || await logIn())) return post(path, body);
+  if (!isLogin && refusal.wantsUser && (user.token !== token || await logIn())) return post(path, body);
   throw refusal;
 }
 
@@ -112,7 +114,7 @@ async function askUser() {
     ["User", el("input", { name: "name", autocomplete: "username", required: true })],
     ["Password", el("input", { name: "password", type: "password", autocomplete: "current-password" })],
   ], "Log in", async ({ name, password }) => {
-    const { token } = await post("/v3/auth/authenticate", { name, password }, false);
+    const { token } = await post("/v3/auth/authenticate", { name, password }, true);
     user.set(name, token);
   });
   return Boolean(user.token);

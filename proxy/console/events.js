@@ -21,7 +21,7 @@ const LANES = ["Leaders", "Regions", "Stores", "Upkeep"];
 function laneOf({ kind }) {
   if (kind === "ELECTION" || kind === "HANDOVER" || kind === "PLACEMENT_LEADER") return "Leaders";
   if (kind === "SPLIT" || kind === "MERGE" || kind === "MOVE") return "Regions";
-  return String(kind).startsWith("STORE_") ? "Stores" : "Upkeep";
+  return /^(STORE|PROXY)_/.test(kind) ? "Stores" : "Upkeep";
 }
 
 /** The events of the chosen time. @param {string} [store_id] */

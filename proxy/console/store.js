@@ -33,7 +33,7 @@ export async function showStore(id, { redraw }) {
 }
 
 /** @param {StoreState} store */
-export const labelsOf = ({ store }) => Object.entries(store.labels || {}).map(([name, value]) => visible(`${name}=${value}`)).sort();
+export const labelsOf = ({ store }) => (store.labels || []).map(({ key, value = "" }) => visible(`${key}=${value}`)).sort();
 
 /** @param {StoreState} store */
 export function stateOf(store) {
@@ -77,10 +77,11 @@ const newest = ({ figures = {}, cpu_percent_limit, memory_bytes_limit }) => fact
   ["sync of the log", duration(figures.sync_micros)],
   ["round trip", duration(figures.round_trip_micros)],
   [cpu_percent_limit ? `CPU, of ${percent(cpu_percent_limit)}` : "CPU", percent(figures.cpu_percent)],
+  figures.throttled_percent && ["of periods at its CPU quota", percent(figures.throttled_percent)],
   [memory_bytes_limit ? `memory, of ${size(memory_bytes_limit)}` : "memory", size(figures.memory_bytes)],
   ["written per second", size(figures.disk_written_bytes_per_second)],
   ["cache hits", figures.cache_lookups ? percent(hitPercent(figures)) : "–"],
-]);
+].filter(Boolean));
 
 /** @param {import("./chart.js").Axis} axis @param {StoreFigures[]} history @returns {import("./chart.js").Chart[]} */
 function charts(axis, history) {
@@ -92,7 +93,7 @@ function charts(axis, history) {
       lines: [line("usual", (step) => step.sync_micros), line("longest", (step) => step.sync_micros_max)] },
     { title: "Round trip", format: duration, low: true, lines: [line("median", (step) => step.round_trip_micros)] },
     { title: "CPU", format: percent, low: true, lines: [line("used", (step) => step.cpu_percent || 0)] },
-    { title: "Wait for a CPU", format: duration, low: true, lines: [line("usual", (step) => step.late_micros)] },
+    { title: "Wait for a CPU", format: duration, low: true, lines: [line("usual", (step) => step.wake_micros || step.late_micros)] },
     { title: "Memory", format: size, low: true, lines: [line("resident", (step) => Number(step.memory_bytes || 0))] },
     { title: "Disk, per second", format: size, low: true, lines: [
       line("read", (step) => Number(step.disk_read_bytes_per_second || 0)), line("written", (step) => Number(step.disk_written_bytes_per_second || 0))] },

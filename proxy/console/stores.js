@@ -4,9 +4,9 @@ import { title } from "./actions.js";
 import { address, changed, paged } from "./address.js";
 import { admin } from "./api.js";
 import { gaps, storeLink } from "./insight.js";
-import { bar, el, table } from "./page.js";
+import { bar, el, section, table } from "./page.js";
 import { labelsOf, showStore, stateOf } from "./store.js";
-import { count, duration, percent, size } from "./text.js";
+import { count, duration, percent, size, visible } from "./text.js";
 
 export const live = true;
 
@@ -45,9 +45,19 @@ export async function show(_, page) {
       ["Space", ({ stats = {} }) => [bar(Number(stats.used_bytes || 0), Number(stats.capacity_bytes), stats.full && "error"),
         `${size(stats.available_bytes)} free`]],
     ], shown, "No store matches.")),
-    vitals instanceof Error ? el("p", { class: "note" }, `Figures are not available: ${vitals.message}`) : gaps(vitals),
+    vitals instanceof Error ? el("p", { class: "note" }, `Figures are not available: ${vitals.message}`) : [gaps(vitals), others(vitals)],
   ];
 }
+
+/** Separate proxies and placement members. @param {VitalsResponse} vitals */
+const others = ({ processes = [] }) => processes.length > 0 && section("Processes without a store", paged(processes, (page) => table([
+  ["Process", (one) => visible(one.name)],
+  ["Role", (one) => one.role],
+  ["CPU", ({ vitals }) => [percent(vitals?.figures?.cpu_percent), vitals?.cpu_percent_limit && ` of ${percent(vitals.cpu_percent_limit)}`], "number"],
+  ["Wait for a CPU", ({ vitals }) => duration(vitals?.figures?.wake_micros), "number"],
+  ["Periods at its quota", ({ vitals }) => percent(vitals?.figures?.throttled_percent), "number"],
+  ["Memory", ({ vitals }) => [size(vitals?.figures?.memory_bytes), vitals?.memory_bytes_limit && ` of ${size(vitals.memory_bytes_limit)}`], "number"],
+], page), { name: "processes", length: 10 }));
 
 /** @param {typeof FIGURES[0]} figure @param {string} sort @returns {import("./page.js").Column<Row>} */
 const sortable = ([name, value, format], sort) => [
