@@ -1,9 +1,9 @@
-// The last hour of the cluster's calls: latency, requests and errors, above the events of the same time.
+// The last hour of the cluster's calls: latency, requests, errors and refusals, above the events of the same time.
 
 import { address, changed, filter, periodChoice } from "./address.js";
 import { axisOf, stepsOf, timeline } from "./chart.js";
 import { lanes } from "./events.js";
-import { gaps } from "./insight.js";
+import { clientLink, gaps, prefixLink } from "./insight.js";
 import { el, table, tag } from "./page.js";
 import { count, duration, rate } from "./text.js";
 
@@ -29,7 +29,8 @@ export function callCharts(calls, events) {
         lines: [{ name: "p50", values: times(chosen.p50_micros) }, { name: "p99", values: times(chosen.p99_micros) }] },
       { title: "Requests/s", format: rate,
         lines: (kind ? [chosen] : kinds).map((one) => ({ name: one.kind, values: rates(one.requests), colour: colourOf(one.kind) })) },
-      { title: "Errors/s", format: rate, low: true, lines: [{ name: kind || "all", values: rates(chosen.errors), colour: "bad" }] },
+      { title: "Failures/s", format: rate, low: true, lines: [
+        { name: "errors", values: rates(chosen.errors), colour: "bad" }, { name: "refused", values: rates(chosen.refused), colour: "warn" }] },
     ], lanes(axis, events)),
     el("p", { class: "note" }, "Click on a chart for the slow requests of that minute, or on a kind of call for its charts."),
     gaps({ coverage }),
@@ -37,9 +38,17 @@ export function callCharts(calls, events) {
       ["Call", (one) => el("a", { href: changed({ kind: one === all ? null : one.kind }) }, one.kind)],
       ["Requests", ({ total }) => count(total?.requests), "number"],
       ["Errors", ({ total }) => (total?.errors ? tag(count(total.errors), "error") : "0"), "number"],
+      ["Refused", ({ total }) => (total?.refused ? tag(count(total.refused), "warning") : "0"), "number"],
       ["p50", ({ total }) => duration(total?.p50_micros), "number"],
       ["p99", ({ total }) => duration(total?.p99_micros), "number"],
-    ], kinds.length ? series : [], "There were no requests in this time."));
+    ], kinds.length ? series : [], "There were no requests in this time."),
+    chosen.failures && table([
+      ["Failed", (failure) => count(failure.calls), "number"],
+      ["Code", (failure) => tag(failure.code, failure.is_mistake ? "warning" : "error")],
+      ["Reason", (failure) => failure.reason, "wide"],
+      ["Mostly from", (failure) => clientLink(failure)],
+      ["Prefix", (failure) => prefixLink(failure.prefix)],
+    ], chosen.failures, "", "cards"));
 }
 
 /** @param {string} kind */

@@ -14,8 +14,10 @@ const SUSPECTS = {
   SLOW_DISK: "Slow disk",
   SLOW_NETWORK: "Slow network",
   SHORT_OF_CPU: "Short of CPU",
+  SHORT_OF_MEMORY: "Short of memory",
   HEAVY_CLIENT: "Heavy client",
   CONTENDED_KEY: "Contended key",
+  UNREAD_WATCHES: "Does not read its watches",
 };
 
 /** Each suspect links to the screen with its figures. @param {Suspect[]} suspects @param {StoreState[]} stores */
@@ -28,12 +30,13 @@ export function suspectList(suspects, stores) {
 }
 
 /** @param {Suspect} suspect @param {StoreState[]} stores */
-function culprit({ kind, store_id, client, key }, stores) {
+function culprit({ kind, store_id, role, process, client, user, key }, stores) {
   if (kind === "CONTENDED_KEY") return [keyText(fromBase64(key)) || HIDDEN, link("load", { key: keyText(fromBase64(key)) })];
   if (store_id) return [titleOf(store_id, stores), link("stores", { id: store_id })];
-  // Many clients that list the same keys are one suspect.
-  if (key) return [`lists of ${prefixTitle(keyText(fromBase64(key)))}`, link("load", { prefix: keyText(fromBase64(key)) })];
-  return [visible(client) || "several", link("load", { client })];
+  if (process) return [`${role} ${visible(process)}`, link("stores", {})];
+  // Many clients that ask for the same keys are one suspect.
+  if (key) return [`requests for ${prefixTitle(keyText(fromBase64(key)))}`, link("load", { prefix: keyText(fromBase64(key)) })];
+  return [clientName({ client, user }) || "several", link("load", { client, user })];
 }
 
 /** @param {string} id @param {StoreState[]} stores */
@@ -42,8 +45,20 @@ export const storeLink = (id, stores) => id && el("a", { href: link("stores", { 
 /** @param {string} id */
 export const regionLink = (id) => id && el("a", { href: link("regions", { id }) }, `r${id}`);
 
-/** @param {string} client @param {import("./address.js").Choices} when */
-export const clientLink = (client, when) => client && el("a", { class: "key", href: link("load", { client, ...when }) }, visible(client));
+/** @typedef {{client?: string, user?: string}} Client A user at a host. */
+
+/** @param {Client} who */
+export const clientName = ({ client, user }) => visible(user ? `${user} at ${client}` : client);
+
+/** @param {Client} who @param {import("./address.js").Choices} [when] */
+export const clientLink = ({ client, user }, when) => client
+  && el("a", { class: "key", href: link("load", { client, user, ...when }) }, clientName({ client, user }));
+
+/** @param {string} name In base64. @param {import("./address.js").Choices} [when] */
+export function prefixLink(name, when) {
+  const prefix = keyText(fromBase64(name));
+  return prefix && el("a", { class: "key", href: link("load", { prefix, ...when }) }, prefixTitle(prefix));
+}
 
 /** Says what an answer lacks. @param {{coverage?: Coverage, redacted?: boolean}} answer */
 export function gaps({ coverage = {}, redacted }) {

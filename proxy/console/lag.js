@@ -2,7 +2,7 @@
 
 import { address, changed } from "./address.js";
 import { admin, etcd, get } from "./api.js";
-import { regionLink, storeLink } from "./insight.js";
+import { regionLink, storeLink, suspectList } from "./insight.js";
 import { el, facts, later, section, table, tag } from "./page.js";
 import { ago, count, fromBase64, keyText, size } from "./text.js";
 
@@ -15,8 +15,10 @@ const PAGE = 50;
 
 export async function show(_, { awaitBriefly }) {
   const leases = later(readLeases());
-  const [{ regions = [] }, { alarms = [] }, meters] = await Promise.all([
-    admin("RegionList", { lagging: true, start: address().query.start, limit: PAGE + 1 }), etcd("maintenance/alarm"), metrics(), awaitBriefly(leases)]);
+  const calls = admin("Calls", { period: { seconds: 10 } }).catch(() => ({ suspects: [] }));
+  const [{ regions = [] }, { alarms = [] }, meters, { suspects = [] }] = await Promise.all([
+    admin("RegionList", { lagging: true, start: address().query.start, limit: PAGE + 1 }), etcd("maintenance/alarm"), metrics(), calls,
+    awaitBriefly(leases)]);
   const next = regions[PAGE]?.report.region.start;
   const lagging = regions.slice(0, PAGE).flatMap(({ report }) => (report.region.peers || []).flatMap((peer) => {
     const down = (report.down_peers || []).includes(peer.id);
@@ -36,6 +38,7 @@ export async function show(_, { awaitBriefly }) {
       ["delayed", held ? ago(held) : "none"],
       ["events waiting for slow clients", size(meters("braid_proxy_watch_queued_bytes"))],
     ]),
+    suspectList(suspects.filter((suspect) => suspect.kind === "UNREAD_WATCHES"), []),
     leases.place,
     el("h2", {}, "Alarms"),
     table([["Member", (alarm) => BigInt(alarm.memberID || 0).toString(16)], ["", (alarm) => tag(alarm.alarm, "error")]], alarms, "There are no alarms."),

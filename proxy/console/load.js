@@ -2,7 +2,7 @@
 
 import { address, link, paged, period, periodChoice } from "./address.js";
 import { admin } from "./api.js";
-import { HIDDEN, clientLink, gaps, prefixTitle, suspectList } from "./insight.js";
+import { HIDDEN, clientLink, clientName, gaps, prefixLink, prefixTitle, suspectList } from "./insight.js";
 import { bar, el, facts, section, table } from "./page.js";
 import { REQUESTS_MAX, slowTable } from "./slow.js";
 import { clock, fromBase64, keyText, percent, rangeText, rate, size, visible } from "./text.js";
@@ -22,42 +22,39 @@ const perSecond = ({ coverage }, sum) => (1000 * Number(sum || 0)) / Math.max(1,
 const loadPercent = ({ sources }, { cost }) => (100 * Number(cost || 0)) / Number(sources?.total?.cost || 1);
 
 export async function show() {
-  const { client, key, prefix } = address().query;
-  if (client || key || prefix) return showOne({ client, key, prefix });
+  const { client, user, key, prefix } = address().query;
+  if (client || key || prefix) return showOne({ client, user, key, prefix });
   const answer = await admin("Load", { period: period() });
   return [heading("Who causes the load"), gaps(answer), figures(answer, answer.sources?.total), lists(answer, answer.sources || {}),
     el("p", { class: "note" }, "Estimated from a sample. The share is that of the work, so a long list counts more than a get.")];
 }
 
-/** @param {{client?: string, key?: string, prefix?: string}} subject Has one of the three. */
-async function showOne({ client, key, prefix }) {
+/** @param {{client?: string, user?: string, key?: string, prefix?: string}} subject A client with its user, a key, or a prefix. */
+async function showOne({ client, user, key, prefix }) {
   const [answer, { suspects = [] }, { requests = [], omitted }, { stores = [] }] = await Promise.all([
     admin("Load", { period: period() }), admin("Calls", { period: { seconds: 10 } }),
     admin("SlowRequests", { period: period(), limit: REQUESTS_MAX }), admin("StoreList")]);
   const { clients = [], users = [], prefixes = [], keys = [], watches = [] } = answer.sources || {};
-  const isAbout = (/** @type {{client?: string, key?: string}} */ one) => {
-    if (client) return isFrom(one.client, client);
+  const isAbout = (/** @type {{client?: string, user?: string, key?: string}} */ one) => {
+    if (client) return one.client === client && (one.user || "") === (user || "");
     return key ? keyText(fromBase64(one.key)) === key : keyText(fromBase64(one.key)).startsWith(prefix);
   };
-  const source = client ? clients.find((one) => nameOf(one) === client) : (key ? keys : prefixes).find((one) => keyOf(one) === (key || prefix));
+  const source = client ? clients.find(isAbout) : (key ? keys : prefixes).find((one) => keyOf(one) === (key || prefix));
   const keysPath = key ? `=${key}` : prefix?.replace(/^\\x00$/, "").replace(/^=/, "\\x3d");
   return [
-    heading(client ? "Client " : key ? "Key " : "Prefix ", el("span", { class: "key" }, visible(client || key || prefixTitle(prefix)))),
+    heading(client ? "Client " : key ? "Key " : "Prefix ", el("span", { class: "key" }, client ? clientName({ client, user }) : visible(key || prefixTitle(prefix)))),
     suspectList(suspects.filter(isAbout), stores),
     gaps(answer),
     source ? figures(answer, source) : el("p", {}, "It was not among the busiest in this time."),
     el("div", { class: "row links" }, keysPath && el("a", { href: `#/keys/${encodeURIComponent(keysPath)}` }, key ? "Its value" : "Its keys"),
       el("a", { href: link("load", chosenTime()) }, "All sources of load")),
     client ? lists(answer, { users: users.filter(isAbout), prefixes: prefixes.filter(isAbout), keys: keys.filter(isAbout), watches: watches.filter(isAbout) })
-      : lists(answer, { clients: clients.filter((one) => (source?.conflicts && one.conflicts) || isFrom(source?.client, nameOf(one))) }, "Likely clients"),
+      : lists(answer, { clients: clients.filter((one) => (source?.conflicts && one.conflicts) || (one.client === source?.client && one.user === source?.user)) }, "Likely clients"),
     section(period().seconds ? "Its slow requests" : "Its slow requests of the last hour",
       omitted > 0 && el("p", { class: "note" }, `Only the cluster's slow requests since ${clock(requests.at(-1).unix_ms)} were searched.`),
       paged(requests.filter(isAbout), (page) => slowTable(page, stores), { length: ROWS })),
   ];
 }
-
-/** Short connections count under their host, so a client may have no port. @param {string | undefined} from @param {string} client */
-const isFrom = (from, client) => from === client || from?.replace(/:\d+$/, "") === client;
 
 /** @param {...unknown} title */
 const heading = (...title) => el("div", { class: "heading" }, el("h1", {}, title), periodChoice(PERIODS));
@@ -82,9 +79,9 @@ function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle
   const keyLink = (/** @type {string} */ text, /** @type {string} */ href) => text && el("a", { class: "key", href }, text);
   /** @type {[string, string, LoadSource[], (source: LoadSource) => unknown][]} */
   const kinds = [
-    [clientsTitle, "clients", clients, (source) => clientLink(nameOf(source), chosenTime())],
+    [clientsTitle, "clients", clients, (source) => clientLink(source, chosenTime())],
     ["Users", "users", users, (source) => visible(nameOf(source))],
-    ["Prefixes", "prefixes", prefixes, (source) => keyLink(prefixTitle(keyOf(source)), link("load", { prefix: keyOf(source), ...chosenTime() }))],
+    ["Prefixes", "prefixes", prefixes, (source) => prefixLink(source.name, chosenTime())],
     ["Written keys", "keys", keys, (source) => keyLink(keyOf(source), link("load", { key: keyOf(source), ...chosenTime() }))],
     ["Watches", "watches", watches, (source) => source.name && el("span", { class: "key" }, rangeText(source.name, source.range_end))],
   ];
@@ -95,6 +92,6 @@ function lists(answer, { clients, users, prefixes, keys, watches }, clientsTitle
     ["Conflicts/s", (source) => source.conflicts && rate(perSecond(answer, source.conflicts)), "number"],
     [rows === watches ? "Events/s" : "Keys/s", (source) => source.keys && rate(perSecond(answer, source.keys)), "number"],
     ["Bytes/s", (source) => size(perSecond(answer, source.bytes)), "number"],
-    ["Typically", (source) => [source.method, " ", rows !== clients && clientLink(source.client, chosenTime())], "name"],
+    ["Typically", (source) => [source.method, " ", rows !== clients && clientLink(source, chosenTime())], "name"],
   ], page, "", "cards"), { name, length: ROWS })));
 }

@@ -1,10 +1,11 @@
 // Shows whether the cluster is healthy and quick. If not, shows the most important problem and what to do, and what may slow it down.
 
+import { title } from "./actions.js";
 import { paged, period } from "./address.js";
 import { Refusal, admin, etcd, get } from "./api.js";
 import { callCharts } from "./calls.js";
 import { readEvents } from "./events.js";
-import { suspectList } from "./insight.js";
+import { clientLink, prefixLink, suspectList } from "./insight.js";
 import { el, facts, later, section, table, tag } from "./page.js";
 import { ago, count, size, visible } from "./text.js";
 
@@ -24,13 +25,13 @@ export async function show(_, { awaitBriefly }) {
     if (error instanceof Refusal && error.isForbidden) return forEverybody();
     throw error;
   }
-  const { findings = [], members = [] } = health;
-  const top = el("div", {}, verdict(findings));
+  const { members = [] } = health;
+  const top = el("div", {}, verdict(health));
   // `figures` and `hour` show the errors of these two.
   const done = Promise.allSettled([calls, listing]).then(([found, listed]) => {
     if (found.status === "rejected" || !found.value.suspects) return;
     const stores = listed.status === "fulfilled" ? listed.value.stores : [];
-    top.replaceChildren(el("div", {}, verdict(findings, suspectList(found.value.suspects, stores))));
+    top.replaceChildren(el("div", {}, verdict(health, suspectList(found.value.suspects, stores))));
   });
   await awaitBriefly(figures, served, hour, { done });
   return [
@@ -55,11 +56,14 @@ async function readFigures(listing) {
   const [{ stores = [] }, status, balance] = await Promise.all([listing, admin("Status"), admin("Balance")]);
   const there = stores.filter((store) => store.state !== "removed");
   const sum = (of) => there.reduce((all, store) => all + Number(of(store) || 0), 0);
+  // Not a sum: the fullest store refuses puts, however much room others have.
+  const free = (/** @type {StoreState} */ store) => Number(store.stats?.available_bytes || 0);
+  const [fullest] = there.filter((store) => store.state === "up").sort((a, b) => free(a) - free(b));
   return facts([
     ["stores up", `${there.filter((store) => store.state === "up").length} of ${there.length}`],
     ["operations per second", count(sum((store) => store.ops_per_second))],
     ["data, all copies", size(sum((store) => store.stats?.used_bytes))],
-    ["free", size(sum((store) => store.stats?.available_bytes))],
+    fullest ? [`least free, on ${title(fullest)}`, size(free(fullest))] : ["least free", "–"],
     ["revision", count(status.revision)],
     ["running operators", count(balance.operators)],
   ]);
@@ -81,16 +85,23 @@ const comparison = ({ is_off, is_running, full_pass_ended_ms, skipped_regions })
   is_running && "A pass is running.",
 ].filter(Boolean).join(" ");
 
-// Placement sends the worst problem first, and that one is shown in full.
-function verdict(findings, suspects) {
+const TITLES = { calls_fail: "Calls fail", calls_refused: "Calls are refused" };
+
+/** Failing calls come first, then the worst problem. The first is shown in the colour of the worst. @param {HealthResponse} health */
+function verdict(health, suspects) {
+  const findings = [...health.notices || [], ...health.findings || []];
   if (!findings.length) {
     return [el("section", { class: `verdict ${suspects ? "warning" : "good"}` },
       el("h1", {}, suspects ? "Something may slow it down" : "All is well"), el("p", {}, "All stores, regions and members are healthy.")), suspects];
   }
   const [first, ...others] = findings;
+  const isWrong = findings.some((one) => one.severity === "error");
+  const { failure = {} } = health;
   return [
-    el("section", { class: `verdict ${first.severity}` },
-      el("h1", {}, first.severity === "error" ? "Something is wrong" : "Something needs attention"), el("p", {}, visible(first.text))),
+    el("section", { class: `verdict ${isWrong ? "error" : "warning"}` },
+      el("h1", {}, TITLES[first.kind] || (isWrong ? "Something is wrong" : "Something needs attention")),
+      el("p", {}, visible(first.text), failure.client && ["; most frequent client: ", clientLink(failure)],
+        failure.prefix && ["; most frequent prefix: ", prefixLink(failure.prefix)])),
     suspects,
     others.length ? el("h2", {}, `And ${others.length} more`) : null,
     others.length > 0 && paged(others, (page) => table([["", (one) => tag(one.severity, one.severity)], ["", (one) => visible(one.text), "wide"]], page),

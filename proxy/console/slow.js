@@ -52,8 +52,8 @@ export const slowTable = (requests, stores) => table([
   ["Spent on", spentOn, "phases"],
   ["Keys", (request) => [el("span", { class: "key" }, request.hidden ? HIDDEN : rangeText(request.key, request.range_end), request.is_key_cut && " (cut)"),
     Number(request.response_keys) > 1 && detail(`${count(request.response_keys)} keys, ${size(request.response_bytes)}`)], "wide"],
-  ["Client", (request) => [clientLink(request.client, minuteAround(Number(request.unix_ms))),
-    detail(`${visible(request.user)} through ${visible(request.reporter)}`)]],
+  ["Client", (request) => [clientLink(request, minuteAround(Number(request.unix_ms))),
+    detail(`through ${visible(request.reporter)}`)]],
   ["Waited for", (request) => [storeLink(request.store_id, stores),
     detail(regionLink(request.region_id), request.region_requests > 1 && ` (of ${count(request.region_requests)} asked)`)]],
 ], requests, "No request was slow in this time.", "cards");
@@ -63,7 +63,10 @@ const detail = (...content) => el("div", { class: "detail" }, content);
 
 /** The phases in which these requests spent time, the longest first. @param {SlowRequest[]} requests */
 function phasesOf(requests) {
-  return Object.entries(PHASES)
+  // Where a process lacks CPU, the time between processes may not be the network's.
+  const starved = [...new Set(requests.map((request) => request.short_of_cpu && `network or CPU of ${visible(request.short_of_cpu)}`))];
+  const network = starved.length > 1 ? "network or CPU" : starved[0] || PHASES.network_us;
+  return Object.entries({ ...PHASES, network_us: network })
     .map(([field, name], at) => ({ name, colour: `var(--series-${at})`, micros: requests.reduce((sum, { phases }) => sum + Number(phases?.[field] || 0), 0) }))
     .filter(({ micros }) => micros > 0).sort((a, b) => b.micros - a.micros);
 }

@@ -1,17 +1,17 @@
-//! Records which calls are slow, and which clients cause the load.
+//! Records which calls are slow or fail, and which clients cause the load.
 //!
 //! The client port begins a [`Recording`] with each call, and lends it to the thread while the call is polled. Services [`note`] in it what
-//! the call is about, and the regions' client where its time goes ([`trace`]). A call that is neither slow nor sampled
-//! ([`braid_insight::load`]) allocates nothing here, and takes no lock.
+//! the call is about, and the regions' client where its time goes ([`trace`]). A call that is served, and neither slow nor
+//! sampled ([`braid_insight::load`]), allocates nothing here, and takes no lock.
 
 pub mod note;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use braid_insight::load::{self, NAME_BYTES_MAX, Names, Sketches, Usage, cut};
+use braid_insight::load::{self, NAME_BYTES_MAX, Names, Sketches, Usage, cut, cut_text};
 use braid_insight::slow::{Phase, Slowest, fit};
-use braid_proto::pb::{LoadSources, SlowRequest};
+use braid_proto::pb::{Failure, LoadSources, SlowRequest};
 use braid_store_client::trace::{self, Trace};
 use braid_world::clocks::Now;
 use bytes::Bytes;
@@ -21,9 +21,6 @@ use tonic::Code;
 use crate::config::ProxyConfig;
 use crate::metrics::call_metrics::{Call, code_name};
 use note::Notes;
-
-/// A connection's first calls count for its host. Otherwise a script that connects anew for each list would never stand out.
-const CALLS_OF_HOST: u64 = 2;
 
 /// What a proxy has recorded in the current step.
 pub struct Requests {
@@ -61,8 +58,9 @@ impl Requests {
     pub fn meter(self: &Arc<Self>, address: &str) -> Option<Arc<ClientMeter>> {
         self.is_on.then(|| {
             let serial = AtomicU64::new(self.connections.fetch_add(1 << 32, Ordering::Relaxed));
-            let (requests, address) = (Arc::clone(self), address.to_owned());
-            Arc::new(ClientMeter { requests, address, serial, calls: AtomicU64::new(0) })
+            let with_port = address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+            let host = with_port.map_or(address, |(host, _)| host).to_owned();
+            Arc::new(ClientMeter { requests: Arc::clone(self), host, serial })
         })
     }
 }
@@ -70,16 +68,15 @@ impl Requests {
 /// Records the load of one connection.
 pub struct ClientMeter {
     requests: Arc<Requests>,
-    address: String,
+    host: String,
     /// See [`load::weight`].
     serial: AtomicU64,
-    calls: AtomicU64,
 }
 
 impl ClientMeter {
-    /// The client's address.
-    pub fn address(&self) -> &str {
-        &self.address
+    /// The client's host. Its port is left out, because programs spread their calls over connections.
+    pub fn host(&self) -> &str {
+        &self.host
     }
 
     /// The weight of `usage`, if it is sampled.
@@ -94,6 +91,17 @@ impl ClientMeter {
         sketches.add(names, usage, weight);
         self.requests.stride.store(sketches.stride(), Ordering::Relaxed);
     }
+
+    /// Counts a watch stream of `user` that was not read for `seconds`, in which `bytes` waited.
+    pub fn add_unread(&self, user: &str, seconds: u64, bytes: u64) {
+        let names = Names { client: &self.host, user, method: "Watch", ..Names::default() };
+        self.requests.sketches.lock().add_unread(&names, seconds, bytes);
+    }
+
+    /// Counts a call that a limit turns away with `message`, before its request is read.
+    pub fn add_turned_away(&self, call: &Call, message: &str) {
+        call.explain(Code::ResourceExhausted, message, || Failure { client: self.host.clone(), ..Failure::default() });
+    }
 }
 
 /// What is known about a call in progress. Empty if it is not recorded, or has ended.
@@ -106,8 +114,7 @@ pub struct Recording {
 impl Recording {
     /// Begins to record `call`.
     pub fn begin(meter: &Arc<ClientMeter>, call: &Call) -> Self {
-        let counts_for_host = meter.calls.fetch_add(1, Ordering::Relaxed) < CALLS_OF_HOST;
-        let notes = Notes::new(Arc::clone(meter), call.name().1, counts_for_host);
+        let notes = Notes::new(Arc::clone(meter), call.name().1);
         Self { trace: Some(Trace::new(call.begun())), notes: Some(notes) }
     }
 
@@ -120,11 +127,18 @@ impl Recording {
         trace::enter(trace, || note::enter(notes, work))
     }
 
-    /// The call has ended with `code`, or its stream of responses begins.
-    pub fn end(&mut self, call: &Call, code: Code) {
+    /// The call has ended with `code` and `message`, or its stream of responses begins.
+    pub fn end(&mut self, call: &Call, code: Code, message: &str) {
         let (Some(trace), Some(notes)) = (self.trace.take(), self.notes.take()) else { return };
         let took_us = if call.rests() { 0 } else { trace.elapsed_us() };
         call.observe_request(notes.is_write, code, took_us);
+        call.explain(code, message, || Failure {
+            client: notes.meter.host.clone(),
+            user: cut_text(notes.user.as_deref().unwrap_or_default()),
+            prefix: Bytes::copy_from_slice(load::prefix(&notes.key)),
+            store_id: trace.longest.map_or(0, |(_, _, store)| store.0),
+            ..Failure::default()
+        });
         if !call.is_load() {
             return;
         }
@@ -142,7 +156,7 @@ impl Recording {
         let requests = &notes.meter.requests;
         if took_us > requests.slow_us_min {
             let details = || details(&notes, &trace, took_us, code);
-            requests.slowest.lock().offer(notes.client(), notes.method, took_us, details);
+            requests.slowest.lock().offer(&notes.meter.host, notes.method, took_us, details);
         }
     }
 }
@@ -153,7 +167,7 @@ fn details(notes: &Notes, trace: &Trace, took_us: u64, code: Code) -> SlowReques
         unix_ms: Now::monotonic().0 / 1_000_000,
         phases: Some(fit(&trace.phases, took_us, Phase::Proxy)),
         code: code_name(code).to_owned(),
-        user: String::from_utf8_lossy(cut(notes.user.as_deref().unwrap_or_default().as_bytes())).into_owned(),
+        user: cut_text(notes.user.as_deref().unwrap_or_default()),
         // Copies, because the keys share their memory with the values of the request.
         key: Bytes::copy_from_slice(cut(&notes.key)),
         range_end: Bytes::copy_from_slice(cut(&notes.range_end)),

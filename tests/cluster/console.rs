@@ -257,6 +257,23 @@ fn without_a_majority_it_says_what_is_wrong() {
 }
 
 #[test]
+fn a_store_is_found_by_its_label_and_refused_calls_come_first() {
+    let cluster = Cluster::servers(&["--labels", "rack=r7"]);
+    let dir = tempfile::tempdir().expect("a temporary folder");
+    let (browser, url) = (Browser::start(dir.path()), &cluster.endpoints[0]);
+    browser.open(&format!("{url}/console/#/stores?search=rack%3Dr7"));
+    browser.click("//td/a[contains(., 'n1')]");
+    browser.shows("//span[contains(@class, 'tag')][.='rack=r7']");
+
+    browser.open(&format!("{url}/console/#/"));
+    let (client, put) = (Client::new(url), r#"{"key": "L2FwcC9h", "lease": "77"}"#);
+    wait_for("the verdict", || {
+        assert_eq!(client.ask("POST /v3/kv/put", "", put, None).0, "404");
+        browser.find("//section[h1='Calls are refused']/p[contains(., 'lease not found')]/a[.='/app/']")
+    });
+}
+
+#[test]
 fn slow_requests_and_load_show_keys_as_text() {
     let cluster = Cluster::dev(&["--slow-request-threshold", "1ms"]);
     let dir = tempfile::tempdir().expect("a temporary folder");

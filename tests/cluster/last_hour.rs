@@ -92,10 +92,26 @@ fn an_administrator_sees_only_readable_keys_and_no_other_users() {
     for (method, user) in [("Load", STANDARD.encode("root")), ("SlowRequests", "root".to_owned())] {
         let seen = wait_for("both keys", || {
             ["open/a", "secret/a"].into_iter().for_each(|key| put(&client, key, &root));
+            put(&client, "secret/a", &bob);
             let all = ask(&client, method, &root).ok()?.to_string();
             let seen = ask(&client, method, &ann).ok()?.to_string();
             (all.contains(&secret) && all.contains(&user) && seen.contains(&open)).then_some(seen)
         });
         assert!(!seen.contains(&secret) && !seen.contains(&user) && seen.contains(r#""redacted":true"#), "{seen}");
+    }
+
+    // Calls that are refused come first, with their client and prefix, and leave the cluster healthy.
+    let health = |headers: &str| post(&client, "/console/api/Health", headers, &json!({})).ok();
+    let text = wait_for("the refusals", || {
+        (0..10).for_each(|_| put(&client, "secret/a", &bob));
+        let output = cluster.admin_output(&["--user", "root:pass", "health"]);
+        let text = String::from_utf8(output.stdout).expect("text");
+        (output.status.success() && text.contains("refused") && health(&ann)?["failure"].is_object()).then_some(text)
+    });
+    let named = [" % of ", "PermissionDenied", "client: bob at 127.", r#"prefix: "secret/""#];
+    assert!(named.iter().all(|part| text.lines().next().is_some_and(|first| first.contains(part))), "{text}");
+    for seen in [health(&ann), ask(&client, "Calls", &ann).ok()] {
+        let seen = seen.expect("an answer").to_string();
+        assert!(seen.contains("PermissionDenied") && !seen.contains(&secret) && !seen.contains("bob"), "{seen}");
     }
 }

@@ -2,7 +2,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use braid_proto::etcd::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use serde_json::Value;
+use tonic::transport::Channel;
 
 use crate::clients::Running;
 use crate::etcdctl::Etcdctl;
@@ -37,9 +41,9 @@ fn lists_failed_comparisons_and_watches_are_traced_to_their_sources() {
     for (list, name, figure, least) in [("prefixes", "/app/", "keys", 2), ("keys", "/leader", "conflicts", 1)] {
         assert!(find(&load[list], "name", name).is_some_and(|source| number(&source[figure]) >= least), "{load}");
     }
-    let watcher = load["watches"][0]["client"].as_str().expect("a client");
-    assert!(watcher.parse::<std::net::SocketAddr>().is_ok(), "{watcher} has no port");
     // Each command has its own connection, but they count together.
+    let watcher = load["watches"][0]["client"].as_str().expect("a client");
+    assert!(watcher.parse::<std::net::IpAddr>().is_ok() && load["clients"][0]["client"] == watcher, "{load}");
     assert!(number(&load["clients"][0]["requests"]) >= 4, "{load}");
 
     let slow = wait_for("the slow requests", || ask(&client, "SlowRequests", "").ok());
@@ -56,4 +60,29 @@ fn lists_failed_comparisons_and_watches_are_traced_to_their_sources() {
     ] {
         assert!(page.contains(line), "{line} is missing");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_does_not_read_its_watches_is_named() {
+    let cluster = Cluster::dev(&["--stores", "1"]);
+    let url = &cluster.endpoints[0];
+    let endpoint = Channel::from_shared(url.clone()).expect("a URL").initial_stream_window_size(64 << 10);
+    let mut watcher = WatchClient::new(endpoint.connect().await.expect("it listens"));
+    let create = WatchCreateRequest { key: "k".into(), start_revision: 1, ..WatchCreateRequest::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut unread = Vec::new();
+    for _ in 0..4 {
+        unread.push(watcher.watch(futures::stream::iter([request.clone()])).await.expect("a stream"));
+    }
+    let mut kv = crate::leases::client::Client::at(url).kv;
+    for _ in 0..3 {
+        let put = PutRequest { key: "k".into(), value: vec![7; 1 << 20].into(), ..PutRequest::default() };
+        kv.put(put).await.expect("acknowledged");
+    }
+    let suspect = wait_for("the suspect", || {
+        let calls = cluster.admin(&["calls"]);
+        calls["suspects"].as_array()?.iter().find(|suspect| suspect["kind"] == "unread_watches").cloned()
+    });
+    assert!(suspect["client"].as_str().is_some_and(|client| client.starts_with("127.")), "{suspect}");
+    drop(unread);
 }

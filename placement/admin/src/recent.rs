@@ -117,6 +117,11 @@ fn keys(key: Option<&str>, range_end: Option<&str>, hidden: bool) -> String {
     }
 }
 
+/// A client for people.
+fn client_name(user: &str, host: &str) -> String {
+    if user.is_empty() { host.to_owned() } else { format!("{user} at {host}") }
+}
+
 /// The last line of a list that `--limit` has cut.
 fn more(omitted: u32) -> String {
     if omitted == 0 { String::new() } else { format!("({omitted} more: see --limit)\n") }

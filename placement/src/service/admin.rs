@@ -216,6 +216,7 @@ impl Admin for AdminService {
         let shared = &*self.shared;
         let members = members::led(shared).await;
         let guards = health::guards::ask(shared, &members).await;
+        let failing = health::calls::ask(&self.shared).await?;
         let (header, term) = shared.header();
         let Some(term) = term else {
             let Some(leader) = members.iter().find(|member| member.leads) else {
@@ -229,7 +230,7 @@ impl Admin for AdminService {
             ));
         };
         shared.resync(term);
-        let found = health::findings(shared, term, &members, &guards);
+        let found = health::findings(shared, term, &members, &guards, failing.as_ref());
         let replica_check = Some(crate::replica_check::summary(shared));
         Ok(Response::new(HealthResponse { header: Some(header), members, replica_check, ..found }))
     }

@@ -21,6 +21,8 @@ const TRACKED_MAX: usize = 256;
 const REPORTED_MAX: usize = 16;
 /// Sources in each merged list.
 const MERGED_MAX: usize = 64;
+/// So many of the [`lists`], the first ones, are of clients.
+const CLIENT_LISTS: usize = 2;
 /// So many requests of a step are counted exactly.
 const EXACT_SAMPLES: u64 = 256;
 /// Requests of this cost are always sampled, and one small put in 256.
@@ -63,7 +65,7 @@ impl Usage {
 /// What a sample is counted under. Empty names are left out.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Names<'a> {
-    /// The client's address.
+    /// The client's host. With the user, that is the client.
     pub client: &'a str,
     /// The user.
     pub user: &'a str,
@@ -94,6 +96,7 @@ pub struct Sketches {
     prefixes: Sketch,
     keys: Sketch,
     watches: Sketch,
+    unread: Sketch,
 }
 
 impl Sketches {
@@ -121,11 +124,17 @@ impl Sketches {
         } else if usage.is_write && names.range_end.is_empty() {
             self.keys.add(names.key, b"", names, &load);
         }
-        self.clients.add(names.client.as_bytes(), b"", names, &load);
+        self.clients.add_client(names, &load);
         self.users.add(names.user.as_bytes(), b"", names, &load);
-        self.prefixes.add(prefix(cut(names.key)), b"", names, &load);
+        self.prefixes.add(prefix(names.key), b"", names, &load);
         add_figures(&mut self.total, &load);
         self.samples += 1;
+    }
+
+    /// Counts a watch stream that its client has not read for `seconds`, in which `bytes` waited. See [`LoadSources::unread`].
+    pub fn add_unread(&mut self, names: &Names<'_>, seconds: u64, bytes: u64) {
+        self.unread
+            .add_client(names, &LoadSource { requests: seconds, cost: seconds * bytes, ..LoadSource::default() });
     }
 
     /// The busiest sources.
@@ -133,12 +142,13 @@ impl Sketches {
         // Of many keys that are written once, some are sampled, and would seem to be written often.
         self.keys.entries.retain(|_, entry| entry.samples > 2 || entry.samples == entry.source.requests);
         let mut sources = LoadSources {
-            total: (self.samples > 0).then_some(self.total),
+            total: (self.samples > 0 || !self.unread.entries.is_empty()).then_some(self.total),
             clients: self.clients.into_list(),
             users: self.users.into_list(),
             prefixes: self.prefixes.into_list(),
             keys: self.keys.into_list(),
             watches: self.watches.into_list(),
+            unread: self.unread.into_list(),
         };
         truncate(&mut sources, REPORTED_MAX);
         sources
@@ -150,9 +160,9 @@ pub fn merge(sum: &mut LoadSources, more: &LoadSources) {
     if let Some(total) = &more.total {
         add_figures(sum.total.get_or_insert_default(), total);
     }
-    let others = [&more.clients, &more.users, &more.prefixes, &more.keys, &more.watches];
-    for (list, other) in lists(sum).into_iter().zip(others) {
-        other.iter().take(MERGED_MAX).for_each(|source| merge_source(list, source));
+    let others = [&more.clients, &more.unread, &more.users, &more.prefixes, &more.keys, &more.watches];
+    for (at, (list, other)) in lists(sum).into_iter().zip(others).enumerate() {
+        other.iter().take(MERGED_MAX).for_each(|source| merge_source(list, source, at < CLIENT_LISTS));
     }
     truncate(sum, MERGED_MAX);
 }
@@ -169,6 +179,26 @@ pub fn truncate(sources: &mut LoadSources, count: usize) {
 /// As much of a key or name as is kept.
 pub fn cut(name: &[u8]) -> &[u8] {
     &name[..name.len().min(NAME_BYTES_MAX)]
+}
+
+/// The same for the name of a user.
+pub fn cut_text(name: &str) -> String {
+    String::from_utf8_lossy(cut(name.as_bytes())).into_owned()
+}
+
+/// The prefix that `key` counts under. See [`LoadSources::prefixes`].
+pub fn prefix(key: &[u8]) -> &[u8] {
+    let key = cut(key);
+    let later_bytes = || key.iter().enumerate().skip(1);
+    let slash = later_bytes().filter(|(_, byte)| **byte == b'/').take(2).last().map(|(at, _)| at + 1);
+    let word = || later_bytes().find(|(_, byte)| byte.is_ascii_digit() || !byte.is_ascii_graphic()).map(|(at, _)| at);
+    &key[..slash.or_else(word).unwrap_or(key.len())]
+}
+
+/// All lists.
+pub fn lists(sources: &mut LoadSources) -> [&mut Vec<LoadSource>; 6] {
+    let LoadSources { total: _, clients, unread, users, prefixes, keys, watches } = sources;
+    [clients, unread, users, prefixes, keys, watches]
 }
 
 #[derive(Debug, Default)]
@@ -193,6 +223,15 @@ struct Entry {
 
 impl Sketch {
     fn add(&mut self, name: &[u8], range_end: &[u8], names: &Names<'_>, load: &LoadSource) {
+        self.add_for("", name, range_end, names, load);
+    }
+
+    fn add_client(&mut self, names: &Names<'_>, load: &LoadSource) {
+        self.add_for(names.user, names.client.as_bytes(), b"", names, load);
+    }
+
+    /// Sources with the same name are kept apart if `user` differs.
+    fn add_for(&mut self, user: &str, name: &[u8], range_end: &[u8], names: &Names<'_>, load: &LoadSource) {
         if name.is_empty() {
             return;
         }
@@ -201,7 +240,7 @@ impl Sketch {
         }
         let (name, range_end, rank) = (cut(name), cut(range_end), self.floor);
         let mut hasher = DefaultHasher::new();
-        (name, range_end).hash(&mut hasher);
+        (user, name, range_end).hash(&mut hasher);
         let entry = self.entries.entry(hasher.finish()).or_insert_with(|| {
             let (name, range_end) = (Bytes::copy_from_slice(name), Bytes::copy_from_slice(range_end));
             Entry { source: LoadSource { name, range_end, ..LoadSource::default() }, rank, ..Entry::default() }
@@ -209,8 +248,13 @@ impl Sketch {
         add_figures(&mut entry.source, load);
         entry.rank += load.cost;
         entry.samples += 1;
-        vote(&mut entry.source.client, &mut entry.client_lead, names.client, load.cost);
-        vote(&mut entry.source.method, &mut entry.method_lead, names.method, load.cost);
+        let (source, user) = (&mut entry.source, cut_text(names.user));
+        if vote(source.client == names.client && source.user == user, &mut entry.client_lead, load.cost) {
+            (source.client, source.user) = (names.client.to_owned(), user);
+        }
+        if vote(source.method == names.method, &mut entry.method_lead, load.cost) {
+            names.method.clone_into(&mut source.method);
+        }
     }
 
     fn drop_lower_half(&mut self) {
@@ -225,35 +269,23 @@ impl Sketch {
     }
 }
 
-/// A step of Boyer and Moore's majority vote: a candidate with more than half of all votes ends up as the `leader`.
-fn vote(leader: &mut String, lead: &mut u64, candidate: &str, votes: u64) {
-    if leader.as_str() == candidate {
-        *lead += votes;
-        return;
-    }
-    if votes > *lead {
-        candidate.clone_into(leader);
-    }
-    *lead = lead.abs_diff(votes);
+/// A step of Boyer and Moore's majority vote: a candidate with more than half of all votes ends up as the leader. Returns whether this
+/// candidate replaces the leader.
+fn vote(is_leader: bool, lead: &mut u64, votes: u64) -> bool {
+    let takes_over = !is_leader && votes > *lead;
+    *lead = if is_leader { *lead + votes } else { lead.abs_diff(votes) };
+    takes_over
 }
 
-/// See [`LoadSources::prefixes`].
-fn prefix(key: &[u8]) -> &[u8] {
-    let later_bytes = || key.iter().enumerate().skip(1);
-    let slash = later_bytes().filter(|(_, byte)| **byte == b'/').take(2).last().map(|(at, _)| at + 1);
-    let word = || later_bytes().find(|(_, byte)| byte.is_ascii_digit() || !byte.is_ascii_graphic()).map(|(at, _)| at);
-    &key[..slash.or_else(word).unwrap_or(key.len())]
-}
-
-fn lists(sources: &mut LoadSources) -> [&mut Vec<LoadSource>; 5] {
-    [&mut sources.clients, &mut sources.users, &mut sources.prefixes, &mut sources.keys, &mut sources.watches]
-}
-
-fn merge_source(list: &mut Vec<LoadSource>, source: &LoadSource) {
-    match list.iter_mut().find(|known| known.name == source.name && known.range_end == source.range_end) {
+fn merge_source(list: &mut Vec<LoadSource>, source: &LoadSource, is_client: bool) {
+    let is_same = |known: &LoadSource| {
+        known.name == source.name && known.range_end == source.range_end && (!is_client || known.user == source.user)
+    };
+    match list.iter_mut().find(|known| is_same(known)) {
         Some(known) => {
             if source.cost > known.cost {
                 known.client.clone_from(&source.client);
+                known.user.clone_from(&source.user);
                 known.method.clone_from(&source.method);
             }
             add_figures(known, source);
@@ -321,6 +353,26 @@ mod tests {
         }
         assert_eq!((sum.clients.len(), sum.clients[0].requests), (MERGED_MAX, 200));
         assert_eq!((sum.prefixes[0].name.len(), sum.prefixes[0].requests), (NAME_BYTES_MAX, 400));
+    }
+
+    #[test]
+    fn users_at_one_host_are_two_clients_but_share_a_prefix() {
+        let mut sum = LoadSources::default();
+        for _ in 0..2 {
+            let mut sketches = Sketches::default();
+            for (user, weight) in [("bob", 1), ("ann", 3)] {
+                let names = Names { client: "host", user, key: b"/a/b", ..Names::default() };
+                sketches.add(&names, &Usage { requests: 1, ..Usage::default() }, weight);
+                sketches.add_unread(&names, 5, 100 * weight);
+            }
+            merge(&mut sum, &sketches.into_sources());
+        }
+        let figures = |list: &[LoadSource]| -> Vec<String> {
+            list.iter().map(|source| format!("{} {}", source.user, source.requests)).collect()
+        };
+        assert_eq!(figures(&sum.clients), ["ann 6", "bob 2"]);
+        assert_eq!(figures(&sum.unread), ["ann 10", "bob 10"]);
+        assert_eq!(figures(&sum.prefixes), ["ann 8"]);
     }
 
     #[test]

@@ -30,6 +30,7 @@ pub fn find(vitals: &Stores, now_ms: u64, slow: &[SlowRequest], load: &LoadSourc
         slow.iter().filter(|request| suspects.iter().all(|suspect| !stores::explains(suspect, request))).collect();
     suspects.extend(clients::heavy(&unexplained, load, seconds));
     suspects.extend(clients::contended(&unexplained, load, seconds));
+    suspects.extend(clients::unread(load, seconds));
     suspects
 }
 

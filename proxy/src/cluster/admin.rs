@@ -36,13 +36,14 @@ macro_rules! hand_on {
         let credentials = Credentials::of(&$request);
         let mut caller = shared.caller(&$request, RightsAge::Any, patience).await?;
         caller.administers()?;
-        let answer = $self.placement.$method($request.into_inner(), patience.deadline).await.map_err(refusal)?;
+        let mut answer = $self.placement.$method($request.into_inner(), patience.deadline).await.map_err(refusal)?;
         let is_led = answer.header.as_ref().is_some_and(|header| header.leader != 0);
         if is_led || answer.members.iter().any(|member| member.leads) {
             shared.auth.heard(RightsAge::Newest, patience).await?;
             caller = shared.auth.caller(&credentials, RightsAge::Any, patience).await?;
             caller.administers()?;
         }
+        answer.redact(&caller);
         Ok(Response::new(answer))
     }};
     (recent: $self:ident, $request:ident, $method:ident) => {{

@@ -11,7 +11,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
-use braid_insight::calls::{CallKind, CallRecorder};
+use braid_insight::calls::{CallKind, CallRecorder, Outcome};
+use braid_proto::error;
+use braid_proto::pb::Failure;
+use braid_store_client::deadline::timeout_of;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::{Counter, Label};
 use prometheus::{Histogram, HistogramVec, register_histogram_vec};
@@ -74,6 +77,8 @@ const WATCHED: [Code; 8] = [
     Code::Unavailable,
     Code::DataLoss,
 ];
+/// A client that gives up sooner, or allows less time, cannot expect an answer.
+const PATIENCE_MIN: Duration = Duration::from_millis(100);
 /// Services that clients commonly call; of all others, only these methods.
 const USUAL: [&str; 5] =
     ["etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease", "v3lockpb.Lock", "v3electionpb.Election"];
@@ -174,6 +179,8 @@ pub struct Call {
     all: Arc<CallMetrics>,
     method: usize,
     begun: Instant,
+    /// Its deadline is below [`PATIENCE_MIN`].
+    is_hasty: bool,
     ended: bool,
 }
 
@@ -238,7 +245,8 @@ impl CallMetrics {
         if method.kind != Kind::BothStream {
             method.received().increment(1);
         }
-        Call { all: Arc::clone(self), method: index, begun: Instant::now(), ended: false }
+        let is_hasty = timeout_of(headers).is_some_and(|timeout| timeout < PATIENCE_MIN);
+        Call { all: Arc::clone(self), method: index, begun: Instant::now(), is_hasty, ended: false }
     }
 
     fn by_client(&self, version: Option<&HeaderValue>, streams: bool) -> &Counter {
@@ -279,6 +287,18 @@ impl Call {
         if let Some(histogram) = histogram {
             histogram.observe(took_us as f64 / 1e6);
         }
+    }
+
+    /// Tells the last hour why it ends with `code` and `message`, unless it was served. `names` has its client, prefix and store.
+    pub fn explain(&self, code: Code, message: &str, names: impl FnOnce() -> Failure) {
+        let method = &self.all.methods[self.method];
+        let Some(series) = method.series.filter(|_| !method.is_served(code)) else { return };
+        // Other messages may contain keys.
+        let reason = message.strip_prefix("etcdserver: ").unwrap_or_default().to_owned();
+        let is_impatient = self.is_hasty || (code == Code::Cancelled && self.took() < PATIENCE_MIN);
+        let is_mistake = is_mistake(code, message, is_impatient);
+        let failure = Failure { code: code_name(code).to_owned(), reason, is_mistake, calls: 1, ..names() };
+        self.all.recent.explain(series, failure);
     }
 
     /// The time since its start.
@@ -328,13 +348,14 @@ impl Call {
         let took = self.took();
         method.handling().observe(took.as_secs_f64());
         if let Some(series) = method.series {
-            let has_failed = match code {
-                Code::Ok => false,
-                // That is how watches end, and how a client's timeout looks.
-                Code::Cancelled | Code::DeadlineExceeded => !method.rests,
-                _ => WATCHED.contains(&code),
+            let outcome = if method.is_served(code) {
+                Outcome::Served((!method.rests).then_some(took))
+            } else if code == Code::Cancelled || WATCHED.contains(&code) {
+                Outcome::Error
+            } else {
+                Outcome::Refused
             };
-            self.all.recent.record(series, (!method.rests).then_some(took), has_failed);
+            self.all.recent.record(series, outcome);
         }
     }
 }
@@ -356,6 +377,20 @@ impl Default for CallMetrics {
 /// The name of `code` in Go's gRPC.
 pub fn code_name(code: Code) -> &'static str {
     CODES[code as usize % CODES.len()]
+}
+
+/// Whether the client is at fault for a call that has failed. The code alone does not say so.
+fn is_mistake(code: Code, message: &str, is_impatient: bool) -> bool {
+    match code {
+        Code::Cancelled | Code::DeadlineExceeded => is_impatient,
+        Code::Unavailable => is_impatient && message == error::TIMEOUT.message,
+        // All others say that this client asks for too much at once.
+        Code::ResourceExhausted => ![error::NO_SPACE.message, error::TOO_MANY_REQUESTS.message].contains(&message),
+        Code::Unknown => message == error::NO_PASSWORD_USER.message,
+        Code::Internal => message.starts_with("failed to decode Protobuf message"),
+        Code::DataLoss => false,
+        _ => true,
+    }
 }
 
 /// The buckets of most of etcd's histograms: from a millisecond to eight seconds.
@@ -426,6 +461,11 @@ impl Method {
         Some(name.to_owned())
     }
 
+    /// Watches end by being cancelled, and so do waits for locks.
+    fn is_served(&self, code: Code) -> bool {
+        code == Code::Ok || (self.rests && matches!(code, Code::Cancelled | Code::DeadlineExceeded))
+    }
+
     fn is_usual(&self) -> bool {
         USUAL.contains(&self.service) || USUAL_METHODS.contains(&self.name) && self.service.starts_with("etcdserverpb.")
     }
@@ -484,15 +524,45 @@ mod tests {
     }
 
     #[test]
-    fn the_last_hour_counts_timeouts_as_errors_but_not_refusals_or_ends_of_watches() {
+    fn the_last_hour_counts_errors_and_refusals_apart_and_times_neither() {
         let calls = Arc::new(CallMetrics::new());
         for code in [Code::Ok, Code::PermissionDenied, Code::Unavailable, Code::Cancelled] {
             calls.start("/etcdserverpb.KV/Put", &HeaderMap::new()).end(code);
         }
         drop(calls.start("/etcdserverpb.Watch/Watch", &HeaderMap::new()));
         calls.start("/braid.Admin/Calls", &HeaderMap::new()).end(Code::Ok);
-        let counted = calls.recent.take().into_iter().map(|it| (it.requests, it.errors, it.buckets.is_empty()));
-        assert_eq!(counted.collect::<Vec<_>>(), [(4, 2, false), (1, 0, true)]);
+        let counted = calls.recent.take().into_iter().map(|it| (it.requests, it.errors, it.refused, it.buckets));
+        assert_eq!(counted.collect::<Vec<_>>(), [(4, 2, 1, vec![1]), (1, 0, 0, vec![])]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_says_who_is_at_fault() {
+        let calls = Arc::new(CallMetrics::new());
+        let of = |error: error::EtcdStatus| (error.code, error.message);
+        for (method, (code, message), took_ms, expected) in [
+            ("KV/Put", (Code::Ok, ""), 0, None),
+            ("Watch/Watch", (Code::Cancelled, ""), 5_000, None),
+            ("KV/Put", (Code::Cancelled, ""), 5_000, Some(("", false))),
+            ("KV/Put", (Code::Cancelled, ""), 5, Some(("", true))),
+            ("KV/Put", of(error::TIMEOUT), 5_000, Some(("request timed out", false))),
+            ("KV/Put", of(error::TIMEOUT), 5, Some(("request timed out", false))),
+            ("KV/Txn", of(error::TIMEOUT), 5, Some(("request timed out", true))),
+            ("KV/Put", of(error::NO_LEADER), 0, Some(("no leader", false))),
+            ("KV/Put", of(error::TOO_MANY_REQUESTS), 0, Some(("too many requests", false))),
+            ("KV/Put", (Code::ResourceExhausted, "grpc: received message larger than max"), 0, Some(("", true))),
+            ("KV/Put", of(error::INVALID_AUTH_TOKEN), 0, Some(("invalid auth token", true))),
+            ("Lease/LeaseGrant", of(error::LEASE_EXISTS), 0, Some(("lease already exists", true))),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert("grpc-timeout", HeaderValue::from_static(if method == "KV/Txn" { "5m" } else { "5S" }));
+            let call = calls.start(&format!("/etcdserverpb.{method}"), &headers);
+            tokio::time::advance(Duration::from_millis(took_ms)).await;
+            call.explain(code, message, Failure::default);
+            call.end(code);
+            let failures = calls.recent.take().remove(0).failures;
+            let found = failures.first().map(|failure| (failure.reason.as_str(), failure.is_mistake));
+            assert_eq!(found, expected, "{method}, {code:?} after {took_ms} ms");
+        }
     }
 
     #[test]

@@ -165,7 +165,10 @@ impl Front {
             (&self.services.shared, self.call_metrics.start(request.uri().path(), request.headers()));
         let place = match self.place(&counted) {
             Ok(place) => place,
-            Err(status) => return FrontFuture::refusing(counted, request, status.into_http()),
+            Err(status) => {
+                self.note_turned_away(&counted, status.message());
+                return FrontFuture::refusing(counted, request, status.into_http());
+            }
         };
         let decision =
             counted.is_queued().then(|| admission::decide(shared, self.origin(), request.headers(), counted.begun()));
@@ -195,12 +198,19 @@ impl Front {
             }
             Some(Decision::Refuse) => {
                 self.client.score().note_refused(counted.begun());
+                self.note_turned_away(&counted, error::TOO_MANY_REQUESTS.message);
                 return FrontFuture::refusing(counted, request, admission::refusal());
             }
         };
         let recording = self.meter.as_ref().map(|meter| Recording::begin(meter, &counted)).unwrap_or_default();
         let call = Some(Call { counted, place: Some(place), slow: shared.config.slow_call, has_asked });
         FrontFuture { call, recording, work: Work { stage, slot, caller } }
+    }
+
+    fn note_turned_away(&self, call: &call_metrics::Call, message: &str) {
+        if let Some(meter) = &self.meter {
+            meter.add_turned_away(call, message);
+        }
     }
 
     fn origin(&self) -> Origin<'_> {
@@ -326,7 +336,9 @@ impl shed::Judge for Front {
             return false;
         }
         limits_reached::turned_away(ClientBound::Time);
-        self.call_metrics.start(path, headers).end(Code::ResourceExhausted);
+        let counted = self.call_metrics.start(path, headers);
+        self.note_turned_away(&counted, error::TOO_MANY_REQUESTS.message);
+        counted.end(Code::ResourceExhausted);
         true
     }
 
@@ -455,7 +467,8 @@ impl Future for FrontFuture {
             tell_if_slow(counted.name(), counted.took(), limit);
         }
         let code = end(answer.headers_mut());
-        self.recording.end(&counted, code.unwrap_or(Code::Ok));
+        let status = code.and_then(|_| Status::from_header_map(answer.headers()));
+        self.recording.end(&counted, code.unwrap_or(Code::Ok), status.as_ref().map_or("", Status::message));
         if let Some(slot) = self.work.slot.take_if(|_| code.is_some() || !counted.streams()) {
             slot.end(admission::outcome(code.unwrap_or(Code::Ok)));
         }
@@ -487,7 +500,7 @@ impl Drop for FrontFuture {
         let Self { call: Some(call), recording, work } = self else { return };
         // Dropping the work ends its waits.
         recording.enter(|| work.stage = Stage::Answer(Box::pin(std::future::pending())));
-        recording.end(&call.counted, Code::Cancelled);
+        recording.end(&call.counted, Code::Cancelled, "");
     }
 }
 

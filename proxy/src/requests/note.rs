@@ -30,7 +30,6 @@ pub(super) struct Notes {
     pub response: Size,
     pub is_write: bool,
     pub has_failed_comparison: bool,
-    counts_for_host: bool,
 }
 
 /// The keys that a response returns or has deleted, and the bytes that it returns.
@@ -106,7 +105,7 @@ pub(super) fn enter<T>(notes: &mut Option<Notes>, work: impl FnOnce() -> T) -> T
 }
 
 impl Notes {
-    pub fn new(meter: Arc<ClientMeter>, method: &'static str, counts_for_host: bool) -> Self {
+    pub fn new(meter: Arc<ClientMeter>, method: &'static str) -> Self {
         Self {
             meter,
             method,
@@ -117,23 +116,13 @@ impl Notes {
             response: Size::default(),
             is_write: matches!(method, "LeaseGrant" | "LeaseRevoke"),
             has_failed_comparison: false,
-            counts_for_host,
-        }
-    }
-
-    /// The address that the call counts under.
-    pub fn client(&self) -> &str {
-        let address = self.meter.address();
-        match address.rsplit_once(':') {
-            Some((host, port)) if self.counts_for_host && port.parse::<u16>().is_ok() => host,
-            _ => address,
         }
     }
 
     /// Counts `usage` for the call's client, user and keys, if it is sampled.
     pub fn count(&self, usage: &Usage) {
         let Some(weight) = self.meter.sample(usage) else { return };
-        let client = self.client();
+        let client = self.meter.host();
         let user = self.user.as_deref().unwrap_or_default();
         let names = Names { client, user, method: self.method, key: &self.key, range_end: &self.range_end };
         self.meter.add(&names, usage, weight);

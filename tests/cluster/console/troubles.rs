@@ -45,8 +45,8 @@ fn the_first_screen_leads_to_each_of_four_troubles() {
     admin.await_no_suspect();
 
     let lister = runtime.spawn(list(Client::at(url)));
-    let is_one_connection = |suspect: &Suspect| suspect.key.is_empty() && suspect.client.contains(':');
-    let client = admin.await_only(Kind::HeavyClient, is_one_connection).client;
+    let is_one_client = |suspect: &Suspect| suspect.key.is_empty() && !suspect.client.is_empty();
+    let client = admin.await_only(Kind::HeavyClient, is_one_client).client;
     follow(&browser, url, Cause::HeavyClient { client: &client, prefix: LISTED });
     lister.abort();
 

@@ -13,6 +13,7 @@ use serde::Serialize;
 use crate::answer::{Answer, print};
 use crate::args::types::Output;
 use crate::connection::Connection;
+use crate::recent::calls::name_callers;
 use crate::stderr::{say, with_causes};
 use crate::table::{Table, columns, plain, span, wrap};
 
@@ -118,7 +119,8 @@ impl Health {
 }
 
 impl From<HealthResponse> for Health {
-    fn from(answer: HealthResponse) -> Self {
+    fn from(mut answer: HealthResponse) -> Self {
+        name_callers(&mut answer);
         let notices = answer.notices.into_iter().map(Finding::from).collect();
         Self { notices, replica_check: answer.replica_check.map(Passes::new), ..Self::new(answer.findings) }
     }

@@ -1,12 +1,12 @@
-//! `braid admin calls`: requests, errors and latency over time, and likely causes of slowness.
+//! `braid admin calls`: requests, failures and latency over time, and likely causes of slowness.
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::suspect::Kind;
-use braid_proto::pb::{CallSeries, CallSummary, CallsResponse, Suspect};
+use braid_proto::pb::{CallSeries, CallSummary, CallsResponse, Failure, HealthResponse, Suspect};
 use serde::Serialize;
 
 use super::coverage::CoverageView;
-use super::{TIME_ROWS_MAX, clock, keys, latency, rate, some_id, some_key};
+use super::{TIME_ROWS_MAX, client_name, clock, keys, latency, rate, some_id, some_key};
 use crate::answer::Answer;
 use crate::store::list::StoreList;
 use crate::table::{Table, plain};
@@ -28,6 +28,21 @@ struct KindView {
     #[serde(flatten)]
     total: Figures,
     steps: Vec<Figures>,
+    /// The most frequent first.
+    failures: Vec<FailureView>,
+}
+
+/// The calls that failed for one reason, with their most frequent client, prefix and store.
+#[derive(Serialize)]
+struct FailureView {
+    code: String,
+    reason: String,
+    is_mistake: bool,
+    calls: u64,
+    client: String,
+    user: String,
+    key: Option<String>,
+    store: Option<u64>,
 }
 
 /// Of the period or step that begins at `unix_ms`.
@@ -36,6 +51,7 @@ struct Figures {
     unix_ms: u64,
     requests: u64,
     errors: u64,
+    refused: u64,
     p50_micros: u32,
     p99_micros: u32,
 }
@@ -49,11 +65,24 @@ pub struct SuspectView {
     role: String,
     process: String,
     client: String,
+    user: String,
     key: Option<String>,
     evidence: String,
     /// For people, with the command that shows more.
     #[serde(skip)]
     pub sentence: String,
+}
+
+/// Adds the most frequent client and prefix to what `answer` says about failing calls.
+pub fn name_callers(answer: &mut HealthResponse) {
+    let first = answer.notices.iter_mut().chain(&mut answer.findings).find(|one| one.kind.starts_with("calls_"));
+    let (Some(failure), Some(first)) = (&answer.failure, first) else { return };
+    if !failure.client.is_empty() {
+        first.text += &format!("; most frequent client: {}", client_name(&failure.user, &failure.client));
+    }
+    if let Some(prefix) = some_key(&failure.prefix) {
+        first.text += &format!("; most frequent prefix: \"{prefix}\"");
+    }
 }
 
 impl Calls {
@@ -67,32 +96,53 @@ impl Calls {
 
     /// One row for each kind of call that had requests.
     pub fn by_kind(&self) -> Table {
-        let mut table = Table::new(&["CALL", "REQUESTS", "ERRORS", "P50", "P99"]);
+        let mut table = Table::new(&["CALL", "REQUESTS", "ERRORS", "REFUSED", "P50", "P99"]);
         for KindView { kind, total, .. } in self.used() {
-            let (requests, errors) = (total.requests.to_string(), total.errors.to_string());
-            table.row(vec![kind.clone(), requests, errors, latency(total.p50_micros), latency(total.p99_micros)]);
+            let [requests, errors, refused] = [total.requests, total.errors, total.refused].map(|it| it.to_string());
+            table.row(vec![
+                kind.clone(),
+                requests,
+                errors,
+                refused,
+                latency(total.p50_micros),
+                latency(total.p99_micros),
+            ]);
         }
         table
     }
 
-    /// For each row of [`Self::by_kind`], whether it has errors.
+    /// For each row of [`Self::by_kind`], whether it has errors or refusals.
     pub fn have_errors(&self) -> impl Iterator<Item = bool> {
-        self.used().map(|kind| kind.total.errors > 0)
+        self.used().map(|kind| kind.total.errors > 0 || kind.total.refused > 0)
     }
 
     fn used(&self) -> impl Iterator<Item = &KindView> {
         self.kinds.iter().filter(|kind| kind.total.requests > 0)
     }
 
+    /// One row for each kind of call and reason; nothing if all calls were served.
+    fn by_reason(&self) -> String {
+        let mut table = Table::new(&["CALL", "FAILED", "CODE", "REASON", "MOSTLY FROM", "PREFIX"]);
+        let kinds = || self.kinds.iter().skip(1);
+        for KindView { kind, failures, .. } in kinds() {
+            for FailureView { code, reason, calls, client, user, key, .. } in failures {
+                let (client, prefix) = (client_name(user, client), keys(key.as_deref(), None, false));
+                table.row(vec![kind.clone(), calls.to_string(), code.clone(), reason.clone(), client, prefix]);
+            }
+        }
+        if kinds().all(|kind| kind.failures.is_empty()) { String::new() } else { format!("{table}\n") }
+    }
+
     /// From the first request on. Percentiles cannot be added up, so a row has those of its worst step.
     fn over_time(&self, steps: &[Figures]) -> Table {
         let steps = &steps[steps.iter().position(|step| step.requests > 0).unwrap_or(0)..];
-        let mut table = Table::new(&["UTC", "REQUESTS/S", "ERRORS", "WORST P50", "WORST P99"]);
+        let mut table = Table::new(&["UTC", "REQUESTS/S", "ERRORS", "REFUSED", "WORST P50", "WORST P99"]);
         for steps in steps.chunks(steps.len().div_ceil(TIME_ROWS_MAX).max(1)) {
             table.row(vec![
                 clock(steps[0].unix_ms),
                 rate(steps.iter().map(|step| step.requests).sum(), steps.len() as u64 * self.step_ms),
                 steps.iter().map(|step| step.errors).sum::<u64>().to_string(),
+                steps.iter().map(|step| step.refused).sum::<u64>().to_string(),
                 latency(steps.iter().map(|step| step.p50_micros).fold(0, u32::max)),
                 latency(steps.iter().map(|step| step.p99_micros).fold(0, u32::max)),
             ]);
@@ -108,13 +158,22 @@ impl KindView {
                 unix_ms: from_ms + at as u64 * step_ms,
                 requests: *series.requests.get(at)?,
                 errors: *series.errors.get(at)?,
+                // Version 0.2.0 does not count them.
+                refused: series.refused.get(at).copied().unwrap_or(0),
                 p50_micros: *series.p50_micros.get(at)?,
                 p99_micros: *series.p99_micros.get(at)?,
             })
         };
         let steps = (0..series.requests.len()).map_while(step).collect();
-        let CallSummary { requests, errors, p50_micros, p99_micros } = series.total.unwrap_or_default();
-        Self { kind: series.kind, total: Figures { unix_ms: from_ms, requests, errors, p50_micros, p99_micros }, steps }
+        let CallSummary { requests, errors, refused, p50_micros, p99_micros } = series.total.unwrap_or_default();
+        let total = Figures { unix_ms: from_ms, requests, errors, refused, p50_micros, p99_micros };
+        Self { kind: series.kind, total, steps, failures: series.failures.into_iter().map(FailureView::from).collect() }
+    }
+}
+
+impl From<Failure> for FailureView {
+    fn from(Failure { code, reason, is_mistake, calls, client, user, prefix, store_id }: Failure) -> Self {
+        Self { code, reason, is_mistake, calls, client, user, key: some_key(&prefix), store: some_id(store_id) }
     }
 }
 
@@ -127,15 +186,17 @@ impl SuspectView {
             "proxy" => format!("Proxy {}", suspect.process),
             _ => format!("Placement member {}", suspect.process),
         };
+        let client = client_name(&suspect.user, &suspect.client);
         let what = match kind {
             Kind::SlowDisk => format!("Store {store} has a slow disk"),
             Kind::SlowNetwork => format!("Store {store} has a slow network"),
             Kind::ShortOfCpu => format!("{process} is short of CPU"),
             Kind::ShortOfMemory => format!("{process} is short of memory"),
             Kind::HeavyClient if key.is_some() || suspect.client.is_empty() => {
-                format!("Lists of {} cause much of the load", keys(key.as_deref(), None, true))
+                format!("Requests for {} cause much of the load", keys(key.as_deref(), None, true))
             }
-            Kind::HeavyClient => format!("Client {} causes much of the load", suspect.client),
+            Kind::HeavyClient => format!("Client {client} causes much of the load"),
+            Kind::UnreadWatches => format!("Client {client} does not read its watches"),
             Kind::ContendedKey => format!("Clients contend for the key {}", keys(key.as_deref(), None, true)),
             Kind::Unknown => "A cause that this version of braid does not know".to_owned(),
         };
@@ -151,6 +212,7 @@ impl SuspectView {
             role: suspect.role,
             process: suspect.process,
             client: suspect.client,
+            user: suspect.user,
             key,
             evidence: suspect.evidence,
         }
@@ -164,7 +226,7 @@ impl Answer for Calls {
             false => self.suspects.iter().fold(String::new(), |text, suspect| text + &suspect.sentence + "\n"),
         };
         let tables = match self.used().next() {
-            Some(all) => format!("{}\n{}", self.by_kind(), self.over_time(&all.steps)),
+            Some(all) => format!("{}\n{}{}", self.by_kind(), self.by_reason(), self.over_time(&all.steps)),
             None => "No requests were reported.\n".to_owned(),
         };
         format!("{suspects}\n{tables}{}", self.coverage.footer())

@@ -4,7 +4,7 @@ use braid_proto::pb::{LoadResponse, LoadSource};
 use serde::Serialize;
 
 use super::coverage::CoverageView;
-use super::{keys, percent, rate, some_key};
+use super::{client_name, keys, percent, rate, some_key};
 use crate::answer::Answer;
 use crate::table::{Table, size};
 
@@ -35,6 +35,7 @@ struct SourceView {
     bytes: u64,
     /// Of a typical request.
     client: String,
+    user: String,
     method: String,
 }
 
@@ -61,10 +62,11 @@ impl Load {
         let mut table = Table::new(&[title, "LOAD", "REQUESTS/S", "CONFLICTS/S", "KEYS/S", "BYTES/S", "MOSTLY"]);
         for source in sources {
             let range = || keys(source.key.as_deref(), source.range_end.as_deref(), source.hidden);
-            let name = source.name.clone().unwrap_or_else(range);
-            let mostly = match source.client.is_empty() || source.client == name {
-                true => source.method.clone(),
-                false => format!("{} from {}", source.method, source.client),
+            let (name, client) = (source.name.clone().unwrap_or_else(range), client_name(&source.user, &source.client));
+            let (name, mostly) = if source.client == name {
+                (client, source.method.clone())
+            } else {
+                (name, format!("{} from {client}", source.method))
             };
             table.row(vec![
                 name,
@@ -83,10 +85,36 @@ impl Load {
 impl SourceView {
     fn with_key(source: LoadSource) -> Self {
         let LoadSource {
-            name, range_end, hidden, cost, requests, writes, conflicts, keys, bytes, client, method, ..
+            name,
+            range_end,
+            hidden,
+            cost,
+            requests,
+            writes,
+            conflicts,
+            keys,
+            bytes,
+            client,
+            user,
+            method,
+            ..
         } = source;
         let (key, range_end) = (some_key(&name), some_key(&range_end));
-        Self { name: None, key, range_end, hidden, cost, requests, writes, conflicts, keys, bytes, client, method }
+        Self {
+            name: None,
+            key,
+            range_end,
+            hidden,
+            cost,
+            requests,
+            writes,
+            conflicts,
+            keys,
+            bytes,
+            client,
+            user,
+            method,
+        }
     }
 
     fn with_name(source: LoadSource) -> Self {

@@ -8,7 +8,7 @@ use braid_proto::pb::{Phases, SlowRequest, SlowRequestsResponse};
 use serde::Serialize;
 
 use super::coverage::CoverageView;
-use super::{clock, keys, latency, more, percent, some_id, some_key};
+use super::{client_name, clock, keys, latency, more, percent, some_id, some_key};
 use crate::answer::Answer;
 use crate::table::Table;
 
@@ -39,6 +39,8 @@ struct SlowView {
     region_requests: u32,
     response_keys: u64,
     response_bytes: u64,
+    /// The process whose lack of CPU may explain the phase `network`.
+    short_of_cpu: String,
 }
 
 impl From<SlowRequestsResponse> for SlowList {
@@ -71,6 +73,7 @@ impl From<SlowRequest> for SlowView {
             region_requests: request.region_requests,
             response_keys: request.response_keys,
             response_bytes: request.response_bytes,
+            short_of_cpu: request.short_of_cpu,
         }
     }
 }
@@ -101,7 +104,7 @@ impl SlowView {
             latency(self.took_micros),
             self.longest_phases(),
             place.into_iter().flatten().collect::<Vec<_>>().join("@"),
-            if self.user.is_empty() { self.client.clone() } else { format!("{} at {}", self.user, self.client) },
+            client_name(&self.user, &self.client),
             keys(self.key.as_deref(), self.range_end.as_deref(), self.hidden) + cut,
         ]
     }
@@ -111,8 +114,13 @@ impl SlowView {
         let mut phases = Vec::from_iter(self.phases_micros.clone());
         phases.retain(|(_, micros)| *micros >= self.took_micros / 10);
         phases.sort_by_key(|(_, micros)| Reverse(*micros));
-        let shown =
-            phases.iter().take(2).map(|(name, micros)| format!("{name} {}", percent(*micros, self.took_micros)));
+        let shown = phases.into_iter().take(2).map(|(name, micros)| {
+            let share = percent(micros, self.took_micros);
+            match name == "network" && !self.short_of_cpu.is_empty() {
+                true => format!("network or CPU of {} {share}", self.short_of_cpu),
+                false => format!("{name} {share}"),
+            }
+        });
         shown.collect::<Vec<_>>().join(", ")
     }
 }

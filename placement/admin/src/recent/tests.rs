@@ -49,15 +49,39 @@ fn one_bad_step_shows_in_the_hour() {
         errors: vec![0; 360],
         p50_micros: vec![500; 360],
         p99_micros: vec![20_000; 360],
-        total: Some(CallSummary { requests: 360_000, errors: 7, p50_micros: 500, p99_micros: 20_000 }),
+        total: Some(CallSummary { requests: 360_000, errors: 7, refused: 0, p50_micros: 500, p99_micros: 20_000 }),
+        ..Default::default()
     };
     (all.errors[40], all.p99_micros[40]) = (7, 2_500_000);
     let coverage = Some(Coverage { until_ms: 3_600_000, ..Default::default() });
     let answer = CallsResponse { coverage, step_ms: 10_000, series: vec![all], ..Default::default() };
     let text = words(&calls::Calls::new(answer, &StoreList::default()));
-    for row in ["all 360000 7 0.50 ms 20 ms", "00:05:00 100 7 0.50 ms 2.5 s 00:10:00", "to 1970-01-01T01:00:00Z."] {
+    for row in ["all 360000 7 0 0.50 ms 20 ms", "00:05:00 100 7 0 0.50 ms 2.5 s 00:10:00", "to 1970-01-01T01:00:00Z."] {
         assert!(text.contains(row), "{row} in {text}");
     }
+}
+
+#[test]
+fn failures_are_told_with_their_client_and_prefix() {
+    let [code, reason, client, user] = ["NotFound", "no lease", "10.0.0.1", "ann"].map(str::to_owned);
+    let failure = Failure { code, reason, calls: 9, client, user, prefix: "/a/".into(), ..Default::default() };
+    let total = Some(CallSummary { requests: 9, refused: 9, ..Default::default() });
+    let series =
+        |kind: &str| CallSeries { kind: kind.into(), total, failures: vec![failure.clone()], ..Default::default() };
+    let answer = CallsResponse { series: ["all", "put"].map(series).to_vec(), ..Default::default() };
+    let text = words(&calls::Calls::new(answer, &StoreList::default()));
+    assert!(
+        text.contains("put 9 0 9 - - CALL") && text.contains(r#"PREFIX put 9 NotFound no lease ann at 10.0.0.1 "/a/""#),
+        "{text}"
+    );
+
+    let notices = vec![HealthFinding { kind: "calls_refused".into(), text: "refused".into(), ..Default::default() }];
+    let mut health = HealthResponse { notices, failure: Some(failure), ..Default::default() };
+    calls::name_callers(&mut health);
+    assert_eq!(
+        health.notices[0].text,
+        r#"refused; most frequent client: ann at 10.0.0.1; most frequent prefix: "/a/""#
+    );
 }
 
 #[test]
@@ -65,7 +89,10 @@ fn a_slow_request_names_its_longest_phases() {
     let phases = Some(Phases { lock_us: 30_000, log_sync_us: 160_000, proxy_us: 10_000, ..Default::default() });
     let request =
         SlowRequest { took_us: 200_000, phases, region_id: 7, store_id: 2, hidden: true, ..Default::default() };
-    let answer = SlowRequestsResponse { requests: vec![request], omitted: 3, ..Default::default() };
+    let phases = Some(Phases { network_us: 200_000, ..Default::default() });
+    let starved = SlowRequest { phases, short_of_cpu: "x1".to_owned(), ..request.clone() };
+    let answer = SlowRequestsResponse { requests: vec![starved, request], omitted: 3, ..Default::default() };
     let text = words(&slow::SlowList::from(answer));
     assert!(text.contains("200 ms log_sync 80 %, lock 15 % r7@s2 (hidden) (3 more"), "{text}");
+    assert!(text.contains("200 ms network or CPU of x1 100 %"), "{text}");
 }

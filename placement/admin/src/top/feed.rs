@@ -107,7 +107,10 @@ pub async fn run(
 pub async fn health(connection: &mut Connection) -> QueryResult {
     match connection.ask(HealthRequest {}).await {
         Err(error) => QueryResult::Unanswered(format!("{error:#}")),
-        Ok(answer) => QueryResult::Health(Health::new(answer.findings), MemberList::from(answer.members)),
+        Ok(mut answer) => {
+            let members = MemberList::from(std::mem::take(&mut answer.members));
+            QueryResult::Health(Health::from(answer), members)
+        }
     }
 }
 

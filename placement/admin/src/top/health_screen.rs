@@ -11,10 +11,10 @@ use crate::table::{Table, count, size};
 /// The sections of the screen, in lines of at most `room` characters.
 pub fn sections(known: &LastState, room: usize) -> Vec<Section> {
     let health = known.health.as_ref().map(|health| &health.what);
-    let findings = health.map_or(&[][..], |(health, _)| &health.findings);
+    let findings = health.map(|(health, _)| health.shown()).unwrap_or_default();
     let mut sections = match &known.silence {
         Some(why) => vec![Section::new(Tone::Error, "No endpoint answers").with(Tone::Plain, why, room)],
-        None => verdict(findings, room),
+        None => verdict(&findings, room),
     };
     if let Some(overview) = &known.overview {
         let overview = &overview.what;
@@ -35,15 +35,21 @@ fn plain() -> impl Iterator<Item = Tone> {
     std::iter::repeat(Tone::Plain)
 }
 
-/// Placement sends the worst problem first, and that one is shown in full.
-fn verdict(findings: &[Finding], room: usize) -> Vec<Section> {
+/// Failing calls come first, and then the worst problem. The title has the colour of the worst.
+fn verdict(findings: &[&Finding], room: usize) -> Vec<Section> {
     let tone = |finding: &Finding| if finding.is_error() { Tone::Error } else { Tone::Warning };
     let Some((first, others)) = findings.split_first() else {
         let well = "All stores, regions and members are healthy.";
         return vec![Section::new(Tone::Good, "All is well").with(Tone::Plain, well, room)];
     };
-    let title = if first.is_error() { "Something is wrong" } else { "Something needs attention" };
-    let mut sections = vec![Section::new(tone(first), title).with(Tone::Plain, &first.text, room)];
+    let worst = findings.iter().find(|finding| finding.is_error()).unwrap_or(first);
+    let title = match first.kind.as_str() {
+        "calls_fail" => "Calls fail",
+        "calls_refused" => "Calls are refused",
+        _ if worst.is_error() => "Something is wrong",
+        _ => "Something needs attention",
+    };
+    let mut sections = vec![Section::new(tone(worst), title).with(Tone::Plain, &first.text, room)];
     if !others.is_empty() {
         let more = Section::new(Tone::Title, &format!("And {} more", others.len()));
         let text = |finding: &Finding| format!("{}: {}", finding.severity, finding.text);
@@ -76,7 +82,10 @@ fn figures(overview: &Overview) -> Table {
     sheet.say("stores up", format_args!("{} of {}", stores.iter().filter(|store| store.is_up()).count(), stores.len()));
     sheet.say("reads and writes", format_args!("{} per second", sum(|store| store.ops_per_second)));
     sheet.say("data, all copies", size(sum(|store| store.used_bytes)));
-    sheet.say("free", size(sum(|store| store.available_bytes)));
+    // Not a sum: the fullest store refuses puts, however much room others have.
+    if let Some(fullest) = stores.iter().filter(|store| store.is_up()).min_by_key(|store| store.available_bytes) {
+        sheet.say("least free", format_args!("{} on {}", size(fullest.available_bytes), fullest.title()));
+    }
     sheet.say("newest revision", braid_proto::id::Revision(overview.revision));
     sheet.say("under way", count(overview.operators.into(), "operator"));
     sheet

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use braid_insight::calls::Failing;
 use braid_planner::{RegionMap, Settings, StoreState, StoreView};
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::{HealthFinding, HealthResponse, MemberState};
@@ -17,6 +18,7 @@ use crate::state::StoreRecord;
 
 mod alarms;
 mod backups;
+pub mod calls;
 mod certificates;
 mod damage;
 mod differences;
@@ -41,7 +43,8 @@ pub use kind::Kind;
 type Look = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const LOOKS: [Look; 16] = [
+const LOOKS: [Look; 17] = [
+    calls::look,
     sequencer::look,
     alarms::look,
     members::look,
@@ -124,6 +127,8 @@ pub struct Scene<'a> {
     members: &'a [MemberState],
     /// What processes have said about their guards.
     guards: &'a guards::Asked,
+    /// The calls that fail, if they are many.
+    failing: Option<&'a Failing>,
     /// What a new cluster is waiting for before it starts; empty: it has started.
     waiting_for: String,
     /// Every store that ever joined.
@@ -167,15 +172,21 @@ impl Scene<'_> {
 }
 
 /// An answer with the findings and notices alone. Without findings, the cluster is healthy.
-pub fn findings(shared: &Shared, term: Term, members: &[MemberState], guards: &guards::Asked) -> HealthResponse {
+pub fn findings(
+    shared: &Shared,
+    term: Term,
+    members: &[MemberState],
+    guards: &guards::Asked,
+    failing: Option<&Failing>,
+) -> HealthResponse {
     let waiting_for = founding::waiting_for(shared, term);
     let record = |record: &StoreRecord| (StoreId(record.store.id), record.clone());
     let records = shared.replica.read(|state| state.stores().map(record).collect());
     let memory = shared.memory(term);
-    let scene = Scene { shared, memory: &memory, members, guards, waiting_for, records, now: Instant::now() };
+    let scene = Scene { shared, memory: &memory, members, guards, failing, waiting_for, records, now: Instant::now() };
     let mut found = Findings::default();
     LOOKS.iter().for_each(|look| look(&scene, &mut found));
-    found.into_response()
+    HealthResponse { failure: failing.map(|failing| failing.most_frequent.clone()), ..found.into_response() }
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use braid_proto::pb::{LoadSource, LoadSources, SlowRequest, Suspect};
 use bytes::Bytes;
 
 use super::worst;
+use crate::load::prefix as prefix_of;
 
 /// Fewer requests than this are no pattern.
 const REPEATED: u64 = 5;
@@ -23,6 +24,8 @@ const FLOOD_REQUESTS_PER_SECOND: u64 = 1_000;
 const FLOOD_BYTES_PER_SECOND: u64 = 10 << 20;
 /// Optimistic writers collide now and then. From this rate on they hold each other up.
 const CONFLICTS_PER_SECOND: u64 = 5;
+/// Watch streams are suspect once they were unread for so many seconds in all. A client may pause for less.
+const UNREAD_SECONDS: u64 = 15;
 
 /// Clients that cause at least a quarter of the load, with lists or at the expense of others.
 pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> Vec<Suspect> {
@@ -35,28 +38,49 @@ pub(super) fn heavy(slow: &[&SlowRequest], load: &LoadSources, seconds: u64) -> 
         let repeats = source.requests >= REPEATED && source.keys / source.requests >= LIST_KEYS;
         scans || (repeats && (source.keys / seconds >= LISTED_KEYS_PER_SECOND || slow_lists >= REPEATED))
     };
+    let flooded = load.prefixes.iter().find(|prefix| percent(prefix) > 66);
     let floods = |source: &LoadSource| {
-        let others = slow.iter().filter(|request| source.name != request.client.as_bytes());
+        // Programs on one host may have the same user, or none. Then another program shows by other calls for other keys.
+        let is_elsewhere = |key: &[u8]| flooded.is_some_and(|flooded| flooded.name != prefix_of(key));
+        let others = slow.iter().filter(|request| {
+            let is_own = source.name == request.client.as_bytes() && source.user == request.user;
+            !is_own || (request.method != source.method && is_elsewhere(&request.key))
+        });
         (source.requests / seconds >= FLOOD_REQUESTS_PER_SECOND || source.bytes / seconds >= FLOOD_BYTES_PER_SECOND)
             && percent(source) > 66
             && others.count() as u64 >= REPEATED
     };
-    let suspect = |source: &LoadSource, client: String, key: Bytes| {
-        let LoadSource { requests, keys, bytes, .. } = source;
+    let suspect = |source: &LoadSource, key: Bytes| {
+        let LoadSource { requests, method, keys, bytes, .. } = source;
         let (percent, mib) = (percent(source), bytes >> 20);
-        let evidence =
-            format!("{requests} requests with {keys} keys and {mib} MiB in {seconds} s, {percent} % of all work");
-        (source.cost, Suspect { kind: Kind::HeavyClient.into(), client, key, evidence, ..Suspect::default() })
+        let read = if *keys > 0 { format!("{keys} keys and ") } else { String::new() };
+        let evidence = format!(
+            "{requests} requests, mostly {method}, with {read}{mib} MiB in {seconds} s, {percent} % of all work"
+        );
+        (source.cost, Suspect { key, ..client_of(source, Kind::HeavyClient, evidence) })
     };
     let clients = load.clients.iter().filter(is_large).filter(|client| lists(client) || floods(client));
-    let clients =
-        worst(clients.map(|client| suspect(client, String::from_utf8_lossy(&client.name).into_owned(), Bytes::new())));
+    let clients = worst(clients.map(|client| suspect(client, Bytes::new())));
     if !clients.is_empty() {
         return clients;
     }
-    // A script that connects anew for each list is many small clients. Its prefix shows it.
+    // The same program on many hosts is many small clients. Its prefix shows it.
     let prefixes = load.prefixes.iter().filter(is_large).filter(|prefix| lists(prefix));
-    worst(prefixes.map(|prefix| suspect(prefix, prefix.client.clone(), prefix.name.clone())))
+    worst(prefixes.map(|prefix| suspect(prefix, prefix.name.clone())))
+}
+
+/// Clients that do not read their watches, whose events take the memory of proxies.
+pub(super) fn unread(load: &LoadSources, seconds: u64) -> Vec<Suspect> {
+    worst(load.unread.iter().filter(|source| source.requests >= UNREAD_SECONDS).map(|source| {
+        let (streams, kib) = (source.requests.div_ceil(seconds), (source.cost / seconds) >> 10);
+        let evidence = format!("{kib} KiB of events waited in {streams} of its streams, on average over {seconds} s");
+        (source.cost, client_of(source, Kind::UnreadWatches, evidence))
+    }))
+}
+
+fn client_of(source: &LoadSource, kind: Kind, evidence: String) -> Suspect {
+    let (client, user) = (source.client.clone(), source.user.clone());
+    Suspect { kind: kind.into(), client, user, evidence, ..Suspect::default() }
 }
 
 /// Keys of which at least a quarter of the writes conflict, or whose requests are slow because they wait for each other.

@@ -25,7 +25,8 @@ fn the_busiest_client_is_named_only_for_lists_or_for_harm() {
         ("the same in a large cluster", [5, 300, 900_000], vec![], false),
     ] {
         let total = Some(LoadSource { cost: 100, ..LoadSource::default() });
-        let clients = vec![LoadSource { name: "a".into(), cost, requests, keys, ..LoadSource::default() }];
+        let clients =
+            vec![LoadSource { name: "a".into(), client: "a".into(), cost, requests, keys, ..LoadSource::default() }];
         let found =
             find(&Stores::default(), NOW_MS, &slow, &LoadSources { total, clients, ..LoadSources::default() }, 30);
         let found: Vec<_> = found.iter().map(|suspect| (suspect.kind(), suspect.client.as_str())).collect();
@@ -34,11 +35,51 @@ fn the_busiest_client_is_named_only_for_lists_or_for_harm() {
 }
 
 #[test]
-fn lists_over_many_connections_are_found_by_their_prefix() {
+fn lists_from_many_hosts_are_found_by_their_prefix() {
     let prefixes =
         vec![LoadSource { name: "/pods/".into(), cost: 9, requests: 300, keys: 900_000, ..LoadSource::default() }];
     let found = find(&Stores::default(), NOW_MS, &[], &LoadSources { prefixes, ..LoadSources::default() }, 30);
     assert_eq!((found[0].kind(), &found[0].key[..]), (Kind::HeavyClient, &b"/pods/"[..]));
+}
+
+#[test]
+fn a_flood_is_named_if_another_user_or_program_on_its_host_suffers() {
+    let (client, method) = ("a".to_owned(), "Range".to_owned());
+    let flood = LoadSource { cost: 90, requests: 900_000, client, method, ..LoadSource::default() };
+    let [clients, prefixes] = ["a", "/big/"].map(|name| vec![LoadSource { name: name.into(), ..flood.clone() }]);
+    let load = LoadSources { clients, prefixes, ..LoadSources::default() };
+    for (user, method, key, count) in
+        [("ann", "Range", "/big/1", 1), ("", "Put", "/app/1", 1), ("", "Put", "/big/1", 0), ("", "Range", "/app/1", 0)]
+    {
+        let [client, user, method] = ["a", user, method].map(str::to_owned);
+        let slow = vec![SlowRequest { client, user, method, key: key.into(), ..SlowRequest::default() }; 5];
+        let found = clients::heavy(&slow.iter().collect::<Vec<_>>(), &load, 30);
+        assert_eq!(found.len(), count, "{:?}", slow[0]);
+    }
+}
+
+#[test]
+fn large_puts_are_not_called_lists() {
+    let (name, method) = ("/big/".into(), "Put".to_owned());
+    let puts = LoadSource { name, method, cost: 9_000_000, requests: 540, bytes: 540 << 20, ..LoadSource::default() };
+    let found = clients::heavy(&[], &LoadSources { prefixes: vec![puts], ..LoadSources::default() }, 30);
+    assert_eq!(found[0].evidence, "540 requests, mostly Put, with 540 MiB in 30 s, 100 % of all work");
+}
+
+#[test]
+fn a_watcher_is_named_if_it_does_not_read_for_long() {
+    let source = |(client, requests): (&str, u64)| LoadSource {
+        client: client.to_owned(),
+        requests,
+        cost: requests << 22,
+        ..LoadSource::default()
+    };
+    let unread = [("stuck", 300), ("paused", 10)].map(source).to_vec();
+    let found = clients::unread(&LoadSources { unread, ..LoadSources::default() }, 30);
+    assert!(
+        matches!(&found[..], [only] if only.client == "stuck" && only.evidence.starts_with("40960 KiB")),
+        "{found:?}"
+    );
 }
 
 #[test]

@@ -46,6 +46,18 @@ impl Answers<'_> {
         }
     }
 
+    /// The calls that fail at present, if they are many.
+    pub fn failing(&self) -> Option<calls::Failing> {
+        let Range { start, end } = self.period(None, suspects::WINDOW_MS);
+        // An overloaded proxy may report late. Its silence must not look like the end of its failures.
+        let proxies = self.expected.iter().filter(|reporter| reporter.store_id == 0 && self.is_reporting(reporter));
+        let mut contacts = proxies.filter_map(|proxy| self.view.reporters.get(&id_of(proxy)));
+        let is_late = contacts.any(|contact| contact.heard_ms + STEP_MS / 2 < end);
+        let back_ms = if is_late { STEP_MS } else { 0 };
+        let steps = self.view.steps.range(start.saturating_sub(back_ms)..end.saturating_sub(back_ms));
+        calls::failing::find(&steps.map(|(_, step)| &step.calls).collect::<Vec<_>>())
+    }
+
     /// The slow requests that were kept.
     pub fn slow_requests(&self, request: &SlowRequestsRequest) -> SlowRequestsResponse {
         let period = self.period(request.period, HOUR_MS);

@@ -1,12 +1,12 @@
 use std::time::Duration;
 
 use braid_proto::pb::{
-    CallsRequest, CallsResponse, ClusterEvent, EventsRequest, LoadRequest, LoadSource, Period, SlowRequestsRequest,
-    StoreFigures, StoreVitals, ThreadCpu, VitalsRequest,
+    CallsRequest, CallsResponse, ClusterEvent, EventsRequest, Failure, LoadRequest, LoadSource, Period,
+    SlowRequestsRequest, StoreFigures, StoreVitals, ThreadCpu, VitalsRequest,
 };
 
 use super::*;
-use crate::calls::{CallKind, CallRecorder};
+use crate::calls::{CallKind, CallRecorder, Outcome};
 use crate::journal::Journal;
 
 const EPOCH_MS: u64 = 1_800_000_000_000;
@@ -104,7 +104,7 @@ fn one_put(reporter: &Reporter, now_ms: u64) -> InsightStep {
         return InsightStep { vitals: Some(vitals), ..InsightStep::default() };
     }
     let calls = CallRecorder::default();
-    calls.record(CallKind::Put, Some(Duration::from_millis(200)), false);
+    calls.record(CallKind::Put, Outcome::Served(Some(Duration::from_millis(200))));
     let slow = SlowRequest { unix_ms: now_ms - 1, method: "Put".to_owned(), took_us: 200_000, ..Default::default() };
     InsightStep { calls: calls.take(), slow_requests: vec![slow], ..InsightStep::default() }
 }
@@ -118,6 +118,23 @@ fn nothing_is_counted_twice_or_lost_although_responses_are() {
     cluster.elect(EPOCH_MS);
     cluster.run(30);
     assert_eq!(cluster.requests(), [3; 103]);
+}
+
+#[test]
+fn calls_fail_until_a_report_says_otherwise() {
+    let mut cluster = Cluster::new(1, 1);
+    cluster.record = |reporter, now_ms| {
+        let mut step = one_put(reporter, now_ms);
+        step.calls.iter_mut().for_each(|puts| puts.failures = vec![Failure { calls: 1, ..Failure::default() }]);
+        step
+    };
+    cluster.run(35);
+    cluster.is_cut_off = true;
+    cluster.run(10);
+    assert!(cluster.answers().failing().is_some_and(|failing| failing.has_lasted));
+    (cluster.is_cut_off, cluster.record) = (false, one_put);
+    cluster.run(10);
+    assert_eq!(cluster.answers().failing(), None);
 }
 
 #[test]

@@ -3,7 +3,10 @@
 
 use braid_proto::key::prefix_end;
 use braid_proto::pb::suspect::Kind;
-use braid_proto::pb::{CallsResponse, EventsResponse, LoadResponse, LoadSource, SlowRequestsResponse, VitalsResponse};
+use braid_proto::pb::{
+    CallsResponse, EventsResponse, Failure, HealthResponse, LoadResponse, LoadSource, SlowRequestsResponse,
+    VitalsResponse,
+};
 use bytes::Bytes;
 
 use crate::auth::Caller;
@@ -26,6 +29,18 @@ impl Redact for CallsResponse {
             let is_prefix = suspect.kind() == Kind::HeavyClient && !suspect.key.is_empty();
             let mut range_end = if is_prefix { prefix_end(&suspect.key) } else { Bytes::new() };
             self.redacted |= hide_range(caller, &mut suspect.key, &mut range_end);
+            self.redacted |= hide_user(caller, &mut suspect.user);
+        }
+        for failure in self.series.iter_mut().flat_map(|series| &mut series.failures) {
+            self.redacted |= hide_names(caller, failure);
+        }
+    }
+}
+
+impl Redact for HealthResponse {
+    fn redact(&mut self, caller: &Caller) {
+        if let Some(failure) = &mut self.failure {
+            hide_names(caller, failure);
         }
     }
 }
@@ -34,11 +49,7 @@ impl Redact for SlowRequestsResponse {
     fn redact(&mut self, caller: &Caller) {
         for slow in &mut self.requests {
             slow.hidden = hide_range(caller, &mut slow.key, &mut slow.range_end);
-            self.redacted |= slow.hidden;
-            if !may_see_user(caller, slow.user.as_bytes()) {
-                slow.user.clear();
-                self.redacted = true;
-            }
+            self.redacted |= slow.hidden | hide_user(caller, &mut slow.user);
         }
     }
 }
@@ -46,6 +57,9 @@ impl Redact for SlowRequestsResponse {
 impl Redact for LoadResponse {
     fn redact(&mut self, caller: &Caller) {
         let Some(sources) = &mut self.sources else { return };
+        for source in braid_insight::load::lists(sources).into_iter().flatten() {
+            self.redacted |= hide_user(caller, &mut source.user);
+        }
         let mut hide_unless = |may_see: bool, source: &mut LoadSource| {
             if !may_see {
                 (source.name, source.range_end, source.hidden) = (Bytes::new(), Bytes::new(), true);
@@ -62,6 +76,21 @@ impl Redact for LoadResponse {
             hide_unless(may_see_range(caller, &range.name, &range.range_end), range);
         }
     }
+}
+
+/// Returns whether it has emptied the user or the prefix.
+fn hide_names(caller: &Caller, failure: &mut Failure) -> bool {
+    let mut range_end = if failure.prefix.is_empty() { Bytes::new() } else { prefix_end(&failure.prefix) };
+    hide_range(caller, &mut failure.prefix, &mut range_end) | hide_user(caller, &mut failure.user)
+}
+
+/// Returns whether it has emptied the name.
+fn hide_user(caller: &Caller, user: &mut String) -> bool {
+    let may_see = may_see_user(caller, user.as_bytes());
+    if !may_see {
+        user.clear();
+    }
+    !may_see
 }
 
 /// Returns whether it has emptied the range.

@@ -1,4 +1,4 @@
-//! Writes the responses of watch streams in small chunks, and ends streams that are not read while memory is short.
+//! Writes the responses of watch streams in small chunks. Reports streams that are not read, and ends them while memory is short.
 //!
 //! tonic would copy each response as a whole, and keep a buffer of that size: one large value would take its size again for every client.
 //! Here all clients share the encoded events, and each has a copy of a chunk or two.
@@ -29,6 +29,8 @@ use crate::watch::wire::{FRAME_BYTES, Frame};
 const CHUNK_BYTES: usize = 32 << 10;
 /// The time between two looks at the streams while memory is short.
 const LOOK: Duration = Duration::from_secs(1);
+/// The seconds between two looks that report unread streams. They also take place if memory is not short.
+const REPORT_SECONDS: u64 = 5;
 /// After so many looks without reading anything, a client loses its stream.
 const LOOKS_MAX: u32 = 4;
 /// The error for that client.
@@ -61,11 +63,12 @@ impl Streams {
         let streams = Arc::<Self>::default();
         let weak = Arc::downgrade(&streams);
         tokio::spawn(async move {
-            loop {
+            for second in (1..=REPORT_SECONDS).cycle() {
                 tokio::time::sleep(LOOK).await;
                 let Some(streams) = weak.upgrade() else { return };
-                if budget.is_tight() {
-                    streams.end_unread(&budget);
+                let reports = second == REPORT_SECONDS;
+                if reports || budget.is_tight() {
+                    streams.look(&budget, reports);
                 }
             }
         });
@@ -85,11 +88,19 @@ impl Streams {
         Responses(state)
     }
 
-    fn end_unread(&self, budget: &Budget) {
+    fn look(&self, budget: &Budget, reports: bool) {
         let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         for state in all {
             let mut state = state.lock();
             state.unread_looks = state.unread_looks.map(|looks| looks.saturating_add(1));
+            // The first look also finds streams that are being read.
+            if reports
+                && state.unread_looks > Some(1)
+                && state.bytes() > 0
+                && let Some(stream) = &state.stream
+            {
+                stream.count_unread(REPORT_SECONDS, state.bytes());
+            }
             if state.unread_looks >= Some(LOOKS_MAX) && state.bytes() >= UNCOUNTED_BYTES && budget.is_tight() {
                 limits_reached::reached(ClientBound::Memory);
                 *state = State { end: Some(Status::unavailable(UNREAD)), ..State::default() };

@@ -112,6 +112,14 @@ impl WatchLoad {
         self.ranges.remove(&id);
     }
 
+    /// Counts `seconds` in which the client has not read the stream, while `bytes` waited.
+    pub fn count_unread(&self, seconds: u64, bytes: usize) {
+        if let Some(meter) = &self.meter {
+            let user = self.viewer.as_ref().and_then(|viewer| viewer.name());
+            meter.add_unread(user.as_deref().unwrap_or_default(), seconds, bytes as u64);
+        }
+    }
+
     /// Counts what was queued for a watch, if it is sampled.
     pub fn count(&self, id: SubscriptionId, queued: Usage) {
         let usage = Usage { is_watch: true, ..queued };
@@ -121,7 +129,7 @@ impl WatchLoad {
             && let Some(range) = self.ranges.get(&id)
         {
             let ((key, range_end), user) = (user_range(range), self.viewer.as_ref().and_then(|viewer| viewer.name()));
-            let (client, user) = (meter.address(), user.as_deref().unwrap_or_default());
+            let (client, user) = (meter.host(), user.as_deref().unwrap_or_default());
             meter.add(&Names { client, user, method: "Watch", key: &key, range_end: &range_end }, &usage, weight);
         }
     }

@@ -242,6 +242,11 @@ impl WatchStream {
         self.inner.with(|session| session.queued_bytes()) + self.taken.iter().map(Response::events_len).sum::<usize>()
     }
 
+    /// See [`WatchLoad::count_unread`].
+    pub(super) fn count_unread(&self, seconds: u64, bytes: usize) {
+        self.inner.state.lock().load.count_unread(seconds, bytes);
+    }
+
     fn next_frame(&mut self) -> Option<Frame> {
         let response = self.taken.pop_front()?;
         self.timer.begin(&response);

@@ -37,7 +37,7 @@ fn store(id: u64, state: &str, drain: Option<DrainProgress>) -> StoreView {
 fn overview(waits_for: &[&str]) -> Figures {
     let stores = vec![store(1, "up", None), store(2, "up", None), store(3, "down", None)];
     let waits_for = waits_for.iter().map(|why| (*why).to_owned()).collect();
-    let total = Some(CallSummary { requests: 900, errors: 2, p50_micros: 500, p99_micros: 20_000 });
+    let total = Some(CallSummary { requests: 900, errors: 2, refused: 0, p50_micros: 500, p99_micros: 20_000 });
     let series = vec![CallSeries { kind: "all".to_owned(), total, ..CallSeries::default() }];
     let calls = Ok(Box::new(Calls::new(CallsResponse { series, ..CallsResponse::default() }, &Default::default())));
     Figures::Overview(Overview { stores, revision: 1042, operators: 1, waits_for, calls })
@@ -123,15 +123,15 @@ fn a_cluster_that_is_well_says_so_first() {
             "All stores, regions and members are healthy.",
             "",
             "The last 30 s",
-            "CALL  REQUESTS  ERRORS  P50      P99",
-            "all   900       2       0.50 ms  20 ms",
+            "CALL  REQUESTS  ERRORS  REFUSED  P50      P99",
+            "all   900       2       0        0.50 ms  20 ms",
             "",
             "The cluster",
             "WHAT              NOW",
             "stores up         2 of 3",
             "reads and writes  3600 per second",
             "data, all copies  9.0 GiB",
-            "free              120.0 GiB",
+            "least free        40.0 GiB on n1 (s1)",
             "newest revision   @1042",
             "under way         1 operator",
             "",
@@ -162,15 +162,15 @@ fn the_one_reason_and_the_cure_stand_on_top() {
             "warning: n2\\x1b[2J is much slower than the others",
             "",
             "The last 30 s",
-            "CALL  REQUESTS  ERRORS  P50      P99",
-            "all   900       2       0.50 ms  20 ms",
+            "CALL  REQUESTS  ERRORS  REFUSED  P50      P99",
+            "all   900       2       0        0.50 ms  20 ms",
             "",
             "The cluster",
             "WHAT              NOW",
             "stores up         2 of 3",
             "reads and writes  3600 per second",
             "data, all copies  9.0 GiB",
-            "free              120.0 GiB",
+            "least free        40.0 GiB on n1 (s1)",
             "newest revision   @1042",
             "under way         1 operator",
             "",

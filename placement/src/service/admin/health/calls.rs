@@ -1,0 +1,82 @@
+//! Calls of clients that fail (rule V4). This is what users notice, so it is told first, whatever else is found.
+//!
+//! It is only a notice if clients are at fault, or until it has lasted. The text has no user and no key, because not every administrator
+//! may see those: they are in [`braid_proto::pb::HealthResponse::failure`].
+
+use std::sync::Arc;
+
+use braid_insight::calls::Failing;
+use braid_insight::suspects::WINDOW_MS;
+use braid_proto::error::TOO_MANY_REQUESTS;
+use braid_proto::id::StoreId;
+use tonic::Status;
+
+use super::{Findings, Kind, Rank, Scene};
+use crate::leader::Shared;
+use crate::service::insight;
+
+/// Asks the last hour, if this member leads.
+///
+/// # Errors
+/// The process is stopping.
+pub async fn ask(shared: &Arc<Shared>) -> Result<Option<Failing>, Status> {
+    let (_, Some(term)) = shared.header() else { return Ok(None) };
+    insight::ask(shared, term, |answers| answers.failing()).await
+}
+
+pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+    braid_world::sabotage!(V4, return);
+    if let Some(failing) = scene.failing {
+        let store = Some(failing.most_frequent.store_id).filter(|id| *id != 0).map(|id| scene.name(StoreId(id)));
+        let (kind, rank, text) = judge(failing, store);
+        found.add(kind, rank, text);
+    }
+}
+
+/// `store` is the one that the calls waited for.
+fn judge(failing: &Failing, store: Option<String>) -> (Kind, Rank, String) {
+    let Failing { kind, requests, failed, most_frequent: most, has_lasted } = failing;
+    let (percent, seconds) = (failed.saturating_mul(100) / requests, WINDOW_MS / 1_000);
+    let share = format!("{percent} % of {} calls", kind.unwrap_or("all"));
+    let reason = if most.reason.is_empty() { String::new() } else { format!(" ({})", most.reason) };
+    let figures = format!("in the last {seconds} s ({failed} of {requests}), most often with {}{reason}", most.code);
+    if most.is_mistake {
+        let text =
+            format!("{share} were refused or given up {figures}: check the client's requests, rights and deadlines");
+        return (Kind::CallsRefused, Rank::Notice, text);
+    }
+    let is_overload = TOO_MANY_REQUESTS.message.strip_prefix("etcdserver: ") == Some(most.reason.as_str());
+    // Under overload, the clients that send little are still served.
+    let (rank, advice) = match is_overload {
+        true => (Rank::Warning, "slow down the clients that `braid admin load` names, or add servers"),
+        false => (Rank::Error, "`braid admin calls` has all reasons, and `braid admin slow` shows what calls wait for"),
+    };
+    let store = store.map(|store| format!(" after asking {store}")).unwrap_or_default();
+    let text = format!("{share} failed {figures}{store}: {advice}");
+    (Kind::CallsFail, if *has_lasted { rank } else { Rank::Notice }, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use braid_proto::pb::Failure;
+
+    use super::*;
+
+    #[test]
+    fn only_failures_of_the_cluster_that_have_lasted_change_the_exit_code() {
+        let judged = |reason: &str, is_mistake, has_lasted| {
+            let (code, reason) = ("Code".to_owned(), reason.to_owned());
+            let most_frequent = Failure { code, reason, is_mistake, ..Failure::default() };
+            let failing = Failing { kind: Some("put"), requests: 500, failed: 400, most_frequent, has_lasted };
+            judge(&failing, Some("n2 (s2)".to_owned()))
+        };
+        let (_, rank, text) = judged("request timed out", false, true);
+        let begins = "80 % of put calls failed in the last 30 s (400 of 500), most often with Code (request timed out) \
+                      after asking n2 (s2): ";
+        assert!(rank == Rank::Error && text.starts_with(begins), "{text}");
+        assert_eq!(judged("request timed out", false, false).1, Rank::Notice);
+        assert_eq!(judged("too many requests", false, true).1, Rank::Warning);
+        let (kind, rank, text) = judged("permission denied", true, false);
+        assert!(matches!(kind, Kind::CallsRefused) && rank == Rank::Notice && !text.contains("n2"), "{text}");
+    }
+}
