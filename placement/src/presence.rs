@@ -25,7 +25,7 @@ use starts::Starts;
 /// A store that has been silent for this long counts as disconnected: several heartbeats.
 pub const DISCONNECTED: Duration = Duration::from_secs(5);
 /// A store that has been silent for this long counts as down.
-const DOWN: Duration = Duration::from_secs(60);
+pub const DOWN: Duration = Duration::from_secs(60);
 /// A proxy that has been silent for this long counts as down. It stays in the clients' member list.
 pub const PROXY_DOWN: Duration = Duration::from_secs(10);
 /// How many proxies are remembered. A proxy may have a new id after each restart.
@@ -86,6 +86,8 @@ pub struct Presence {
     /// What earlier leaders have reported.
     before: EarlierLeaders,
     proxies: BTreeMap<u64, ProxyHeard>,
+    /// The last sign of a restore, or `since`.
+    restore_heard: Instant,
     /// Backups that follow the cluster, as reported by proxies.
     pub backups: Backups,
 }
@@ -95,7 +97,7 @@ impl Presence {
     pub fn new(now: Instant) -> Self {
         let (stores, starts, proxies) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (before, backups) = (EarlierLeaders::default(), Backups::default());
-        Self { since: now, stores, starts, before, proxies, backups }
+        Self { since: now, stores, starts, before, proxies, restore_heard: now, backups }
     }
 
     /// A store has registered.
@@ -290,6 +292,9 @@ impl Presence {
     /// Takes a proxy's heartbeat.
     pub fn proxy_beat(&mut self, beat: &ProxyHeartbeatRequest, now: Instant) {
         self.backups.hear(&beat.backups, now);
+        if beat.restoring {
+            self.note_restore(now);
+        }
         let held_back = (RegionId(beat.held_back_region), Duration::from_millis(beat.held_back_ms));
         let heard = ProxyHeard {
             member: member(beat),
@@ -323,6 +328,16 @@ impl Presence {
     /// Whether a backup is being restored.
     pub fn is_restoring(&self, now: Instant) -> bool {
         self.proxies(now).iter().any(|heard| heard.restoring)
+    }
+
+    /// Notes that a restore is under way.
+    pub fn note_restore(&mut self, now: Instant) {
+        self.restore_heard = now;
+    }
+
+    /// Whether a restore may be under way, and its proxy has not had the time to say so.
+    pub fn may_be_restoring(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.restore_heard) < PROXY_DOWN
     }
 
     /// How long a proxy has been silent, as far as this leader knows.
@@ -453,6 +468,16 @@ mod tests {
         assert!(!presence.may_be_up_unheard(1, now));
         assert!(presence.may_be_up_unheard(2, now + PROXY_DOWN - INSTANT));
         assert!(!presence.may_be_up_unheard(2, now + PROXY_DOWN));
+    }
+
+    #[test]
+    fn a_restore_has_ended_only_when_its_proxy_could_have_reported() {
+        let now = Instant::now();
+        let mut presence = Presence::new(now);
+        assert!(presence.may_be_restoring(now) && !presence.may_be_restoring(now + PROXY_DOWN));
+        presence.proxy_beat(&ProxyHeartbeatRequest { restoring: true, ..Default::default() }, now + DOWN);
+        presence.proxy_beat(&ProxyHeartbeatRequest::default(), now + DOWN + INSTANT);
+        assert!(presence.may_be_restoring(now + DOWN + INSTANT) && !presence.may_be_restoring(now + DOWN + PROXY_DOWN));
     }
 
     #[test]

@@ -83,6 +83,9 @@ pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) 
         Some(Change::Update(update)) => move_to(shared, term, update).await?,
         Some(Change::Keep(id)) => keep(shared, term, id).await?,
         Some(Change::Raise(alarm)) => {
+            if alarm == UNFINISHED_RESTORE {
+                shared.memory(term).presence.note_restore(Instant::now());
+            }
             edit(shared, term, |roll| {
                 if !roll.alarms.contains(&alarm) && roll.alarms.len() < ALARMS_MAX {
                     roll.alarms.push(alarm);

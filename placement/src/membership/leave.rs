@@ -120,7 +120,7 @@ pub async fn refuse_loss(shared: &Shared, term: Term, member: &RollMember, deadl
             Err(Needed::By(stuck)) => {
                 return Err(format!(
                     "{}, which has a replica on its store, has no majority of replicas that respond: start the stores that \
-                     are down, or continue with the replicas that are left: `braid admin recover`",
+                     are down; if they stay down, `braid admin health` says what is left to do",
                     stuck[0]
                 ));
             }

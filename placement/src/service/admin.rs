@@ -213,7 +213,7 @@ impl Admin for AdminService {
     }
 
     async fn health(&self, request: Request<HealthRequest>) -> Result<Response<HealthResponse>, Status> {
-        let shared = &*self.shared;
+        let (shared, asked) = (&*self.shared, Instant::now());
         let members = members::led(shared).await;
         let guards = health::guards::ask(shared, &members).await;
         let failing = health::calls::ask(&self.shared).await?;
@@ -229,8 +229,13 @@ impl Admin for AdminService {
                 answer.unwrap_or_else(|| HealthResponse { header: Some(header), ..Default::default() }),
             ));
         };
-        shared.resync(term);
-        let found = health::findings(shared, term, &members, &guards, failing.as_ref());
+        let look = || {
+            shared.resync(term);
+            health::findings(shared, term, &members, &guards, failing.as_ref())
+        };
+        let found = health::settled(asked, look).await;
+        // Another member may lead by now.
+        let header = shared.header().0;
         let replica_check = Some(crate::replica_check::summary(shared));
         Ok(Response::new(HealthResponse { header: Some(header), members, replica_check, ..found }))
     }

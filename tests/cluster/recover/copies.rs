@@ -117,7 +117,7 @@ fn the_commands_of_the_manual_recover_and_bring_back_what_a_damaged_copy_had() {
     fs::write(cluster.path("store-2/store/DAMAGED"), "Corruption: made by a test").expect("it can be written");
     start(&mut cluster, &["store-1", "store-2"]);
     says(&cluster, &["recover", "--lost", "store-3", "--dry-run"], "Damaged replicas of store-2");
-    says(&cluster, &["health"], "have no quorum");
+    says(&cluster, &["health"], "no quorum of healthy voters");
     cluster.admin_refuses(&["store", "remove", "store-3", "--yes"]);
 
     let mut blocks = PAGE.split("```").filter_map(|block| block.strip_prefix("sh\n"));

@@ -2,7 +2,7 @@
 
 use braid_proto::alarm::UNFINISHED_RESTORE;
 use braid_proto::etcd::etcdserverpb::AlarmType;
-use braid_proto::id::StoreId;
+use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::admin_server::Admin as _;
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::Members as _;
@@ -71,6 +71,7 @@ async fn a_cluster_that_refuses_changes_is_not_healthy() {
         world.change_alarm(Change::Raise(alarm)).await;
         let health = world.health().await;
         assert!(health.contains(why), "{health}");
+        assert!(!health.contains("empty folders"), "the proxy of a restore has yet to report: {health}");
     }
     world.group.stop_all().await;
 }
@@ -111,6 +112,7 @@ async fn stores_without_which_keys_cannot_be_read_come_before_a_drain_that_waits
     assert!(health.starts_with(&begins), "{health}");
     let missing = format!("their keys cannot be read or written; bring {}, {} back", name(0), name(1));
     assert!(health.contains(&missing), "{health}");
+    assert!(!health.contains("admin recover"), "they may only be restarting: {health}");
     assert!(health.contains(&format!("\nwarning: the drain of {} waits, so keep it running: ", name(2))), "{health}");
     world.group.stop_all().await;
 }
@@ -164,6 +166,27 @@ async fn a_new_leader_that_is_ready_reports_an_error_while_no_store_leads_a_regi
     world.until_ready().await;
     let health = world.health().await;
     assert!(health.starts_with("error: "), "{health}");
+    world.group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_concludes_nothing_from_reports_that_could_not_have_arrived() {
+    let mut world = World::start(1, 3, paused).await;
+    world.until_ready().await;
+    let leads = |id: &u64| !world.group.stores.full_beat(*id).leaders.is_empty();
+    let first = world.ids.iter().copied().find(leads).expect("some store leads");
+    world.group.stop(1).await;
+    world.group.open(1).await;
+    world.group.beat(world.group.stores.full_beat(first)).await;
+    let shared = Arc::clone(&world.group.leader().await.shared);
+    let health = world.health().await;
+    // On a slow machine the others count as silent by now.
+    let is_awaited = |id: &u64| shared.memory(Term::INVALID).presence.is_up(StoreId(*id), tokio::time::Instant::now());
+    if world.ids.iter().all(is_awaited) {
+        assert!(health.contains("nothing is scheduled yet"), "{health}");
+        assert!(["no quorum", "do not answer", "no known leader"].iter().all(|it| !health.contains(it)), "{health}");
+    }
+    assert!(!health.contains("admin recover"), "{health}");
     world.group.stop_all().await;
 }
 

@@ -2,14 +2,25 @@
 //!
 //! Each kind of problem has a file with a function that checks the [`Scene`] and adds what it finds to [`Findings`]. [`LOOKS`] lists these
 //! functions. Decisions that need judgement are in pure functions beside them, with a table of test cases.
+//!
+//! What is not known is neither bad nor good (rules K2 and K3):
+//!
+//! 1. No finding rests on a report that could not have arrived yet. So checks ask [`Scene::is_silent`] and [`Scene::responds`], not the
+//!    planner's map, for which a store is down until it has reported.
+//! 2. A report that is awaited is a finding of its own, [`Kind::NotKnownYet`]. The answer waits a moment for it ([`settled`]).
+//! 3. Advice that cannot be undone is given only when its evidence has lasted.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use braid_insight::calls::Failing;
-use braid_planner::{RegionMap, Settings, StoreState, StoreView};
-use braid_proto::id::{StoreId, Term};
-use braid_proto::pb::{HealthFinding, HealthResponse, MemberState};
-use tokio::time::Instant;
+use braid_planner::{RegionMap, RegionView, Settings, StoreState, StoreView};
+use braid_proto::elections;
+use braid_proto::id::{PeerId, StoreId, Term};
+use braid_proto::pb::{HealthFinding, HealthResponse, MemberState, Peer};
+use braid_world::backoff::Backoff;
+use braid_world::sabotage;
+use tokio::time::{Instant, sleep_until};
 
 use crate::dispatch::Dispatch;
 use crate::founding;
@@ -38,6 +49,11 @@ mod stores;
 mod zones;
 
 pub use kind::Kind;
+
+/// How long an answer waits for reports, which are sent every second. Callers try another member after two seconds.
+const REPORTS_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The pause between two checks meanwhile.
+const PAUSE: Backoff = Backoff::from_millis(50, 400);
 
 /// Adds the problems that it finds.
 type Look = fn(&Scene<'_>, &mut Findings);
@@ -142,6 +158,23 @@ impl Scene<'_> {
         id.called(self.records.get(&id).map_or("", |record| &record.name))
     }
 
+    /// Whether a store has missed several heartbeats that this leader could have received (rule K3).
+    fn is_silent(&self, store: StoreId) -> bool {
+        sabotage!(K3, return !self.map().store(store).is_some_and(StoreView::is_up));
+        !self.memory.presence.is_up(store, self.now)
+    }
+
+    /// Whether a store has been silent for so long that it may be lost for good (rule K3).
+    fn is_long_silent(&self, store: StoreId) -> bool {
+        sabotage!(K3, return self.is_silent(store));
+        self.is_silent(store) && self.memory.presence.is_down(store, self.now)
+    }
+
+    /// Whether a peer responds, as far as nobody has reported otherwise.
+    fn responds(&self, region: &RegionView, peer: &Peer) -> bool {
+        !self.is_silent(StoreId(peer.store_id)) && !region.news.down.contains(&PeerId(peer.id))
+    }
+
     /// Whether a store is in the process of a member: they share an address.
     fn is_beside(&self, store: StoreId, member: &MemberState) -> bool {
         self.records.get(&store).is_some_and(|record| record.store.peer_addr == member.peer_addr)
@@ -171,6 +204,19 @@ impl Scene<'_> {
     }
 }
 
+/// The answer of `look`, as soon as it awaits no report, or when the call that was `asked` cannot wait any longer.
+pub async fn settled(asked: Instant, look: impl Fn() -> HealthResponse) -> HealthResponse {
+    let (deadline, mut pause) = (asked + elections::reach(REPORTS_TIMEOUT), PAUSE);
+    loop {
+        let found = look();
+        sabotage!(K3, return found);
+        if found.findings.iter().all(|finding| finding.kind != Kind::NotKnownYet.name()) || Instant::now() >= deadline {
+            return found;
+        }
+        sleep_until(deadline.min(Instant::now() + pause.advance())).await;
+    }
+}
+
 /// An answer with the findings and notices alone. Without findings, the cluster is healthy.
 pub fn findings(
     shared: &Shared,
@@ -192,6 +238,23 @@ pub fn findings(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_waits_for_reports_but_not_for_long() {
+        let settle = async |reported_after: Duration| {
+            let asked = Instant::now();
+            let look = || {
+                let mut found = Findings::default();
+                if asked.elapsed() < reported_after {
+                    found.error(Kind::NotKnownYet, String::new());
+                }
+                found.into_response()
+            };
+            (settled(asked, look).await.findings.len(), asked.elapsed() < REPORTS_TIMEOUT)
+        };
+        assert_eq!(settle(Duration::from_secs(1)).await, (0, true));
+        assert_eq!(settle(Duration::from_secs(60)).await, (1, false));
+    }
 
     #[test]
     fn what_clients_get_comes_first_and_their_mistakes_are_no_findings() {

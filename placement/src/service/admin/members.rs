@@ -141,7 +141,7 @@ fn leaderless(me: &str, members: &[MemberState]) -> String {
         silent.iter().map(|member| format!("{} at {}: {}", member.name, member.peer_addr, member.silent)).collect();
     format!(
         "{} {are} down: start {them} again; until then nothing can be written, because placement has no leader: {left} of \
-         {all} members answer {me}, {needed} are needed ({}). If they are running, check the network",
+         {all} members answer {me}, {needed} are needed ({}). If they are running, check their CPUs, then the network",
         listed(&names),
         places.join("; ")
     )

@@ -72,6 +72,16 @@ pub fn listed(all: impl ExactSizeIterator<Item: ToString>) -> String {
     }
 }
 
+/// `1 region has` or `2 regions have`, from the words for `one` and for `many`.
+pub fn counted(count: usize, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
+}
+
+/// `1 region (r7)` or `2 regions (r7, r8)`.
+pub fn regions_named(ids: impl ExactSizeIterator<Item: ToString>) -> String {
+    format!("{} ({})", counted(ids.len(), "region", "regions"), listed(ids))
+}
+
 /// Why nothing moves away from a store that is being drained, or why it is not known whether it is empty. Empty if something is moving, or
 /// if the store is empty.
 pub fn drain_waits(dispatch: &Dispatch, store: StoreId) -> String {

@@ -13,11 +13,13 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
                 .to_owned(),
         );
     } else if scene.shared.replica.read(|state| state.roll().alarms.contains(&UNFINISHED_RESTORE)) {
+        let advice = match scene.memory.presence.may_be_restoring(scene.now) {
+            true => "it may still be under way, so ask again in a few seconds",
+            false => "start again with empty folders",
+        };
         found.outage(
             Kind::Restore,
-            "every change is refused, because a restore into this cluster was not completed: start again with empty \
-             folders"
-                .to_owned(),
+            format!("every change is refused, because a restore into this cluster was not completed: {advice}"),
         );
     }
     for late in scene.memory.presence.backups.late(scene.now) {
@@ -30,7 +32,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
             Kind::BackupLate,
             format!(
                 "{what}: check whether `braid backup` still runs, and its log; if you no longer need this backup, run \
-             `braid backup forget` with its folder or bucket"
+                 `braid backup forget` with its folder or bucket"
             ),
         );
     }

@@ -22,7 +22,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         } else if damaged > 0 {
             found.error(Kind::StoreDamaged, format!(
                 "{} has damaged or lost {damaged} of its replicas, which are rebuilt if the other replicas are enough: its \
-                 log says what was found; check its disk; if regions have no quorum, `braid admin recover` shows what can be done",
+                 log says what was found; check its disk",
                 scene.name(store.id)
             ));
         }

@@ -6,6 +6,7 @@ use braid_planner::{StoreState, StoreView};
 use braid_proto::id::RegionId;
 
 use super::{Rank, Scene, regions};
+use crate::service::admin::texts::counted;
 
 /// What depends on the stores of a silent process.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,7 +32,7 @@ pub struct Impact {
 impl Impact {
     /// What depends on `stores`.
     pub fn of(scene: &Scene<'_>, stores: &[&StoreView]) -> Self {
-        let (map, stopped) = (scene.map(), regions::without_quorum(scene.map()));
+        let (map, stopped) = (scene.map(), regions::without_quorum(scene));
         let held: BTreeSet<RegionId> = stores.iter().flat_map(|store| store.replicas.iter().copied()).collect();
         let shares = |other: &&StoreView| {
             let mut regions = held.iter().filter_map(|id| map.region(*id));
@@ -40,7 +41,7 @@ impl Impact {
         let silent: Vec<&StoreView> = stores.iter().copied().filter(|store| !store.is_up()).collect();
         Self {
             stops: !stopped.is_disjoint(&held) || regions::gaps(scene, |id| stopped.contains(&id)).is_some(),
-            lacks_leaders: map.leaderless().any(|id| held.contains(&id)),
+            lacks_leaders: !regions::leaderless(scene).is_disjoint(&held),
             others_stop: !stopped.is_subset(&held),
             is_unknown: regions::awaited(scene).is_some(),
             full: scene.names(map.stores().filter(shares).map(|store| store.id)),
@@ -82,8 +83,8 @@ fn since(scene: &Scene<'_>, silent: &[&StoreView], held: usize) -> String {
     let seconds = silent.iter().map(|store| scene.memory.presence.silence_in_all(store.id, scene.now).as_secs()).min();
     let Some(seconds) = seconds else { return String::new() };
     let begins = format!("It has been silent for {seconds} s");
-    let rebuilt =
-        format!("the replicas of its {held} regions are rebuilt if they have a quorum and a store can take them");
+    let regions = counted(held, "region", "regions");
+    let rebuilt = format!("the replicas of its {regions} are rebuilt if they have a quorum and a store can take them");
     if held == 0 {
         begins
     } else if silent.iter().any(|store| store.is_lost(now_ms, down_ms_max)) {

@@ -39,7 +39,9 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
                 }
                 None => (Rank::Warning, format!("Start it again; the other {left} are enough until then")),
                 Some(impact) if impact.is_given_up => (Rank::Warning, GIVEN_UP.to_owned()),
-                Some(impact) if is_heard => (impact.rank(), "Its store still reports: check the network".to_owned()),
+                Some(impact) if is_heard => {
+                    (impact.rank(), "Its store still reports: check its CPU, then the network".to_owned())
+                }
                 Some(impact) => {
                     (impact.rank(), format!("{}. {}", impact.cure(&format!("the other {left}")), impact.since))
                 }
@@ -62,7 +64,7 @@ fn judge(members: &[MemberState], impact: impl Fn(&MemberState) -> Option<Impact
             found.warning(
                 Kind::MemberBehind,
                 format!(
-                    "placement member {name} lacks much of the group's log: check whether its disk and network keep up"
+                    "placement member {name} lacks much of the group's log: check whether its CPU, disk and network keep up"
                 ),
             );
         }

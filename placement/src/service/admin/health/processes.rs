@@ -8,6 +8,7 @@ use braid_proto::pb::{CertificateEnd, ClientBound};
 use braid_proto::{certificate, elections};
 use braid_world::invariant;
 
+use super::links::cpu_first;
 use super::{Findings, Kind, Scene};
 
 /// Watches that are delayed by a region for this long are reported. An election takes less.
@@ -66,9 +67,9 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         // Stores that are down have findings of their own.
         let speaks = |id: &&StoreId| scene.memory.presence.speaks(**id, scene.now);
         for store in proxy.unanswering.iter().filter(speaks) {
-            let (who, store) = (&proxy.member.name, scene.name(*store));
+            let (who, cpu, store) = (&proxy.member.name, cpu_first(scene, [*store]), scene.name(*store));
             found.error(Kind::LinkBroken, format!(
-                "{who} gets no answers from {store}, which is up: its clients cannot use the keys that this store leads; check the \
+                "{who} gets no answers from {store}, which is up: its clients cannot use the keys that this store leads; {cpu}check the \
                  network between them and both logs, and if there is no reason, restart {store}"
             ));
         }
@@ -82,7 +83,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
             Kind::BrokenInvariant,
             format!(
                 "{who} has found {times} broken {invariants} since it started, which is a bug in braid: keep its log, \
-             where \"{}\" says what happened, report it, and restart the process",
+                 where \"{}\" says what happened, report it, and restart the process",
                 invariant::MARK
             ),
         );

@@ -3,55 +3,95 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use braid_planner::{Gaps, RegionMap, RegionView, StoreView};
+use braid_planner::{Gaps, RegionMap, RegionView};
 use braid_proto::elections;
-use braid_proto::id::{RegionId, StoreId};
+use braid_proto::id::{PeerId, RegionId, StoreId};
+use braid_proto::pb::Peer;
+use braid_world::world;
 
 use super::{Findings, Kind, Scene};
-use crate::service::admin::texts::listed;
+use crate::presence::DOWN;
+use crate::service::admin::texts::{counted, listed, regions_named};
 
 /// After a split or merge, reports may be missing for one or two heartbeats, which is less than this. After a failover, they are missing
 /// until the region has another leader.
 const GAP: Duration = Duration::from_secs(5);
 /// A merge ends a frozen region, or lets it continue, within seconds.
 const FROZEN: Duration = Duration::from_secs(30);
+/// A leader that takes over as ordered reports itself within this time. Until then, its region seems to have none.
+const HANDOVER: Duration = Duration::from_secs(1);
+/// Advice for keys that have been out of reach for long. A restart takes less time, and a recovery cannot be undone.
+const RECOVER: &str = "; if these are lost for good, `braid admin recover` continues with what is left";
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
-    let map = scene.map();
-    let stopped = without_quorum(map);
-    if !stopped.is_empty() {
-        let (count, names) = (stopped.len(), listed(stopped.iter()));
-        let on = stopped.iter().filter_map(|id| map.region(*id)).flat_map(RegionView::voter_stores);
-        let silent: BTreeSet<StoreId> = on.filter(|id| !map.store(*id).is_some_and(StoreView::is_up)).collect();
-        let stores = match silent.is_empty() {
-            true => "the stores of their replicas".to_owned(),
-            false => listed(silent.into_iter().map(|id| scene.name(id))),
-        };
-        found.outage(Kind::NoQuorum, format!(
-            "{count} regions have no quorum of healthy voters ({names}): their keys cannot be read or written; bring \
-             {stores} back; if these are lost for good, `braid admin recover` continues with what is left"
-        ));
-    }
-    let leaderless: BTreeSet<RegionId> = map.leaderless().filter(|id| !stopped.contains(id)).collect();
-    if !leaderless.is_empty() {
-        let (count, listed) = (leaderless.len(), listed(leaderless.iter()));
-        found.outage(
-            Kind::NoRegionLeader,
-            format!(
-                "{count} regions have no known leader ({listed}): a new one is elected within seconds if a \
-             majority of their stores is up"
-            ),
-        );
-    }
+    let (stopped, leaderless) = (without_quorum(scene), leaderless(scene));
+    no_quorum(scene, &stopped, found);
+    no_leader(scene, &(&leaderless - &stopped), found);
     let ill = &stopped | &leaderless;
     restless(scene, found);
     frozen(scene, &ill, found);
     if let Some(gaps) = gaps(scene, |id| ill.contains(&id)) {
+        let advice = if scene.dispatch().unknown_for() > world::span(DOWN) { RECOVER } else { "" };
         found.outage(Kind::NoQuorum, format!(
-            "no store that is up has a replica of {gaps}, or knows who leads them: start the stores that are silent; if \
-             these are lost for good, `braid admin recover` continues with what is left"
+            "no store that is up has a replica of {gaps}, or knows who leads them: start the stores that are silent{advice}"
         ));
     }
+}
+
+fn no_quorum(scene: &Scene<'_>, stopped: &BTreeSet<RegionId>, found: &mut Findings) {
+    if stopped.is_empty() {
+        return;
+    }
+    let regions = || stopped.iter().filter_map(|id| scene.map().region(*id));
+    let silent: BTreeSet<StoreId> =
+        regions().flat_map(RegionView::voter_stores).filter(|id| scene.is_silent(*id)).collect();
+    let stores = match silent.is_empty() {
+        true => "the stores of their replicas".to_owned(),
+        false => listed(silent.into_iter().map(|id| scene.name(id))),
+    };
+    let has_lasted = regions().any(|region| lacks_quorum(region, |peer| !is_long_gone(scene, region, peer)));
+    found.outage(
+        Kind::NoQuorum,
+        format!(
+            "{} no quorum of healthy voters ({}): their keys cannot be read or written; bring {stores} back{}",
+            counted(stopped.len(), "region has", "regions have"),
+            listed(stopped.iter()),
+            if has_lasted { RECOVER } else { "" }
+        ),
+    );
+}
+
+/// Whether a peer has not responded for so long that it may be lost for good.
+fn is_long_gone(scene: &Scene<'_>, region: &RegionView, peer: &Peer) -> bool {
+    let is_long = |(id, since_ms): &(PeerId, u64)| id.0 == peer.id && age(scene, *since_ms) > world::span(DOWN);
+    scene.is_long_silent(StoreId(peer.store_id)) || region.down_since.iter().any(is_long)
+}
+
+/// Regions that have a quorum, but no known leader.
+fn no_leader(scene: &Scene<'_>, ids: &BTreeSet<RegionId>, found: &mut Findings) {
+    let is_awaited = |region: &RegionView| {
+        !region.news.leader.is_valid() && age(scene, region.led_since_ms) < elections::reach(HANDOVER)
+    };
+    let (awaited, unled): (Vec<RegionId>, Vec<RegionId>) =
+        ids.iter().copied().partition(|id| scene.map().region(*id).is_some_and(is_awaited));
+    if !unled.is_empty() {
+        found.outage(
+            Kind::NoRegionLeader,
+            format!(
+                "{} no known leader ({}): a new one is elected within seconds if a majority of their stores is up",
+                counted(unled.len(), "region has", "regions have"),
+                listed(unled.iter())
+            ),
+        );
+    }
+    if !awaited.is_empty() {
+        let regions = regions_named(awaited.iter());
+        found.warning(Kind::NotKnownYet, format!("it is not known yet who leads {regions} now: ask again in a second"));
+    }
+}
+
+fn age(scene: &Scene<'_>, since_ms: u64) -> Duration {
+    Duration::from_millis(scene.dispatch().now_ms().saturating_sub(since_ms))
 }
 
 /// Regions whose leaders do not last. In between, each has a leader for a moment.
@@ -62,13 +102,16 @@ fn restless(scene: &Scene<'_>, found: &mut Findings) {
     if restless.is_empty() {
         return;
     }
-    let (count, ids) = (restless.len(), listed(restless.iter().map(|region| region.id())));
+    let regions = regions_named(restless.iter().map(|region| region.id()));
     let stores: BTreeSet<StoreId> = restless.iter().flat_map(|region| region.voter_stores()).collect();
     let stores = listed(stores.into_iter().map(|id| scene.name(id)));
-    found.outage(Kind::LeadersUnstable, format!(
-        "{count} regions ({ids}) lose their leaders every few seconds: requests for their keys fail or wait; look for the \
-         reason in the logs of {stores}"
-    ));
+    found.outage(
+        Kind::LeadersUnstable,
+        format!(
+            "the leaders of {regions} change every few seconds: requests for their keys fail or wait; look for the \
+             reason in the logs of {stores}"
+        ),
+    );
 }
 
 /// Regions that serve nothing because a merge has frozen them, although they have a quorum and a leader: those are not among the `ill`.
@@ -78,7 +121,7 @@ fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
     if frozen.is_empty() {
         return;
     }
-    let (count, ids) = (frozen.len(), listed(frozen.iter().map(|region| region.id())));
+    let regions = regions_named(frozen.iter().map(|region| region.id()));
     let leaders: BTreeSet<StoreId> = frozen.iter().map(|region| region.leader_store()).collect();
     let help = match ill.is_empty() {
         true => format!("restart {}, so that other stores lead them", scene.names(leaders)),
@@ -87,9 +130,7 @@ fn frozen(scene: &Scene<'_>, ill: &BTreeSet<RegionId>, found: &mut Findings) {
     };
     found.outage(
         Kind::MergeStuck,
-        format!(
-            "{count} regions ({ids}) wait for a merge that does not end: their keys cannot be read or written; {help}"
-        ),
+        format!("a merge that does not end has stopped {regions}: their keys cannot be read or written; {help}"),
     );
 }
 
@@ -118,8 +159,17 @@ pub fn looked_at(map: &RegionMap) -> impl Iterator<Item = &RegionView> {
 }
 
 /// Those with too few voters that respond for a quorum. A voter that lags does respond.
-pub fn without_quorum(map: &RegionMap) -> BTreeSet<RegionId> {
-    let stopped =
-        |region: &&RegionView| region.voters().filter(|peer| region.responds(map, peer)).count() < region.quorum();
-    looked_at(map).filter(stopped).map(RegionView::id).collect()
+pub fn without_quorum(scene: &Scene<'_>) -> BTreeSet<RegionId> {
+    let stopped = |region: &&RegionView| lacks_quorum(region, |peer| scene.responds(region, peer));
+    looked_at(scene.map()).filter(stopped).map(RegionView::id).collect()
+}
+
+/// Those whose leader is unknown or silent.
+pub fn leaderless(scene: &Scene<'_>) -> BTreeSet<RegionId> {
+    let is_led = |region: &RegionView| region.news.leader.is_valid() && !scene.is_silent(region.leader_store());
+    scene.map().leaderless().filter(|id| !scene.map().region(*id).is_some_and(is_led)).collect()
+}
+
+fn lacks_quorum(region: &RegionView, counts: impl Fn(&Peer) -> bool) -> bool {
+    region.voters().filter(|peer| counts(peer)).count() < region.quorum()
 }

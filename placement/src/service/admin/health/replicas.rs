@@ -6,17 +6,18 @@ use braid_planner::RegionView;
 use braid_planner::map::LAGS_LONG_MS;
 use braid_proto::id::{RegionId, StoreId};
 
+use super::links::cpu_first;
 use super::regions::{looked_at, without_quorum};
 use super::{Findings, Kind, Scene};
 use crate::membership::roll;
-use crate::service::admin::texts::listed;
+use crate::service::admin::texts::regions_named;
 
 /// Whether a finding applies to a region.
 type Holds<'a> = dyn Fn(&RegionView) -> bool + 'a;
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let (map, wanted) = (scene.map(), scene.settings().config.replicas);
-    let stopped = without_quorum(map);
+    let stopped = without_quorum(scene);
     let leads = |region: &&RegionView| map.store(region.leader_store()).is_some_and(|store| store.is_up());
     let off = map.index().by_voters.iter().filter(|(voters, _)| **voters != wanted).flat_map(|(_, ids)| ids);
     let serving: BTreeMap<RegionId, &RegionView> = looked_at(map)
@@ -25,7 +26,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         .filter(|region| !stopped.contains(&region.id()))
         .map(|region| (region.id(), region))
         .collect();
-    let ill = |region: &RegionView| region.voters().any(|peer| !region.responds(map, peer));
+    let ill = |region: &RegionView| region.voters().any(|peer| !scene.responds(region, peer));
     let few = |region: &RegionView| !ill(region) && region.voters().count() < wanted;
     // A leader that moves with its replica has an extra voter for a moment.
     let moves = |region: &RegionView| region.goal.as_ref().is_some_and(|goal| goal.stores.len() == wanted);
@@ -34,19 +35,20 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         (
             &ill,
             Kind::ReplicasSilent,
-            "have replicas that do not answer: one more loss may stop them; see the findings about their stores",
+            "replicas that do not answer: one more loss may stop them; see the findings about their stores",
         ),
         (
             &few,
             Kind::ReplicaCount,
-            "have fewer replicas than they should: the repair scheduler adds them if there are stores that can take them",
+            "too few replicas: the repair scheduler adds them if there are stores that can take them",
         ),
-        (&many, Kind::ReplicaCount, "have more replicas than they should: the repair scheduler removes them"),
+        (&many, Kind::ReplicaCount, "too many replicas: the repair scheduler removes them"),
     ];
     for (holds, kind, what) in classes {
         let ids: Vec<RegionId> = serving.values().filter(|region| holds(region)).map(|region| region.id()).collect();
         if !ids.is_empty() {
-            found.warning(kind, format!("{} regions ({}) {what}", ids.len(), listed(ids.iter().copied())));
+            let have = if ids.len() == 1 { "has" } else { "have" };
+            found.warning(kind, format!("{} {have} {what}", regions_named(ids.iter())));
         }
     }
     not_replaced(scene, found);
@@ -64,7 +66,7 @@ fn not_replaced(scene: &Scene<'_>, found: &mut Findings) {
             Kind::ReplicaCount,
             format!(
                 "regions have {copies} of {wanted} replicas, because servers were lost: add servers, or accept it with \
-             `braid admin scheduler set replicas={copies}`"
+                 `braid admin scheduler set replicas={copies}`"
             ),
         );
     }
@@ -82,10 +84,11 @@ fn stuck(scene: &Scene<'_>, found: &mut Findings) {
         }
     }
     for (store, (regions, why)) in on {
-        let (name, count, listed) = (scene.name(store), regions.len(), listed(regions.iter().copied()));
-        found.warning(Kind::StoreLags, format!(
-            "{name} lacks the data of {count} regions ({listed}), and sending it has failed: {why}; this is repeated"
-        ));
+        let (name, regions) = (scene.name(store), regions_named(regions.iter()));
+        found.warning(
+            Kind::StoreLags,
+            format!("{name} lacks the data of {regions}, and sending it has failed: {why}; this is repeated"),
+        );
     }
 }
 
@@ -101,13 +104,16 @@ fn lagging(scene: &Scene<'_>, found: &mut Findings) {
     }
     on.retain(|store, _| scene.map().store(*store).is_some_and(|store| store.is_up()));
     for (store, (regions, longest_ms)) in on {
-        found.warning(Kind::StoreLags, format!(
-            "{} lags: its replicas of {} regions ({}) have lacked much of what was written for {} s; if they do not \
-             catch up, check whether its disk and network keep up",
-            scene.name(store),
-            regions.len(),
-            listed(regions.iter().copied()),
-            longest_ms / 1_000
-        ));
+        found.warning(
+            Kind::StoreLags,
+            format!(
+                "{} lags: its replicas of {} have lacked much of what was written for {} s; if they do not \
+                 catch up, {}check whether its disk and network keep up",
+                scene.name(store),
+                regions_named(regions.iter()),
+                longest_ms / 1_000,
+                cpu_first(scene, [store])
+            ),
+        );
     }
 }

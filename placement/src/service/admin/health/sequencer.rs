@@ -33,7 +33,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
             Kind::NotKnownYet,
             format!(
                 "it is not known yet whether all keys can be read and written: placement's leader is new, and has no \
-             report on some ({gaps}); ask again in a few seconds"
+                 report on some ({gaps}); ask again in a few seconds"
             ),
         );
     }

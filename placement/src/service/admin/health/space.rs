@@ -9,7 +9,7 @@ use braid_proto::pb::StoreStats;
 use braid_proto::pb::store_stats::Full;
 
 use super::{Findings, Kind, Rank, Scene, zones};
-use crate::service::admin::texts::listed;
+use crate::service::admin::texts::regions_named;
 
 /// Below this share of its disk or quota, a store is about to refuse puts.
 const NEARLY_FULL: f64 = 0.05;
@@ -38,18 +38,21 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         found.add(Kind::Space, rank, format!("{} {what}: {advice}", scene.name(store.id)));
     }
     let refuses = |region: &&RegionView| {
-        let responding = region.voters().filter(|peer| region.responds(scene.map(), peer));
+        let responding = region.voters().filter(|peer| scene.responds(region, peer));
         let with_room = responding.clone().filter(|peer| !full.contains(&StoreId(peer.store_id)));
         // A region without any majority has a finding of its own.
         responding.count() >= region.quorum() && with_room.count() < region.quorum()
     };
     let refusing: Vec<_> = scene.map().regions().filter(refuses).map(RegionView::id).collect();
     if !refusing.is_empty() {
-        found.error(Kind::RegionsFull, format!(
-            "{} regions ({}) lack a majority of replicas with room for puts: `braid admin why` says whether replicas can move",
-            refusing.len(),
-            listed(refusing.iter())
-        ));
+        found.error(
+            Kind::RegionsFull,
+            format!(
+                "{} {} a majority of replicas with room for puts: `braid admin why` says whether replicas can move",
+                regions_named(refusing.iter()),
+                if refusing.len() == 1 { "lacks" } else { "lack" }
+            ),
+        );
     }
 }
 

@@ -4,6 +4,7 @@ use braid_planner::{StoreState, StoreView};
 
 use super::impact::Impact;
 use super::{Findings, Kind, Scene, namesakes};
+use crate::service::admin::texts::counted;
 
 /// A store that needs this long to apply an entry is reported. A burst of writes takes less.
 const APPLY_LAG_SECONDS: u32 = 5;
@@ -51,17 +52,19 @@ fn silent(scene: &Scene<'_>, store: &StoreView, found: &mut Findings) {
         StoreState::Removed => {
             found.warning(
                 Kind::StoreRemoved,
-                format!("{name} has been removed and {held} regions still depend on it: they are being repaired"),
+                format!(
+                    "{name} has been removed, and {} on it until the repair ends",
+                    counted(held, "region depends", "regions depend")
+                ),
             );
         }
-        // The store has responded again since the last run of the schedulers.
-        _ if scene.memory.presence.is_up(id, scene.now) => {}
+        _ if !scene.is_silent(id) => {}
         // The finding about the placement member in the same process says it.
         _ if scene.members.iter().any(|member| !member.silent.is_empty() && scene.is_beside(id, member)) => {}
         _ if !scene.dispatch().may_need(id) => {
-            found.warning(Kind::StoreDown, format!(
-                "{name} is down, and holds no replicas: start it again, or remove it with `braid admin store remove {id}`"
-            ));
+            let remove = format!(", or remove it with `braid admin store remove {id}`");
+            let remove = if scene.is_long_silent(id) { remove.as_str() } else { "" };
+            found.warning(Kind::StoreDown, format!("{name} is down, and holds no replicas: start it again{remove}"));
         }
         _ => {
             let impact = Impact::of(scene, &[store]);

@@ -7,7 +7,7 @@ use braid_planner::{StoreState, StoreView};
 use braid_proto::id::RegionId;
 
 use super::{Findings, Kind, Scene};
-use crate::service::admin::texts::listed;
+use crate::service::admin::texts::regions_named;
 
 pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     let map = scene.map();
@@ -21,7 +21,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         }
     }
     for (place, regions) in exposed {
-        let stop = format!("would stop {} regions ({})", regions.len(), listed(regions.iter()));
+        let stop = format!("would stop {}", regions_named(regions.iter()));
         found.warning(Kind::ZoneRisk, match place {
             "" => {
                 let lacking = present(scene).filter(|store| !store.labels.contains_key(label));
