@@ -11,7 +11,7 @@ use braid_proto::generation::{Generation, Generations};
 use braid_proto::id::{ClusterId, StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, MemberResponse, PlacementHeader, Region, Store};
-use braid_world::world;
+use braid_world::{crashes, world};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot, watch};
@@ -296,6 +296,7 @@ impl Shared {
             has_leader,
             leader: self.peer().and_then(|handle| handle.leader()).map_or(0, |leader| leader.store_id),
             is_forced: self.is_forced.load(Ordering::Relaxed),
+            recent_crashes: crashes::recent(),
             ..self.folder.says()
         }
     }

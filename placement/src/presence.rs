@@ -51,6 +51,7 @@ struct Heard {
     said_all: bool,
     dropped_below: i64,
     broken_invariants: u64,
+    recent_crashes: u32,
     certificate: Option<CertificateEnd>,
     links: Vec<StoreLink>,
     pace: StorePace,
@@ -143,6 +144,7 @@ impl Presence {
             start: start(beat),
             said_all,
             dropped_below: beat.dropped_below,
+            recent_crashes: beat.recent_crashes,
             broken_invariants: beat.broken_invariants,
             certificate: beat.certificate.clone(),
             links: beat.links.clone(),
@@ -277,6 +279,11 @@ impl Presence {
     /// How many broken invariants the process of a store has found.
     pub fn broken_invariants(&self, store: StoreId) -> u64 {
         self.stores.get(&store).map_or(0, |heard| heard.broken_invariants)
+    }
+
+    /// How often the process of a store has crashed recently, as it reports itself.
+    pub fn recent_crashes(&self, store: StoreId) -> u32 {
+        self.stores.get(&store).map_or(0, |heard| heard.recent_crashes)
     }
 
     /// Stores that a store should be in contact with but is not, as it reports itself.

@@ -78,6 +78,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let settled = member::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
     let Some(Settled { membership, ports: peer_ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
+    let _run = braid_member::Run::begin(&folder);
     let _own = Peer::own(&membership.me().url.addr, peer_ports.addresses());
     let placement = Arc::new(PlacementClient::new(membership.endpoints()));
     let fabric =

@@ -74,6 +74,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         anyhow::Ok(registered)
     };
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
+    let _run = braid_member::Run::begin(&folder);
     let members = Arc::clone(&placement);
     guards.follow(move || members.endpoints());
     let fabric =

@@ -164,6 +164,7 @@ impl Heartbeat {
                 ..self.host.pace()
             }),
             broken_invariants: invariant::count(),
+            recent_crashes: braid_world::crashes::recent(),
             certificate: certificate::first_to_end(),
             links: self.links(),
             unled,

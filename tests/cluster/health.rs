@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use braid_loadtest::process::Process;
 
-use crate::harness::{Cluster, free_url, wait_for};
+use crate::harness::{Cluster, free_url, stop, wait_for};
 use crate::kill::wait_whole;
 
 /// Starts the process `name` anew with other values of some flags, which it has or gets.
@@ -24,6 +24,18 @@ fn restart_with(cluster: &mut Cluster, name: &str, flags: &[(&str, &str)]) {
 /// What `health` says, a line each.
 fn health(cluster: &Cluster) -> String {
     String::from_utf8_lossy(&cluster.admin_output(&["health"]).stdout).into_owned()
+}
+
+/// The kinds in one `list` of its JSON; none if there is no answer.
+fn kinds(cluster: &Cluster, list: &str) -> Vec<String> {
+    let output = cluster.admin_output(&["health", "--output", "json"]);
+    let health: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let found = health[list].as_array().into_iter().flatten();
+    found.map(|finding| finding["kind"].as_str().expect("a kind").to_owned()).collect()
+}
+
+fn events(cluster: &Cluster) -> String {
+    String::from_utf8_lossy(&cluster.admin_output(&["events"]).stdout).into_owned()
 }
 
 /// As after a power cut: only placement's leader could say who may ask, and there is none.
@@ -71,5 +83,12 @@ fn a_store_that_moves_is_found_and_one_that_nobody_can_dial_is_named() {
     assert!(line.contains("store-2 (") && line.contains(") cannot be reached by") && line.contains(addr), "{line}");
 
     restart_with(&mut cluster, "store-2", &[("--listen-peer-urls", &moved)]);
+    wait_for("only the three kills to be left", || (kinds(&cluster, "findings") == ["crashing"]).then_some(()));
+    let said = health(&cluster);
+    assert!(said.contains(") keeps crashing: it has stopped uncleanly 3 times"), "{said}");
+    wait_for("their events", || events(&cluster).contains("after an unclean stop").then_some(()));
+
+    stop(cluster.process("store-2"));
+    cluster.process("store-2").restart().expect("it starts again");
     wait_for("all to be well again", || health(&cluster).starts_with("healthy").then_some(()));
 }

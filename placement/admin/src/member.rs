@@ -164,6 +164,7 @@ mod tests {
             votes,
             lags,
             learns: member_id == 5,
+            ..MemberState::default()
         };
         let states = [
             member(1, "", true, true, false),

@@ -35,7 +35,7 @@ use identity::{Claim, IDENTITY_FILE, Identity, IdentityError};
 use crate::cluster::roster::Roster;
 
 /// The lock on this file shows that a process is using the folder.
-const LOCK_FILE: &str = "LOCK";
+pub(crate) const LOCK_FILE: &str = "LOCK";
 /// A new folder needs this many free bytes; with less, its store would refuse writes from the start.
 const FREE_BYTES_NEW: u64 = 256 << 20;
 /// An existing folder needs this many free bytes, otherwise the log could not create its next file. This is far less than a new folder

@@ -19,7 +19,9 @@ pub mod meeting;
 mod member;
 mod member_addresses;
 pub mod registration;
+mod run;
 mod settings;
 
 pub use member::{Layout, Member};
+pub use run::Run;
 pub use settings::Settings;

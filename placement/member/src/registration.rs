@@ -102,6 +102,7 @@ pub fn placement_client(endpoints: &[Url]) -> Result<PlacementClient> {
 
 /// Registers a store with placement.
 pub async fn register(placement: &PlacementClient, request: RegisterStoreRequest) -> Result<Registered> {
+    let request = RegisterStoreRequest { has_crashed: braid_world::crashes::has_crashed(), ..request };
     loop {
         let begun = Instant::now();
         match placement.register_store(request.clone(), begun + ATTEMPT_TIMEOUT).await {

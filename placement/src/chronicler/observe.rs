@@ -32,8 +32,9 @@ pub fn registered(shared: &Shared, term: Term, id: StoreId, request: &RegisterSt
     }
     let (kind, what) =
         if request.store_id == 0 { (Kind::StoreJoined, "joined") } else { (Kind::StoreRestarted, "started") };
-    let text = || format!("{} has {what}, with version {}", id.called(&request.name), request.version);
-    shared.chronicle.record(store_event(term, kind, id), text);
+    let how = if request.has_crashed { " after an unclean stop" } else { "" };
+    let text = || format!("{} has {what}{how}, with version {}", id.called(&request.name), request.version);
+    shared.chronicle.record(ClusterEvent { is_warning: request.has_crashed, ..store_event(term, kind, id) }, text);
 }
 
 /// Observes the leader's memory for as long as it is polled.

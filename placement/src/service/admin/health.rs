@@ -31,6 +31,7 @@ mod alarms;
 mod backups;
 pub mod calls;
 mod certificates;
+mod crashes;
 mod damage;
 mod differences;
 pub mod guards;
@@ -59,12 +60,13 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type Look = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const LOOKS: [Look; 17] = [
+const LOOKS: [Look; 18] = [
     calls::look,
     sequencer::look,
     alarms::look,
     members::look,
     stores::look,
+    crashes::look,
     regions::look,
     replicas::look,
     damage::look,

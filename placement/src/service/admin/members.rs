@@ -93,6 +93,7 @@ impl Group {
             Ok(says) => (votes_as(says.peer_id), lags(says.peer_id)),
             Err(_) => (self.voters.iter().any(|(id, _)| *id == member.id), false),
         };
+        let recent_crashes = says.as_ref().map_or(0, |says| says.recent_crashes);
         let silent = says.err().unwrap_or_default();
         // A member without contact to the others still believes in its last leader.
         let leads = self.leader == Some(member.id) && silent.is_empty();
@@ -105,6 +106,7 @@ impl Group {
             votes,
             lags,
             learns: false,
+            recent_crashes,
         }
     }
 }
