@@ -3,6 +3,8 @@
 //! The leader writes it ([`crate::chronicler`], [`crate::replica_check`]), and copies it to the other members. So it lasts as long as
 //! one member runs. It is not in the group's log: it must not delay the sequencer's windows, and version 0.1.0 would stop at such entries.
 
+use std::collections::BTreeMap;
+
 use braid_insight::events::EventLog;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
@@ -10,6 +12,8 @@ use braid_proto::pb::{CheckProgress, ChronicleCopy, ClusterEvent, ProxyHeartbeat
 use braid_world::world;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+pub mod changes;
 
 /// See [`Chronicle::record_once`].
 const REPEATS_WITHIN_MS: u64 = 30_000;
@@ -68,6 +72,17 @@ impl Chronicle {
     /// The newest event of a kind.
     pub fn last(&self, kind: Kind) -> Option<ClusterEvent> {
         self.log.lock().of_kind(kind).next().cloned()
+    }
+
+    /// The newest event of each separate proxy, by member id.
+    pub fn proxy_events(&self) -> BTreeMap<u64, ClusterEvent> {
+        let log = self.log.lock();
+        let mut events: Vec<&ClusterEvent> =
+            log.of_kind(Kind::ProxyStopped).chain(log.of_kind(Kind::ProxyBack)).collect();
+        events.sort_by_key(|event| (event.term, event.number));
+        let mut newest = BTreeMap::new();
+        newest.extend(events.into_iter().map(|event| (event.member_id, event.clone())));
+        newest
     }
 
     /// How far replicas have been compared.

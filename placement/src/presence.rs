@@ -74,6 +74,8 @@ pub struct ProxyHeard {
     pub restoring: bool,
     /// Stores that do not answer its requests.
     pub unanswering: Vec<StoreId>,
+    /// This was its last report: it was told to stop.
+    has_stopped: bool,
     at: Instant,
 }
 
@@ -311,6 +313,7 @@ impl Presence {
             bounds_reached: beat.bounds_reached().collect(),
             restoring: beat.restoring,
             unanswering: beat.unanswering_stores.iter().copied().map(StoreId).collect(),
+            has_stopped: beat.has_stopped,
             at: now,
         };
         if self.proxies.len() >= PROXIES_MAX {
@@ -323,8 +326,13 @@ impl Presence {
 
     /// Every proxy that is up, by id.
     pub fn proxies(&self, now: Instant) -> Vec<&ProxyHeard> {
-        let up = |heard: &&ProxyHeard| now.saturating_duration_since(heard.at) < PROXY_DOWN;
+        let up = |heard: &&ProxyHeard| !heard.has_stopped && now.saturating_duration_since(heard.at) < PROXY_DOWN;
         self.proxies.values().filter(up).collect()
+    }
+
+    /// Whether a proxy has said that it has stopped.
+    pub fn has_proxy_stopped(&self, member_id: u64) -> bool {
+        self.proxies.get(&member_id).is_some_and(|heard| heard.has_stopped)
     }
 
     /// Whether a proxy may be up although this leader has never heard it: the previous leader may have heard it just before.

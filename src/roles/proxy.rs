@@ -1,10 +1,13 @@
 //! `braid proxy`: serves etcd's API, without any data.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use braid_member::hash::stable;
 use braid_member::registration::{cluster_of, placement_client};
+use braid_proto::pb::ProxyHeartbeatRequest;
+use tokio::time::Instant;
 
 use super::links::Links;
 use super::process::Process;
@@ -14,6 +17,9 @@ use crate::args::types::Url;
 use crate::listen::Ports;
 use crate::security::Security;
 use crate::security::inheritance::Inheritance;
+
+/// How long a proxy that has stopped tries to tell placement, so that it is not missed.
+const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs until a signal or a failure.
 pub async fn run(args: ProxyArgs) -> Result<()> {
@@ -50,6 +56,14 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         client_urls,
         peer_urls: Vec::new(),
     };
+    let last_heartbeat = ProxyHeartbeatRequest {
+        cluster_id: cluster_id.0,
+        member_id: identity.member_id,
+        name: identity.name.clone(),
+        client_urls: identity.client_urls.iter().map(Url::to_string).collect(),
+        has_stopped: true,
+        ..ProxyHeartbeatRequest::default()
+    };
     let proxy = ProxyPart::start(identity, &args.client, &links, Beside::default(), ports, &process);
     let result = tokio::select! {
         () = process.stop.wanted() => Ok(()),
@@ -59,6 +73,12 @@ pub async fn run(args: ProxyArgs) -> Result<()> {
         )),
     };
     proxy.stop().await;
+    if result.is_ok()
+        && let Err(error) =
+            links.placement.proxy_heartbeat(last_heartbeat, Instant::now() + LAST_HEARTBEAT_TIMEOUT).await
+    {
+        tracing::info!(%error, "placement was not told that this proxy has stopped");
+    }
     links.numbers.stop();
     result
 }

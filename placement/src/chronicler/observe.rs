@@ -1,4 +1,4 @@
-//! Makes events of what placement's leader learns about regions, stores and backups.
+//! Makes events of what placement's leader learns about regions, stores, proxies and backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,12 +7,13 @@ use braid_host::explain_leader;
 use braid_planner::Change;
 use braid_proto::id::{RegionId, StoreId, Term};
 use braid_proto::pb::cluster_event::Kind;
+use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{ClusterEvent, LeaderCause, RegisterStoreRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::chronicle::{Chronicle, event, store_event};
 use crate::leader::Shared;
-use crate::presence::Presence;
+use crate::presence::{PROXY_DOWN, Presence};
 use crate::state::State;
 
 /// Time between two observations.
@@ -51,6 +52,10 @@ struct Observer<'a> {
     term: Term,
     /// The last event about each store's presence. Stores without one have always been there.
     stores: BTreeMap<StoreId, Kind>,
+    /// Whether each store was full at its last such event.
+    full: BTreeMap<StoreId, bool>,
+    /// The listed proxies, and whether each has stopped, if this leader has recorded that. The chronicle may have dropped the event.
+    proxies: BTreeMap<u64, Option<bool>>,
     /// The places of backups that are late.
     late: BTreeSet<String>,
 }
@@ -63,13 +68,20 @@ impl<'a> Observer<'a> {
         let removed = state.stores().filter(|record| record.removed.is_some());
         let mut stores = BTreeMap::new();
         stores.extend(known.chain(removed.map(|record| (StoreId(record.store.id), Kind::StoreRemoved))));
-        Self { chronicle, term, stores, late: BTreeSet::new() }
+        let mut full = BTreeMap::new();
+        let of_space = chronicle.events(0).into_iter().filter(|event| event.kind() == Kind::StoreFull);
+        full.extend(of_space.map(|event| (StoreId(event.store_id), event.is_warning)));
+        Self { chronicle, term, stores, full, proxies: BTreeMap::new(), late: BTreeSet::new() }
     }
 
     fn observe(&mut self, shared: &Shared) {
         let (mut memory, now) = (shared.memory(self.term), Instant::now());
         let changes = memory.dispatch.take_changes();
-        shared.replica.read(|state| self.observe_stores(state, &memory.presence, now));
+        shared.replica.read(|state| {
+            self.observe_stores(state, &memory.presence, now);
+            self.observe_space(state, &memory.presence);
+            self.observe_proxies(state, &memory.presence, now);
+        });
         self.observe_backups(&memory.presence, now);
         drop(memory);
         for (region, change) in changes {
@@ -100,6 +112,54 @@ impl<'a> Observer<'a> {
                 (None, Kind::StoreDown) => format!("{name} is down: it has been silent for {silence} s"),
                 (None, _) => format!("{name} has been silent for {silence} s"),
             });
+        }
+    }
+
+    fn observe_space(&mut self, state: &State, presence: &Presence) {
+        for record in state.present_stores() {
+            let id = StoreId(record.store.id);
+            let Some(full) = presence.stats(id).map(|stats| stats.full()) else { continue };
+            let is_warning = full != Full::NotFull;
+            if self.full.insert(id, is_warning).unwrap_or(false) == is_warning {
+                continue;
+            }
+            let what = match full {
+                Full::NotFull => "has room for puts again",
+                Full::Quota => "refuses puts, because its quota is used up",
+                Full::Disk => "refuses puts, because its disk is full",
+            };
+            let event = ClusterEvent { is_warning, ..store_event(self.term, Kind::StoreFull, id) };
+            self.chronicle.record(event, || format!("{} {what}", id.called(&record.name)));
+        }
+    }
+
+    /// Observes separate proxies. For that of a server, there are the events of its store.
+    fn observe_proxies(&mut self, state: &State, presence: &Presence, now: Instant) {
+        self.proxies.retain(|id, _| state.proxy(*id).is_some());
+        let known = self.chronicle.proxy_events();
+        for proxy in state.proxies().filter(|proxy| proxy.peer_urls.is_empty()) {
+            let (member_id, name) = (proxy.member_id, &proxy.name);
+            let Some(recorded) = self.proxies.get_mut(&member_id) else {
+                // A new proxy is listed a moment before its heartbeat counts.
+                self.proxies.insert(member_id, None);
+                continue;
+            };
+            let (is_orderly, silence) = (presence.has_proxy_stopped(member_id), presence.proxy_silence(member_id, now));
+            let has_stopped = is_orderly || silence >= PROXY_DOWN;
+            let had_stopped = recorded.or_else(|| Some(known.get(&member_id)?.kind() == Kind::ProxyStopped));
+            // A proxy that was never known to be up may have been stopped long ago, before this chronicle began.
+            let is_unknown = had_stopped.is_none() && silence >= PROXY_DOWN;
+            if had_stopped == Some(has_stopped) || is_unknown || presence.may_be_up_unheard(member_id, now) {
+                continue;
+            }
+            *recorded = Some(has_stopped);
+            let (kind, what) = match (has_stopped, is_orderly) {
+                (false, _) => (Kind::ProxyBack, "is up".to_owned()),
+                (true, true) => (Kind::ProxyStopped, "was stopped".to_owned()),
+                (true, false) => (Kind::ProxyStopped, format!("has been silent for {} s", silence.as_secs())),
+            };
+            let event = ClusterEvent { member_id, is_warning: has_stopped && !is_orderly, ..event(self.term, kind) };
+            self.chronicle.record(event, || format!("proxy {name} {what}"));
         }
     }
 

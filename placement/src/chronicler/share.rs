@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use braid_proto::pb::ChronicleCopy;
+use braid_world::backoff::Backoff;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -13,10 +14,10 @@ use crate::membership::roll::MemberConfig;
 
 /// The shortest pause between two rounds.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// The longest one, and the first pause after a member has not answered.
+/// The longest one.
 const PAUSE: Duration = Duration::from_secs(1);
-/// That pause is doubled at most this often.
-const DOUBLINGS_MAX: u32 = 4;
+/// The pause after a member has not answered.
+const RETRY: Backoff = Backoff::from_millis(1_000, 16_000);
 
 /// What the leader knows about the other members' copies.
 #[derive(Default)]
@@ -60,9 +61,11 @@ impl MemberCopy {
         }
         match exchange(shared, member, self.versions.map(|(events, _)| events)).await {
             true => Self { versions, ..Self::default() },
-            false => {
-                Self { failures: self.failures + 1, retry_at: Some(Instant::now() + pause(self.failures)), ..self }
-            }
+            false => Self {
+                failures: self.failures + 1,
+                retry_at: Some(Instant::now() + RETRY.after(self.failures)),
+                ..self
+            },
         }
     }
 }
@@ -77,7 +80,7 @@ pub async fn follow(shared: &Shared, leader: Option<u64>) {
             {
                 break;
             }
-            sleep(pause(failures)).await;
+            sleep(RETRY.after(failures)).await;
         }
     }
     std::future::pending().await
@@ -90,8 +93,4 @@ async fn exchange(shared: &Shared, member: &MemberConfig, version: Option<u64>) 
     let Some(theirs) = shared.others.share(member, ours).await else { return false };
     shared.chronicle.merge(theirs);
     true
-}
-
-fn pause(failures: u32) -> Duration {
-    PAUSE * 2_u32.pow(failures.min(DOUBLINGS_MAX))
 }

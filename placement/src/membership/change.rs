@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
 use super::leave;
+use crate::chronicle::changes;
 use crate::leader::{CommitError, Shared};
 use crate::machine::ProposeError;
 use crate::membership::join;
@@ -132,8 +133,10 @@ pub async fn edit<T>(
     if before == Roll::default() {
         members_know(shared).await?;
     }
+    let alarms = roll.alarms.clone();
     match timeout(TIMEOUT, shared.commit_in_turn(turn, term, Op::SetRoll(roll))).await {
         Ok(Ok(_)) => {
+            changes::alarms_set(&shared.chronicle, term, &before.alarms, &alarms);
             shared.resync(term);
             Ok(changed)
         }

@@ -227,3 +227,44 @@ async fn regions_are_named_once_most_of_their_stores_are_full() {
     }
     world.group.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_say_what_administrators_have_done_and_which_stores_were_full() {
+    let mut world = World::start(1, 4, paused).await;
+    world.until_ready().await;
+    let (id, shared) = (world.ids[0], Arc::clone(&world.group.leader().await.shared));
+    let name = StoreId(id).called("n1");
+    let count = |text: &str| shared.chronicle.events(0).iter().filter(|event| event.text == text).count();
+    for drain in [true, true, false] {
+        assert_eq!(world.drain(id, drain).await, "");
+    }
+    let labels = [("evict-leaders".to_owned(), "true".to_owned())].into();
+    assert_eq!(world.set_store(StoreSetRequest { store_id: id, labels, ..Default::default() }).await, "");
+    set_zone(&world, id, "a").await;
+    assert_eq!(world.schedule(&[], &["split"], &[("gather-ops", "0")]).await, "");
+    let alarm = RaisedAlarm { member_id: 1, kind: AlarmType::Nospace.into() };
+    for change in [Change::Raise(alarm), Change::Raise(alarm), Change::Lower(alarm)] {
+        world.change_alarm(change).await;
+    }
+    for text in [
+        format!("the drain of {name} has begun"),
+        format!("the drain of {name} was stopped"),
+        format!("the eviction of the leaders of {name} has begun"),
+        format!("the label zone of {name} was set to a"),
+        "schedulers were resumed: split".to_owned(),
+        "the setting gather-ops was set to 0".to_owned(),
+        "the alarm NOSPACE was raised".to_owned(),
+        "the alarm NOSPACE was disarmed".to_owned(),
+    ] {
+        assert_eq!(count(&text), 1, "{text}: {:#?}", shared.chronicle.events(0));
+    }
+    for (full, what) in
+        [(Full::Disk, "refuses puts, because its disk is full"), (Full::NotFull, "has room for puts again")]
+    {
+        let stats = Some(StoreStats { full: full.into(), ..StoreStats::default() });
+        world.group.beat(StoreHeartbeatRequest { stats, ..world.group.stores.full_beat(id) }).await;
+        eventually(what, async || (count(&format!("{name} {what}")) == 1).then_some(())).await;
+    }
+    drop(shared);
+    world.group.stop_all().await;
+}

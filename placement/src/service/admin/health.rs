@@ -41,6 +41,7 @@ mod links;
 mod members;
 pub mod namesakes;
 mod processes;
+mod proxies;
 mod regions;
 mod replicas;
 mod schedulers;
@@ -60,7 +61,7 @@ const PAUSE: Backoff = Backoff::from_millis(50, 400);
 type Look = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const LOOKS: [Look; 18] = [
+const LOOKS: [Look; 19] = [
     calls::look,
     sequencer::look,
     alarms::look,
@@ -79,6 +80,7 @@ const LOOKS: [Look; 18] = [
     guards::look,
     backups::look,
     schedulers::look,
+    proxies::look,
 ];
 
 /// How urgent a problem is, the most urgent first.
@@ -90,7 +92,7 @@ pub enum Rank {
     Error,
     /// It could lead to that.
     Warning,
-    /// Only clients' own mistakes: the cluster still counts as healthy.
+    /// Clients' own mistakes, or what was done on purpose: the cluster still counts as healthy.
     Notice,
 }
 

@@ -10,6 +10,7 @@ use braid_proto::pb::{
 };
 
 use super::{Failed, not_committed, texts};
+use crate::chronicle::changes;
 use crate::leader::Shared;
 
 /// The name that stands for all schedulers.
@@ -92,7 +93,8 @@ pub async fn set(shared: &Shared, term: Term, request: SchedulerSetRequest) -> R
     };
     let settings = request.settings.into_iter().map(kept).collect();
     let change = SetScheduling { pause, resume, settings };
-    shared.commit_in_turn(turn, term, Op::SetScheduling(change)).await.map_err(not_committed)?;
+    shared.commit_in_turn(turn, term, Op::SetScheduling(change.clone())).await.map_err(not_committed)?;
+    changes::scheduling_set(&shared.chronicle, term, &change);
     shared.resync(term);
     Ok(())
 }

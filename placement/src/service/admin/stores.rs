@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::texts::{self, drain_waits};
 use super::{Failed, not_committed};
+use crate::chronicle::changes;
 use crate::dispatch::Needed;
 use crate::leader::{Memory, Shared};
 use crate::membership;
@@ -88,7 +89,10 @@ pub async fn set(shared: &Shared, term: Term, request: StoreSetRequest) -> Resul
     }
     let StoreSetRequest { store_id, labels, weight, drain } = request;
     let set = SetStore { store_id, labels, weight, drain, begun };
-    shared.commit_in_turn(turn, term, Op::SetStore(set)).await.map_err(not_committed)?;
+    shared.commit_in_turn(turn, term, Op::SetStore(set.clone())).await.map_err(not_committed)?;
+    // A command may repeat a drain, only to follow it.
+    let drain = drain.filter(|drain| *drain != record.drain.is_some());
+    changes::store_set(&shared.chronicle, term, &record.name, &SetStore { drain, ..set });
     shared.resync(term);
     Ok(())
 }

@@ -34,6 +34,7 @@ kinds! {
     MemberDown = "member_down",
     MemberBehind = "member_behind",
     StoreDown = "store_down",
+    ProxyStopped = "proxy_stopped",
     Crashing = "crashing",
     StoreRemoved = "store_removed",
     StoreName = "store_name",
