@@ -42,7 +42,7 @@ pub fn split_keys(
             let mut cuts: Vec<Bytes> = named.iter().map(|key| key.0.clone()).collect();
             cuts.sort();
             if let Some(pair) = cuts.windows(2).find(|pair| pair[0] == pair[1]) {
-                return Err(BootstrapError::Twice { flag: keys, key: braid_admin::key_text::escape(&pair[0]) });
+                return Err(BootstrapError::Twice { flag: keys, key: braid_command::key_text::escape(&pair[0]) });
             }
             Ok(cuts.iter().map(|key| user_key(key)).collect())
         }

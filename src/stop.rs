@@ -2,7 +2,7 @@
 
 use std::io;
 
-pub use braid_admin::stop::Stop;
+pub use braid_command::stop::Stop;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::info;
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_admin::args::duration::duration;
+use braid_command::duration::duration;
 use braid_proto::typed::{bare, without_gaps};
 use braid_proxy::auth::config::TokenKind;
 use braid_proxy::auth::jwt::{Jwt, TTL};

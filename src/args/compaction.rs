@@ -9,7 +9,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use braid_admin::args::duration::duration;
+use braid_command::duration::duration;
 use braid_placement::AutoCompaction;
 use clap::Args;
 use thiserror::Error;

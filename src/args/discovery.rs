@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use braid_admin::args::{CertificateFlags, SecurityArgs, login};
+use braid_command::client::User;
+use braid_command::security::{CertificateFlags, SecurityArgs};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 
@@ -86,8 +87,9 @@ impl DiscoveryArgs {
         }
     }
 
-    /// Name and password of the user there, if given.
-    pub fn login(&self) -> Option<(&str, &str)> {
-        login(self.discovery_user.as_deref(), self.discovery_password.as_deref())
+    /// The user there, who needs `rights`.
+    pub fn user(&self, rights: &str) -> User {
+        let user = User::new(self.discovery_user.as_deref(), self.discovery_password.as_deref(), rights);
+        User { flag_prefix: "discovery-", ..user }
     }
 }

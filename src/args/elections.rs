@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use braid_admin::args::duration::duration;
+use braid_command::duration::duration;
 use braid_proto::elections::{Elections, HEARTBEAT, TIMEOUT};
 use clap::Args;
 

@@ -9,7 +9,7 @@
 
 use std::fmt;
 
-use braid_admin::args::duration::duration;
+use braid_command::duration::duration;
 use clap::{Arg, ArgMatches, Command};
 use tracing::{info, warn};
 

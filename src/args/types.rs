@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use braid_admin::args::duration::duration;
 pub use braid_admin::args::size::size;
 pub use braid_admin::args::types::{Key, Target, Url, host};
+use braid_command::duration::duration;
 use braid_proto::typed::bare;
 use braid_proxy::config::WATCH_PROGRESS_INTERVAL;
 use clap::ValueEnum;

@@ -1,8 +1,7 @@
 //! Prints the result of a command, for people or for programs.
 
-use std::io::{self, Write as _};
-
 use anyhow::{Context as _, Result};
+pub use braid_command::screen::write;
 use serde::Serialize;
 
 use super::table::is_interpreted;
@@ -34,13 +33,4 @@ pub fn json(answer: &impl Serialize) -> Result<String> {
         }
     }
     Ok(text + "\n")
-}
-
-/// Writes `text` to stdout. Use it for whatever the command was run for: if the disk is full, the command has failed.
-pub fn write(text: &str) -> Result<()> {
-    match io::stdout().write_all(text.as_bytes()) {
-        // The reader (`head`, `grep -q`) has what it needs.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        other => other.context("writing the answer"),
-    }
 }

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
-use clap::{ArgAction, Args, Subcommand};
+use braid_command::client::User;
+use braid_command::security::SecurityArgs;
+use clap::{Args, Subcommand};
 
-pub mod duration;
 pub mod member;
 pub mod recent;
 pub mod recover;
@@ -68,77 +68,14 @@ pub struct WayArgs {
 }
 
 impl WayArgs {
-    /// Name and password of the user, if given.
-    pub fn login(&self) -> Option<(&str, &str)> {
-        login(self.user.as_deref(), self.password.as_deref())
+    /// The user that makes the calls.
+    pub fn user(&self) -> User {
+        User::new(self.user.as_deref(), self.password.as_deref(), "the role braid-admin or root")
     }
 
     /// How long to wait for a response.
     pub fn timeout(&self) -> Duration {
         Duration::from_secs(self.command_timeout)
-    }
-}
-
-/// Name and password of a user. As in etcdctl, the first flag may contain both.
-pub fn login<'a>(user: Option<&'a str>, password: Option<&'a str>) -> Option<(&'a str, &'a str)> {
-    let user = user?;
-    Some(match password {
-        Some(password) => (user, password),
-        None => user.split_once(':').unwrap_or((user, "")),
-    })
-}
-
-/// Names of the certificate flags, for error messages.
-#[derive(Clone, Copy, Debug)]
-pub struct CertificateFlags {
-    /// Authorities.
-    pub cacert: &'static str,
-    /// The client's certificate.
-    pub cert: &'static str,
-    /// Its key.
-    pub key: &'static str,
-}
-
-impl Default for CertificateFlags {
-    fn default() -> Self {
-        Self { cacert: "--cacert", cert: "--cert", key: "--key" }
-    }
-}
-
-/// Certificates, with etcdctl's flags.
-#[derive(Args, Clone, Debug, Default)]
-pub struct SecurityArgs {
-    /// Authorities that sign the endpoints' certificates; the default is the machine's own list
-    #[arg(long, value_name = "FILE", global = true)]
-    pub cacert: Option<PathBuf>,
-
-    /// Certificate to present to endpoints
-    #[arg(long, value_name = "FILE", global = true)]
-    pub cert: Option<PathBuf>,
-
-    /// Key for --cert; goes before the command, because some commands have another --key
-    #[arg(long = "key", value_name = "FILE")]
-    pub cert_key: Option<PathBuf>,
-
-    /// Do not verify the endpoints' certificates; for tests only
-    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
-    pub insecure_skip_tls_verify: bool,
-
-    /// If false, endpoints without http:// or https:// use TLS, as they also do if a certificate is given
-    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
-    pub insecure_transport: bool,
-
-    /// The names of these flags. Some commands have others.
-    #[arg(skip)]
-    pub flags: CertificateFlags,
-}
-
-impl SecurityArgs {
-    /// Whether endpoints without a scheme use TLS.
-    pub fn wants_tls(&self) -> bool {
-        !self.insecure_transport
-            || self.insecure_skip_tls_verify
-            || [&self.cacert, &self.cert, &self.cert_key].into_iter().any(Option::is_some)
     }
 }
 

@@ -10,6 +10,9 @@ pub trait Ask: Clone {
     /// The response.
     type Answer;
 
+    /// Whether it is answered without a leader too.
+    const IS_DIAGNOSIS: bool = false;
+
     /// Makes the call.
     fn send(
         client: &mut AdminClient<Channel>,
@@ -57,6 +60,8 @@ macro_rules! asks {
 /// What differs between calls.
 macro_rules! also {
     (diagnosis $answer:ident) => {
+        const IS_DIAGNOSIS: bool = true;
+
         /// When placement has no leader, any of its members answers, including one that is cut off from a leader that the others have.
         fn is_weak(answer: &$answer) -> bool {
             !answer.members.is_empty() && answer.members.iter().all(|member| !member.leads)

@@ -7,6 +7,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use braid_command::client::Denied;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::MissedTickBehavior;
 
@@ -60,11 +61,15 @@ pub async fn follow<T>(
                 progress.show(Some(share), &said);
                 said
             }
+            Err(error) if error.is::<Denied>() => {
+                progress.clear();
+                return Err(error);
+            }
             Err(error) => {
                 let said = format!("{error:#}");
                 progress.show(None, &said);
                 // If nothing can be dialled, the next query reports why.
-                _ = connection.reopen().await;
+                _ = connection.reopen();
                 said
             }
         };

@@ -1,31 +1,30 @@
 //! `braid admin`: inspects and changes a running cluster.
 //!
-//! 1. `connection` finds an endpoint that answers, using `turns`. `ask` maps each request to its gRPC call.
+//! 1. `connection` calls placement's leader through an endpoint that answers. `ask` maps each request to its gRPC call.
 //! 2. A command sends requests and turns the results into an [`answer`]: a table for people, JSON for programs.
-//! 3. Commands that cannot be undone ask for confirmation ([`confirm`]); long-running ones can be followed (`follow`).
+//! 3. Commands that cannot be undone ask for confirmation (`confirm`); long-running ones can be followed (`follow`).
 //!
 //! Exit codes: 0 if the command did what was asked, 1 if it was refused or a check found a problem, 2 for an invalid command line. Only
 //! `health` has its own.
 //!
-//! The crate also has [`top`], and what other commands share with these two: values of flags, TLS, logins, keys as text.
+//! The crate also has [`top`].
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use braid_command::{confirm, key_text};
 
-use crate::args::{AdminArgs, AdminCommand, WayArgs};
+use crate::args::{AdminArgs, AdminCommand};
 
 pub mod answer;
 pub mod args;
 mod ask;
 mod bundle;
 mod cluster;
-pub mod confirm;
 mod connection;
+mod copies;
 mod follow;
-pub mod key_text;
-pub mod login;
 mod member;
 mod operator;
 mod recent;
@@ -33,25 +32,12 @@ mod recover;
 pub mod redact;
 mod region;
 mod scheduler;
-pub mod security;
 pub mod stderr;
-pub mod stop;
 mod store;
 pub mod table;
 pub mod top;
-mod turns;
 
 use connection::Connection;
-
-/// Connects to the cluster at `way`, as the user that it names.
-async fn connect(way: &WayArgs) -> Result<Connection> {
-    let (urls, dial) = security::Dial::of(&way.endpoints, &way.security)?;
-    let mut connection = Connection::open(&urls, dial, way.timeout())?;
-    if let Some((user, password)) = way.login() {
-        connection.log_in(user, password).await?;
-    }
-    Ok(connection)
-}
 
 /// Runs one command. `version` is that of the program. `export` carries out `recover --export`, which needs the store's engine.
 pub async fn run(args: AdminArgs, version: &'static str, export: fn(&Path) -> Result<()>) -> Result<ExitCode> {
@@ -63,7 +49,7 @@ pub async fn run(args: AdminArgs, version: &'static str, export: fn(&Path) -> Re
     if let AdminCommand::Bundle(bundle) = &args.command {
         return bundle::run(&args.way, args.output, bundle, version).await.map(|()| ExitCode::SUCCESS);
     }
-    let (connection, output) = (connect(&args.way).await, args.output);
+    let (connection, output) = (Connection::open(&args.way), args.output);
     if matches!(args.command, AdminCommand::Health) {
         return Ok(cluster::health::run(connection, output).await);
     }

@@ -6,8 +6,9 @@ use braid_proto::pb::region_plan_request::Plan;
 use braid_proto::pb::{AddPeer, MergeInto, MovePeer, RegionListRequest, RemovePeer};
 
 use super::answer::print;
-use super::confirm::{confirm, copies};
+use super::confirm::confirm;
 use super::connection::Connection;
+use super::copies;
 use super::store;
 use super::store::list::StoreList;
 use crate::args::region::{ListArgs, ListFlags, RegionCommand};

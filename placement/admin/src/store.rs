@@ -7,8 +7,9 @@ use braid_proto::id::StoreId;
 use braid_proto::pb::{RegionListRequest, StoreRemoveRequest, StoreSetRequest};
 
 use super::answer::print;
-use super::confirm::{confirm, copies};
+use super::confirm::confirm;
 use super::connection::Connection;
+use super::copies;
 use super::table::span;
 use crate::args::store::{LabelChange, StoreCommand};
 use crate::args::types::Output;

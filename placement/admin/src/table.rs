@@ -3,15 +3,14 @@
 //! On a terminal, tables are fitted to its width (`fit`). Otherwise each row is one line, for tools such as `grep`, and a very long cell
 //! shifts only the rest of its own row.
 
+use std::os::fd::AsFd;
 use std::{fmt, io};
 
 mod fit;
 mod plain;
-mod screen;
 
-pub use fit::wrap;
+pub use braid_command::screen::{size_of, wrap};
 pub use plain::{is_interpreted, plain};
-pub use screen::{columns, size_of};
 
 use fit::{Column, GAP, fit};
 
@@ -86,6 +85,11 @@ impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.shown(columns(io::stdout()).unwrap_or(UNLIMITED)))
     }
+}
+
+/// The width for lines on `output`, if there is one. Tests must not depend on the terminal that they run in.
+pub fn columns(output: impl io::IsTerminal + AsFd) -> Option<usize> {
+    braid_command::screen::columns(output).filter(|_| !cfg!(test))
 }
 
 /// One row. Text that is wider than its column continues on the next line, if `room` is limited.

@@ -16,12 +16,12 @@ use std::time::Instant;
 
 use anyhow::Result;
 
+use crate::answer;
 use crate::args::top::TopArgs;
 use crate::cluster::health::UNKNOWN;
 use crate::connection::Connection;
 use crate::stderr::{say, with_causes};
 use crate::table::columns;
-use crate::{answer, connect};
 use feed::{Query, QueryResult, figures, health};
 use known::LastState;
 
@@ -41,7 +41,7 @@ const REGIONS_ONCE: u32 = 20;
 /// Shows both screens, until the user quits or only once.
 pub async fn run(args: TopArgs) -> Result<ExitCode> {
     let begun = async {
-        let mut connection = connect(&args.way).await?;
+        let mut connection = Connection::open(&args.way)?;
         match health(&mut connection).await {
             QueryResult::Unanswered(why) => anyhow::bail!(why),
             seen => Ok((connection, seen)),

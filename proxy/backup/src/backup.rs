@@ -11,7 +11,7 @@
 use std::io::{self, Write as _};
 
 use anyhow::Result;
-use braid_admin::answer;
+use braid_command::screen;
 use braid_world::world;
 use rustix::fs::Mode;
 
@@ -29,7 +29,6 @@ mod https;
 mod list;
 pub mod moment;
 mod others;
-mod pace;
 pub mod place;
 mod planted;
 mod prune;
@@ -77,7 +76,7 @@ pub fn say(line: impl std::fmt::Display) {
 
 /// Prints a line of what the command was run for. If the disk is full, the command has failed.
 pub fn print(line: impl std::fmt::Display) -> Result<()> {
-    answer::write(&format!("{line}\n"))
+    screen::write(&format!("{line}\n"))
 }
 
 /// Seconds since 1970, rounded up, so that everything observed so far happened no later than this.

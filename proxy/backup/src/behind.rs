@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_admin::args::types::Url;
-use braid_admin::stop::Stop;
 use braid_archive::name::shown;
+use braid_command::stop::Stop;
+use braid_proto::url::Url;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 

@@ -4,19 +4,20 @@ use std::io;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use braid_admin::args::types::Url;
-use braid_admin::stop::Stop;
+use braid_command::stop::Stop;
+use braid_proto::url::Url;
 
 pub mod args;
 mod backup;
 mod behind;
+mod calls;
+#[cfg(test)]
+mod local;
 mod migrate;
-mod reach;
 mod restore;
 
 pub use backup::run as run_backup;
 pub use migrate::run as run_migrate;
-pub use reach::{reason, ways};
 pub use restore::run as run_restore;
 
 /// What the commands need from the program that runs them.

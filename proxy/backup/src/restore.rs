@@ -8,13 +8,12 @@
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use braid_admin::args::types::Url;
-use braid_admin::security::Dial;
+use braid_command::security::Dial;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{RestoreEnd, RestorePart};
+use braid_proto::url::Url;
 use braid_proxy::backup::saved::{Summary, Unusable};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
@@ -24,7 +23,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::Program;
-use crate::args::backup::ReachArgs;
+use crate::args::backup::{CONNECT_TIMEOUT, ReachArgs};
 use crate::args::restore::RestoreArgs;
 
 mod branch;
@@ -39,8 +38,6 @@ use source::Source;
 
 /// Parts that are read ahead of sending.
 const PARTS_READY: usize = 4;
-/// Time limit for connecting to an endpoint.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The progress bar.
 const SENT: &str = "{bar:40} {pos} of {len} changes, {eta} left";

@@ -111,7 +111,7 @@ fn the_guide_to_discovery() {
     let discovery = started(line, &variables).member.discovery;
     assert_eq!(discovery.discovery_token.as_deref(), Some("3e86b59982e49066c5d813af1c2e2579cbf573de"));
     assert_eq!(discovery.discovery_endpoints.len(), 2);
-    assert_eq!(discovery.login(), Some(("root", "secret")));
+    assert_eq!(discovery.user("").login, Some(("root".to_owned(), "secret".to_owned())));
     assert!(discovery.security().wants_tls(), "it has an authority");
     let plain = started("etcd --discovery-srv example.com --discovery-srv-name blue", &[]).member.discovery;
     assert_eq!(

@@ -1,12 +1,12 @@
 //! The commands of `braid admin` about the last hour.
 
+use braid_command::duration::duration;
 use braid_proto::pb::Period;
 use clap::{Args, Subcommand};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::store::WhichStore;
-use crate::args::duration::duration;
 
 /// The most slow requests or events in one answer.
 pub const LIMIT_MAX: u32 = 1_000;

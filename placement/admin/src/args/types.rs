@@ -2,32 +2,10 @@
 
 use std::str::FromStr;
 
-use braid_proto::typed::bare;
+use braid_command::duration::duration;
+pub use braid_command::key_text::Key;
 pub use braid_proto::url::{Target, Url, host};
-use bytes::Bytes;
 use clap::ValueEnum;
-
-use super::duration::duration;
-use crate::key_text::{self, KeyTextError};
-
-/// An etcd key as text, `\xNN` for bytes that cannot be typed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Key(pub Bytes);
-
-impl Key {
-    /// Parses one key of a list. To keep spaces and quotes at its ends, write them as `\xNN`.
-    pub fn entry(text: &str) -> Result<Self, KeyTextError> {
-        bare(text).parse()
-    }
-}
-
-impl FromStr for Key {
-    type Err = KeyTextError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        key_text::parse(text).map(Self)
-    }
-}
 
 /// An id as braid prints it (`r7`, `s3`) or as a bare number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

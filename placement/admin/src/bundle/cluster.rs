@@ -19,7 +19,7 @@ use crate::member::MemberList;
 use crate::recent::{calls::Calls, events::EventList, load::Load, slow::SlowList, vitals::VitalsList};
 use crate::region::view::RegionView;
 use crate::store::{self, list::StoreList};
-use crate::{connect, operator, scheduler};
+use crate::{operator, scheduler};
 
 /// Regions in one answer, and in one file.
 const PAGE_REGIONS: u32 = 2_000;
@@ -62,11 +62,11 @@ fn has_leader(health: &HealthResponse) -> bool {
 }
 
 async fn ask_health(way: &WayArgs) -> Result<HealthResponse> {
-    connect(way).await?.ask(HealthRequest {}).await
+    Connection::open(way)?.ask(HealthRequest {}).await
 }
 
 async fn reach_leader(way: &WayArgs) -> Result<(Connection, StoreList)> {
-    let mut connection = connect(way).await?;
+    let mut connection = Connection::open(way)?;
     let stores = store::list::run(&mut connection).await?;
     Ok((connection, stores))
 }

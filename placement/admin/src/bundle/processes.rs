@@ -10,6 +10,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use braid_command::client::reason;
+use braid_command::security::Dial;
 use braid_proto::error;
 use braid_proto::pb::bundle_client::BundleClient;
 use braid_proto::pb::{DescribeRequest, DescribeResponse, HealthResponse, KnownProcess};
@@ -23,8 +25,7 @@ use super::Bundle;
 use crate::answer::json;
 use crate::args::WayArgs;
 use crate::args::types::Url;
-use crate::connection::{channel, is_denied, root};
-use crate::security::Dial;
+use crate::connection::CONNECT_TIMEOUT;
 
 /// How many processes are asked at a time. If 1,000 are silent, that takes 32 timeouts.
 const AT_ONCE: usize = 32;
@@ -159,13 +160,13 @@ impl Caller {
     /// Reads the certificates of `way`.
     pub fn new(way: &WayArgs) -> Result<Self> {
         let (urls, dial) = Dial::of(&way.endpoints, &way.security)?;
-        let (user, password) = way.login().unwrap_or_default();
-        let signed = DescribeRequest { user: user.to_owned(), password: password.to_owned(), ..Default::default() };
+        let (user, password) = way.user().login.unwrap_or_default();
+        let signed = DescribeRequest { user, password, ..Default::default() };
         Ok(Self { urls, dial, timeout: way.timeout(), signed })
     }
 
     fn channel(&self, url: &Url) -> Result<Channel> {
-        channel(url, &self.dial, self.timeout)
+        self.dial.channel(url, |endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT.min(self.timeout)))
     }
 
     /// Where to send which request for a process that `endpoint` knows.
@@ -194,15 +195,16 @@ impl Caller {
             Ok(Err(status)) => status,
             Err(_) => Status::deadline_exceeded(""),
         };
+        let is_denied = status.code() == Code::PermissionDenied || status.message() == error::USER_EMPTY.message;
         Err(match status.code() {
-            _ if is_denied(&status) && is_password_withheld => {
+            _ if is_denied && is_password_withheld => {
                 anyhow!("it requires the password, which is sent only to --endpoints; add it there")
             }
-            _ if is_denied(&status) => anyhow!("a bundle requires the role root; give --user and --password"),
+            _ if is_denied => anyhow!("a bundle requires the role root; give --user and --password"),
             _ if status.message() == error::AUTH_FAILED.message => anyhow!("--user: wrong name or password"),
             Code::Unimplemented => anyhow!("it is not braid 0.2.0 or later"),
             Code::DeadlineExceeded | Code::Cancelled => anyhow!("no answer within {} s", self.timeout.as_secs()),
-            _ => anyhow!(root(&status).unwrap_or_else(|| status.message().trim_start_matches("braid: ").to_owned())),
+            _ => anyhow!("{}", reason(&status).trim_start_matches("braid: ")),
         })
     }
 }

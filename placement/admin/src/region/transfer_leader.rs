@@ -43,13 +43,12 @@ mod tests {
     use crate::args::region::SplitArgs;
     use crate::args::types::{Key, Url};
     use crate::region::split;
-    use crate::security::Dial;
 
     #[tokio::test]
     async fn changes_that_placement_waits_for_are_not_given_up_before() {
         let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let urls = [Url::of_address(hangs.local_addr().unwrap().to_string())];
-        let connection = || Connection::open(&urls, Dial::plain(), Duration::from_millis(300)).unwrap();
+        let connection = || Connection::to(&urls, Duration::from_millis(300));
         let args = SplitArgs { at: vec![Key("k".into())], key: Vec::new(), keys_from: None, region: None, by: None };
         let (mut one, mut other) = (connection().answered(), connection().answered());
         let first = async {

@@ -6,7 +6,7 @@ use braid_proto::key::{TAG_LEASE, TAG_USER};
 use braid_proto::pb::{Region, RegionState};
 use serde::Serialize;
 
-use crate::key_text::{escape, hex};
+use crate::key_text::escape;
 use crate::operator::view::OperatorView;
 use crate::table::{Table, size};
 
@@ -64,6 +64,7 @@ struct Bound {
 
 impl Bound {
     fn new(internal: &[u8], unbounded: &str) -> Self {
+        let hex = |bytes: &[u8]| format!("{:x}", bytes::Bytes::copy_from_slice(bytes));
         let (key, shown) = match internal {
             [] => (None, unbounded.to_owned()),
             [TAG_USER, key @ ..] => (Some(escape(key)), format!("\"{}\"", escape(key))),

@@ -15,8 +15,9 @@ use super::shown;
 use crate::answer::Answer;
 use crate::args::Yes;
 use crate::args::scheduler::SettingChange;
-use crate::confirm::{confirm, confirm_or_warn, copies};
+use crate::confirm::{confirm, confirm_or_warn};
 use crate::connection::Connection;
+use crate::copies;
 use crate::store;
 use crate::table::{Table, count};
 

@@ -51,30 +51,6 @@ fn widest(columns: &[Column], room: usize) -> usize {
     usize::MAX
 }
 
-/// Wraps `text` into lines of at most `width` characters, at spaces, or inside words that are longer than a line.
-pub fn wrap(text: &str, width: usize) -> Vec<String> {
-    let (mut lines, mut line, mut used) = (Vec::new(), String::new(), 0);
-    for (at, word) in text.split(' ').enumerate() {
-        if at > 0 && used + 1 + word.chars().count() > width {
-            lines.push(std::mem::take(&mut line));
-            used = 0;
-        } else if at > 0 {
-            line.push(' ');
-            used += 1;
-        }
-        for letter in word.chars() {
-            if used == width {
-                lines.push(std::mem::take(&mut line));
-                used = 0;
-            }
-            line.push(letter);
-            used += 1;
-        }
-    }
-    lines.push(line);
-    lines
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -101,14 +77,5 @@ mod tests {
         assert_eq!(widths(&["A", "B", "C"], &[5, 200, 300], 49), [(0, 5), (1, 20), (2, 20)]);
         assert_eq!(widths(&["A", "B", "C"], &[5, 18, 300], 49), [(0, 5), (1, 18), (2, 22)]);
         assert_eq!(widths(&["A", "B"], &[50, 50], 4), [(0, 6), (1, 6)], "nobody reads letters below each other");
-    }
-
-    #[test]
-    fn texts_are_broken_at_spaces_if_they_can() {
-        assert_eq!(wrap("s3 is down, start it", 11), ["s3 is down,", "start it"]);
-        assert_eq!(wrap("/registry/pods/a is held", 9), ["/registry", "/pods/a", "is held"]);
-        assert_eq!(wrap("key /registry/pods", 9), ["key", "/registry", "/pods"]);
-        assert_eq!(wrap("", 9), [""]);
-        assert_eq!(wrap("grün und weiß", 8), ["grün und", "weiß"], "characters count, not bytes");
     }
 }

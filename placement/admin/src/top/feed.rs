@@ -82,7 +82,7 @@ pub async fn run(
     loop {
         let mut seen = health(&mut connection).await;
         if matches!(seen, QueryResult::Unanswered(_)) {
-            seen = match connection.reopen().await {
+            seen = match connection.reopen() {
                 Ok(()) => health(&mut connection).await,
                 Err(error) => QueryResult::Unanswered(format!("{error:#}")),
             };

@@ -2,11 +2,20 @@
 
 use std::time::Duration;
 
-use braid_admin::args::SecurityArgs;
-use braid_admin::args::duration::duration;
-use braid_admin::args::types::{Target, Url};
+use braid_command::client::{Client, User};
+use braid_command::duration::duration;
+use braid_command::security::SecurityArgs;
 use braid_proto::byte_size;
+use braid_proto::url::{Target, Url};
 use clap::{Args, Subcommand, ValueEnum};
+
+/// Time limit for connecting to an endpoint.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a silent connection is probed, and how long to wait for the response.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// Receive windows of HTTP/2. With the default of 64 KiB, each page would take dozens of round trips.
+const STREAM_WINDOW: u32 = 4 << 20;
+const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// `braid backup`.
 #[derive(Args, Clone, Debug)]
@@ -38,6 +47,18 @@ pub struct ReachArgs {
     /// The user's password; in BRAID_PASSWORD it does not show up in the process list
     #[arg(long, value_name = "PASSWORD", global = true, hide_env_values = true)]
     pub password: Option<String>,
+}
+
+impl ReachArgs {
+    /// A client for long-running work. Dials nothing yet.
+    pub(crate) fn client(&self) -> anyhow::Result<Client> {
+        let user = User::new(self.user.as_deref(), self.password.as_deref(), "the role root");
+        Client::open(&self.endpoints, &self.security, user, |endpoint| {
+            let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).keep_alive_while_idle(true);
+            let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+            endpoint.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW)
+        })
+    }
 }
 
 /// The commands of `braid backup`. DEST is a folder, or `s3://bucket/prefix`.

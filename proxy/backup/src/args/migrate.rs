@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use braid_admin::args::types::{Target, Url};
-use braid_admin::args::{CertificateFlags, SecurityArgs};
+use braid_command::security::{CertificateFlags, SecurityArgs};
+use braid_proto::url::{Target, Url};
 use clap::{Args, Subcommand};
 
 use super::backup::{ReachArgs, time};

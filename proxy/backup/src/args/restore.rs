@@ -1,7 +1,8 @@
 //! The flags of `braid restore`.
 
-use braid_admin::args::types::{Key, Url};
+use braid_command::key_text::Key;
 use braid_proto::key::prefix_end;
+use braid_proto::url::Url;
 use bytes::Bytes;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, ArgGroup, Args};

@@ -18,6 +18,7 @@ use braid_archive::block::{Seal, Writer, end_of};
 use braid_archive::manifest::{Manifest, Part};
 use braid_archive::name::Name;
 use braid_archive::timeline::Timeline;
+use braid_command::client::Session;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
@@ -34,7 +35,7 @@ use tonic::{Status, Streaming};
 use super::full::{self, Work};
 use super::history::{History, OtherCluster, cluster_at};
 use super::others::{self, Reading};
-use crate::reach::{Door, cancelled};
+use crate::calls::cancelled;
 
 /// Prefix of the names of files with changes.
 const CHANGES: &str = "changes";
@@ -224,7 +225,7 @@ impl Changes {
     }
 
     /// Returns how far the watch is. The inner error is the disk's.
-    async fn listen(&mut self, work: &Work, door: &Door, then: Instant) -> Result<io::Result<WatchOutcome>, Status> {
+    async fn listen(&mut self, work: &Work, door: &Session, then: Instant) -> Result<io::Result<WatchOutcome>, Status> {
         let mut watch = match self.watch.take() {
             Some(watch) => watch,
             None => {
@@ -276,7 +277,7 @@ impl Changes {
         }
     }
 
-    async fn begin(&self, door: &Door) -> Result<Watch, Status> {
+    async fn begin(&self, door: &Session) -> Result<Watch, Status> {
         let (ask, asked) = mpsc::channel(2);
         // Some changes of the last revision may be missing. And a watch that started at the next one would stay silent until then.
         let start_revision = self.written.0;

@@ -15,8 +15,10 @@ use anyhow::{Result, bail, ensure};
 use braid_archive::chain::Chain;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::{Name, shown};
+use braid_command::client::Client;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_world::pace::Pace;
 use bytes::Bytes;
 
 use super::alive::is_written;
@@ -24,12 +26,10 @@ use super::changes::{self, Gap, Since};
 use super::full::{self, Work};
 use super::history::History;
 use super::others::Stored;
-use super::pace::Pace;
 use super::place::{Files, Place};
 use super::planted::sabotage;
 use super::{report, say, size, whole};
 use crate::args::backup::ReachArgs;
-use crate::reach::Reach;
 
 /// Runs the command.
 pub async fn run(
@@ -40,7 +40,7 @@ pub async fn run(
     next_within: Option<Duration>,
     rate: Option<u64>,
 ) -> Result<()> {
-    let (reach, name) = (Arc::new(Reach::open(reach)?), report::created(dest));
+    let (reach, name) = (Arc::new(reach.client()?), report::created(dest));
     // First of all, so that the cluster also misses backups that fail from the start.
     if let Some(next) = next_within
         && let Err(error) = report::announce(&reach, &name, next).await
@@ -65,8 +65,8 @@ pub async fn run(
 }
 
 /// Prepares what commands that read a cluster need.
-pub fn begin(reach: Arc<Reach>, dest: &str, rate: Option<u64>) -> Result<Arc<Work>> {
-    Ok(Arc::new(Work { reach, place: Place::open(dest, true)?, pace: Pace::new(rate) }))
+pub fn begin(reach: Arc<Client>, dest: &str, rate: Option<u64>) -> Result<Arc<Work>> {
+    Ok(Arc::new(Work { reach, place: Place::open(dest, true)?, pace: Pace::new(rate.unwrap_or(0)) }))
 }
 
 /// The result.
@@ -192,7 +192,7 @@ async fn must_have_reached(work: &Work, last: Name) -> Result<()> {
 
 /// Whether the cluster has any key. Its revision does not tell, because it skips some when placement's leader changes. Deleted keys do not
 /// count.
-async fn has_keys(reach: &Reach) -> Result<bool> {
+async fn has_keys(reach: &Client) -> Result<bool> {
     let all = Bytes::from_static(&[0]);
     let all = RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
     let counted = reach.ask(async |door| {

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use braid_admin::args::types::Url;
-use braid_admin::stop::Stop;
 use braid_archive::chain::Chain;
 use braid_archive::manifest::Manifest;
 use braid_archive::name::Name;
 use braid_archive::timeline;
+use braid_command::stop::Stop;
+use braid_proto::url::Url;
 use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -34,7 +34,6 @@ use super::{report, say};
 use crate::Program;
 use crate::args::backup::ReachArgs;
 use crate::behind::Behind;
-use crate::reach::Reach;
 
 /// A backup that is larger than this does not grow any further, because all of it is written again each time.
 const FILE_BYTES: u64 = 8 << 20;
@@ -76,7 +75,7 @@ pub async fn run(
     let stop = program.stop_on_signals().context("cannot watch for signals")?;
     let behind = Behind::begin();
     behind.show(program, "backup", pages, ProgressBar::new_spinner(), &stop).await?;
-    let reach = Arc::new(Reach::open(reach)?);
+    let reach = Arc::new(reach.client()?);
     // First of all, so that the cluster also misses a backup that fails from the start.
     tell(report::announce(&reach, dest, Duration::ZERO)).await;
     let work = create::begin(reach, dest, rate)?;

@@ -15,15 +15,16 @@ use std::io::{self, BufWriter};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use braid_admin::key_text::{hex, unhex};
 use braid_archive::block::{Seal, Writer};
-use braid_archive::manifest::{Manifest, Moment, Part};
+use braid_archive::manifest::{Manifest, Moment, Part, hex, unhex};
 use braid_archive::name::Name;
+use braid_command::client::Client;
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{KeyVersion, ReadVersionsRequest, RestoredChange};
 use braid_proxy::backup::spool::{Spool, Spooled};
 use braid_store_core::hash::EMPTY_HASH;
+use braid_world::pace::Pace;
 use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
@@ -36,9 +37,8 @@ use tonic::Status;
 use super::alive::Sign;
 use super::history::{History, OtherCluster, must_be};
 use super::others::{self, Reading};
-use super::pace::Pace;
 use super::place::{Files, Place};
-use crate::reach::Reach;
+use crate::calls;
 
 /// Parts that are read in parallel. Each uses 32 MiB of memory for sorting.
 const AT_ONCE: usize = 4;
@@ -79,7 +79,7 @@ struct FinishedPart {
 
 /// What every part needs.
 pub struct Work {
-    pub reach: Arc<Reach>,
+    pub reach: Arc<Client>,
     pub place: Place,
     pub pace: Pace,
 }
@@ -318,8 +318,9 @@ async fn end(
 }
 
 /// The cluster's hash of its keys at `revision`; `None` if that has been compacted in the meantime.
-pub async fn hash(reach: &Reach, revision: i64) -> Result<Option<u32>> {
-    let hash = reach.hash(revision).await.context("the cluster cannot hash its keys; use --no-hash to skip this")?;
+pub async fn hash(reach: &Client, revision: i64) -> Result<Option<u32>> {
+    let hash =
+        calls::hash(reach, revision).await.context("the cluster cannot hash its keys; use --no-hash to skip this")?;
     // Version 0.2.0 verifies a backup without keys against 0.
     Ok(hash.map(|hash| if hash == EMPTY_HASH { 0 } else { hash }))
 }

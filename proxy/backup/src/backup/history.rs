@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use braid_command::client::{Client, Session};
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{KeepHistoryRequest, KeepHistoryResponse};
 use thiserror::Error;
 use tokio::task::JoinHandle;
 use tonic::{Status, Streaming};
-
-use crate::reach::{Door, Reach};
 
 /// Pause before asking another endpoint. Stores keep the history for a minute after the last request.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -37,7 +36,7 @@ pub struct OtherCluster {
 
 impl History {
     /// Keeps the history from `revision` on; 0 means from the newest revision on.
-    pub async fn keep(reach: &Arc<Reach>, revision: i64) -> Result<Self> {
+    pub async fn keep(reach: &Arc<Client>, revision: i64) -> Result<Self> {
         let (said, answers) = reach.ask(async |door| ask(&door, revision).await).await?;
         let asking = tokio::spawn(go_on(Arc::clone(reach), answers, said.revision));
         Ok(Self { said, asking })
@@ -56,13 +55,13 @@ impl Drop for History {
 }
 
 /// The id of the cluster that answers at `door`.
-pub async fn cluster_at(door: &Door) -> Result<u64, Status> {
+pub async fn cluster_at(door: &Session) -> Result<u64, Status> {
     Ok(ask(door, 0).await?.0.cluster_id)
 }
 
 /// Fails if another cluster than `cluster` answers at `door` by now. Requests are repeated for so long that a lost cluster can be replaced
 /// in the meantime, and nothing of the new one belongs into the backup. Returns the newest revision.
-pub async fn must_be(cluster: u64, door: &Door) -> Result<i64, Status> {
+pub async fn must_be(cluster: u64, door: &Session) -> Result<i64, Status> {
     let (said, _) = ask(door, 0).await?;
     match said.cluster_id {
         same if same == cluster => Ok(said.newest),
@@ -71,13 +70,13 @@ pub async fn must_be(cluster: u64, door: &Door) -> Result<i64, Status> {
 }
 
 /// The revision at which the cluster at `door` is compacted; 0 if it never was.
-pub async fn compacted_at(door: &Door) -> Result<i64, Status> {
+pub async fn compacted_at(door: &Session) -> Result<i64, Status> {
     Ok(ask(door, 0).await?.0.compacted)
 }
 
 type Answers = Streaming<KeepHistoryResponse>;
 
-async fn ask(door: &Door, revision: i64) -> Result<(KeepHistoryResponse, Answers), Status> {
+async fn ask(door: &Session, revision: i64) -> Result<(KeepHistoryResponse, Answers), Status> {
     let mut client = ArchivalClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
     let mut answers = client.keep_history(door.request(KeepHistoryRequest { revision })).await?.into_inner();
     let said = answers.message().await?.ok_or_else(|| Status::unavailable("no answer"))?;
@@ -85,12 +84,12 @@ async fn ask(door: &Door, revision: i64) -> Result<(KeepHistoryResponse, Answers
 }
 
 /// Whenever the call ends, because its endpoint has gone, starts it again at another one.
-async fn go_on(reach: Arc<Reach>, mut answers: Answers, revision: i64) {
+async fn go_on(reach: Arc<Client>, mut answers: Answers, revision: i64) {
     loop {
         while let Ok(Some(_)) = answers.message().await {}
         answers = loop {
             reach.pass_over();
-            if let Ok((_, door)) = reach.door().await
+            if let Ok(door) = reach.session().await
                 && let Ok((_, answers)) = ask(&door, revision).await
             {
                 break answers;

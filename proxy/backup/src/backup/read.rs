@@ -4,9 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
 use anyhow::{Context as _, Result, bail};
-use braid_admin::key_text::unhex;
 use braid_archive::chain::Chain;
-use braid_archive::manifest::{Manifest, Part};
+use braid_archive::manifest::{Manifest, Part, unhex};
 use braid_archive::merge::Merge;
 use braid_archive::name::{Name, shown};
 use braid_proto::pb::RestoredChange;

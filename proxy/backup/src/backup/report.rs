@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use braid_command::client::Client;
 use braid_proto::backups;
 use braid_proto::pb::archival_client::ArchivalClient;
 use braid_proto::pb::{FollowedRequest, FollowingBackup};
@@ -12,7 +13,6 @@ use tonic::Status;
 
 use super::{now, say};
 use crate::args::backup::ReachArgs;
-use crate::reach::Reach;
 
 /// Time limit for the response of one endpoint.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,12 +29,12 @@ fn bare(place: &str) -> &str {
 }
 
 /// Reports that a backup is about to be made, which should be complete within `next`; 0: it follows the cluster.
-pub async fn announce(reach: &Reach, place: &str, next: Duration) -> Result<()> {
+pub async fn announce(reach: &Client, place: &str, next: Duration) -> Result<()> {
     tell(reach, || backups::announced(bare(place), next)).await
 }
 
 /// Reports that the backup has everything up to `time`, in seconds since 1970. The next report is due after `next`, if that is not 0.
-pub async fn is_at(reach: &Reach, place: &str, time: i64, next: Duration) -> Result<()> {
+pub async fn is_at(reach: &Client, place: &str, time: i64, next: Duration) -> Result<()> {
     let next_ms = next.as_millis() as u64;
     tell(reach, || {
         let behind_ms = (now() - time).max(0).unsigned_abs() * 1_000;
@@ -44,13 +44,13 @@ pub async fn is_at(reach: &Reach, place: &str, time: i64, next: Duration) -> Res
 }
 
 /// Reports that the backup ends on purpose.
-pub async fn end(reach: &Reach, place: &str) -> Result<()> {
+pub async fn end(reach: &Client, place: &str) -> Result<()> {
     tell(reach, || FollowingBackup { place: bare(place).to_owned(), ended: true, ..FollowingBackup::default() }).await
 }
 
 /// Runs `braid backup forget`.
 pub async fn forget(reach: &ReachArgs, dest: &str) -> Result<()> {
-    let reach = Reach::open(reach)?;
+    let reach = reach.client()?;
     for place in [dest.to_owned(), created(dest)] {
         end(&reach, &place).await?;
     }
@@ -59,7 +59,7 @@ pub async fn forget(reach: &ReachArgs, dest: &str) -> Result<()> {
 }
 
 /// Asks one endpoint after another until one of them has taken the report, which is made anew for each.
-async fn tell(reach: &Reach, report: impl Fn() -> FollowingBackup) -> Result<()> {
+async fn tell(reach: &Client, report: impl Fn() -> FollowingBackup) -> Result<()> {
     let told = reach.ask(async |door| {
         let request = door.request(FollowedRequest { backup: Some(report()) });
         let told = timeout(RESPONSE_TIMEOUT, ArchivalClient::new(door.channel.clone()).followed(request)).await;

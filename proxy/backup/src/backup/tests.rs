@@ -10,12 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use braid_admin::args::SecurityArgs;
-use braid_admin::stop::Stop;
 use braid_archive::chain::Chain;
 use braid_archive::name::Name;
+use braid_command::client::Client;
+use braid_command::security::SecurityArgs;
+use braid_command::stop::Stop;
 use braid_judges::seeds;
 use braid_proto::backups::announced;
+use braid_world::pace::Pace;
 use braid_world::world::{self, Simulated};
 use futures::future::try_join_all;
 use object_store::memory::InMemory;
@@ -24,13 +26,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::create::{self, CreateOutcome};
 use super::full::Work;
-use super::pace::Pace;
 use super::place::{Place, State};
 use super::read::{Past, Target};
 use super::{follow, prune, report, verify, whole};
 use crate::args::backup::{Level, ReachArgs};
 use crate::behind::Behind;
-use crate::reach::Reach;
 
 mod cluster;
 mod dice;
@@ -172,7 +172,7 @@ impl World {
     }
 
     fn work(&self, place: Place) -> Arc<Work> {
-        Arc::new(Work { reach: Arc::new(Reach::through(self.cluster.dial())), place, pace: Pace::new(None) })
+        Arc::new(Work { reach: Arc::new(Client::through(self.cluster.dial())), place, pace: Pace::new(0) })
     }
 
     async fn create(&self, place: Place, full: bool) -> Result<()> {
@@ -352,8 +352,8 @@ const BYTES: usize = 1_000;
 
 /// Follows a cluster with `steps`, until everything is backed up.
 async fn follow_changes(cluster: &Cluster, dice: &SharedDice, steps: &Steps) -> Result<()> {
-    let (reach, place) = (Arc::new(Reach::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
-    let work = Arc::new(Work { reach, place, pace: Pace::new(None) });
+    let (reach, place) = (Arc::new(Client::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
+    let work = Arc::new(Work { reach, place, pace: Pace::new(0) });
     let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
     let living = async {
         for _ in 0..CHANGES {
@@ -561,7 +561,7 @@ async fn a_run_that_fails_from_the_start_is_announced_to_any_server_that_is_up()
     create::run(&reach, &dest, false, false, Some(within), None).await.expect_err("nothing can be written there");
     assert_eq!(cluster.reports(), [announced(&report::created(&dest), within)]);
 
-    let reach = Reach::open(&reach).expect("endpoints");
+    let reach = reach.client().expect("endpoints");
     report::is_at(&reach, "a/", super::now(), within).await.expect("one server is up");
     let last = cluster.reports().pop().expect("a report");
     assert_eq!(last.place, "a", "the folder is the same without the slash");

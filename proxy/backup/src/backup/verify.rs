@@ -7,10 +7,9 @@
 use std::ops::ControlFlow;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_admin::key_text::unhex;
 use braid_archive::chain::Chain;
 use braid_archive::hash::Keys;
-use braid_archive::manifest::Manifest;
+use braid_archive::manifest::{Manifest, unhex};
 use braid_archive::merge::Merge;
 use braid_archive::name::Name;
 use braid_store_core::hash::{RangeHash, never_zero};

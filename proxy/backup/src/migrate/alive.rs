@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use braid_command::client::{Client, Session};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -26,7 +27,6 @@ use tonic::{Response, Status};
 
 use super::sides::{OLD, Sides};
 use super::{fence, leases};
-use crate::reach::{Door, Reach};
 
 #[cfg(test)]
 mod tests;
@@ -44,7 +44,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Renews all leases once. If one has expired, another member is made the leader first.
-pub async fn renew_all(old: &Reach) -> Result<()> {
+pub async fn renew_all(old: &Client) -> Result<()> {
     let ids = leases::ids(old).await.context(OLD)?;
     let mut renewed = renew(old, &ids).await.context(OLD)?;
     if renewed.is_none() && has_another_lead(old).await? {
@@ -55,7 +55,7 @@ pub async fn renew_all(old: &Reach) -> Result<()> {
 
 /// Removes the fence of the old side. If it is up, all leases are renewed first, because etcd can end those that have run out as soon as it
 /// accepts writes.
-pub async fn lower_fence(old: &Reach, id: u64) -> Result<()> {
+pub async fn lower_fence(old: &Client, id: u64) -> Result<()> {
     if fence::is_up(old, id).await.context(OLD)? {
         renew_all(old).await?;
     }
@@ -91,7 +91,7 @@ fn must_be_alive(renewed: Option<Duration>) -> Result<Duration> {
 }
 
 /// Renews leases. Returns the shortest TTL, or `None` if a lease has expired.
-pub async fn renew(reach: &Reach, ids: &BTreeSet<i64>) -> Result<Option<Duration>> {
+pub async fn renew(reach: &Client, ids: &BTreeSet<i64>) -> Result<Option<Duration>> {
     let ids: Vec<i64> = ids.iter().copied().collect();
     let parts = ids.chunks(ids.len().div_ceil(AT_ONCE).max(1)).map(|part| renew_part(reach, part));
     let renewed: Option<Vec<Duration>> = try_join_all(parts).await?.into_iter().collect();
@@ -99,7 +99,7 @@ pub async fn renew(reach: &Reach, ids: &BTreeSet<i64>) -> Result<Option<Duration
 }
 
 /// Renews leases in one call.
-async fn renew_part(reach: &Reach, ids: &[i64]) -> Result<Option<Duration>> {
+async fn renew_part(reach: &Client, ids: &[i64]) -> Result<Option<Duration>> {
     let renewed = reach.ask(async |door| {
         let requests: Vec<_> = ids.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
         let mut client = LeaseClient::new(door.channel.clone());
@@ -126,14 +126,14 @@ async fn renew_part(reach: &Reach, ids: &[i64]) -> Result<Option<Duration>> {
     renewed.await
 }
 
-async fn has_expired(door: &Door, id: i64) -> Result<bool, Status> {
+async fn has_expired(door: &Session, id: i64) -> Result<bool, Status> {
     let request = door.request(LeaseTimeToLiveRequest { id, keys: false });
     let answer = LeaseClient::new(door.channel.clone()).lease_time_to_live(request).await?;
     Ok(answer.into_inner().ttl < 0)
 }
 
 /// Transfers the leadership to another member. Returns false if there is none, or if it does not take over.
-async fn has_another_lead(old: &Reach) -> Result<bool> {
+async fn has_another_lead(old: &Client) -> Result<bool> {
     let moved = old.ask(async |door| {
         let request = door.request(MemberListRequest::default());
         let members = ClusterClient::new(door.channel.clone()).member_list(request).await?.into_inner().members;

@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use braid_admin::stop::Stop;
+use braid_command::client::{Client, Session};
+use braid_command::stop::Stop;
 use braid_proto::pb::RestoredTxn;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
@@ -27,7 +28,6 @@ use super::replay::{Diverged, compact, must_be_at, replay, void};
 use super::sides::{self, NEW, OLD, Sides};
 use super::{alive, claim, compare, fence, gate, leases, servers, undo};
 use crate::backup::{history, say};
-use crate::reach::{Door, Reach};
 
 /// Time between two queries for the new side's revision.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -114,8 +114,8 @@ async fn until(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<()> {
 struct Replaying<'r> {
     sides: &'r Sides,
     notes: &'r mut Notes,
-    old: &'r Reach,
-    new: &'r Reach,
+    old: &'r Client,
+    new: &'r Client,
     /// The old side's revision.
     at: i64,
     /// Its leases.
@@ -127,7 +127,7 @@ struct Replaying<'r> {
 impl Replaying<'_> {
     /// Replays the events of one watch.
     async fn session(&mut self, goal: Goal) -> Result<(), Interruption> {
-        let (_, door) = self.new.door().await.map_err(|(_, status)| Interruption::New(status))?;
+        let door = self.new.session().await.map_err(Interruption::New)?;
         let mut events = Events::of_new(&door, self.at).await?;
         let (mut distance, mut next_sweep) = (Distance::begin(&self.sides.behind), Instant::now() + SWEEP_EVERY);
         let mut ticks = interval(ASK_EVERY);
@@ -186,7 +186,7 @@ impl Replaying<'_> {
     }
 
     /// Compacts the old side where the new one is compacted, because otherwise it would keep all history until its quota is used up.
-    async fn compact(&mut self, new: &Door) -> Result<(), Interruption> {
+    async fn compact(&mut self, new: &Session) -> Result<(), Interruption> {
         let revision = history::compacted_at(new).await.map_err(Interruption::New)?.min(self.at);
         if revision > self.compacted {
             compact(self.old, revision).await?;

@@ -5,6 +5,7 @@ use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use braid_command::client::Client;
 use braid_proto::etcd::etcdserverpb::SnapshotRequest;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::pb::RestoredTxn;
@@ -14,7 +15,6 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::sides::OLD;
-use crate::reach::Reach;
 
 /// The progress bar.
 const TAKEN: &str = "{bytes} of the snapshot, {bytes_per_sec}";
@@ -22,7 +22,7 @@ const TAKEN: &str = "{bytes} of the snapshot, {bytes_per_sec}";
 const PARTS_READY: usize = 2;
 
 /// Saves a snapshot at `place`. The file appears only if it is complete and its hash is correct.
-pub async fn take(reach: &Reach, place: &Path) -> Result<Saved> {
+pub async fn take(reach: &Client, place: &Path) -> Result<Saved> {
     let part = place.with_extension("part");
     // Draws nothing without a terminal.
     let taken = ProgressBar::no_length().with_style(ProgressStyle::with_template(TAKEN)?);

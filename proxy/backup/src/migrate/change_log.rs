@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use braid_command::client::{Client, Session};
 use braid_proto::pb::RestoredTxn;
 use prost::Message as _;
 use tokio::sync::watch;
@@ -22,7 +23,6 @@ use tokio::time::sleep;
 use super::events::{ChangeBatch, Events};
 use super::interruption::Interruption;
 use super::sides::OLD;
-use crate::reach::{Door, Reach};
 
 /// Size of the header before each transaction.
 const HEAD: usize = 8;
@@ -51,7 +51,7 @@ impl Drop for Writer {
 
 impl ChangeLog {
     /// Starts a new file with the changes after `revision`. The watch is open when this returns.
-    pub async fn begin(old: Reach, place: PathBuf, revision: i64) -> Result<Self> {
+    pub async fn begin(old: Client, place: PathBuf, revision: i64) -> Result<Self> {
         let file = File::options().create(true).write(true).truncate(true).mode(0o600).open(&place);
         let file = file.with_context(|| format!("cannot write {}", place.display()))?;
         Self::write(old, place, file, revision).await
@@ -59,7 +59,7 @@ impl ChangeLog {
 
     /// Continues the file of an earlier command. `None` if there is none, or if the new side, which has everything up to `revision`, has
     /// all of it. The snapshot has everything up to `base`.
-    pub async fn resume(old: Reach, place: PathBuf, revision: i64, base: i64) -> Result<Option<Self>> {
+    pub async fn resume(old: Client, place: PathBuf, revision: i64, base: i64) -> Result<Option<Self>> {
         let failed = || format!("cannot use {}", place.display());
         let file = match File::options().read(true).write(true).open(&place) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -77,7 +77,7 @@ impl ChangeLog {
         Ok(Some(Self::write(old, place, file, after).await?))
     }
 
-    async fn write(old: Reach, place: PathBuf, file: File, revision: i64) -> Result<Self> {
+    async fn write(old: Client, place: PathBuf, file: File, revision: i64) -> Result<Self> {
         let events = old.ask(async |door| match open(&door, revision).await {
             Ok(events) => Ok(Ok(events)),
             Err(Interruption::Old(status) | Interruption::New(status)) => Err(status),
@@ -97,7 +97,7 @@ fn continues_after(written: i64, revision: i64, base: i64) -> Option<i64> {
 }
 
 /// Opens a watch, and waits until the old side has registered it.
-async fn open(door: &Door, revision: i64) -> Result<Events, Interruption> {
+async fn open(door: &Session, revision: i64) -> Result<Events, Interruption> {
     let mut events = Events::of_old(door, revision).await?;
     // The first response only confirms the creation.
     events.next().await?;
@@ -106,7 +106,7 @@ async fn open(door: &Door, revision: i64) -> Result<Events, Interruption> {
 
 /// Writes `events` to the file until the watch is asked for.
 async fn write(
-    old: Reach,
+    old: Client,
     mut events: Events,
     mut file: File,
     mut revision: i64,
@@ -134,9 +134,9 @@ async fn write(
             }
             old.pass_over();
             sleep(PAUSE).await;
-            let opened = match old.door().await {
-                Ok((_, door)) => open(&door, revision).await,
-                Err((_, status)) => Err(Interruption::Old(status)),
+            let opened = match old.session().await {
+                Ok(door) => open(&door, revision).await,
+                Err(status) => Err(Interruption::Old(status)),
             };
             match opened {
                 Ok(events) => break events,
@@ -214,7 +214,7 @@ fn is_read(read: io::Result<()>) -> io::Result<bool> {
 /// The changes of the old side: first from the file, if there is one, then live.
 pub struct Changes<'a> {
     change_log: &'a mut Option<ChangeLog>,
-    door: &'a Door,
+    door: &'a Session,
     file: Option<Reader>,
     live: Option<Events>,
     after: i64,
@@ -222,7 +222,7 @@ pub struct Changes<'a> {
 
 impl<'a> Changes<'a> {
     /// The changes after `revision`.
-    pub fn after(revision: i64, change_log: &'a mut Option<ChangeLog>, door: &'a Door) -> Result<Self> {
+    pub fn after(revision: i64, change_log: &'a mut Option<ChangeLog>, door: &'a Session) -> Result<Self> {
         let file = change_log.as_ref().map(|change_log| {
             let opened = Reader::open(&change_log.place, revision);
             opened.with_context(|| format!("cannot read {}", change_log.place.display()))

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use braid_command::client::Unanswered;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use tokio::time::timeout;
 
@@ -15,7 +16,6 @@ use super::notes::MoveState;
 use super::sides::{self, NEW, OLD, Sides};
 use super::{fence, gate, leases};
 use crate::backup::say;
-use crate::reach::Unanswered;
 
 /// The id of the lease: "braid" in ASCII.
 pub const LEASE: i64 = 0x0062_7261_6964;

@@ -7,7 +7,8 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 
 use anyhow::{Context as _, Result, bail};
-use braid_admin::key_text;
+use braid_command::client::Client;
+use braid_command::key_text;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::mvccpb::KeyValue;
@@ -20,7 +21,7 @@ use prost::Message as _;
 
 use super::replay::VOID;
 use super::sides::{NEW, OLD};
-use crate::reach::Reach;
+use crate::calls;
 
 /// The first possible key. As the end of a range, etcd takes it for "no end".
 const FIRST: &[u8] = &[0];
@@ -49,8 +50,8 @@ pub struct Same {
 
 /// Fails unless both sides have the same data, each at the given revision. `before` is the result of an earlier comparison, and shows how
 /// to divide the work.
-pub async fn are_the_same(old: (&Reach, i64), new: (&Reach, i64), before: &Same) -> Result<Same> {
-    let (here, there) = tokio::join!(read_and_hash(old, before), new.0.hash(new.1));
+pub async fn are_the_same(old: (&Client, i64), new: (&Client, i64), before: &Same) -> Result<Same> {
+    let (here, there) = tokio::join!(read_and_hash(old, before), calls::hash(new.0, new.1));
     let (here, marks) = here.context(OLD)?;
     let there = there.context(NEW)?.with_context(|| format!("{NEW}: revision {} was compacted meanwhile", new.1))?;
     if never_zero(here.crc) == never_zero(there) {
@@ -60,7 +61,7 @@ pub async fn are_the_same(old: (&Reach, i64), new: (&Reach, i64), before: &Same)
     bail!(Mismatch(difference(&mut old, &mut new).await?))
 }
 
-async fn read_and_hash(moment: (&Reach, i64), before: &Same) -> Result<(RangeHash, Vec<Bytes>)> {
+async fn read_and_hash(moment: (&Client, i64), before: &Same) -> Result<(RangeHash, Vec<Bytes>)> {
     let every = before.marks.len().div_ceil(AT_ONCE).max(1);
     let cuts = before.marks.iter().skip(every).step_by(every).cloned();
     let mut starts: Vec<Bytes> = std::iter::once(Bytes::from_static(FIRST)).chain(cuts).collect();
@@ -118,7 +119,7 @@ async fn difference(old: &mut Keys<'_>, new: &mut Keys<'_>) -> Result<String> {
 
 /// The keys of a cluster at one revision, in order.
 pub struct Keys<'r> {
-    reach: &'r Reach,
+    reach: &'r Client,
     revision: i64,
     /// The start of the next page; `None` after the last one.
     next: Option<Bytes>,
@@ -131,11 +132,11 @@ pub struct Keys<'r> {
 
 impl<'r> Keys<'r> {
     /// All keys.
-    pub fn all(moment: (&'r Reach, i64)) -> Self {
+    pub fn all(moment: (&'r Client, i64)) -> Self {
         Self::at(moment, (Bytes::from_static(FIRST), Bytes::from_static(END)))
     }
 
-    fn at((reach, revision): (&'r Reach, i64), (start, end): (Bytes, Bytes)) -> Self {
+    fn at((reach, revision): (&'r Client, i64), (start, end): (Bytes, Bytes)) -> Self {
         let (page, begun) = (VecDeque::new(), Vec::new());
         Self { reach, revision, next: Some(start), end, page, limit: PAGE_KEYS, begun }
     }

@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use braid_command::client::Unanswered;
 use braid_proto::pb::{RestoreEnd, RestorePart, RestoredLease, UserChange};
 use tokio::time::{Instant, timeout};
 
@@ -28,7 +29,6 @@ use super::users::Users;
 use super::{alive, claim, compare, fence, leases, servers, take_over, undo, users};
 use crate::Program;
 use crate::backup::say;
-use crate::reach::Unanswered;
 
 /// Leases per step.
 const LEASES: usize = 10_000;

@@ -8,6 +8,7 @@
 //! fragments, and the last transaction of a fragment is held back until it is known to be complete.
 
 use anyhow::anyhow;
+use braid_command::client::Session;
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use braid_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
@@ -19,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::interruption::Interruption;
-use crate::reach::{Door, cancelled};
+use crate::calls::cancelled;
 
 /// A watch.
 pub struct Events {
@@ -47,20 +48,20 @@ pub struct ChangeBatch {
 
 impl Events {
     /// The changes of the old side after `revision`.
-    pub async fn of_old(door: &Door, revision: i64) -> Result<Self, Interruption> {
+    pub async fn of_old(door: &Session, revision: i64) -> Result<Self, Interruption> {
         let advice = "Start again with empty folders for the new cluster and for this move, and keep it running";
         Self::begin(door, revision + 1, Interruption::Old, advice).await
     }
 
     /// The changes of the new side from `revision` on. It must not be in the future, because braid does not report the progress of such a
     /// watch.
-    pub async fn of_new(door: &Door, revision: i64) -> Result<Self, Interruption> {
+    pub async fn of_new(door: &Session, revision: i64) -> Result<Self, Interruption> {
         let advice = "The old side can no longer be kept in sync; to go back, restore a snapshot of the new side";
         Self::begin(door, revision, Interruption::New, advice).await
     }
 
     async fn begin(
-        door: &Door,
+        door: &Session,
         start_revision: i64,
         broken: fn(Status) -> Interruption,
         advice: &'static str,

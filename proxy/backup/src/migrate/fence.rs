@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use braid_command::client::Client;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
@@ -19,7 +20,6 @@ use braid_proto::etcd::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType, De
 use tokio::time::{Instant, sleep};
 
 use super::sides::UNUSED_KEY;
-use crate::reach::Reach;
 
 /// Time for writes that a braid server of an earlier version let in before it learnt of the fence. Servers of this version confirm the fence
 /// only once such writes have ended.
@@ -30,7 +30,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Blocks writes, and verifies that.
-pub async fn raise(reach: &Reach, id: u64) -> Result<()> {
+pub async fn raise(reach: &Client, id: u64) -> Result<()> {
     alarm(reach, AlarmAction::Activate, id).await?;
     let raised = Instant::now();
     while !refuses(reach).await? {
@@ -44,7 +44,7 @@ pub async fn raise(reach: &Reach, id: u64) -> Result<()> {
 }
 
 /// Removes this fence, and verifies that writes are accepted.
-pub async fn lower(reach: &Reach, id: u64) -> Result<()> {
+pub async fn lower(reach: &Client, id: u64) -> Result<()> {
     withdraw(reach, id).await?;
     while refuses(reach).await? {
         if let Some(other) = foreign(reach, id).await? {
@@ -56,12 +56,12 @@ pub async fn lower(reach: &Reach, id: u64) -> Result<()> {
 }
 
 /// Removes this fence, whatever else blocks writes.
-pub async fn withdraw(reach: &Reach, id: u64) -> Result<()> {
+pub async fn withdraw(reach: &Client, id: u64) -> Result<()> {
     alarm(reach, AlarmAction::Deactivate, id).await.map(drop)
 }
 
 /// Fails if a fence other than `id` is up.
-pub async fn must_be_alone(reach: &Reach, id: u64) -> Result<()> {
+pub async fn must_be_alone(reach: &Client, id: u64) -> Result<()> {
     match foreign(reach, id).await? {
         Some(other) => bail!("it has an alarm of another move, or is damaged (CORRUPT of member {other})"),
         None => Ok(()),
@@ -69,28 +69,28 @@ pub async fn must_be_alone(reach: &Reach, id: u64) -> Result<()> {
 }
 
 /// Whether this fence is up.
-pub async fn is_up(reach: &Reach, id: u64) -> Result<bool> {
+pub async fn is_up(reach: &Client, id: u64) -> Result<bool> {
     Ok(raised(reach).await?.contains(&id))
 }
 
 /// Whether a cluster has a fence, or is full.
-pub async fn has_any_alarm(reach: &Reach) -> Result<bool> {
+pub async fn has_any_alarm(reach: &Client) -> Result<bool> {
     Ok(!alarm(reach, AlarmAction::Get, 0).await?.alarms.is_empty())
 }
 
 /// The numbers of all fences that are up.
-async fn raised(reach: &Reach) -> Result<Vec<u64>> {
+async fn raised(reach: &Client) -> Result<Vec<u64>> {
     let alarms = alarm(reach, AlarmAction::Get, 0).await?.alarms;
     let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
     Ok(corrupt.map(|alarm| alarm.member_id).collect())
 }
 
 /// The number of a fence other than `id`, if one is up.
-async fn foreign(reach: &Reach, id: u64) -> Result<Option<u64>> {
+async fn foreign(reach: &Client, id: u64) -> Result<Option<u64>> {
     Ok(raised(reach).await?.into_iter().find(|other| ![id, UNFINISHED_MOVE.member_id].contains(other)))
 }
 
-async fn alarm(reach: &Reach, action: AlarmAction, id: u64) -> Result<AlarmResponse> {
+async fn alarm(reach: &Client, action: AlarmAction, id: u64) -> Result<AlarmResponse> {
     let alarm = if action == AlarmAction::Get { AlarmType::None } else { AlarmType::Corrupt };
     let request = AlarmRequest { action: action.into(), member_id: id, alarm: alarm.into() };
     let answered = reach.ask(async |door| {
@@ -100,7 +100,7 @@ async fn alarm(reach: &Reach, action: AlarmAction, id: u64) -> Result<AlarmRespo
 }
 
 /// Checks whether writes are refused, with a write that changes nothing.
-async fn refuses(reach: &Reach) -> Result<bool> {
+async fn refuses(reach: &Client) -> Result<bool> {
     let tried = reach.ask(async |door| {
         let delete = DeleteRangeRequest { key: UNUSED_KEY.into(), ..DeleteRangeRequest::default() };
         match KvClient::new(door.channel.clone()).delete_range(door.request(delete)).await {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use braid_command::client::Session;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{RestoreDone, RestorePart, RestoreStep, RestoredTxn};
 use tokio::sync::mpsc;
@@ -9,7 +10,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::interruption::Interruption;
-use crate::reach::Door;
 use crate::restore::parts::Parts;
 
 /// Maximum number of steps in progress.
@@ -25,7 +25,7 @@ pub struct Filling {
 
 impl Filling {
     /// Starts in an empty cluster, or continues in one that has already received steps.
-    pub async fn begin(door: &Door, again: bool) -> Result<Self, Status> {
+    pub async fn begin(door: &Session, again: bool) -> Result<Self, Status> {
         let (steps, sent) = mpsc::channel(AHEAD + 1);
         _ = steps.send(RestoreStep { part: None, again }).await;
         let mut client = RestorationClient::new(door.channel.clone());
@@ -65,7 +65,7 @@ impl Filling {
 }
 
 /// Sends one step in a separate call. Returns the newest revision that reads see after it.
-pub async fn one_step(door: &Door, part: RestorePart) -> Result<i64, Status> {
+pub async fn one_step(door: &Session, part: RestorePart) -> Result<i64, Status> {
     let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
     let mut client = RestorationClient::new(door.channel.clone());
     let mut answers = client.restore_steps(door.request(step)).await?.into_inner();

@@ -5,9 +5,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_admin::args::types::Url;
+use braid_command::client::Unanswered;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::pb::{RestorePart, RestoredTxn};
+use braid_proto::url::Url;
 use braid_world::world;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -22,7 +23,6 @@ use super::sides::{NEW, OLD, Sides};
 use super::{back, claim, fence, gate, replay};
 use crate::Program;
 use crate::backup::say;
-use crate::reach::Unanswered;
 
 /// Names of the files for the snapshot and for the changes after it.
 pub const SNAPSHOT: &str = "snapshot";
@@ -208,8 +208,8 @@ pub async fn retry_unanswered<T>(mut attempt: impl AsyncFnMut() -> Result<T>) ->
 
 /// Follows through one endpoint of each side.
 async fn session(sides: &Sides, notes: &mut Notes, goal: Goal) -> Result<(), Interruption> {
-    let (_, old) = sides.old.door().await.map_err(|(_, status)| Interruption::Old(status))?;
-    let (_, new) = sides.new.door().await.map_err(|(_, status)| Interruption::New(status))?;
+    let old = sides.old.session().await.map_err(Interruption::Old)?;
+    let new = sides.new.session().await.map_err(Interruption::New)?;
     let mut filling = Filling::begin(&new, true).await.map_err(Interruption::New)?;
     if notes.state()?.revision < notes.state()?.base {
         fill(&mut filling, notes).await?;
@@ -293,6 +293,7 @@ mod tests {
     use std::io;
 
     use anyhow::anyhow;
+    use braid_command::client::Client;
     use hyper_util::rt::TokioIo;
     use tokio::io::DuplexStream;
     use tonic::transport::{Endpoint, Uri};
@@ -300,14 +301,13 @@ mod tests {
 
     use super::*;
     use crate::migrate::sides;
-    use crate::reach::Reach;
 
     #[tokio::test(start_paused = true)]
     async fn only_silence_is_waited_out() {
         let refuse =
             |_: Uri| async { Err::<TokioIo<DuplexStream>, _>(io::Error::from(io::ErrorKind::ConnectionRefused)) };
         let nobody = Endpoint::from_static("http://nobody").connect_with_connector_lazy(service_fn(refuse));
-        let (nobody, mut attempts) = (Reach::through(nobody), 0);
+        let (nobody, mut attempts) = (Client::through(nobody), 0);
         let ended = retry_unanswered(async || {
             attempts += 1;
             match attempts {

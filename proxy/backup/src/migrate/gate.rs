@@ -5,6 +5,7 @@
 //! their passwords. Nor can a client be locked out whose certificate has the name of that user, which etcd does not let anybody choose.
 
 use anyhow::{Context as _, Result};
+use braid_command::client::{Client, Session};
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::{
@@ -14,7 +15,6 @@ use braid_proto::etcd::etcdserverpb::{
 use tonic::Status;
 
 use super::sides::{OLD, Sides};
-use crate::reach::{Door, Reach};
 
 /// The user with all rights, and its role. etcd requires this name for both.
 pub const ROOT: &str = "root";
@@ -36,16 +36,16 @@ pub async fn leak(sides: &Sides) -> Result<Option<String>> {
 }
 
 /// Whether a cluster has any users.
-pub async fn has_users(reach: &Reach) -> Result<bool> {
+pub async fn has_users(reach: &Client) -> Result<bool> {
     let users = reach
-        .ask(async |door| Ok(client(&door).user_list(door.request(AuthUserListRequest {})).await?.into_inner().users));
+        .ask(async |door| Ok(auth(&door).user_list(door.request(AuthUserListRequest {})).await?.into_inner().users));
     Ok(!users.await?.is_empty())
 }
 
 /// Locks out everyone without `password`. Idempotent.
-pub async fn close(reach: &Reach, password: &str) -> Result<()> {
+pub async fn close(reach: &Client, password: &str) -> Result<()> {
     let closed = reach.ask(async |door| {
-        let mut client = client(&door);
+        let mut client = auth(&door);
         let role = AuthRoleAddRequest { name: ROOT.to_owned() };
         unless(client.role_add(door.request(role)).await, &[error::ROLE_EXISTS.message])?;
         let (name, password) = (ROOT.to_owned(), password.to_owned());
@@ -59,9 +59,9 @@ pub async fn close(reach: &Reach, password: &str) -> Result<()> {
 }
 
 /// Serves everyone again. Idempotent.
-pub async fn open(reach: &Reach) -> Result<()> {
+pub async fn open(reach: &Client) -> Result<()> {
     let opened = reach.ask(async |door| {
-        let mut client = client(&door);
+        let mut client = auth(&door);
         client.auth_disable(door.request(AuthDisableRequest {})).await?;
         let user = AuthUserDeleteRequest { name: ROOT.to_owned() };
         unless(client.user_delete(door.request(user)).await, &[error::USER_NOT_FOUND.message])?;
@@ -71,7 +71,7 @@ pub async fn open(reach: &Reach) -> Result<()> {
     opened.await.context(OLD)
 }
 
-fn client(door: &Door) -> AuthClient<tonic::transport::Channel> {
+fn auth(door: &Session) -> AuthClient<tonic::transport::Channel> {
     AuthClient::new(door.channel.clone())
 }
 

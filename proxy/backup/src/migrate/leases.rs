@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail};
+use braid_command::client::Client;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use braid_proto::etcd::etcdserverpb::{
@@ -13,19 +14,18 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use super::claim;
 use super::sides::{self, NEW, OLD, Sides};
-use crate::reach::Reach;
 
 /// Leases that are queried or changed in parallel.
 const AT_ONCE: usize = 32;
 
 /// All leases with their full TTL and their keys, including expired ones that could not be ended.
-pub async fn of(reach: &Reach) -> Result<Vec<RestoredLease>> {
+pub async fn of(reach: &Client) -> Result<Vec<RestoredLease>> {
     let asked = stream::iter(ids(reach).await?).map(|id| one(reach, id)).buffer_unordered(AT_ONCE);
     Ok(asked.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
 }
 
 /// Fails unless both sides have the same leases.
-pub async fn are_the_same(old: &[RestoredLease], new: &Reach) -> Result<()> {
+pub async fn are_the_same(old: &[RestoredLease], new: &Client) -> Result<()> {
     let (old, new): (BTreeSet<i64>, _) = (old.iter().map(|lease| lease.id).collect(), ids(new).await?);
     if let Some(id) = old.symmetric_difference(&new).next() {
         let only = if old.contains(id) { "old" } else { "new" };
@@ -66,7 +66,7 @@ async fn revoke_empty(sides: &Sides, id: i64) -> Result<Option<i64>> {
 }
 
 /// The ids of all clients' leases.
-pub async fn ids(reach: &Reach) -> Result<BTreeSet<i64>> {
+pub async fn ids(reach: &Client) -> Result<BTreeSet<i64>> {
     let asked = reach.ask(async |door| {
         // Members of etcd list what they know themselves. After a read, that is every lease granted so far.
         sides::now_by(&door).await?;
@@ -78,7 +78,7 @@ pub async fn ids(reach: &Reach) -> Result<BTreeSet<i64>> {
 }
 
 /// Grants a lease, unless it exists.
-pub async fn grant(reach: &Reach, id: i64, ttl: i64) -> Result<()> {
+pub async fn grant(reach: &Client, id: i64, ttl: i64) -> Result<()> {
     let granted = reach.ask(async |door| {
         let request = LeaseGrantRequest { id, ttl };
         match LeaseClient::new(door.channel.clone()).lease_grant(door.request(request)).await {
@@ -90,7 +90,7 @@ pub async fn grant(reach: &Reach, id: i64, ttl: i64) -> Result<()> {
 }
 
 /// Revokes a lease, if it exists.
-pub async fn revoke(reach: &Reach, id: i64) -> Result<()> {
+pub async fn revoke(reach: &Client, id: i64) -> Result<()> {
     let revoked = reach.ask(async |door| {
         let request = LeaseRevokeRequest { id };
         match LeaseClient::new(door.channel.clone()).lease_revoke(door.request(request)).await {
@@ -102,16 +102,16 @@ pub async fn revoke(reach: &Reach, id: i64) -> Result<()> {
 }
 
 /// The full TTL of a lease in seconds. `None` if it has ended.
-pub async fn ttl(reach: &Reach, id: i64) -> Result<Option<i64>> {
+pub async fn ttl(reach: &Client, id: i64) -> Result<Option<i64>> {
     Ok(look_up(reach, id, false).await?.map(|lease| lease.ttl))
 }
 
 /// A lease with its full TTL and its keys. `None` if it has ended.
-async fn one(reach: &Reach, id: i64) -> Result<Option<RestoredLease>> {
+async fn one(reach: &Client, id: i64) -> Result<Option<RestoredLease>> {
     look_up(reach, id, true).await
 }
 
-async fn look_up(reach: &Reach, id: i64, keys: bool) -> Result<Option<RestoredLease>> {
+async fn look_up(reach: &Client, id: i64, keys: bool) -> Result<Option<RestoredLease>> {
     let asked = reach.ask(async |door| {
         let mut client = LeaseClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
         let request = LeaseTimeToLiveRequest { id, keys };

@@ -4,18 +4,18 @@
 //! changes at any of them, the old side is also compacted beyond them: watches then end with "compacted", and clients read again.
 
 use anyhow::{Context as _, Result, ensure};
+use braid_command::client::Client;
 
 use super::notes::ClosedRevisions;
 use super::replay::{Diverged, compact, void};
 use super::sides::{self, OLD};
 use crate::backup::say;
-use crate::reach::Reach;
 
 /// The most revisions that are used up. etcd takes minutes for as many.
 const SKIPPED_MAX: i64 = 1_000_000;
 
 /// Brings the old side, which accepts the move's writes, beyond what clients have seen. Idempotent.
-pub async fn pass(old: &Reach, seen: ClosedRevisions) -> Result<()> {
+pub async fn pass(old: &Client, seen: ClosedRevisions) -> Result<()> {
     // A watch continues at the next revision, and ends only if that is below the compacted one.
     let beyond = seen.new + 2;
     let at = sides::now(old).await.context(OLD)?.revision;

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use braid_admin::args::types::Url;
+use braid_command::client::Client;
 use braid_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{AlarmRequest, Member, MemberListRequest, StatusRequest};
+use braid_proto::url::Url;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::{TcpStream, UnixStream};
@@ -19,7 +20,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::notes::{MoveState, Notes};
 use super::sides::{NEW, OLD, Sides};
-use crate::reach::Reach;
 
 /// Time limit for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,7 +56,7 @@ pub async fn must_refuse(sides: &Sides, state: &MoveState) -> Result<()> {
 }
 
 /// Notes where the servers of the new side are, for when that side is gone.
-pub async fn note(new: &Reach, notes: &mut Notes) -> Result<()> {
+pub async fn note(new: &Client, notes: &mut Notes) -> Result<()> {
     let members = members(new).await.context(NEW)?;
     let servers: BTreeSet<String> = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
     if notes.state()?.servers != servers {
@@ -90,7 +90,7 @@ pub async fn old_must_be_gone(sides: &Sides, state: &MoveState) -> Result<()> {
     Ok(())
 }
 
-async fn any_running(ways: &[Reach], cluster: u64) -> Option<String> {
+async fn any_running(ways: &[Client], cluster: u64) -> Option<String> {
     join_all(ways.iter().map(|way| running(way, cluster))).await.into_iter().flatten().next()
 }
 
@@ -119,7 +119,7 @@ async fn silent(sides: &Sides, state: &MoveState, enough: impl Fn(&ServerReply) 
 }
 
 /// The members that serve clients.
-async fn members(new: &Reach) -> Result<Vec<Member>> {
+async fn members(new: &Client) -> Result<Vec<Member>> {
     let asked = new.ask(async |door| {
         let request = MemberListRequest { linearizable: true };
         Ok(ClusterClient::new(door.channel.clone()).member_list(door.request(request)).await?.into_inner().members)
@@ -131,9 +131,9 @@ async fn members(new: &Reach) -> Result<Vec<Member>> {
 
 /// The address behind `way` if a server of `cluster` may be running there. One that is paused or wants a certificate accepts connections,
 /// but answers nothing. So only an answer from another cluster proves that it is not there.
-async fn running(way: &Reach, cluster: u64) -> Option<String> {
+async fn running(way: &Client, cluster: u64) -> Option<String> {
     // This sends nothing, because there is no login.
-    let (url, door) = way.door().await.ok()?;
+    let (url, door) = (way.url(), way.session().await.ok()?);
     if !accepts(url).await {
         return None;
     }
@@ -156,9 +156,9 @@ async fn accepts(url: &Url) -> bool {
 }
 
 /// `None` if nobody answers in time. An address may also lead to another cluster, for example if it is a loopback address.
-async fn ask(way: &Reach) -> Option<ServerReply> {
+async fn ask(way: &Client) -> Option<ServerReply> {
     let asked = async {
-        let (_, door) = way.door().await.ok()?;
+        let door = way.session().await.ok()?;
         // Without an action, it lists all alarms.
         let request = door.request(AlarmRequest::default());
         let answer = MaintenanceClient::new(door.channel.clone()).alarm(request).await.ok()?.into_inner();

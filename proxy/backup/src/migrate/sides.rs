@@ -1,11 +1,12 @@
 //! The two clusters.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_admin::args::types::Target;
+use braid_command::client::{Client, Session};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, ResponseHeader};
 use braid_proto::pb::RestorePart;
 use braid_proto::pb::restoration_client::RestorationClient;
+use braid_proto::url::Target;
 use tokio::sync::{Mutex, RwLock};
 use tonic::{Code, Status};
 
@@ -15,7 +16,6 @@ use super::notes::MoveState;
 use crate::args::backup::ReachArgs;
 use crate::args::migrate::SidesArgs;
 use crate::behind::Behind;
-use crate::reach::{Door, Reach};
 
 /// A key that does not exist, so reading or deleting it changes nothing.
 pub const UNUSED_KEY: &[u8] = b"\0braid migrate";
@@ -28,9 +28,9 @@ pub const NEW: &str = "the new side (--to)";
 /// Both clusters.
 pub struct Sides {
     /// The etcd that clients have used.
-    pub old: Reach,
+    pub old: Client,
     /// The braid that they will use.
-    pub new: Reach,
+    pub new: Client,
     /// How far the following side lags behind.
     pub behind: Behind,
     /// Changes of the old side that the new one cannot receive yet.
@@ -59,7 +59,7 @@ impl Sides {
         if let Some(state) = state.filter(|state| state.has_gate()) {
             (old.user, old.password) = (Some(ROOT.to_owned()), Some(state.password.clone()));
         }
-        let (old, new) = (Reach::open(&old).context("--from")?, Reach::open(&new).context("--to")?);
+        let (old, new) = (old.client().context("--from")?, new.client().context("--to")?);
         Ok(Self {
             old,
             new,
@@ -71,18 +71,18 @@ impl Sides {
     }
 
     /// Another connection to the old side, for work in parallel.
-    pub fn old_anew(&self) -> Result<Reach> {
-        Reach::open(&self.args.old_side()).context("--from")
+    pub fn old_anew(&self) -> Result<Client> {
+        self.args.old_side().client().context("--from")
     }
 
     /// A separate connection to each address of the new side: those in --to, and `more`. Without `logs_in` they have no user.
-    pub fn new_each(&self, more: &[&str], logs_in: bool) -> Result<Vec<Reach>> {
+    pub fn new_each(&self, more: &[&str], logs_in: bool) -> Result<Vec<Client>> {
         let mut side = self.args.new_side();
         if !logs_in {
             (side.user, side.password) = (None, None);
         }
-        let open = |target| Reach::open(&ReachArgs { endpoints: vec![target], ..side.clone() }).context("--to");
-        let mut ways: Vec<Reach> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
+        let open = |target| ReachArgs { endpoints: vec![target], ..side.clone() }.client().context("--to");
+        let mut ways: Vec<Client> = side.endpoints.iter().cloned().map(open).collect::<Result<_>>()?;
         let others = more.iter().filter_map(|url| url.parse::<Target>().ok());
         let others = others.filter(|target| !side.endpoints.contains(target));
         // An address that is not usable from here is like one that does not answer.
@@ -91,11 +91,10 @@ impl Sides {
     }
 
     /// A separate connection to each address of the old side, without a user.
-    pub fn old_each(&self) -> Result<Vec<Reach>> {
+    pub fn old_each(&self) -> Result<Vec<Client>> {
         let side = ReachArgs { user: None, password: None, ..self.args.old_side() };
-        let open = |target: &Target| {
-            Reach::open(&ReachArgs { endpoints: vec![target.clone()], ..side.clone() }).context("--from")
-        };
+        let open =
+            |target: &Target| ReachArgs { endpoints: vec![target.clone()], ..side.clone() }.client().context("--from");
         side.endpoints.iter().map(open).collect()
     }
 
@@ -165,12 +164,12 @@ fn must_be_cluster(state: Now, side: &str, cluster: u64) -> Result<()> {
 }
 
 /// The state of a cluster, including everything acknowledged so far.
-pub async fn now(reach: &Reach) -> Result<Now> {
+pub async fn now(reach: &Client) -> Result<Now> {
     reach.ask(async |door| now_by(&door).await).await
 }
 
 /// The same, from one endpoint.
-pub async fn now_by(door: &Door) -> Result<Now, Status> {
+pub async fn now_by(door: &Session) -> Result<Now, Status> {
     let request = RangeRequest { key: UNUSED_KEY.into(), count_only: true, ..RangeRequest::default() };
     let answer = KvClient::new(door.channel.clone()).range(door.request(request)).await?.into_inner();
     let ResponseHeader { cluster_id, revision, .. } = answer.header.unwrap_or_default();

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use braid_command::client::{Client, Unanswered};
 use tokio::time::{sleep, timeout};
 
 use super::events::{ChangeBatch, Events};
@@ -16,7 +17,6 @@ use super::sides::{self, NEW, OLD, Sides};
 use super::{alive, back, claim, fence, gate, replay, seen, servers, users};
 use crate::Program;
 use crate::backup::say;
-use crate::reach::{Reach, Unanswered};
 
 /// Time after which the new side is asked again for its progress.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -189,7 +189,7 @@ async fn must_be_unchanged(sides: &Sides, opened: i64, users: Option<u64>) -> Re
 }
 
 /// Whether there are changes after `since`. The revision also grows when another server takes over.
-async fn has_changes(new: &Reach, since: i64, newest: i64) -> Result<bool> {
+async fn has_changes(new: &Client, since: i64, newest: i64) -> Result<bool> {
     let found = new.ask(async |door| {
         let found = async {
             let mut events = Events::of_new(&door, since).await?;

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use braid_command::client::Client;
 use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use braid_proto::etcd::etcdserverpb::{
     AuthRoleListRequest, AuthStatusRequest, AuthStatusResponse, AuthUserListRequest,
@@ -15,7 +16,6 @@ use tonic::Code;
 use super::base;
 use super::notes::Notes;
 use super::sides::{OLD, Sides};
-use crate::reach::Reach;
 
 /// Name of the file for the snapshot.
 const SNAPSHOT: &str = "users";
@@ -52,12 +52,12 @@ impl Users {
     }
 
     /// Whether the old side still has the same users and roles.
-    pub async fn are_those_of(&self, reach: &Reach) -> Result<bool> {
+    pub async fn are_those_of(&self, reach: &Client) -> Result<bool> {
         Ok(revision(reach).await? == self.revision)
     }
 
     /// If authentication is on, waits until the server behind `reach` enforces it.
-    pub async fn are_heard(&self, reach: &Reach) -> Result<()> {
+    pub async fn are_heard(&self, reach: &Client) -> Result<()> {
         use braid_proto::pb::user_change::Change;
         if self.changes.iter().any(|change| matches!(change.change, Some(Change::Enable(_)))) {
             while !status(reach).await?.is_some_and(|status| status.enabled) {
@@ -69,11 +69,11 @@ impl Users {
 }
 
 /// The number of changes of users and roles in a cluster. `None` if it does not report it.
-pub async fn revision(reach: &Reach) -> Result<Option<u64>> {
+pub async fn revision(reach: &Client) -> Result<Option<u64>> {
     Ok(status(reach).await?.map(|status| status.auth_revision))
 }
 
-async fn status(reach: &Reach) -> Result<Option<AuthStatusResponse>> {
+async fn status(reach: &Client) -> Result<Option<AuthStatusResponse>> {
     let asked = reach.ask(async |door| {
         match AuthClient::new(door.channel.clone()).auth_status(door.request(AuthStatusRequest {})).await {
             Ok(answer) => Ok(Some(answer.into_inner())),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use braid_admin::args::types::{Target, Url};
+use braid_proto::url::{Target, Url};
 
 use super::source::Source;
 use crate::Program;

@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use braid_admin::confirm::confirm_or_warn;
-use braid_admin::key_text;
+use braid_command::client::Client;
+use braid_command::confirm::confirm_or_warn;
+use braid_command::key_text;
 use braid_proto::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
 use braid_proto::etcd::etcdserverpb::{
@@ -27,7 +28,6 @@ use tokio::sync::mpsc;
 use super::source::Source;
 use crate::args::restore::RestoreArgs;
 use crate::backup::{print, say};
-use crate::reach::Reach;
 
 /// Keys per comparison. Their values are read too.
 const PAGE: i64 = 500;
@@ -82,7 +82,7 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
         tokio::task::spawn_blocking(move || keys(&source, (&start, &end)))
     };
     let then = then.await?.with_context(|| super::failed(args))?;
-    let reach = Reach::open(&args.reach)?;
+    let reach = args.reach.client()?;
     let Difference { puts, only_now, leased } = compare(&reach, then, start, &end).await?;
     if args.dry_run {
         let sign = |put: &Put| if put.seen == 0 { '+' } else { '~' };
@@ -130,7 +130,12 @@ fn keys(source: &Source, range: (&[u8], &[u8])) -> Result<BTreeMap<Bytes, OldSta
 }
 
 /// Compares the cluster with its old state.
-async fn compare(reach: &Reach, mut then: BTreeMap<Bytes, OldState>, start: &Bytes, end: &Bytes) -> Result<Difference> {
+async fn compare(
+    reach: &Client,
+    mut then: BTreeMap<Bytes, OldState>,
+    start: &Bytes,
+    end: &Bytes,
+) -> Result<Difference> {
     let leased = then.values().filter(|then| then.leased).count();
     let mut found = Difference { leased, ..Difference::default() };
     let first = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
@@ -164,7 +169,7 @@ async fn compare(reach: &Reach, mut then: BTreeMap<Bytes, OldState>, start: &Byt
 
 /// Returns how many changes were made, and how many keys had changed in the meantime.
 async fn carry_out(
-    reach: &Reach,
+    reach: &Client,
     source: Arc<Source>,
     (start, end): (Bytes, Bytes),
     puts: BTreeMap<Bytes, Put>,
@@ -196,7 +201,7 @@ async fn carry_out(
 }
 
 /// Carries out `request` if `key` still has the revision `seen`. Returns false if somebody else has changed it.
-async fn change(reach: &Reach, key: Bytes, seen: i64, request: Request) -> Result<bool> {
+async fn change(reach: &Client, key: Bytes, seen: i64, request: Request) -> Result<bool> {
     let wanted = if let Request::RequestPut(put) = &request { Some(put.value.clone()) } else { None };
     let now = Request::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() });
     let is_as_seen = Compare {

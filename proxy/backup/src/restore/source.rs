@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use braid_admin::key_text::unhex;
 use braid_archive::block::is_ours;
-use braid_archive::manifest::Part;
+use braid_archive::manifest::{Part, unhex};
 use braid_archive::name::shown;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestorePart, RestoredChange, RestoredTxn, UsersAndSettings};

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use braid_admin::stop::Stop;
 use braid_archive::manifest::{MANIFEST, Manifest};
 use braid_archive::name::Name;
+use braid_command::stop::Stop;
 use braid_judges::seeds;
 use braid_proto::pb::{RestorePart, UsersAndSettings};
 use parking_lot::Mutex;

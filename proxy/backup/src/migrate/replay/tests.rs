@@ -15,7 +15,7 @@ use tonic::service::Routes;
 use tonic::{Request as Asked, Response, Status};
 
 use super::*;
-use crate::reach::local;
+use crate::local;
 
 /// An etcd that only takes puts of [`VOID`].
 #[derive(Clone)]

@@ -13,7 +13,7 @@ use tonic::service::Routes;
 use tonic::{Request as Asked, Response, Status};
 
 use super::*;
-use crate::reach::local;
+use crate::local;
 
 /// A cluster with a single key.
 #[derive(Clone, Default)]

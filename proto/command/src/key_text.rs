@@ -1,8 +1,29 @@
 //! Keys as text: printable ASCII stands for itself, every other byte is `\xNN`, a backslash is `\\`.
 
-pub use braid_archive::manifest::{hex, unhex};
+use std::str::FromStr;
+
+use braid_proto::typed::bare;
 use bytes::Bytes;
 use thiserror::Error;
+
+/// An etcd key, as the value of a flag.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Key(pub Bytes);
+
+impl Key {
+    /// Parses one key of a list. To keep spaces and quotes at its ends, write them as `\xNN`.
+    pub fn entry(text: &str) -> Result<Self, KeyTextError> {
+        bare(text).parse()
+    }
+}
+
+impl FromStr for Key {
+    type Err = KeyTextError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        parse(text).map(Self)
+    }
+}
 
 /// Why a text is not a key.
 #[derive(Debug, Error, PartialEq, Eq)]

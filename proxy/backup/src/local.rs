@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::io;
 
+use braid_command::client::Client;
 use futures::stream::StreamExt as _;
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
@@ -11,13 +12,11 @@ use tonic::service::Routes;
 use tonic::transport::{Endpoint, Server, Uri};
 use tower::service_fn;
 
-use super::Reach;
-
 /// Buffer size of a connection.
 const PIPE: usize = 1 << 16;
 
 /// A cluster whose only server has these services. It ends with the runtime.
-pub fn serve(services: Routes) -> Reach {
+pub fn serve(services: Routes) -> Client {
     let (pipes, accepted) = mpsc::channel(1);
     let accepted = ReceiverStream::new(accepted).map(Ok::<_, Infallible>);
     tokio::spawn(Server::builder().add_routes(services).serve_with_incoming(accepted));
@@ -29,5 +28,5 @@ pub fn serve(services: Routes) -> Reach {
             Ok::<_, io::Error>(TokioIo::new(near))
         }
     });
-    Reach::through(Endpoint::from_static("http://cluster").connect_with_connector_lazy(connect))
+    Client::through(Endpoint::from_static("http://cluster").connect_with_connector_lazy(connect))
 }

@@ -4,9 +4,7 @@ use std::io::{self, BufRead, IsTerminal as _, Write};
 
 use anyhow::{Context as _, Result, bail};
 
-use super::table::{columns, wrap};
-
-pub(crate) mod copies;
+use crate::screen::{columns, wrap};
 
 /// Returns if `what` is confirmed, by `--yes` or by the administrator's answer. `risk` is a sentence about the consequences.
 pub fn confirm(yes: bool, what: &str, risk: &str) -> Result<()> {
@@ -16,7 +14,7 @@ pub fn confirm(yes: bool, what: &str, risk: &str) -> Result<()> {
     confirm_or_warn(yes, what, risk)
 }
 
-/// The same for a command that scripts run without `--yes`, because earlier versions did not ask. Without a terminal, it only warns.
+/// The same for a command that scripts run without `--yes`, because 0.1.0 (508803b) did not ask. Without a terminal, it only warns.
 pub fn confirm_or_warn(yes: bool, what: &str, risk: &str) -> Result<()> {
     if yes {
         return Ok(());

@@ -1,0 +1,407 @@
+//! How commands reach a cluster: through whichever endpoint answers, as the user that they were given.
+//!
+//! The caller knows whether a call may be repeated, and chooses:
+//!
+//! - [`Client::ask`] repeats a call at the next endpoint. It fails if none has answered for a minute (for a few seconds at first), or at
+//!   once if every endpoint would return the same error.
+//! - [`Client::ask_any`] is for a person who waits. It asks each endpoint at most once, and does not wait for one that hangs.
+//! - [`Client::ask_once`] never repeats a call.
+//! - [`Client::session`] leaves the retries to the caller.
+//!
+//! The user logs in at each endpoint that is used, so a login that hangs does not hold up the others.
+
+use std::error::Error;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use braid_proto::admin::{DIAGNOSIS_LOGIN, USERS_UNKNOWN};
+use braid_proto::error::{self, EtcdStatus};
+use braid_proto::etcd::etcdserverpb::AuthenticateRequest;
+use braid_proto::etcd::etcdserverpb::auth_client::AuthClient;
+use braid_proto::url::{Target, Url};
+use braid_world::backoff::Backoff;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Status};
+
+use crate::security::{Dial, SecurityArgs};
+
+mod turns;
+
+/// How long calls are retried without any response.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same before the first response, because the address may be wrong.
+const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A call that lasted this long was being answered. Otherwise its connection would have ended for a missing ping.
+const LONG_CALL: Duration = Duration::from_secs(30);
+const RETRY: Backoff = Backoff::from_millis(150, 1_000);
+/// After this time without a response, [`Client::ask_any`] asks the next endpoint too.
+const NEXT_ENDPOINT_AFTER: Duration = Duration::from_millis(1_500);
+/// Errors that end with a new login, or by themselves.
+const PASSING: [EtcdStatus; 3] = [error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION, error::TOO_MANY_REQUESTS];
+/// The error of a member of etcd that is still a learner.
+const AT_LEARNER: &str = "etcdserver: rpc not supported for learner";
+/// How long a token is used. Servers forget the tokens of users who are silent for five minutes.
+const TOKEN_LASTS: Duration = Duration::from_secs(60);
+
+type Token = AsciiMetadataValue;
+
+/// No endpoint has answered for a while. A later call may succeed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unanswered(String);
+
+/// The user is missing or unknown, or has too few rights. Every endpoint would say the same.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Denied(String);
+
+/// The user that makes the calls.
+#[derive(Default)]
+pub struct User {
+    /// Name and password, if given.
+    pub login: Option<(String, String)>,
+    /// What the user needs, for errors: "the role root".
+    pub rights: String,
+    /// What precedes `user` and `password` in the names of their flags.
+    pub flag_prefix: &'static str,
+}
+
+impl User {
+    /// From `--user` and `--password`. As in etcdctl, the first may contain both.
+    pub fn new(user: Option<&str>, password: Option<&str>, rights: &str) -> Self {
+        let login = user.map(|user| match password {
+            Some(password) => (user, password),
+            None => user.split_once(':').unwrap_or((user, "")),
+        });
+        Self {
+            login: login.map(|(name, password)| (name.into(), password.into())),
+            rights: rights.into(),
+            flag_prefix: "",
+        }
+    }
+}
+
+/// A cluster, and the user that makes the calls.
+pub struct Client {
+    servers: Vec<Server>,
+    dial: Dial,
+    user: User,
+    /// The endpoint to ask first, modulo their number.
+    at: AtomicUsize,
+    /// Whether [`Self::ask`] has had an answer.
+    answered: AtomicBool,
+}
+
+struct Server {
+    url: Url,
+    channel: Channel,
+    /// With the time of its login.
+    token: Mutex<Option<(Instant, Token)>>,
+    /// Whether a login has shown that. Each one counts as a refused call, so [`Self::call`] makes no further one. Other calls do, because
+    /// they may go on for days, and migrations turn authentication on.
+    is_auth_off: AtomicBool,
+}
+
+/// One endpoint, for one call.
+pub struct Session {
+    /// Its channel.
+    pub channel: Channel,
+    token: Option<Token>,
+    deadline: Option<Instant>,
+}
+
+impl Session {
+    /// A request with the user's token, and with the time that is left, if there is a limit.
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        if let Some(deadline) = self.deadline {
+            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
+        request
+    }
+}
+
+impl Client {
+    /// Reads the certificates, and dials nothing yet. `configure` sets the time limits of connections.
+    pub fn open(
+        endpoints: &[Target],
+        security: &SecurityArgs,
+        user: User,
+        configure: impl Fn(Endpoint) -> Endpoint,
+    ) -> Result<Self> {
+        let (urls, dial) = Dial::of(endpoints, security)?;
+        let server = |url: Url| {
+            anyhow::Ok(Server {
+                channel: dial.channel(&url, &configure)?,
+                url,
+                token: Mutex::default(),
+                is_auth_off: false.into(),
+            })
+        };
+        let servers = urls.into_iter().map(server).collect::<Result<_>>()?;
+        Ok(Self { servers, dial, user, at: AtomicUsize::new(0), answered: AtomicBool::new(false) })
+    }
+
+    /// For tests: a cluster without users behind a single channel.
+    pub fn through(channel: Channel) -> Self {
+        let servers = vec![Server {
+            url: Url::of_address("127.0.0.1:1".to_owned()),
+            channel,
+            token: Mutex::default(),
+            is_auth_off: false.into(),
+        }];
+        Self { servers, dial: Dial::plain(), user: User::default(), at: 0.into(), answered: false.into() }
+    }
+
+    /// Repeats a call until it succeeds at one of the endpoints.
+    pub async fn ask<T>(&self, call: impl AsyncFnMut(Session) -> Result<T, Status>) -> Result<T> {
+        self.ask_in_turn(0, call).await
+    }
+
+    /// The same, at another endpoint for each `turn`. This spreads long calls that run in parallel over all endpoints.
+    pub async fn ask_in_turn<T>(
+        &self,
+        mut turn: usize,
+        mut call: impl AsyncFnMut(Session) -> Result<T, Status>,
+    ) -> Result<T> {
+        let (mut heard, mut tries, mut backoff) = (Instant::now(), 0, RETRY);
+        loop {
+            tries += 1;
+            let (server, begun) = (self.server(turn), Instant::now());
+            let asked = match server.session(&self.user, false).await {
+                Ok(session) => call(session).await,
+                Err(status) => Err(status),
+            };
+            let status = match asked {
+                Ok(answer) => {
+                    self.answered.store(true, Ordering::Relaxed);
+                    return Ok(answer);
+                }
+                Err(status) => status,
+            };
+            if begun.elapsed() > LONG_CALL {
+                (heard, backoff) = (Instant::now(), RETRY);
+            }
+            let time_limit = if self.answered.load(Ordering::Relaxed) { RETRY_TIMEOUT } else { FIRST_RETRY_TIMEOUT };
+            // An endpoint that hangs must not use up the time of the others.
+            if !self.may_help(&status) || heard.elapsed() > time_limit && tries >= self.servers.len() {
+                return Err(self.explain(&server.url, &status));
+            }
+            tracing::debug!(url = %server.url, %status, "asked again");
+            *server.token.lock().await = None;
+            match turn {
+                0 => self.pass_over(),
+                _ => turn += 1,
+            }
+            sleep(backoff.advance()).await;
+        }
+    }
+
+    /// Asks the endpoint that answered last, and also the next ones if it fails or is silent for a moment. Returns the first answer, or the
+    /// errors of all. `is_diagnosis`: the call is about the cluster's state, so the user can log in for it without a leader.
+    pub async fn ask_any<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
+        &self,
+        timeout: Duration,
+        is_diagnosis: bool,
+        call: impl Fn(Session) -> F,
+    ) -> Result<T, Vec<(Url, E)>> {
+        let (count, deadline) = (self.servers.len(), Instant::now() + timeout);
+        let ask = |turn: usize| self.server(turn).call(&self.user, is_diagnosis, deadline, &call);
+        let asked = turns::first(0..count, NEXT_ENDPOINT_AFTER.min(timeout / (count as u32 + 1)), ask).await;
+        let named = |(turn, error): (usize, E)| (self.server(turn).url.clone(), error);
+        let (turn, answer) = asked.map_err(|failures| failures.into_iter().map(named).collect::<Vec<_>>())?;
+        self.at.fetch_add(turn, Ordering::Relaxed);
+        Ok(answer)
+    }
+
+    /// Makes a call at the endpoint that answered last, and never repeats it.
+    pub async fn ask_once<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
+        &self,
+        timeout: Duration,
+        call: impl FnOnce(Session) -> F,
+    ) -> Result<T, E> {
+        self.server(0).call(&self.user, false, Instant::now() + timeout, call).await
+    }
+
+    /// Logs in at the endpoint that answered last.
+    pub async fn session(&self) -> Result<Session, Status> {
+        self.server(0).session(&self.user, false).await
+    }
+
+    /// The endpoint that answered last.
+    pub fn url(&self) -> &Url {
+        &self.server(0).url
+    }
+
+    /// Switches to the next endpoint. The last one may have refused a certificate that has been renewed since, or a token that is void.
+    pub fn pass_over(&self) {
+        self.dial.reload_changed();
+        // If one is locked, a new token is on its way.
+        for mut token in self.servers.iter().filter_map(|server| server.token.try_lock().ok()) {
+            *token = None;
+        }
+        self.at.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// What to do after a call through [`Self::session`] has failed: the error to return, or `None` to retry elsewhere.
+    pub fn must_end(&self, status: &Status) -> Option<anyhow::Error> {
+        (!self.may_help(status)).then(|| self.explain(self.url(), status))
+    }
+
+    /// The error of a call at `url`, with what the user can do about it.
+    pub fn explain(&self, url: &Url, status: &Status) -> anyhow::Error {
+        let User { login, rights, flag_prefix } = &self.user;
+        let (user, password) = (format!("--{flag_prefix}user"), format!("--{flag_prefix}password"));
+        match status.code() {
+            _ if status.message() == error::USER_EMPTY.message && login.is_none() => {
+                Denied(format!("{url} requires a user; give {user} and {password} of one with {rights}")).into()
+            }
+            _ if status.message() == error::AUTH_FAILED.message => {
+                let has_both = login.as_ref().is_some_and(|(name, _)| name.contains(':'));
+                let all =
+                    if has_both { "; all of it is taken as the name, because a password is set as well" } else { "" };
+                Denied(format!("{user}: wrong name or password{all}")).into()
+            }
+            Code::PermissionDenied => Denied(format!("{url}: this requires a user with {rights}")).into(),
+            Code::Unimplemented => anyhow!(
+                "{url} is not a client address of a braid that supports this: check the address, or whether it or \
+                 placement's leader runs an older version"
+            ),
+            _ if self.may_help(status) => Unanswered(format!("{url}: {}", reason(status))).into(),
+            _ => anyhow!("{url}: {}", reason(status)),
+        }
+    }
+
+    /// Whether another endpoint, or a later retry, might succeed. A user who did not have to log in has to do so once authentication is on.
+    fn may_help(&self, status: &Status) -> bool {
+        match status.code() {
+            Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal => true,
+            _ if status.message() == error::USER_EMPTY.message => self.user.login.is_some(),
+            _ => status.message() == AT_LEARNER || PASSING.iter().any(|error| status.message() == error.message),
+        }
+    }
+
+    fn server(&self, turn: usize) -> &Server {
+        &self.servers[(self.at.load(Ordering::Relaxed) + turn) % self.servers.len()]
+    }
+}
+
+impl Server {
+    /// Logs in and makes a call. gRPC's own timeout starts only once there is a connection.
+    async fn call<T, E: From<Status>, F: Future<Output = Result<T, E>>>(
+        &self,
+        user: &User,
+        is_diagnosis: bool,
+        deadline: Instant,
+        call: impl FnOnce(Session) -> F,
+    ) -> Result<T, E> {
+        let called = async {
+            let nobody = User::default();
+            let user = if self.is_auth_off.load(Ordering::Relaxed) { &nobody } else { user };
+            let session = self.session(user, is_diagnosis).await.map_err(E::from)?;
+            call(Session { deadline: Some(deadline), ..session }).await
+        };
+        timeout_at(deadline, called)
+            .await
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time").into()))
+    }
+
+    async fn session(&self, user: &User, is_diagnosis: bool) -> Result<Session, Status> {
+        let session = |token: Option<Token>| Session { channel: self.channel.clone(), token, deadline: None };
+        let Some((name, password)) = user.login.clone() else { return Ok(session(None)) };
+        let mut kept = self.token.lock().await;
+        // A server of 0.2.0 issues no token without a leader, so a diagnosis tries an old one.
+        if let Some((_, token)) = kept.as_ref().filter(|(since, _)| is_diagnosis || since.elapsed() < TOKEN_LASTS) {
+            return Ok(session(Some(token.clone())));
+        }
+        let mut login = Request::new(AuthenticateRequest { name, password });
+        if is_diagnosis {
+            login.metadata_mut().insert(DIAGNOSIS_LOGIN, AsciiMetadataValue::from_static("true"));
+        }
+        let token = match AuthClient::new(self.channel.clone()).authenticate(login).await {
+            Ok(answer) => answer.into_inner().token,
+            Err(status) if status.message() == error::AUTH_NOT_ENABLED.message => {
+                self.is_auth_off.store(true, Ordering::Relaxed);
+                return Ok(session(None));
+            }
+            // It is a cluster port, or the server knows no users yet.
+            Err(status) if status.code() == Code::Unimplemented || status.message() == USERS_UNKNOWN => {
+                return Ok(session(None));
+            }
+            Err(status) => return Err(status),
+        };
+        let token: Token = token.parse().map_err(|_| Status::internal("the server returned an invalid token"))?;
+        // That of a diagnosis may be valid for nothing else.
+        *kept = (!is_diagnosis).then(|| (Instant::now(), token.clone()));
+        Ok(session(Some(token)))
+    }
+}
+
+/// Why a call has failed, by its innermost cause. For a broken connection, tonic's own text is only "transport error".
+pub fn reason(status: &Status) -> String {
+    let causes = std::iter::successors(status.source(), |&cause| cause.source());
+    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use braid_tls::Authority;
+
+    use super::*;
+
+    /// Nothing is dialled.
+    fn open(url: &str, security: &SecurityArgs, user: Option<&str>) -> Client {
+        Client::open(&[url.parse().unwrap()], security, User::new(user, None, "rights"), |endpoint| endpoint).unwrap()
+    }
+
+    /// Writes a certificate that is valid for `days` into `folder`, in place of the previous one. Returns the flags for it.
+    fn renewed(folder: &Path, authority: &Authority, days: i64) -> SecurityArgs {
+        let pair = authority.certificate("me", &[], days).expect("a certificate");
+        let files = [("ca", &authority.pair().certificate), ("cert", &pair.certificate), ("key", &pair.key)];
+        let [cacert, cert, cert_key] = files.map(|(name, text)| {
+            let path = folder.join(name);
+            std::fs::write(&path, text).expect("room");
+            Some(path)
+        });
+        SecurityArgs { cacert, cert, cert_key, ..SecurityArgs::default() }
+    }
+
+    #[tokio::test]
+    async fn a_call_that_has_failed_for_its_token_is_made_again_with_a_new_one() {
+        let [user, nobody] =
+            [Some("root:secret"), None].map(|user| open("http://127.0.0.1:1", &SecurityArgs::default(), user));
+        let ends = |client: &Client, error: EtcdStatus| client.must_end(&Status::permission_denied(error.message));
+        assert!(ends(&user, error::INVALID_AUTH_TOKEN).is_none() && ends(&user, error::USER_EMPTY).is_none());
+        assert!(ends(&nobody, error::USER_EMPTY).is_some_and(|error| error.is::<Denied>()));
+        assert!(ends(&user, error::PERMISSION_DENIED).is_some_and(|error| error.is::<Denied>()));
+        *user.servers[0].token.lock().await = Some((Instant::now(), Token::from_static("old")));
+        user.pass_over();
+        assert!(user.servers[0].token.lock().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_learner_of_etcd_is_passed_over() {
+        let client = open("http://127.0.0.1:1", &SecurityArgs::default(), None);
+        assert!(client.may_help(&Status::failed_precondition("etcdserver: rpc not supported for learner")));
+        assert!(!client.may_help(&Status::failed_precondition("etcdserver: authentication is not enabled")));
+    }
+
+    #[tokio::test]
+    async fn renewed_certificates_are_used_once_an_endpoint_has_failed() {
+        let (dir, authority) = (tempfile::tempdir().expect("a folder"), Authority::new("it").expect("an authority"));
+        let client = open("https://127.0.0.1:1", &renewed(dir.path(), &authority, 10), None);
+        let before = client.dial.ends();
+        renewed(dir.path(), &authority, 20);
+        client.pass_over();
+        assert!(before.is_some() && client.dial.ends() > before, "{before:?}");
+    }
+}

@@ -1,0 +1,136 @@
+//! TLS for commands, with etcdctl's flags and their meanings.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use braid_proto::url::{Target, Url};
+use braid_tls::{Credentials, Dialler, File, Settings};
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Args};
+use tonic::transport::{Channel, Endpoint};
+
+/// Names of the certificate flags, for error messages.
+#[derive(Clone, Copy, Debug)]
+pub struct CertificateFlags {
+    /// Authorities.
+    pub cacert: &'static str,
+    /// The client's certificate.
+    pub cert: &'static str,
+    /// Its key.
+    pub key: &'static str,
+}
+
+impl Default for CertificateFlags {
+    fn default() -> Self {
+        Self { cacert: "--cacert", cert: "--cert", key: "--key" }
+    }
+}
+
+/// Certificates, with etcdctl's flags.
+#[derive(Args, Clone, Debug, Default)]
+pub struct SecurityArgs {
+    /// Authorities that sign the endpoints' certificates; the default is the machine's own list
+    #[arg(long, value_name = "FILE", global = true)]
+    pub cacert: Option<PathBuf>,
+
+    /// Certificate to present to endpoints
+    #[arg(long, value_name = "FILE", global = true)]
+    pub cert: Option<PathBuf>,
+
+    /// Key for --cert; goes before the command, because some commands have another --key
+    #[arg(long = "key", value_name = "FILE")]
+    pub cert_key: Option<PathBuf>,
+
+    /// Do not verify the endpoints' certificates; for tests only
+    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    pub insecure_skip_tls_verify: bool,
+
+    /// If false, endpoints without http:// or https:// use TLS, as they also do if a certificate is given
+    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
+    pub insecure_transport: bool,
+
+    /// The names of these flags. Some commands have others.
+    #[arg(skip)]
+    pub flags: CertificateFlags,
+}
+
+impl SecurityArgs {
+    /// Whether endpoints without a scheme use TLS.
+    pub fn wants_tls(&self) -> bool {
+        !self.insecure_transport
+            || self.insecure_skip_tls_verify
+            || [&self.cacert, &self.cert, &self.cert_key].into_iter().any(Option::is_some)
+    }
+}
+
+/// Connects to endpoints with and without TLS.
+#[derive(Clone)]
+pub struct Dial {
+    plain: Dialler,
+    /// `None` if no endpoint speaks TLS.
+    tls: Option<(Arc<Credentials>, Dialler)>,
+}
+
+impl Dial {
+    /// Returns the endpoints' URLs, and how to dial them.
+    pub fn of(endpoints: &[Target], security: &SecurityArgs) -> Result<(Vec<Url>, Self)> {
+        let urls: Vec<Url> = endpoints.iter().map(|target| target.url(security.wants_tls())).collect();
+        let tls = match urls.iter().any(Url::has_tls) {
+            true => {
+                let credentials = Arc::new(Credentials::load(settings(security)?)?);
+                Some((Arc::clone(&credentials), Dialler::new(Some(credentials))))
+            }
+            false => None,
+        };
+        Ok((urls, Self { plain: Dialler::new(None), tls }))
+    }
+
+    /// The dialler for `url`.
+    pub fn to(&self, url: &Url) -> Dialler {
+        let dialler = self.tls.as_ref().filter(|_| url.has_tls()).map_or(&self.plain, |(_, dialler)| dialler);
+        url.socket().map_or_else(|| dialler.clone(), |path| dialler.through(path))
+    }
+
+    /// A channel to `url` that connects on first use.
+    pub fn channel(&self, url: &Url, configure: impl Fn(Endpoint) -> Endpoint) -> Result<Channel> {
+        // tonic needs a host name, even for a connection through a Unix socket.
+        let address = if url.socket().is_some() { "http://localhost".to_owned() } else { url.to_string() };
+        let endpoint = Endpoint::from_shared(address).with_context(|| format!("{url} is no endpoint"))?;
+        Ok(self.to(url).connect_lazily(&configure(endpoint)))
+    }
+
+    /// Reads the certificates again, because they may have been renewed. New connections use them.
+    pub(crate) fn reload_changed(&self) {
+        self.tls.iter().for_each(|(credentials, _)| credentials.reload_changed());
+    }
+
+    /// When the first certificate expires, in seconds since 1970.
+    #[cfg(test)]
+    pub(crate) fn ends(&self) -> Option<i64> {
+        let (credentials, _) = self.tls.as_ref()?;
+        credentials.loaded().into_iter().map(|loaded| loaded.ends).min()
+    }
+
+    /// Without TLS.
+    pub(crate) fn plain() -> Self {
+        Self { plain: Dialler::new(None), tls: None }
+    }
+}
+
+fn settings(args: &SecurityArgs) -> Result<Settings> {
+    let file = |flag, path: &Option<_>| path.clone().map(|path| File { flag, path });
+    let CertificateFlags { cacert, cert, key } = args.flags;
+    let dials_as = match (file(cert, &args.cert), file(key, &args.cert_key)) {
+        (Some(certificate), Some(key)) => Some((certificate, key)),
+        (None, None) => None,
+        (Some(_), None) => bail!("{cert} needs {key}"),
+        (None, Some(_)) => bail!("{key} needs {cert}"),
+    };
+    Ok(Settings {
+        dials_as,
+        authorities: file(cacert, &args.cacert),
+        trusts_anybody: args.insecure_skip_tls_verify,
+        ..Settings::default()
+    })
+}
