@@ -154,7 +154,7 @@ impl Log {
         let nothing = String::new;
         let changes = Part { name: file, bytes: seal.bytes, check: seal.check, from: nothing(), to: nothing() };
         let others = others::put(work, name, &run, self.timeline.others().clone()).await?;
-        let hash = if with_hash { full::hash(&work.reach, revision).await? } else { None };
+        let hash = if with_hash { full::hash(&work.client, revision).await? } else { None };
         let manifest = Manifest {
             revision,
             after: self.after,
@@ -201,8 +201,8 @@ impl Changes {
 
     /// Receives changes until `then`, and then everything that had happened by that time. Returns the gap, if there is one.
     pub async fn take_until(&mut self, work: &Work, then: Instant) -> Result<Option<Gap>> {
-        let taken = work.reach.ask(async |door| {
-            let taken = self.listen(work, &door, then).await;
+        let taken = work.client.ask(async |session| {
+            let taken = self.listen(work, &session, then).await;
             if !matches!(taken, Ok(Ok(WatchOutcome::UpTo(_)))) {
                 self.watch = None;
             }
@@ -225,16 +225,21 @@ impl Changes {
     }
 
     /// Returns how far the watch is. The inner error is the disk's.
-    async fn listen(&mut self, work: &Work, door: &Session, then: Instant) -> Result<io::Result<WatchOutcome>, Status> {
+    async fn listen(
+        &mut self,
+        work: &Work,
+        session: &Session,
+        then: Instant,
+    ) -> Result<io::Result<WatchOutcome>, Status> {
         let mut watch = match self.watch.take() {
             Some(watch) => watch,
             None => {
                 // A watch would prevent a restore into the cluster if it is new and empty.
-                let cluster = cluster_at(door).await?;
+                let cluster = cluster_at(session).await?;
                 if cluster != self.cluster {
                     return Ok(Ok(WatchOutcome::Elsewhere(cluster)));
                 }
-                self.begin(door).await?
+                self.begin(session).await?
             }
         };
         let (mut asked, mut next_ask) = (false, then);
@@ -277,7 +282,7 @@ impl Changes {
         }
     }
 
-    async fn begin(&self, door: &Session) -> Result<Watch, Status> {
+    async fn begin(&self, session: &Session) -> Result<Watch, Status> {
         let (ask, asked) = mpsc::channel(2);
         // Some changes of the last revision may be missing. And a watch that started at the next one would stay silent until then.
         let start_revision = self.written.0;
@@ -289,8 +294,8 @@ impl Changes {
             ..WatchCreateRequest::default()
         };
         _ = ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
-        let mut client = WatchClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-        let answers = client.watch(door.request(ReceiverStream::new(asked))).await?.into_inner();
+        let mut client = WatchClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let answers = client.watch(session.request(ReceiverStream::new(asked))).await?.into_inner();
         Ok(Watch { answers, ask, heard: (0, 0), skipped: Some(0) })
     }
 
@@ -367,12 +372,12 @@ pub enum Since {
 
 /// Backs up what has changed since `last`. `known` is the manifest of a backup with that revision, if the cluster is to be compared with it.
 pub async fn since(work: &Work, last: Name, known: Option<&Manifest>, with_hash: bool) -> Result<Since> {
-    let history = History::keep(&work.reach, last.revision).await?;
+    let history = History::keep(&work.client, last.revision).await?;
     if !history.is_there() {
         return Ok(Since::Gap(Gap::Compacted));
     }
     if let Some(&Manifest { last: None, hash: Some(then), .. }) = known.filter(|_| with_hash)
-        && full::hash(&work.reach, last.revision).await?.is_some_and(|now| never_zero(now) != never_zero(then))
+        && full::hash(&work.client, last.revision).await?.is_some_and(|now| never_zero(now) != never_zero(then))
     {
         return Ok(Since::Gap(Gap::OtherHistory));
     }

@@ -33,21 +33,21 @@ use crate::args::backup::ReachArgs;
 
 /// Runs the command.
 pub async fn run(
-    reach: &ReachArgs,
+    args: &ReachArgs,
     dest: &str,
     full: bool,
     with_hash: bool,
     next_within: Option<Duration>,
     rate: Option<u64>,
 ) -> Result<()> {
-    let (reach, name) = (Arc::new(reach.client()?), report::created(dest));
+    let (client, name) = (Arc::new(args.client()?), report::created(dest));
     // First of all, so that the cluster also misses backups that fail from the start.
     if let Some(next) = next_within
-        && let Err(error) = report::announce(&reach, &name, next).await
+        && let Err(error) = report::announce(&client, &name, next).await
     {
         tracing::debug!(%error, "cannot announce the backup to the cluster");
     }
-    let (work, begun) = (begin(reach, dest, rate)?, super::now());
+    let (work, begun) = (begin(client, dest, rate)?, super::now());
     let made = make(&work, full, with_hash).await;
     work.place.clean_up().await;
     let CreateOutcome { last, is_new } = made?;
@@ -55,7 +55,7 @@ pub async fn run(
         say(format_args!("nothing has changed since {}, at revision {}", shown(last.time), last.revision));
     }
     if let Some(next) = next_within
-        && let Err(error) = report::is_at(&work.reach, &name, begun, next).await
+        && let Err(error) = report::is_at(&work.client, &name, begun, next).await
     {
         say(format_args!(
             "the backup is complete, but braid admin health may call it late, because no server could be told: {error:#}"
@@ -65,8 +65,8 @@ pub async fn run(
 }
 
 /// Prepares what commands that read a cluster need.
-pub fn begin(reach: Arc<Client>, dest: &str, rate: Option<u64>) -> Result<Arc<Work>> {
-    Ok(Arc::new(Work { reach, place: Place::open(dest, true)?, pace: Pace::new(rate.unwrap_or(0)) }))
+pub fn begin(client: Arc<Client>, dest: &str, rate: Option<u64>) -> Result<Arc<Work>> {
+    Ok(Arc::new(Work { client, place: Place::open(dest, true)?, pace: Pace::new(rate.unwrap_or(0)) }))
 }
 
 /// The result.
@@ -162,13 +162,13 @@ fn why_everything(gap: Gap, revision: i64) -> String {
 /// If there are only backups of other clusters, a cluster without keys is most likely the new one that they are to be restored into. So it
 /// is refused, unless `full` is given explicitly.
 pub async fn keep_history(work: &Work, full: bool) -> Result<History> {
-    let history = History::keep(&work.reach, 0).await?;
+    let history = History::keep(&work.client, 0).await?;
     if full {
         return Ok(history);
     }
     let cluster = history.said.cluster_id;
     let clusters: BTreeSet<u64> = work.place.find().await?.finished().into_iter().map(|name| name.cluster).collect();
-    if clusters.is_empty() || clusters.contains(&cluster) || has_keys(&work.reach).await? {
+    if clusters.is_empty() || clusters.contains(&cluster) || has_keys(&work.client).await? {
         return Ok(history);
     }
     bail!(
@@ -180,7 +180,7 @@ pub async fn keep_history(work: &Work, full: bool) -> Result<History> {
 /// Checks that the cluster has had the revision of `last`, which another run may have made a moment ago. A cluster that continues from an
 /// older copy of its folders gives out revisions a second time, for other changes. They cannot follow those in the backups.
 async fn must_have_reached(work: &Work, last: Name) -> Result<()> {
-    let newest = History::keep(&work.reach, 0).await?.said.revision;
+    let newest = History::keep(&work.client, 0).await?.said.revision;
     ensure!(
         newest >= last.revision,
         "the cluster is at revision {newest}, but the newest backup here has revision {}: the cluster was restored from an \
@@ -192,12 +192,12 @@ async fn must_have_reached(work: &Work, last: Name) -> Result<()> {
 
 /// Whether the cluster has any key. Its revision does not tell, because it skips some when placement's leader changes. Deleted keys do not
 /// count.
-async fn has_keys(reach: &Client) -> Result<bool> {
+async fn has_keys(client: &Client) -> Result<bool> {
     let all = Bytes::from_static(&[0]);
     let all = RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
-    let counted = reach.ask(async |door| {
-        let mut client = KvClient::new(door.channel.clone());
-        Ok(client.range(door.request(all.clone())).await?.into_inner().count)
+    let counted = client.ask(async |session| {
+        let mut kv = KvClient::new(session.channel.clone());
+        Ok(kv.range(session.request(all.clone())).await?.into_inner().count)
     });
     Ok(counted.await? > 0)
 }

@@ -66,7 +66,7 @@ enum End {
 /// Runs until it is stopped.
 pub async fn run(
     program: &impl Program,
-    reach: &ReachArgs,
+    args: &ReachArgs,
     dest: &str,
     every: Duration,
     rate: Option<u64>,
@@ -75,14 +75,14 @@ pub async fn run(
     let stop = program.stop_on_signals().context("cannot watch for signals")?;
     let behind = Behind::begin();
     behind.show(program, "backup", pages, ProgressBar::new_spinner(), &stop).await?;
-    let reach = Arc::new(reach.client()?);
+    let client = Arc::new(args.client()?);
     // First of all, so that the cluster also misses a backup that fails from the start.
-    tell(report::announce(&reach, dest, Duration::ZERO)).await;
-    let work = create::begin(reach, dest, rate)?;
+    tell(report::announce(&client, dest, Duration::ZERO)).await;
+    let work = create::begin(client, dest, rate)?;
     let ended = run_on(&work, dest, every, &behind, &stop).await;
     work.place.clean_up().await;
     if ended.is_ok() {
-        tell(report::end(&work.reach, dest)).await;
+        tell(report::end(&work.client, dest)).await;
     }
     ended
 }
@@ -213,7 +213,7 @@ async fn follow(
         }
         if let Some(last) = changes.reading().map(|reading| reading.moment).filter(|_| is_checked) {
             behind.is_at(last.revision, last.time);
-            tell(report::is_at(&work.reach, dest, last.time, Duration::ZERO)).await;
+            tell(report::is_at(&work.client, dest, last.time, Duration::ZERO)).await;
         }
         let count = written.parts.len();
         let joined = match count > PARTS_MAX || ends && count > 1 {

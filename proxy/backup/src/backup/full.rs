@@ -79,7 +79,7 @@ struct FinishedPart {
 
 /// What every part needs.
 pub struct Work {
-    pub reach: Arc<Client>,
+    pub client: Arc<Client>,
     pub place: Place,
     pub pace: Pace,
 }
@@ -132,7 +132,7 @@ pub async fn make(
 }
 
 async fn begin(work: &Work, cluster: u64, newest: Option<Name>, run: &str) -> Result<(Sign, Plan)> {
-    let history = History::keep(&work.reach, 0).await?;
+    let history = History::keep(&work.client, 0).await?;
     let said = &history.said;
     if said.cluster_id != cluster {
         return Err(OtherCluster { cluster, other: said.cluster_id }.into());
@@ -151,7 +151,7 @@ async fn begin(work: &Work, cluster: u64, newest: Option<Name>, run: &str) -> Re
 /// Continues the interrupted backup, if that is possible.
 async fn go_on(work: &Work, name: Name, files: &Files) -> Result<Option<Plan>> {
     let shown = work.place.shown(name);
-    let history = History::keep(&work.reach, name.revision).await?;
+    let history = History::keep(&work.client, name.revision).await?;
     let begun = match files.keys().find(|file| file.starts_with(BEGUN)).filter(|_| history.is_there()) {
         Some(file) => work.place.get_if_there(name, file).await?,
         None => None,
@@ -210,10 +210,10 @@ async fn write(work: &Arc<Work>, plan: Plan, run: &str, with_hash: bool) -> Resu
 async fn read_part(work: &Work, backup: Name, mut part: Part, turn: usize, compacted: i64) -> Result<FinishedPart> {
     let request = ReadVersionsRequest { revision: backup.revision, start: unhex(&part.from), end: unhex(&part.to) };
     // Each server reads from its own replicas.
-    let sorted = work.reach.ask_in_turn(turn, async |door| {
-        must_be(backup.cluster, &door).await?;
-        let mut client = ArchivalClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut answers = client.read_versions(door.request(request.clone())).await?.into_inner();
+    let sorted = work.client.ask_in_turn(turn, async |session| {
+        must_be(backup.cluster, &session).await?;
+        let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut answers = archival.read_versions(session.request(request.clone())).await?.into_inner();
         let (pages, read) = mpsc::channel(PAGES_READY);
         let sorting = tokio::task::spawn_blocking(move || sort(read));
         let mut floor = None;
@@ -298,8 +298,8 @@ async fn end(
     (others, moment): (Part, Moment),
     with_hash: bool,
 ) -> Result<Manifest> {
-    work.reach.ask(async |door| must_be(name.cluster, &door).await).await?;
-    let hash = if with_hash { hash(&work.reach, name.revision).await? } else { None };
+    work.client.ask(async |session| must_be(name.cluster, &session).await).await?;
+    let hash = if with_hash { hash(&work.client, name.revision).await? } else { None };
     let floor = all.iter().map(|done| done.floor).fold(history.said.compacted, i64::max);
     let changes = all.iter().map(|done| done.changes).sum();
     let files = all.into_iter().map(|done| done.part).chain([others]).collect();
@@ -318,9 +318,9 @@ async fn end(
 }
 
 /// The cluster's hash of its keys at `revision`; `None` if that has been compacted in the meantime.
-pub async fn hash(reach: &Client, revision: i64) -> Result<Option<u32>> {
+pub async fn hash(client: &Client, revision: i64) -> Result<Option<u32>> {
     let hash =
-        calls::hash(reach, revision).await.context("the cluster cannot hash its keys; use --no-hash to skip this")?;
+        calls::hash(client, revision).await.context("the cluster cannot hash its keys; use --no-hash to skip this")?;
     // Version 0.2.0 verifies a backup without keys against 0.
     Ok(hash.map(|hash| if hash == EMPTY_HASH { 0 } else { hash }))
 }

@@ -36,9 +36,9 @@ pub struct OtherCluster {
 
 impl History {
     /// Keeps the history from `revision` on; 0 means from the newest revision on.
-    pub async fn keep(reach: &Arc<Client>, revision: i64) -> Result<Self> {
-        let (said, answers) = reach.ask(async |door| ask(&door, revision).await).await?;
-        let asking = tokio::spawn(go_on(Arc::clone(reach), answers, said.revision));
+    pub async fn keep(client: &Arc<Client>, revision: i64) -> Result<Self> {
+        let (said, answers) = client.ask(async |session| ask(&session, revision).await).await?;
+        let asking = tokio::spawn(go_on(Arc::clone(client), answers, said.revision));
         Ok(Self { said, asking })
     }
 
@@ -54,43 +54,43 @@ impl Drop for History {
     }
 }
 
-/// The id of the cluster that answers at `door`.
-pub async fn cluster_at(door: &Session) -> Result<u64, Status> {
-    Ok(ask(door, 0).await?.0.cluster_id)
+/// The id of the cluster that answers at `session`.
+pub async fn cluster_at(session: &Session) -> Result<u64, Status> {
+    Ok(ask(session, 0).await?.0.cluster_id)
 }
 
-/// Fails if another cluster than `cluster` answers at `door` by now. Requests are repeated for so long that a lost cluster can be replaced
+/// Fails if another cluster than `cluster` answers at `session` by now. Requests are repeated for so long that a lost cluster can be replaced
 /// in the meantime, and nothing of the new one belongs into the backup. Returns the newest revision.
-pub async fn must_be(cluster: u64, door: &Session) -> Result<i64, Status> {
-    let (said, _) = ask(door, 0).await?;
+pub async fn must_be(cluster: u64, session: &Session) -> Result<i64, Status> {
+    let (said, _) = ask(session, 0).await?;
     match said.cluster_id {
         same if same == cluster => Ok(said.newest),
         other => Err(Status::failed_precondition(OtherCluster { cluster, other }.to_string())),
     }
 }
 
-/// The revision at which the cluster at `door` is compacted; 0 if it never was.
-pub async fn compacted_at(door: &Session) -> Result<i64, Status> {
-    Ok(ask(door, 0).await?.0.compacted)
+/// The revision at which the cluster at `session` is compacted; 0 if it never was.
+pub async fn compacted_at(session: &Session) -> Result<i64, Status> {
+    Ok(ask(session, 0).await?.0.compacted)
 }
 
 type Answers = Streaming<KeepHistoryResponse>;
 
-async fn ask(door: &Session, revision: i64) -> Result<(KeepHistoryResponse, Answers), Status> {
-    let mut client = ArchivalClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-    let mut answers = client.keep_history(door.request(KeepHistoryRequest { revision })).await?.into_inner();
+async fn ask(session: &Session, revision: i64) -> Result<(KeepHistoryResponse, Answers), Status> {
+    let mut client = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+    let mut answers = client.keep_history(session.request(KeepHistoryRequest { revision })).await?.into_inner();
     let said = answers.message().await?.ok_or_else(|| Status::unavailable("no answer"))?;
     Ok((said, answers))
 }
 
 /// Whenever the call ends, because its endpoint has gone, starts it again at another one.
-async fn go_on(reach: Arc<Client>, mut answers: Answers, revision: i64) {
+async fn go_on(client: Arc<Client>, mut answers: Answers, revision: i64) {
     loop {
         while let Ok(Some(_)) = answers.message().await {}
         answers = loop {
-            reach.pass_over();
-            if let Ok(door) = reach.session().await
-                && let Ok((_, answers)) = ask(&door, revision).await
+            client.pass_over();
+            if let Ok(session) = client.session().await
+                && let Ok((_, answers)) = ask(&session, revision).await
             {
                 break answers;
             }

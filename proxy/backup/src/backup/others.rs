@@ -35,11 +35,11 @@ pub struct Stored {
 
 /// Reads them from `cluster`, whose newest revision was `revision` a moment ago.
 pub async fn read(work: &Work, cluster: u64, revision: i64) -> Result<Reading> {
-    let read = work.reach.ask(async |door| {
-        let mut client = ArchivalClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
+    let read = work.client.ask(async |session| {
+        let mut archival = ArchivalClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         // Names no leases, because the cluster would make up a TTL for those that have ended.
-        let others = client.read_others(door.request(ReadOthersRequest::default())).await?.into_inner();
-        Ok((others, must_be(cluster, &door).await?))
+        let others = archival.read_others(session.request(ReadOthersRequest::default())).await?.into_inner();
+        Ok((others, must_be(cluster, &session).await?))
     });
     let (others, newest) = read.await?;
     let moment = Moment { time: now(), revision, read_by: Some(newest) };

@@ -29,14 +29,14 @@ fn bare(place: &str) -> &str {
 }
 
 /// Reports that a backup is about to be made, which should be complete within `next`; 0: it follows the cluster.
-pub async fn announce(reach: &Client, place: &str, next: Duration) -> Result<()> {
-    tell(reach, || backups::announced(bare(place), next)).await
+pub async fn announce(client: &Client, place: &str, next: Duration) -> Result<()> {
+    tell(client, || backups::announced(bare(place), next)).await
 }
 
 /// Reports that the backup has everything up to `time`, in seconds since 1970. The next report is due after `next`, if that is not 0.
-pub async fn is_at(reach: &Client, place: &str, time: i64, next: Duration) -> Result<()> {
+pub async fn is_at(client: &Client, place: &str, time: i64, next: Duration) -> Result<()> {
     let next_ms = next.as_millis() as u64;
-    tell(reach, || {
+    tell(client, || {
         let behind_ms = (now() - time).max(0).unsigned_abs() * 1_000;
         FollowingBackup { place: bare(place).to_owned(), behind_ms, next_ms, ..FollowingBackup::default() }
     })
@@ -44,25 +44,25 @@ pub async fn is_at(reach: &Client, place: &str, time: i64, next: Duration) -> Re
 }
 
 /// Reports that the backup ends on purpose.
-pub async fn end(reach: &Client, place: &str) -> Result<()> {
-    tell(reach, || FollowingBackup { place: bare(place).to_owned(), ended: true, ..FollowingBackup::default() }).await
+pub async fn end(client: &Client, place: &str) -> Result<()> {
+    tell(client, || FollowingBackup { place: bare(place).to_owned(), ended: true, ..FollowingBackup::default() }).await
 }
 
 /// Runs `braid backup forget`.
-pub async fn forget(reach: &ReachArgs, dest: &str) -> Result<()> {
-    let reach = reach.client()?;
+pub async fn forget(args: &ReachArgs, dest: &str) -> Result<()> {
+    let client = args.client()?;
     for place in [dest.to_owned(), created(dest)] {
-        end(&reach, &place).await?;
+        end(&client, &place).await?;
     }
     say(format_args!("the cluster expects no more backups in {dest}, until the next run there"));
     Ok(())
 }
 
 /// Asks one endpoint after another until one of them has taken the report, which is made anew for each.
-async fn tell(reach: &Client, report: impl Fn() -> FollowingBackup) -> Result<()> {
-    let told = reach.ask(async |door| {
-        let request = door.request(FollowedRequest { backup: Some(report()) });
-        let told = timeout(RESPONSE_TIMEOUT, ArchivalClient::new(door.channel.clone()).followed(request)).await;
+async fn tell(client: &Client, report: impl Fn() -> FollowingBackup) -> Result<()> {
+    let told = client.ask(async |session| {
+        let request = session.request(FollowedRequest { backup: Some(report()) });
+        let told = timeout(RESPONSE_TIMEOUT, ArchivalClient::new(session.channel.clone()).followed(request)).await;
         told.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))).map(drop)
     });
     told.await

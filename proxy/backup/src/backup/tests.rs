@@ -172,7 +172,7 @@ impl World {
     }
 
     fn work(&self, place: Place) -> Arc<Work> {
-        Arc::new(Work { reach: Arc::new(Client::through(self.cluster.dial())), place, pace: Pace::new(0) })
+        Arc::new(Work { client: Arc::new(Client::through(self.cluster.dial())), place, pace: Pace::new(0) })
     }
 
     async fn create(&self, place: Place, full: bool) -> Result<()> {
@@ -352,8 +352,8 @@ const BYTES: usize = 1_000;
 
 /// Follows a cluster with `steps`, until everything is backed up.
 async fn follow_changes(cluster: &Cluster, dice: &SharedDice, steps: &Steps) -> Result<()> {
-    let (reach, place) = (Arc::new(Client::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
-    let work = Arc::new(Work { reach, place, pace: Pace::new(0) });
+    let (client, place) = (Arc::new(Client::through(cluster.dial())), Place::within(Arc::new(steps.clone())));
+    let work = Arc::new(Work { client, place, pace: Pace::new(0) });
     let ((wish, stop), behind) = (Stop::by_hand(), Behind::begin());
     let living = async {
         for _ in 0..CHANGES {
@@ -554,15 +554,15 @@ async fn a_run_that_fails_from_the_start_is_announced_to_any_server_that_is_up()
     let endpoints = [down.local_addr(), port.local_addr()].map(|at| format!("http://{}", at.expect("an address")));
     cluster.listen(port);
     let endpoints = endpoints.iter().map(|endpoint| endpoint.parse().expect("an endpoint")).collect();
-    let reach = ReachArgs { endpoints, security: SecurityArgs::default(), user: None, password: None };
+    let args = ReachArgs { endpoints, security: SecurityArgs::default(), user: None, password: None };
     let file = tempfile::NamedTempFile::new().expect("room");
     let dest = file.path().join("no-folder").display().to_string();
     let within = Duration::from_secs(7_200);
-    create::run(&reach, &dest, false, false, Some(within), None).await.expect_err("nothing can be written there");
+    create::run(&args, &dest, false, false, Some(within), None).await.expect_err("nothing can be written there");
     assert_eq!(cluster.reports(), [announced(&report::created(&dest), within)]);
 
-    let reach = reach.client().expect("endpoints");
-    report::is_at(&reach, "a/", super::now(), within).await.expect("one server is up");
+    let client = args.client().expect("endpoints");
+    report::is_at(&client, "a/", super::now(), within).await.expect("one server is up");
     let last = cluster.reports().pop().expect("a report");
     assert_eq!(last.place, "a", "the folder is the same without the slash");
     assert!(last.behind_ms < 60_000 && last.next_ms == 7_200_000 && !last.ended, "{last:?}");

@@ -91,25 +91,25 @@ fn must_be_alive(renewed: Option<Duration>) -> Result<Duration> {
 }
 
 /// Renews leases. Returns the shortest TTL, or `None` if a lease has expired.
-pub async fn renew(reach: &Client, ids: &BTreeSet<i64>) -> Result<Option<Duration>> {
+pub async fn renew(client: &Client, ids: &BTreeSet<i64>) -> Result<Option<Duration>> {
     let ids: Vec<i64> = ids.iter().copied().collect();
-    let parts = ids.chunks(ids.len().div_ceil(AT_ONCE).max(1)).map(|part| renew_part(reach, part));
+    let parts = ids.chunks(ids.len().div_ceil(AT_ONCE).max(1)).map(|part| renew_part(client, part));
     let renewed: Option<Vec<Duration>> = try_join_all(parts).await?.into_iter().collect();
     Ok(renewed.map(|ttls| ttls.into_iter().min().unwrap_or(Duration::MAX)))
 }
 
 /// Renews leases in one call.
-async fn renew_part(reach: &Client, ids: &[i64]) -> Result<Option<Duration>> {
-    let renewed = reach.ask(async |door| {
+async fn renew_part(client: &Client, ids: &[i64]) -> Result<Option<Duration>> {
+    let renewed = client.ask(async |session| {
         let requests: Vec<_> = ids.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
-        let mut client = LeaseClient::new(door.channel.clone());
-        let answers = client.lease_keep_alive(door.request(stream::iter(requests)));
+        let mut lessor = LeaseClient::new(session.channel.clone());
+        let answers = lessor.lease_keep_alive(session.request(stream::iter(requests)));
         let mut answers = pin!(answers.map_ok(Response::into_inner).try_flatten_stream());
         let (mut left, mut shortest) = (ids.iter().copied().collect::<BTreeSet<i64>>(), Duration::MAX);
         while let Some(next) = left.first().copied() {
             let Ok(answer) = timeout(RENEW_TIMEOUT, answers.try_next()).await else {
                 // Only the lease itself tells whether it has expired, or whether etcd is slow.
-                return match has_expired(&door, next).await? {
+                return match has_expired(&session, next).await? {
                     true => Ok(None),
                     false => Err(Status::unavailable("a lease was not renewed in time")),
                 };
@@ -126,23 +126,23 @@ async fn renew_part(reach: &Client, ids: &[i64]) -> Result<Option<Duration>> {
     renewed.await
 }
 
-async fn has_expired(door: &Session, id: i64) -> Result<bool, Status> {
-    let request = door.request(LeaseTimeToLiveRequest { id, keys: false });
-    let answer = LeaseClient::new(door.channel.clone()).lease_time_to_live(request).await?;
+async fn has_expired(session: &Session, id: i64) -> Result<bool, Status> {
+    let request = session.request(LeaseTimeToLiveRequest { id, keys: false });
+    let answer = LeaseClient::new(session.channel.clone()).lease_time_to_live(request).await?;
     Ok(answer.into_inner().ttl < 0)
 }
 
 /// Transfers the leadership to another member. Returns false if there is none, or if it does not take over.
 async fn has_another_lead(old: &Client) -> Result<bool> {
-    let moved = old.ask(async |door| {
-        let request = door.request(MemberListRequest::default());
-        let members = ClusterClient::new(door.channel.clone()).member_list(request).await?.into_inner().members;
-        let mut client = MaintenanceClient::new(door.channel.clone());
-        let leader = client.status(door.request(StatusRequest {})).await?.into_inner().leader;
+    let moved = old.ask(async |session| {
+        let request = session.request(MemberListRequest::default());
+        let members = ClusterClient::new(session.channel.clone()).member_list(request).await?.into_inner().members;
+        let mut maintenance = MaintenanceClient::new(session.channel.clone());
+        let leader = maintenance.status(session.request(StatusRequest {})).await?.into_inner().leader;
         let may_lead = |member: &&Member| member.id != leader && !member.is_learner && !member.name.is_empty();
         for heir in members.iter().filter(may_lead) {
-            let request = door.request(MoveLeaderRequest { target_id: heir.id });
-            match timeout(HANDOVER_TIMEOUT, client.move_leader(request)).await {
+            let request = session.request(MoveLeaderRequest { target_id: heir.id });
+            match timeout(HANDOVER_TIMEOUT, maintenance.move_leader(request)).await {
                 Ok(Ok(_)) => return Ok(true),
                 // Only the leader's endpoint can do this, so the next one is asked.
                 Ok(Err(status)) if status.message() == error::NOT_LEADER.message => {

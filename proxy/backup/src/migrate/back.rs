@@ -127,8 +127,8 @@ struct Replaying<'r> {
 impl Replaying<'_> {
     /// Replays the events of one watch.
     async fn session(&mut self, goal: Goal) -> Result<(), Interruption> {
-        let door = self.new.session().await.map_err(Interruption::New)?;
-        let mut events = Events::of_new(&door, self.at).await?;
+        let session = self.new.session().await.map_err(Interruption::New)?;
+        let mut events = Events::of_new(&session, self.at).await?;
         let (mut distance, mut next_sweep) = (Distance::begin(&self.sides.behind), Instant::now() + SWEEP_EVERY);
         let mut ticks = interval(ASK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -137,7 +137,7 @@ impl Replaying<'_> {
             if next_sweep <= Instant::now() {
                 self.leases = leases::copy_back(self.sides).await?;
                 servers::note(self.new, self.notes).await?;
-                self.compact(&door).await?;
+                self.compact(&session).await?;
                 next_sweep = Instant::now() + SWEEP_EVERY;
             }
             tokio::select! {
@@ -153,7 +153,7 @@ impl Replaying<'_> {
                 }
                 // The newest revision reported by the watch is as old as its events, so the new side is asked directly.
                 _ = ticks.tick() => {
-                    distance.hears(sides::now_by(&door).await.map_err(Interruption::New)?.revision);
+                    distance.hears(sides::now_by(&session).await.map_err(Interruption::New)?.revision);
                     events.ask();
                     must_be_at(self.at, sides::now(self.old).await.context(OLD)?.revision)?;
                 }

@@ -22,14 +22,14 @@ const TAKEN: &str = "{bytes} of the snapshot, {bytes_per_sec}";
 const PARTS_READY: usize = 2;
 
 /// Saves a snapshot at `place`. The file appears only if it is complete and its hash is correct.
-pub async fn take(reach: &Client, place: &Path) -> Result<Saved> {
+pub async fn take(client: &Client, place: &Path) -> Result<Saved> {
     let part = place.with_extension("part");
     // Draws nothing without a terminal.
     let taken = ProgressBar::no_length().with_style(ProgressStyle::with_template(TAKEN)?);
-    let saved = reach.ask(async |door| {
+    let saved = client.ask(async |session| {
         taken.set_position(0);
-        let mut client = MaintenanceClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut pieces = client.snapshot(door.request(SnapshotRequest {})).await?.into_inner();
+        let mut maintenance = MaintenanceClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut pieces = maintenance.snapshot(session.request(SnapshotRequest {})).await?.into_inner();
         let mut file = match File::create(&part) {
             Ok(file) => BufWriter::new(file),
             Err(error) => return Ok(Err(error)),

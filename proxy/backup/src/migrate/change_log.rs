@@ -78,7 +78,7 @@ impl ChangeLog {
     }
 
     async fn write(old: Client, place: PathBuf, file: File, revision: i64) -> Result<Self> {
-        let events = old.ask(async |door| match open(&door, revision).await {
+        let events = old.ask(async |session| match open(&session, revision).await {
             Ok(events) => Ok(Ok(events)),
             Err(Interruption::Old(status) | Interruption::New(status)) => Err(status),
             Err(Interruption::Ended(error)) => Ok(Err(error)),
@@ -97,8 +97,8 @@ fn continues_after(written: i64, revision: i64, base: i64) -> Option<i64> {
 }
 
 /// Opens a watch, and waits until the old side has registered it.
-async fn open(door: &Session, revision: i64) -> Result<Events, Interruption> {
-    let mut events = Events::of_old(door, revision).await?;
+async fn open(session: &Session, revision: i64) -> Result<Events, Interruption> {
+    let mut events = Events::of_old(session, revision).await?;
     // The first response only confirms the creation.
     events.next().await?;
     Ok(events)
@@ -135,7 +135,7 @@ async fn write(
             old.pass_over();
             sleep(PAUSE).await;
             let opened = match old.session().await {
-                Ok(door) => open(&door, revision).await,
+                Ok(session) => open(&session, revision).await,
                 Err(status) => Err(Interruption::Old(status)),
             };
             match opened {
@@ -214,7 +214,7 @@ fn is_read(read: io::Result<()>) -> io::Result<bool> {
 /// The changes of the old side: first from the file, if there is one, then live.
 pub struct Changes<'a> {
     change_log: &'a mut Option<ChangeLog>,
-    door: &'a Session,
+    session: &'a Session,
     file: Option<Reader>,
     live: Option<Events>,
     after: i64,
@@ -222,12 +222,12 @@ pub struct Changes<'a> {
 
 impl<'a> Changes<'a> {
     /// The changes after `revision`.
-    pub fn after(revision: i64, change_log: &'a mut Option<ChangeLog>, door: &'a Session) -> Result<Self> {
+    pub fn after(revision: i64, change_log: &'a mut Option<ChangeLog>, session: &'a Session) -> Result<Self> {
         let file = change_log.as_ref().map(|change_log| {
             let opened = Reader::open(&change_log.place, revision);
             opened.with_context(|| format!("cannot read {}", change_log.place.display()))
         });
-        Ok(Self { change_log, door, file: file.transpose()?, live: None, after: revision })
+        Ok(Self { change_log, session, file: file.transpose()?, live: None, after: revision })
     }
 
     /// Asks the old side for its progress, once the file has been read.
@@ -260,7 +260,7 @@ impl<'a> Changes<'a> {
             if let Some(live) = &mut self.live {
                 return live.next().await;
             }
-            self.live = Some(Events::of_old(self.door, self.after).await?);
+            self.live = Some(Events::of_old(self.session, self.after).await?);
         }
     }
 

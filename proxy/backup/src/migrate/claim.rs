@@ -29,7 +29,7 @@ pub async fn must_be_free(sides: &Sides, id: u64) -> Result<()> {
     has_old(sides, id).await?;
     fence::must_be_alone(&sides.new, id).await.context(NEW)?;
     // The new side itself checks whether it is empty, and the error says what it has.
-    sides.new.ask(async |door| Filling::begin(&door, false).await.map(drop)).await.context(NEW)
+    sides.new.ask(async |session| Filling::begin(&session, false).await.map(drop)).await.context(NEW)
 }
 
 /// Claims the old side. Idempotent.

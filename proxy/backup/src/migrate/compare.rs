@@ -119,7 +119,7 @@ async fn difference(old: &mut Keys<'_>, new: &mut Keys<'_>) -> Result<String> {
 
 /// The keys of a cluster at one revision, in order.
 pub struct Keys<'r> {
-    reach: &'r Client,
+    client: &'r Client,
     revision: i64,
     /// The start of the next page; `None` after the last one.
     next: Option<Bytes>,
@@ -136,9 +136,9 @@ impl<'r> Keys<'r> {
         Self::at(moment, (Bytes::from_static(FIRST), Bytes::from_static(END)))
     }
 
-    fn at((reach, revision): (&'r Client, i64), (start, end): (Bytes, Bytes)) -> Self {
+    fn at((client, revision): (&'r Client, i64), (start, end): (Bytes, Bytes)) -> Self {
         let (page, begun) = (VecDeque::new(), Vec::new());
-        Self { reach, revision, next: Some(start), end, page, limit: PAGE_KEYS, begun }
+        Self { client, revision, next: Some(start), end, page, limit: PAGE_KEYS, begun }
     }
 
     /// The next key; `None` after the last one.
@@ -154,9 +154,9 @@ impl<'r> Keys<'r> {
                 limit: self.limit,
                 ..RangeRequest::default()
             };
-            let asked = self.reach.ask(async |door| {
-                let mut client = KvClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-                Ok(client.range(door.request(request.clone())).await?.into_inner())
+            let asked = self.client.ask(async |session| {
+                let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+                Ok(kv.range(session.request(request.clone())).await?.into_inner())
             });
             let answer = asked.await?;
             self.limit = next_limit(self.limit, answer.encoded_len());

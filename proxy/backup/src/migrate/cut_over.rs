@@ -238,5 +238,5 @@ pub async fn grant_leases(sides: &Sides, leases: &[RestoredLease]) -> Result<()>
 
 /// Sends one step to the new side. Returns the newest revision that reads see.
 async fn step(sides: &Sides, part: RestorePart) -> Result<i64> {
-    sides.new.ask(async |door| one_step(&door, part.clone()).await).await.context(NEW)
+    sides.new.ask(async |session| one_step(&session, part.clone()).await).await.context(NEW)
 }

@@ -48,20 +48,20 @@ pub struct ChangeBatch {
 
 impl Events {
     /// The changes of the old side after `revision`.
-    pub async fn of_old(door: &Session, revision: i64) -> Result<Self, Interruption> {
+    pub async fn of_old(session: &Session, revision: i64) -> Result<Self, Interruption> {
         let advice = "Start again with empty folders for the new cluster and for this move, and keep it running";
-        Self::begin(door, revision + 1, Interruption::Old, advice).await
+        Self::begin(session, revision + 1, Interruption::Old, advice).await
     }
 
     /// The changes of the new side from `revision` on. It must not be in the future, because braid does not report the progress of such a
     /// watch.
-    pub async fn of_new(door: &Session, revision: i64) -> Result<Self, Interruption> {
+    pub async fn of_new(session: &Session, revision: i64) -> Result<Self, Interruption> {
         let advice = "The old side can no longer be kept in sync; to go back, restore a snapshot of the new side";
-        Self::begin(door, revision, Interruption::New, advice).await
+        Self::begin(session, revision, Interruption::New, advice).await
     }
 
     async fn begin(
-        door: &Session,
+        session: &Session,
         start_revision: i64,
         broken: fn(Status) -> Interruption,
         advice: &'static str,
@@ -75,8 +75,8 @@ impl Events {
             ..WatchCreateRequest::default()
         };
         _ = ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
-        let mut client = WatchClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-        let answers = client.watch(door.request(ReceiverStream::new(asked))).await.map_err(broken)?.into_inner();
+        let mut client = WatchClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let answers = client.watch(session.request(ReceiverStream::new(asked))).await.map_err(broken)?.into_inner();
         Ok(Self { answers, ask, held: Vec::new(), after: start_revision - 1, broken, advice })
     }
 

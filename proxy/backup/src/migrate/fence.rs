@@ -30,10 +30,10 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Blocks writes, and verifies that.
-pub async fn raise(reach: &Client, id: u64) -> Result<()> {
-    alarm(reach, AlarmAction::Activate, id).await?;
+pub async fn raise(client: &Client, id: u64) -> Result<()> {
+    alarm(client, AlarmAction::Activate, id).await?;
     let raised = Instant::now();
-    while !refuses(reach).await? {
+    while !refuses(client).await? {
         ensure!(
             raised.elapsed() < REFUSAL_TIMEOUT,
             "writes are accepted in spite of an alarm; is every member running etcd 3.4 or later?"
@@ -44,10 +44,10 @@ pub async fn raise(reach: &Client, id: u64) -> Result<()> {
 }
 
 /// Removes this fence, and verifies that writes are accepted.
-pub async fn lower(reach: &Client, id: u64) -> Result<()> {
-    withdraw(reach, id).await?;
-    while refuses(reach).await? {
-        if let Some(other) = foreign(reach, id).await? {
+pub async fn lower(client: &Client, id: u64) -> Result<()> {
+    withdraw(client, id).await?;
+    while refuses(client).await? {
+        if let Some(other) = foreign(client, id).await? {
             bail!("another alarm, CORRUPT of member {other}, still blocks writes: see etcdctl alarm list");
         }
         sleep(POLL_INTERVAL).await;
@@ -56,54 +56,54 @@ pub async fn lower(reach: &Client, id: u64) -> Result<()> {
 }
 
 /// Removes this fence, whatever else blocks writes.
-pub async fn withdraw(reach: &Client, id: u64) -> Result<()> {
-    alarm(reach, AlarmAction::Deactivate, id).await.map(drop)
+pub async fn withdraw(client: &Client, id: u64) -> Result<()> {
+    alarm(client, AlarmAction::Deactivate, id).await.map(drop)
 }
 
 /// Fails if a fence other than `id` is up.
-pub async fn must_be_alone(reach: &Client, id: u64) -> Result<()> {
-    match foreign(reach, id).await? {
+pub async fn must_be_alone(client: &Client, id: u64) -> Result<()> {
+    match foreign(client, id).await? {
         Some(other) => bail!("it has an alarm of another move, or is damaged (CORRUPT of member {other})"),
         None => Ok(()),
     }
 }
 
 /// Whether this fence is up.
-pub async fn is_up(reach: &Client, id: u64) -> Result<bool> {
-    Ok(raised(reach).await?.contains(&id))
+pub async fn is_up(client: &Client, id: u64) -> Result<bool> {
+    Ok(raised(client).await?.contains(&id))
 }
 
 /// Whether a cluster has a fence, or is full.
-pub async fn has_any_alarm(reach: &Client) -> Result<bool> {
-    Ok(!alarm(reach, AlarmAction::Get, 0).await?.alarms.is_empty())
+pub async fn has_any_alarm(client: &Client) -> Result<bool> {
+    Ok(!alarm(client, AlarmAction::Get, 0).await?.alarms.is_empty())
 }
 
 /// The numbers of all fences that are up.
-async fn raised(reach: &Client) -> Result<Vec<u64>> {
-    let alarms = alarm(reach, AlarmAction::Get, 0).await?.alarms;
+async fn raised(client: &Client) -> Result<Vec<u64>> {
+    let alarms = alarm(client, AlarmAction::Get, 0).await?.alarms;
     let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
     Ok(corrupt.map(|alarm| alarm.member_id).collect())
 }
 
 /// The number of a fence other than `id`, if one is up.
-async fn foreign(reach: &Client, id: u64) -> Result<Option<u64>> {
-    Ok(raised(reach).await?.into_iter().find(|other| ![id, UNFINISHED_MOVE.member_id].contains(other)))
+async fn foreign(client: &Client, id: u64) -> Result<Option<u64>> {
+    Ok(raised(client).await?.into_iter().find(|other| ![id, UNFINISHED_MOVE.member_id].contains(other)))
 }
 
-async fn alarm(reach: &Client, action: AlarmAction, id: u64) -> Result<AlarmResponse> {
+async fn alarm(client: &Client, action: AlarmAction, id: u64) -> Result<AlarmResponse> {
     let alarm = if action == AlarmAction::Get { AlarmType::None } else { AlarmType::Corrupt };
     let request = AlarmRequest { action: action.into(), member_id: id, alarm: alarm.into() };
-    let answered = reach.ask(async |door| {
-        Ok(MaintenanceClient::new(door.channel.clone()).alarm(door.request(request)).await?.into_inner())
+    let answered = client.ask(async |session| {
+        Ok(MaintenanceClient::new(session.channel.clone()).alarm(session.request(request)).await?.into_inner())
     });
     answered.await
 }
 
 /// Checks whether writes are refused, with a write that changes nothing.
-async fn refuses(reach: &Client) -> Result<bool> {
-    let tried = reach.ask(async |door| {
+async fn refuses(client: &Client) -> Result<bool> {
+    let tried = client.ask(async |session| {
         let delete = DeleteRangeRequest { key: UNUSED_KEY.into(), ..DeleteRangeRequest::default() };
-        match KvClient::new(door.channel.clone()).delete_range(door.request(delete)).await {
+        match KvClient::new(session.channel.clone()).delete_range(session.request(delete)).await {
             Ok(_) => Ok(false),
             Err(status) if status.message() == error::CORRUPT.message => Ok(true),
             Err(status) => Err(status),

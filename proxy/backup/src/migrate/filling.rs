@@ -25,11 +25,11 @@ pub struct Filling {
 
 impl Filling {
     /// Starts in an empty cluster, or continues in one that has already received steps.
-    pub async fn begin(door: &Session, again: bool) -> Result<Self, Status> {
+    pub async fn begin(session: &Session, again: bool) -> Result<Self, Status> {
         let (steps, sent) = mpsc::channel(AHEAD + 1);
         _ = steps.send(RestoreStep { part: None, again }).await;
-        let mut client = RestorationClient::new(door.channel.clone());
-        let answers = client.restore_steps(door.request(ReceiverStream::new(sent))).await?.into_inner();
+        let mut client = RestorationClient::new(session.channel.clone());
+        let answers = client.restore_steps(session.request(ReceiverStream::new(sent))).await?.into_inner();
         let mut filling = Self { steps, answers, under_way: VecDeque::from([0]) };
         filling.answer().await?;
         Ok(filling)
@@ -65,10 +65,10 @@ impl Filling {
 }
 
 /// Sends one step in a separate call. Returns the newest revision that reads see after it.
-pub async fn one_step(door: &Session, part: RestorePart) -> Result<i64, Status> {
+pub async fn one_step(session: &Session, part: RestorePart) -> Result<i64, Status> {
     let step = futures::stream::iter([RestoreStep { part: Some(part), again: true }]);
-    let mut client = RestorationClient::new(door.channel.clone());
-    let mut answers = client.restore_steps(door.request(step)).await?.into_inner();
+    let mut client = RestorationClient::new(session.channel.clone());
+    let mut answers = client.restore_steps(session.request(step)).await?.into_inner();
     let done = answers.message().await?.ok_or_else(|| Status::unavailable("the call has ended"))?;
     Ok(done.revision)
 }

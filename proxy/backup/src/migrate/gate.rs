@@ -36,43 +36,44 @@ pub async fn leak(sides: &Sides) -> Result<Option<String>> {
 }
 
 /// Whether a cluster has any users.
-pub async fn has_users(reach: &Client) -> Result<bool> {
-    let users = reach
-        .ask(async |door| Ok(auth(&door).user_list(door.request(AuthUserListRequest {})).await?.into_inner().users));
+pub async fn has_users(client: &Client) -> Result<bool> {
+    let users = client.ask(async |session| {
+        Ok(auth(&session).user_list(session.request(AuthUserListRequest {})).await?.into_inner().users)
+    });
     Ok(!users.await?.is_empty())
 }
 
 /// Locks out everyone without `password`. Idempotent.
-pub async fn close(reach: &Client, password: &str) -> Result<()> {
-    let closed = reach.ask(async |door| {
-        let mut client = auth(&door);
+pub async fn close(client: &Client, password: &str) -> Result<()> {
+    let closed = client.ask(async |session| {
+        let mut auth = auth(&session);
         let role = AuthRoleAddRequest { name: ROOT.to_owned() };
-        unless(client.role_add(door.request(role)).await, &[error::ROLE_EXISTS.message])?;
+        unless(auth.role_add(session.request(role)).await, &[error::ROLE_EXISTS.message])?;
         let (name, password) = (ROOT.to_owned(), password.to_owned());
         let user = AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() };
-        unless(client.user_add(door.request(user)).await, &[error::USER_EXISTS.message])?;
+        unless(auth.user_add(session.request(user)).await, &[error::USER_EXISTS.message])?;
         let grant = AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
-        client.user_grant_role(door.request(grant)).await?;
-        client.auth_enable(door.request(AuthEnableRequest {})).await.map(drop)
+        auth.user_grant_role(session.request(grant)).await?;
+        auth.auth_enable(session.request(AuthEnableRequest {})).await.map(drop)
     });
     closed.await.context(OLD)
 }
 
 /// Serves everyone again. Idempotent.
-pub async fn open(reach: &Client) -> Result<()> {
-    let opened = reach.ask(async |door| {
-        let mut client = auth(&door);
-        client.auth_disable(door.request(AuthDisableRequest {})).await?;
+pub async fn open(client: &Client) -> Result<()> {
+    let opened = client.ask(async |session| {
+        let mut auth = auth(&session);
+        auth.auth_disable(session.request(AuthDisableRequest {})).await?;
         let user = AuthUserDeleteRequest { name: ROOT.to_owned() };
-        unless(client.user_delete(door.request(user)).await, &[error::USER_NOT_FOUND.message])?;
+        unless(auth.user_delete(session.request(user)).await, &[error::USER_NOT_FOUND.message])?;
         let role = AuthRoleDeleteRequest { role: ROOT.to_owned() };
-        unless(client.role_delete(door.request(role)).await, &[error::ROLE_NOT_FOUND.message])
+        unless(auth.role_delete(session.request(role)).await, &[error::ROLE_NOT_FOUND.message])
     });
     opened.await.context(OLD)
 }
 
-fn auth(door: &Session) -> AuthClient<tonic::transport::Channel> {
-    AuthClient::new(door.channel.clone())
+fn auth(session: &Session) -> AuthClient<tonic::transport::Channel> {
+    AuthClient::new(session.channel.clone())
 }
 
 /// Ignores errors which say that the change was already made.

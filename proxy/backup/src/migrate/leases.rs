@@ -19,8 +19,8 @@ use super::sides::{self, NEW, OLD, Sides};
 const AT_ONCE: usize = 32;
 
 /// All leases with their full TTL and their keys, including expired ones that could not be ended.
-pub async fn of(reach: &Client) -> Result<Vec<RestoredLease>> {
-    let asked = stream::iter(ids(reach).await?).map(|id| one(reach, id)).buffer_unordered(AT_ONCE);
+pub async fn of(client: &Client) -> Result<Vec<RestoredLease>> {
+    let asked = stream::iter(ids(client).await?).map(|id| one(client, id)).buffer_unordered(AT_ONCE);
     Ok(asked.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
 }
 
@@ -66,22 +66,22 @@ async fn revoke_empty(sides: &Sides, id: i64) -> Result<Option<i64>> {
 }
 
 /// The ids of all clients' leases.
-pub async fn ids(reach: &Client) -> Result<BTreeSet<i64>> {
-    let asked = reach.ask(async |door| {
+pub async fn ids(client: &Client) -> Result<BTreeSet<i64>> {
+    let asked = client.ask(async |session| {
         // Members of etcd list what they know themselves. After a read, that is every lease granted so far.
-        sides::now_by(&door).await?;
-        let mut client = LeaseClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-        let answer = client.lease_leases(door.request(LeaseLeasesRequest {})).await?.into_inner();
+        sides::now_by(&session).await?;
+        let mut lessor = LeaseClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        let answer = lessor.lease_leases(session.request(LeaseLeasesRequest {})).await?.into_inner();
         Ok(answer.leases.into_iter().map(|lease| lease.id).filter(|id| *id != claim::LEASE).collect())
     });
     asked.await
 }
 
 /// Grants a lease, unless it exists.
-pub async fn grant(reach: &Client, id: i64, ttl: i64) -> Result<()> {
-    let granted = reach.ask(async |door| {
+pub async fn grant(client: &Client, id: i64, ttl: i64) -> Result<()> {
+    let granted = client.ask(async |session| {
         let request = LeaseGrantRequest { id, ttl };
-        match LeaseClient::new(door.channel.clone()).lease_grant(door.request(request)).await {
+        match LeaseClient::new(session.channel.clone()).lease_grant(session.request(request)).await {
             Err(status) if status.message() != error::LEASE_EXISTS.message => Err(status),
             _ => Ok(()),
         }
@@ -90,10 +90,10 @@ pub async fn grant(reach: &Client, id: i64, ttl: i64) -> Result<()> {
 }
 
 /// Revokes a lease, if it exists.
-pub async fn revoke(reach: &Client, id: i64) -> Result<()> {
-    let revoked = reach.ask(async |door| {
+pub async fn revoke(client: &Client, id: i64) -> Result<()> {
+    let revoked = client.ask(async |session| {
         let request = LeaseRevokeRequest { id };
-        match LeaseClient::new(door.channel.clone()).lease_revoke(door.request(request)).await {
+        match LeaseClient::new(session.channel.clone()).lease_revoke(session.request(request)).await {
             Err(status) if status.message() != error::LEASE_NOT_FOUND.message => Err(status),
             _ => Ok(()),
         }
@@ -102,20 +102,20 @@ pub async fn revoke(reach: &Client, id: i64) -> Result<()> {
 }
 
 /// The full TTL of a lease in seconds. `None` if it has ended.
-pub async fn ttl(reach: &Client, id: i64) -> Result<Option<i64>> {
-    Ok(look_up(reach, id, false).await?.map(|lease| lease.ttl))
+pub async fn ttl(client: &Client, id: i64) -> Result<Option<i64>> {
+    Ok(look_up(client, id, false).await?.map(|lease| lease.ttl))
 }
 
 /// A lease with its full TTL and its keys. `None` if it has ended.
-async fn one(reach: &Client, id: i64) -> Result<Option<RestoredLease>> {
-    look_up(reach, id, true).await
+async fn one(client: &Client, id: i64) -> Result<Option<RestoredLease>> {
+    look_up(client, id, true).await
 }
 
-async fn look_up(reach: &Client, id: i64, keys: bool) -> Result<Option<RestoredLease>> {
-    let asked = reach.ask(async |door| {
-        let mut client = LeaseClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
+async fn look_up(client: &Client, id: i64, keys: bool) -> Result<Option<RestoredLease>> {
+    let asked = client.ask(async |session| {
+        let mut lessor = LeaseClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
         let request = LeaseTimeToLiveRequest { id, keys };
-        let answer = client.lease_time_to_live(door.request(request)).await?.into_inner();
+        let answer = lessor.lease_time_to_live(session.request(request)).await?.into_inner();
         let lease = RestoredLease { id, ttl: answer.granted_ttl, keys: answer.keys };
         Ok((answer.granted_ttl > 0).then_some(lease))
     });

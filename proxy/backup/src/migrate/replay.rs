@@ -91,8 +91,8 @@ pub async fn void(old: &Client, at: i64, revision: i64) -> Result<()> {
 /// Deletes [`VOID`], so that neither clients nor another move find it.
 pub async fn delete_void(old: &Client) -> Result<()> {
     let request = DeleteRangeRequest { key: VOID.into(), ..DeleteRangeRequest::default() };
-    let deleted = old.ask(async |door| {
-        KvClient::new(door.channel.clone()).delete_range(door.request(request.clone())).await.map(drop)
+    let deleted = old.ask(async |session| {
+        KvClient::new(session.channel.clone()).delete_range(session.request(request.clone())).await.map(drop)
     });
     deleted.await.context(OLD)
 }
@@ -101,7 +101,7 @@ pub async fn delete_void(old: &Client) -> Result<()> {
 pub async fn compact(old: &Client, revision: i64) -> Result<()> {
     let request = CompactionRequest { revision, physical: false };
     let compacted =
-        old.ask(async |door| match KvClient::new(door.channel.clone()).compact(door.request(request)).await {
+        old.ask(async |session| match KvClient::new(session.channel.clone()).compact(session.request(request)).await {
             Err(status) if status.message() != error::COMPACTED.message => Err(status),
             _ => Ok(()),
         });
@@ -138,8 +138,8 @@ async fn voids(old: &Client, revision: i64) -> Result<i64> {
 async fn commit(old: &Client, before: Compare, ops: Vec<Request>) -> Result<i64> {
     let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
     let request = TxnRequest { compare: vec![before], success, failure: Vec::new() };
-    let answer = old.ask(async |door| {
-        Ok(KvClient::new(door.channel.clone()).txn(door.request(request.clone())).await?.into_inner())
+    let answer = old.ask(async |session| {
+        Ok(KvClient::new(session.channel.clone()).txn(session.request(request.clone())).await?.into_inner())
     });
     Ok(answer.await.context(OLD)?.header.unwrap_or_default().revision)
 }
@@ -263,8 +263,8 @@ async fn count(old: &Client, key: Bytes, range_end: Bytes) -> Result<i64> {
 }
 
 async fn range(old: &Client, request: RangeRequest) -> Result<RangeResponse> {
-    let asked = old.ask(async |door| {
-        Ok(KvClient::new(door.channel.clone()).range(door.request(request.clone())).await?.into_inner())
+    let asked = old.ask(async |session| {
+        Ok(KvClient::new(session.channel.clone()).range(session.request(request.clone())).await?.into_inner())
     });
     asked.await.context(OLD)
 }

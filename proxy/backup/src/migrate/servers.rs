@@ -120,9 +120,13 @@ async fn silent(sides: &Sides, state: &MoveState, enough: impl Fn(&ServerReply) 
 
 /// The members that serve clients.
 async fn members(new: &Client) -> Result<Vec<Member>> {
-    let asked = new.ask(async |door| {
+    let asked = new.ask(async |session| {
         let request = MemberListRequest { linearizable: true };
-        Ok(ClusterClient::new(door.channel.clone()).member_list(door.request(request)).await?.into_inner().members)
+        Ok(ClusterClient::new(session.channel.clone())
+            .member_list(session.request(request))
+            .await?
+            .into_inner()
+            .members)
     });
     let mut members = asked.await?;
     members.retain(|member| !member.client_ur_ls.is_empty());
@@ -133,13 +137,13 @@ async fn members(new: &Client) -> Result<Vec<Member>> {
 /// but answers nothing. So only an answer from another cluster proves that it is not there.
 async fn running(way: &Client, cluster: u64) -> Option<String> {
     // This sends nothing, because there is no login.
-    let (url, door) = (way.url(), way.session().await.ok()?);
+    let (url, session) = (way.url(), way.session().await.ok()?);
     if !accepts(url).await {
         return None;
     }
-    let mut client = MaintenanceClient::new(door.channel.clone());
+    let mut client = MaintenanceClient::new(session.channel.clone());
     let answer =
-        timeout(RESPONSE_TIMEOUT, client.status(door.request(StatusRequest {}))).await.ok().and_then(Result::ok);
+        timeout(RESPONSE_TIMEOUT, client.status(session.request(StatusRequest {}))).await.ok().and_then(Result::ok);
     let found = answer.and_then(|answer| answer.into_inner().header).map(|header| header.cluster_id);
     found.is_none_or(|found| found == cluster).then(|| url.to_string())
 }
@@ -158,10 +162,10 @@ async fn accepts(url: &Url) -> bool {
 /// `None` if nobody answers in time. An address may also lead to another cluster, for example if it is a loopback address.
 async fn ask(way: &Client) -> Option<ServerReply> {
     let asked = async {
-        let door = way.session().await.ok()?;
+        let session = way.session().await.ok()?;
         // Without an action, it lists all alarms.
-        let request = door.request(AlarmRequest::default());
-        let answer = MaintenanceClient::new(door.channel.clone()).alarm(request).await.ok()?.into_inner();
+        let request = session.request(AlarmRequest::default());
+        let answer = MaintenanceClient::new(session.channel.clone()).alarm(request).await.ok()?.into_inner();
         let header = answer.header?;
         let fences = answer.alarms.iter().map(|alarm| alarm.member_id).collect();
         Some(ServerReply { cluster: header.cluster_id, member: header.member_id, fences })

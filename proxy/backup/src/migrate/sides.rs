@@ -135,9 +135,9 @@ impl Sides {
 
     /// Fails if the old side is a braid, because its alarms do not block all writes at a single moment.
     pub async fn must_come_from_etcd(&self) -> Result<()> {
-        let is_braid = self.old.ask(async |door| {
+        let is_braid = self.old.ask(async |session| {
             let nothing = futures::stream::empty::<RestorePart>();
-            let asked = RestorationClient::new(door.channel.clone()).restore(door.request(nothing)).await;
+            let asked = RestorationClient::new(session.channel.clone()).restore(session.request(nothing)).await;
             match asked {
                 Err(status) if status.code() == Code::Unimplemented => Ok(false),
                 Err(status) if matches!(status.code(), Code::Aborted | Code::FailedPrecondition) => Ok(true),
@@ -164,14 +164,14 @@ fn must_be_cluster(state: Now, side: &str, cluster: u64) -> Result<()> {
 }
 
 /// The state of a cluster, including everything acknowledged so far.
-pub async fn now(reach: &Client) -> Result<Now> {
-    reach.ask(async |door| now_by(&door).await).await
+pub async fn now(client: &Client) -> Result<Now> {
+    client.ask(async |session| now_by(&session).await).await
 }
 
 /// The same, from one endpoint.
-pub async fn now_by(door: &Session) -> Result<Now, Status> {
+pub async fn now_by(session: &Session) -> Result<Now, Status> {
     let request = RangeRequest { key: UNUSED_KEY.into(), count_only: true, ..RangeRequest::default() };
-    let answer = KvClient::new(door.channel.clone()).range(door.request(request)).await?.into_inner();
+    let answer = KvClient::new(session.channel.clone()).range(session.request(request)).await?.into_inner();
     let ResponseHeader { cluster_id, revision, .. } = answer.header.unwrap_or_default();
     Ok(Now { cluster: cluster_id, revision })
 }

@@ -190,9 +190,9 @@ async fn must_be_unchanged(sides: &Sides, opened: i64, users: Option<u64>) -> Re
 
 /// Whether there are changes after `since`. The revision also grows when another server takes over.
 async fn has_changes(new: &Client, since: i64, newest: i64) -> Result<bool> {
-    let found = new.ask(async |door| {
+    let found = new.ask(async |session| {
         let found = async {
-            let mut events = Events::of_new(&door, since).await?;
+            let mut events = Events::of_new(&session, since).await?;
             loop {
                 events.ask();
                 // The question may get no answer while a region has no leader.

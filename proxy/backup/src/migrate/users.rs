@@ -35,10 +35,10 @@ impl Users {
     /// Reads them from the old side. Takes a snapshot if there are any.
     pub async fn take(sides: &Sides, notes: &Notes) -> Result<Self> {
         let revision = revision(&sides.old).await.context(OLD)?;
-        let any = sides.old.ask(async |door| {
-            let mut client = AuthClient::new(door.channel.clone());
-            let users = client.user_list(door.request(AuthUserListRequest {})).await?.into_inner().users;
-            let roles = client.role_list(door.request(AuthRoleListRequest {})).await?.into_inner().roles;
+        let any = sides.old.ask(async |session| {
+            let mut client = AuthClient::new(session.channel.clone());
+            let users = client.user_list(session.request(AuthUserListRequest {})).await?.into_inner().users;
+            let roles = client.role_list(session.request(AuthRoleListRequest {})).await?.into_inner().roles;
             Ok(!users.is_empty() || !roles.is_empty())
         });
         if !any.await.context(OLD)? {
@@ -52,15 +52,15 @@ impl Users {
     }
 
     /// Whether the old side still has the same users and roles.
-    pub async fn are_those_of(&self, reach: &Client) -> Result<bool> {
-        Ok(revision(reach).await? == self.revision)
+    pub async fn are_those_of(&self, client: &Client) -> Result<bool> {
+        Ok(revision(client).await? == self.revision)
     }
 
-    /// If authentication is on, waits until the server behind `reach` enforces it.
-    pub async fn are_heard(&self, reach: &Client) -> Result<()> {
+    /// If authentication is on, waits until the server behind `client` enforces it.
+    pub async fn are_heard(&self, client: &Client) -> Result<()> {
         use braid_proto::pb::user_change::Change;
         if self.changes.iter().any(|change| matches!(change.change, Some(Change::Enable(_)))) {
-            while !status(reach).await?.is_some_and(|status| status.enabled) {
+            while !status(client).await?.is_some_and(|status| status.enabled) {
                 sleep(POLL_INTERVAL).await;
             }
         }
@@ -69,13 +69,13 @@ impl Users {
 }
 
 /// The number of changes of users and roles in a cluster. `None` if it does not report it.
-pub async fn revision(reach: &Client) -> Result<Option<u64>> {
-    Ok(status(reach).await?.map(|status| status.auth_revision))
+pub async fn revision(client: &Client) -> Result<Option<u64>> {
+    Ok(status(client).await?.map(|status| status.auth_revision))
 }
 
-async fn status(reach: &Client) -> Result<Option<AuthStatusResponse>> {
-    let asked = reach.ask(async |door| {
-        match AuthClient::new(door.channel.clone()).auth_status(door.request(AuthStatusRequest {})).await {
+async fn status(client: &Client) -> Result<Option<AuthStatusResponse>> {
+    let asked = client.ask(async |session| {
+        match AuthClient::new(session.channel.clone()).auth_status(session.request(AuthStatusRequest {})).await {
             Ok(answer) => Ok(Some(answer.into_inner())),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status),

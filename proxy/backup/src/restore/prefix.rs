@@ -82,8 +82,8 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
         tokio::task::spawn_blocking(move || keys(&source, (&start, &end)))
     };
     let then = then.await?.with_context(|| super::failed(args))?;
-    let reach = args.reach.client()?;
-    let Difference { puts, only_now, leased } = compare(&reach, then, start, &end).await?;
+    let client = args.reach.client()?;
+    let Difference { puts, only_now, leased } = compare(&client, then, start, &end).await?;
     if args.dry_run {
         let sign = |put: &Put| if put.seen == 0 { '+' } else { '~' };
         puts.iter().try_for_each(|(key, put)| print(format_args!("{} {}", sign(put), key_text::escape(key))))?;
@@ -105,7 +105,7 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
         let what = format!("put {} keys and delete {}", puts.len(), deletes.len());
         confirm_or_warn(args.yes, &what, "This cluster is in use, and its clients see the old values at once.")?;
     }
-    let (done, changed) = carry_out(&reach, source, (start.clone(), end), puts, deletes).await?;
+    let (done, changed) = carry_out(&client, source, (start.clone(), end), puts, deletes).await?;
     say(format_args!("{done} keys restored"));
     if changed > 0 {
         bail!("{changed} keys have changed in the meantime and were skipped; run the command again to see them");
@@ -131,7 +131,7 @@ fn keys(source: &Source, range: (&[u8], &[u8])) -> Result<BTreeMap<Bytes, OldSta
 
 /// Compares the cluster with its old state.
 async fn compare(
-    reach: &Client,
+    client: &Client,
     mut then: BTreeMap<Bytes, OldState>,
     start: &Bytes,
     end: &Bytes,
@@ -142,9 +142,9 @@ async fn compare(
     let range_end = if end.is_empty() { Bytes::from_static(&[0]) } else { end.clone() };
     let mut page = RangeRequest { key: first, range_end, limit: PAGE, ..RangeRequest::default() };
     loop {
-        let answer = reach.ask(async |door| {
-            let mut client = KvClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-            Ok(client.range(door.request(page.clone())).await?.into_inner())
+        let answer = client.ask(async |session| {
+            let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+            Ok(kv.range(session.request(page.clone())).await?.into_inner())
         });
         let answer = answer.await?;
         let next = answer.kvs.last().map(|last| [&last.key[..], &[0]].concat());
@@ -169,7 +169,7 @@ async fn compare(
 
 /// Returns how many changes were made, and how many keys had changed in the meantime.
 async fn carry_out(
-    reach: &Client,
+    client: &Client,
     source: Arc<Source>,
     (start, end): (Bytes, Bytes),
     puts: BTreeMap<Bytes, Put>,
@@ -191,7 +191,7 @@ async fn carry_out(
         })
     });
     let orders = stream::poll_fn(move |context| ready.poll_recv(context));
-    let mut ended = orders.map(|(key, seen, request)| change(reach, key, seen, request)).buffer_unordered(AT_ONCE);
+    let mut ended = orders.map(|(key, seen, request)| change(client, key, seen, request)).buffer_unordered(AT_ONCE);
     let (mut done, mut changed) = (0, 0);
     while let Some(is_done) = ended.next().await {
         if is_done? { done += 1 } else { changed += 1 }
@@ -201,7 +201,7 @@ async fn carry_out(
 }
 
 /// Carries out `request` if `key` still has the revision `seen`. Returns false if somebody else has changed it.
-async fn change(reach: &Client, key: Bytes, seen: i64, request: Request) -> Result<bool> {
+async fn change(client: &Client, key: Bytes, seen: i64, request: Request) -> Result<bool> {
     let wanted = if let Request::RequestPut(put) = &request { Some(put.value.clone()) } else { None };
     let now = Request::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() });
     let is_as_seen = Compare {
@@ -213,9 +213,9 @@ async fn change(reach: &Client, key: Bytes, seen: i64, request: Request) -> Resu
     };
     let only = |request| vec![RequestOp { request: Some(request) }];
     let txn = TxnRequest { compare: vec![is_as_seen], success: only(request), failure: only(now) };
-    let answer = reach.ask(async |door| {
-        let mut client = KvClient::new(door.channel.clone()).max_decoding_message_size(usize::MAX);
-        Ok(client.txn(door.request(txn.clone())).await?.into_inner())
+    let answer = client.ask(async |session| {
+        let mut kv = KvClient::new(session.channel.clone()).max_decoding_message_size(usize::MAX);
+        Ok(kv.txn(session.request(txn.clone())).await?.into_inner())
     });
     let answer = answer.await?;
     // The answer to an earlier attempt may have been lost.

@@ -75,15 +75,15 @@ impl Kv for Cluster {
 #[tokio::test(start_paused = true)]
 async fn a_change_whose_answer_is_lost_does_not_count_as_somebody_elses() {
     let cluster = Cluster::default();
-    let reach = local::serve(Routes::new(KvServer::new(cluster.clone())));
+    let client = local::serve(Routes::new(KvServer::new(cluster.clone())));
     let key = Bytes::from_static(b"k");
     let put = PutRequest { key: key.clone(), value: Bytes::from_static(b"old"), ..PutRequest::default() };
     let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
     for (seen, request) in [(0, Request::RequestPut(put.clone())), (1, Request::RequestDeleteRange(delete))] {
         cluster.0.lock().forgets = true;
-        assert!(change(&reach, key.clone(), seen, request).await.expect("it answers"), "seen at {seen}");
+        assert!(change(&client, key.clone(), seen, request).await.expect("it answers"), "seen at {seen}");
     }
     let value = Bytes::from_static(b"new");
     cluster.0.lock().kv = Some(KeyValue { value, mod_revision: 9, ..KeyValue::default() });
-    assert!(!change(&reach, key, 0, Request::RequestPut(put)).await.expect("it answers"), "a client has put it");
+    assert!(!change(&client, key, 0, Request::RequestPut(put)).await.expect("it answers"), "a client has put it");
 }
