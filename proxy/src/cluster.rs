@@ -84,7 +84,7 @@ impl Cluster for ClusterService {
         let (patience, id) = (members::removal_timeout(request.metadata()), request.get_ref().id);
         let status = match members::change(&self.shared, Change::Remove(id), patience).await {
             Ok(_) => self.ask(self.shared.patience(request.metadata())).await?,
-            // An older version of placement can only remove proxies from the list.
+            // Placement before 0.1.0 can only remove proxies from the list.
             Err(status) if status.code() == Code::Unimplemented => {
                 self.shared.presence.remove(id, self.shared.patience(request.metadata()).deadline).await?
             }

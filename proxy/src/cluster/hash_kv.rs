@@ -85,7 +85,7 @@ pub async fn hash_kv(
     }
 }
 
-/// The revision that was compacted before `compacted`, the newest compacted one. An older version did not record it; then it is `compacted`
+/// The revision that was compacted before `compacted`, the newest compacted one. Builds before 0.1.0 did not record it; then it is `compacted`
 /// itself, as in an etcd that has been restarted since.
 async fn compacted_before(shared: &Shared, compacted: i64, patience: Patience) -> Result<i64, Status> {
     let status = shared.placement.get_status(StatusRequest {}, patience.deadline).await;

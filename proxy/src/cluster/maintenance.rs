@@ -92,7 +92,7 @@ impl Maintenance for MaintenanceService {
         if request.action() == AlarmAction::Deactivate {
             // Only placement knows all alarms: this server may not have heard of the newest yet.
             match members::change(&self.shared, Change::Lower(meant), patience).await {
-                // An older version of placement has no alarms.
+                // Placement before 0.1.0 has no alarms.
                 Err(status) if status.code() == Code::Unimplemented => {}
                 lowered => _ = lowered?,
             }

@@ -49,7 +49,7 @@ pub struct Balance {
 
 impl From<BalanceResponse> for Balance {
     fn from(answer: BalanceResponse) -> Self {
-        // Placement of an older version counts only these.
+        // Placement of 0.2.0 counts only these.
         let counted = answer.operators.max(answer.replicas_to_repair).max(answer.leaders_to_move);
         Self {
             balanced: answer.balanced,

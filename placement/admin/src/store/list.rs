@@ -31,7 +31,7 @@ pub async fn run(connection: &mut Connection) -> Result<StoreList> {
     Ok(StoreList { stores, all: false })
 }
 
-/// Placement's view of a store. After its election, a leader of an older version says that all drains are done until it has reports on the
+/// Placement's view of a store. After its election, a leader of 0.1.0 (508803b) says that all drains are done until it has reports on the
 /// regions. So there, a store that is up must have said itself that it is empty.
 fn view(mut store: StoreState, by_older: bool) -> StoreView {
     if by_older

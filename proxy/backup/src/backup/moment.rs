@@ -182,7 +182,7 @@ fn choose(all: &[Sample<'_>], revision: i64, time: Option<i64>) -> Option<Others
     };
     let end = if own.is_some() { until } else { all.len().min(until + 1) };
     let preferred = own.or(time.and(until.checked_sub(1))).or(before).unwrap_or(0);
-    // A full backup of an earlier version was read at its end, which may be long after its time. For the newest moment, that does no harm.
+    // A full backup of 0.1.0 was read at its end, which may be long after its time. For the newest moment, that does no harm.
     let is_sharp = all.get(preferred)?.moment.read_by.is_some() || !all[preferred].backup.is_full();
     let begin = if time.is_some() { preferred } else { before.unwrap_or(0) };
     let possible = all.get(begin..end)?;

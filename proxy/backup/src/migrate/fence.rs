@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::sides::UNUSED_KEY;
 
-/// Time for writes that a braid server of an earlier version let in before it learnt of the fence. Servers of this version confirm the fence
+/// Time for writes that a braid server of 0.1.0 (508803b) let in before it learnt of the fence. Later servers confirm the fence
 /// only once such writes have ended.
 pub const SETTLED: Duration = Duration::from_secs(3);
 /// Time within which a server must refuse writes. Those of braid ask for alarms once a second.

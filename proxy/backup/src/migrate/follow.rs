@@ -134,7 +134,7 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
     let id = world::draw().max(1);
     // Check this now, not after an hour of copying.
     claim::must_be_free(sides, id).await?;
-    // The way back of an earlier version has left it there.
+    // The way back of 0.1.0 has left it there.
     replay::delete_void(&sides.old).await?;
     *sides.change_log.lock().await =
         Some(ChangeLog::begin(sides.old_anew()?, notes.path(CHANGES), old.revision).await?);

@@ -1,4 +1,4 @@
-//! What the model leaves open: which users are taken in doubt, backups of earlier versions, and what commands do about a missing one.
+//! What the model leaves open: which users are taken in doubt, backups of 0.1.0, and what commands do about a missing one.
 
 use braid_proto::etcd::etcdserverpb::AuthEnableRequest;
 use braid_proto::pb::user_change::Change;
