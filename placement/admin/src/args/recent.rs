@@ -39,7 +39,7 @@ pub enum RecentCommand {
     },
     /// Lists elections, splits, merges, moves, stores that came and went, compactions and backups
     Events(ListArgs),
-    /// Shows CPU, memory, disk and network of all stores, or of one in detail
+    /// Shows CPU, memory, disk and network of all processes, or of one store in detail
     Vitals {
         /// Its name, or its id as shown by `store list`
         #[arg(value_name = "STORE")]
