@@ -1,5 +1,5 @@
-//! Checks that the rules cited in comments are in `docs/protocol.md`, that comments cite all of its rules, that the tests it names exist,
-//! and that the source files exist that any page names.
+//! Holds the pages against the source: the rules and tests of `docs/protocol.md`, the source files that any page names, and the manual's
+//! lists of metrics, files and error messages.
 
 #![allow(clippy::disallowed_methods, reason = "tests run on the machine")]
 
@@ -25,6 +25,39 @@ fn page() -> String {
 /// All Rust and proto files, by their paths from the root.
 fn sources() -> BTreeMap<PathBuf, String> {
     texts(root(), &[".rs", ".proto"])
+}
+
+/// The program's code, without tests and comments. String literals that continue on the next line are joined.
+fn product() -> String {
+    let mut code = String::new();
+    for (path, text) in texts(root(), &[".rs"]) {
+        if path.iter().any(|part| part == "loadtest" || part == "tests" || part == "tests.rs") {
+            continue;
+        }
+        let before_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        for line in before_tests.lines().map(str::trim_start).filter(|line| !line.starts_with("//")) {
+            match line.strip_suffix('\\') {
+                Some(continued) => code.push_str(continued),
+                None => code.extend([line, "\n"]),
+            }
+        }
+    }
+    code
+}
+
+/// A page of the operator's manual.
+fn manual(name: &str) -> String {
+    fs::read_to_string(root().join(format!("docs/operations/{name}.md"))).expect(name)
+}
+
+/// What is in backticks in the first column of the tables in which that column is called `heading`.
+fn listed<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
+    let start = format!("| {heading} |");
+    let rows = page.split("\n\n").filter(|table| table.starts_with(&start)).flat_map(|table| table.lines().skip(2));
+    let cells = rows.filter_map(|row| row.split('|').nth(1));
+    let listed: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    assert!(!listed.is_empty(), "no table begins with {start}");
+    listed
 }
 
 /// All files below `folder` whose names end like this, by their paths from the root.
@@ -119,4 +152,55 @@ fn the_source_files_that_pages_name_exist() {
         }
     }
     assert!(checked > 0, "no page names a file in the expected form");
+}
+
+#[test]
+fn the_manual_lists_the_metrics_of_the_program_and_no_others() {
+    // `backup follow` and `migrate follow` put these names together; tests/cluster reads them from the running commands.
+    let composed = [
+        "braid_backup_behind_seconds",
+        "braid_backup_revision",
+        "braid_migrate_behind_seconds",
+        "braid_migrate_revision",
+    ];
+    let is_metric = |name: &&str| {
+        ["braid_", "etcd_", "grpc_server_"].iter().any(|prefix| name.starts_with(prefix))
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+            && !name.ends_with('_')
+            && *name != "etcd_descriptors"
+    };
+    let (code, page) = (product(), manual("metrics"));
+    let known: BTreeSet<&str> = code.split('"').filter(is_metric).chain(composed).collect();
+    let names: BTreeSet<&str> = listed(&page, "Metric").into_iter().filter_map(|name| name.split('{').next()).collect();
+    let differing: Vec<_> = known.symmetric_difference(&names).collect();
+    assert!(differing.is_empty(), "only one of the program and docs/operations/metrics.md has {differing:?}");
+}
+
+/// `tests/cluster/partial_folders.rs` also compares the page with the folder of a server.
+#[test]
+fn the_manual_lists_the_files_of_the_program_and_no_others() {
+    let (code, page) = (product(), manual("files"));
+    let paths = listed(&page, "Path in `--data-dir`");
+    let names: BTreeSet<&str> = paths.iter().flat_map(|path| path.split_terminator('/')).collect();
+    for name in &names {
+        assert!(code.contains(&format!("\"{name}\"")), "docs/operations/files.md lists {name}, which no code names");
+    }
+    for (declaration, value) in code.lines().filter_map(|line| line.split_once(": &str = \"")) {
+        let (constant, name) = (declaration.rsplit(' ').next().unwrap_or_default(), value.trim_end_matches(['"', ';']));
+        let is_file =
+            constant.rsplit('_').next() == Some("FILE") && !matches!(constant, "TEMPORARY_FILE" | "CONFIG_FILE");
+        assert!(!is_file || names.contains(name), "docs/operations/files.md lacks {name}");
+    }
+}
+
+#[test]
+fn the_program_has_the_error_messages_that_the_manual_explains() {
+    let code = product();
+    for name in ["backup", "messages", "migration", "recover", "security"] {
+        let page = manual(name);
+        // Three dots stand for a name or a number.
+        for part in listed(&page, "Message").into_iter().flat_map(|message| message.split("...")) {
+            assert!(code.contains(part.trim()), "docs/operations/{name}.md explains {part:?}, which no code says");
+        }
+    }
 }

@@ -407,4 +407,5 @@ fn help_is_no_fault() {
 }
 
 mod lines;
+mod manual;
 mod released;

@@ -155,3 +155,21 @@ fn an_old_copy_of_placement_beside_newer_data_is_not_healthy() {
     assert_eq!(Etcdctl::of(&cluster).get("key"), ["key", "newer"]);
     Etcdctl::of(&cluster).put("key", "newest");
 }
+
+#[test]
+fn the_manual_lists_all_that_is_in_the_folder_of_a_server() {
+    let page = include_str!("../../docs/operations/files.md");
+    let paths = page.lines().filter_map(|row| row.strip_prefix("| `")?.split(" | ").next());
+    let listed: Vec<&str> = paths.flat_map(|paths| paths.split(['`', '/'])).collect();
+    let mut cluster = Cluster::servers_of(1, &[]);
+    Etcdctl::of(&cluster).put("k", "v");
+    assert!(stop(cluster.process("n1")).success());
+    for folder in ["n1", "n1/placement", "n1/store"] {
+        for entry in fs::read_dir(cluster.path(folder)).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            // A file has another name while it is being written.
+            let name = name.trim_end_matches(".new").trim_end_matches(".tmp");
+            assert!(listed.contains(&name), "docs/operations/files.md lacks {name}, which is in {folder}");
+        }
+    }
+}
