@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use braid_proto::pb::{LoadSources, SlowRequest, Suspect};
 
 use crate::STEP_MS;
-use crate::vitals::Stores;
+use crate::vitals::Processes;
 
 mod clients;
 mod stores;
@@ -22,7 +22,13 @@ const NAMED_MAX: usize = 3;
 
 /// The suspects by kind, and within a kind the worst first. `slow` and `load` are those of the last [`WINDOW_MS`], of which `load` covers
 /// `load_seconds`.
-pub fn find(vitals: &Stores, now_ms: u64, slow: &[SlowRequest], load: &LoadSources, load_seconds: u64) -> Vec<Suspect> {
+pub fn find(
+    vitals: &Processes,
+    now_ms: u64,
+    slow: &[SlowRequest],
+    load: &LoadSources,
+    load_seconds: u64,
+) -> Vec<Suspect> {
     let seconds = load_seconds.max(1);
     let mut suspects = stores::find(vitals, now_ms);
     // On a slow store, requests wait for each other without being at fault.

@@ -10,7 +10,7 @@ use braid_proto::pb::{InsightReportRequest, InsightReportResponse, InsightStep, 
 use prost::Message;
 
 use crate::calls::CallSums;
-use crate::vitals::{SlowStore, Stores};
+use crate::vitals::{Processes, SlowStore};
 use crate::{STEP_MS, STEPS, journal, load};
 
 mod answers;
@@ -34,7 +34,7 @@ pub struct View {
     horizon_ms: u64,
     /// By the time at which they begin.
     steps: BTreeMap<u64, Step>,
-    stores: Stores,
+    stores: Processes,
     reporters: BTreeMap<ReporterId, Contact>,
     lives: BTreeMap<(ReporterId, u64), Received>,
 }

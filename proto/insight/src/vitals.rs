@@ -16,7 +16,7 @@ const CURRENT_MS: u64 = 4 * STEP_MS;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
-pub struct Stores {
+pub struct Processes {
     /// By the id of the store and that of the process, of which one is 0.
     histories: BTreeMap<(u64, u64), History>,
     pub(crate) slow: Vec<SlowStore>,
@@ -47,7 +47,7 @@ pub(crate) struct History {
     pub steps: VecDeque<StoreFigures>,
 }
 
-impl Stores {
+impl Processes {
     /// Adds a store's step at `unix_ms`, or replaces it. Steps may come in any order.
     pub fn add(&mut self, unix_ms: u64, vitals: StoreVitals) {
         self.histories.entry((vitals.store_id, 0)).or_default().add(unix_ms, vitals);
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn the_newest_hour_is_kept_whatever_the_order_of_reports() {
-        let mut stores = Stores::default();
+        let mut stores = Processes::default();
         for step in (200..500).chain((0..300).rev()) {
             stores.add(step, StoreVitals { store_id: 1, memory_bytes_limit: step, ..StoreVitals::default() });
         }
@@ -183,7 +183,7 @@ mod tests {
             let figures = Some(StoreFigures { wake_micros: 50_000, ..StoreFigures::default() });
             StoreVitals { store_id, figures, ..StoreVitals::default() }
         };
-        let mut stores = Stores::default();
+        let mut stores = Processes::default();
         let proxy = ProcessVitals { role: "proxy".to_owned(), name: String::new(), vitals: Some(late(0)) };
         stores.add_process(0, &reporters[0], proxy);
         stores.add(STEP_MS, late(1));

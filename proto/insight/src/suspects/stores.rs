@@ -5,7 +5,7 @@ use braid_proto::pb::suspect::Kind;
 use braid_proto::pb::{SlowRequest, StoreFigures, Suspect};
 
 use super::worst;
-use crate::vitals::{History, SlowStore, Stores};
+use crate::vitals::{History, Processes, SlowStore};
 
 #[cfg(test)]
 pub(super) mod tests;
@@ -13,7 +13,7 @@ pub(super) mod tests;
 /// Round trips that all stores have are put down to distance, unless they have grown to this multiple within the hour.
 const GROWN: u64 = 5;
 
-pub(super) fn find(stores: &Stores, now_ms: u64) -> Vec<Suspect> {
+pub(super) fn find(stores: &Processes, now_ms: u64) -> Vec<Suspect> {
     // The first step of a process is that of its start.
     let judged = || stores.current(now_ms).filter(|history| history.steps.len() >= 2);
     let mut suspects = Vec::new();
