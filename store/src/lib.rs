@@ -51,6 +51,7 @@ mod merge;
 mod multi;
 mod orders;
 mod read;
+mod readers;
 pub mod readiness;
 mod reclaim;
 mod region;

@@ -31,6 +31,7 @@ use crate::heartbeat::{CpuMeter, Heartbeat, Times, Unled};
 use crate::machine::Machine;
 use crate::multi;
 use crate::orders::Orders;
+use crate::readers::Readers;
 use crate::region::{Busy, Ended, Shared, StoreRounds, Unrest, renew};
 use crate::regions::Regions;
 use crate::reports::Reports;
@@ -354,6 +355,8 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         flow: Arc::new(Flow::default()),
         log_hangs: false.into(),
         reads_stumble: false.into(),
+        readers: Readers::default(),
+        cache_misses: 0.into(),
         busy_percent_max: 0_u32.into(),
         is_asked: false.into(),
         errands: PerStore { publisher, revocations: Arc::default() },

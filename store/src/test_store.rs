@@ -25,6 +25,7 @@ use crate::engine::{Boundary, EngineOptions, buffer};
 use crate::errands::PerStore;
 use crate::flow::Flow;
 use crate::machine::Machine;
+use crate::readers::Readers;
 use crate::region::{Busy, Ended, Shared, Unrest};
 use crate::regions::Regions;
 use crate::service::LocalRegions;
@@ -93,6 +94,8 @@ impl TestStore {
             flow: Arc::new(Flow::default()),
             log_hangs: false.into(),
             reads_stumble: false.into(),
+            readers: Readers::default(),
+            cache_misses: 0.into(),
             busy_percent_max: 0_u32.into(),
             is_asked: false.into(),
             errands: PerStore { publisher, revocations: Arc::default() },

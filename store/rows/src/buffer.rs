@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!   write ──► open layer ── spill: seal ──► sealed layer ── one sorted batch ──► base
-//!   get:         1.                             2.      └─► 3. kept rows          4.
+//!   get:         1.                             2.      └─► 3. kept rows, 4. rows read ahead     5.
 //! ```
 //!
 //! The base always has a prefix of the writes. The end of the process loses the others, as a power failure loses unsynced ones. Whatever
 //! changes the base directly spills first, and keeps other spills out meanwhile.
 
+mod ahead;
 mod kept;
 mod layer;
 mod table;
@@ -20,7 +21,9 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::base::Base;
 use crate::batch::{Change, WriteBatch};
-use crate::{DB, Error, Family, Scratch, until_it_fits};
+use crate::read::PinnedKind;
+use crate::{DB, Error, Family, until_it_fits};
+use ahead::Ahead;
 use kept::Kept;
 use layer::Layer;
 pub(crate) use layer::{Cursor, LayerView};
@@ -65,6 +68,8 @@ pub(crate) struct Buffer {
     spare: Mutex<Option<Layer>>,
     kept_family: Option<usize>,
     kept: Kept,
+    /// Of the same family.
+    ahead: Ahead,
     /// For each spill of that family, newest first: its rows, and the changes that led to them.
     spills: Mutex<VecDeque<(u64, u64)>>,
     on_full: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -126,6 +131,7 @@ impl Buffer {
         self.spill_sealed(base)?;
         if families.into_iter().any(|family| Some(family) == self.kept_family) {
             self.kept.clear();
+            return Ok(self.ahead.closed_for(change));
         }
         Ok(change())
     }
@@ -133,6 +139,7 @@ impl Buffer {
     fn spill_sealed(&self, base: &Base) -> Result<(), Error> {
         let Some(sealed) = self.layers.read().sealed.clone() else { return Ok(()) };
         self.write_layer(base, &sealed)?;
+        self.ahead.forget();
         self.layers.write().sealed = None;
         // Unless a snapshot still reads it.
         if let Some(mut layer) = Arc::into_inner(sealed) {
@@ -186,10 +193,26 @@ impl Buffer {
     }
 
     /// The present value of a key. `None`: only the base knows it.
-    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<Scratch>> {
+    pub fn get(&self, family: usize, key: &[u8]) -> Option<Option<PinnedKind<'static>>> {
         let layers = self.layers.read();
         let buffered = layers.newest_first().find_map(|layer| layer.get(family, key, u32::MAX));
-        buffered.or_else(|| (Some(family) == self.kept_family).then(|| self.kept.get(key))?.map(Some))
+        if buffered.is_some() || Some(family) != self.kept_family {
+            return buffered.map(|value| value.map(PinnedKind::Buffer));
+        }
+        match self.kept.get(key) {
+            Some(value) => Some(Some(PinnedKind::Buffer(value))),
+            None => self.ahead.get(key).map(|value| value.map(PinnedKind::Ahead)),
+        }
+    }
+
+    /// Returns a function that remembers what lookups in this column family find from now on, for the gets that follow.
+    pub fn remembering(&self, family: usize) -> impl Fn(&[u8], Option<&[u8]>) + Sync {
+        let era = (self.bytes > 0 && Some(family) == self.kept_family).then(|| self.ahead.era());
+        move |key, value| {
+            if let Some(era) = era {
+                self.ahead.add(era, key, value);
+            }
+        }
     }
 
     /// The layers at this moment, newest first, and what `of_base` takes from the base at the same moment. The base may have the sealed

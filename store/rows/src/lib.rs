@@ -180,11 +180,14 @@ impl DB {
     ) -> Result<Option<Pinned<'_>>, Error> {
         let (family, key) = (family.index(), key.as_ref());
         let buffered = match options.snapshot {
-            Some(snapshot) => snapshot.layers.iter().find_map(|layer| layer.get(family, key)),
+            Some(snapshot) => {
+                let buffered = snapshot.layers.iter().find_map(|layer| layer.get(family, key));
+                buffered.map(|value| value.map(PinnedKind::Buffer))
+            }
             None => self.buffer.get(family, key),
         };
         self.hits.observe(|| match buffered {
-            Some(value) => Ok(value.map(|value| Pinned(PinnedKind::Buffer(value)))),
+            Some(value) => Ok(value.map(Pinned)),
             None => self.base.get(family, key, options, &self.waits),
         })
     }

@@ -49,20 +49,35 @@ impl DB {
         let others = keys.iter().zip(&buffered).filter(|(_, row)| row.is_none()).map(|(key, _)| key);
         let mut stored = self.waits.observe(|| db.batched_multi_get_cf(handle, others, false)).into_iter();
         let rows = buffered.into_iter().map(|row| match row {
-            Some(value) => Ok(value.map(PinnedKind::Buffer)),
+            Some(value) => Ok(value),
             None => stored.next().expect("one for each key").map(|value| value.map(PinnedKind::Disk)),
         });
         rows.map(|row| row.map(|value| value.map(Pinned))).collect()
     }
 
-    /// Brings the rows of the first `keys` into the block cache, with up to so many `threads`. Returns how many keys it has dealt with: at
+    /// Brings the rows of the first `keys` into memory, with up to so many `threads`. Returns how many keys it has dealt with: at
     /// least one, if there are any. It reports no errors, because the lookups that follow find them too.
     pub fn warm_cf<K: AsRef<[u8]> + Sync>(&self, family: Family<'_>, keys: &[K], threads: usize) -> usize {
         let keys = &keys[..keys.len().min(WARM_KEYS_MAX)];
+        let remember = self.buffer.remembering(family.index());
+        let note = |at: usize, row: &Lookup<'_>| match row {
+            Ok(None) => remember(keys[at].as_ref(), None),
+            Ok(Some(row)) if !row.is_from_buffer() && row.len() <= SMALL_ROW_BYTES => {
+                remember(keys[at].as_ref(), Some(row));
+            }
+            _ => {}
+        };
+        let fetch = |at: usize| {
+            let row = self.get_pinned_cf(family, &keys[at]);
+            note(at, &row);
+            bytes_of(&row)
+        };
         // Absent keys need only filters. The first row shows how large rows are, and brings the indexes that its neighbours share.
-        let first = self.get_many_cf(family, keys).enumerate().find(|(_, row)| !matches!(row, Ok(None)));
+        let mut rows = self.get_many_cf(family, keys).enumerate().inspect(|(at, row)| note(*at, row));
+        let first = rows.find(|(_, row)| !matches!(row, Ok(None)));
         let Some((first, row_bytes)) = first.map(|(at, row)| (at, bytes_of(&row))) else { return keys.len() };
-        let is_missing = |at: &usize| from_caches(|| self.get_pinned_cf(family, &keys[*at])).is_none();
+        drop(rows);
+        let is_missing = |at: &usize| from_caches(|| fetch(*at)).is_none();
         let missing: Vec<usize> = (first + 1..keys.len()).filter(is_missing).collect();
 
         let (taken, bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
@@ -71,7 +86,7 @@ impl DB {
             while !is_done()
                 && let Some(at) = missing.get(taken.fetch_add(1, Relaxed))
             {
-                bytes.fetch_add(bytes_of(&self.get_pinned_cf(family, &keys[*at])), Relaxed);
+                bytes.fetch_add(fetch(*at), Relaxed);
             }
         };
         let threads = threads.min(missing.len().div_ceil(ROWS_PER_THREAD)).min(WARM_BYTES_MAX / row_bytes.max(1));

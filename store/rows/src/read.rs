@@ -124,6 +124,7 @@ pub struct Pinned<'a>(pub(crate) PinnedKind<'a>);
 
 pub(crate) enum PinnedKind<'a> {
     Buffer(Scratch),
+    Ahead(Scratch),
     Disk(rocksdb::DBPinnableSlice<'a>),
     Memory(Arc<[u8]>),
 }
@@ -140,7 +141,7 @@ impl Deref for Pinned<'_> {
 
     fn deref(&self) -> &[u8] {
         match &self.0 {
-            PinnedKind::Buffer(value) => value,
+            PinnedKind::Buffer(value) | PinnedKind::Ahead(value) => value,
             PinnedKind::Disk(value) => value,
             PinnedKind::Memory(value) => value,
         }

@@ -29,7 +29,7 @@ use super::{lease_records, locks};
 /// fast as a leader.
 pub const READERS_MAX: usize = 64;
 
-/// Brings the first rows that `txns` will need into the block cache.
+/// Brings the first rows that `txns` will need into memory.
 pub fn read_ahead(db: &DB, txns: &[TxnEffect]) {
     let changes = txns.iter().filter(|txn| !deletes_a_run(txn)).flat_map(|txn| &txn.changes);
     warm(db, changes.enumerate());

@@ -48,7 +48,7 @@ impl RegionData {
         Reader::now(&self.db).latest(key)
     }
 
-    /// Reads the first live rows of `spans`, so that the block cache has them. Single keys are read by up to so many `threads`. Returns
+    /// Reads the first live rows of `spans`, so that the caches have them. Single keys are read by up to so many `threads`. Returns
     /// nothing of them, because they may change at once.
     ///
     /// # Errors

@@ -5,6 +5,7 @@
 //! Every read pays for what it collects ([`braid_proto::budget`]). One that finds no room gives back what it has, waits briefly, and starts
 //! again. So reads that fit one at a time do not all fail halfway.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -128,14 +129,15 @@ pub async fn in_time<T: Send + 'static>(
     waits: Duration,
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, RegionResponse> {
-    in_a_place(&PLACES, waits, read).await
+    in_a_place(&PLACES, waits, read, world::off_thread).await
 }
 
-/// The same, once one of `places` is free.
-pub(super) async fn in_a_place<T: Send + 'static>(
+/// The same, once one of `places` is free. `start` finds the thread.
+pub(super) async fn in_a_place<T: Send + 'static, E: Display, Done: Future<Output = Result<T, E>>>(
     places: &'static Semaphore,
     waits: Duration,
     read: impl FnOnce() -> T + Send + 'static,
+    start: impl FnOnce(Box<dyn FnOnce() -> T + Send>) -> Done,
 ) -> Result<T, RegionResponse> {
     let done = async move {
         // Pages have minutes for reading. If they could queue for as long, no other long read would get a place in time.
@@ -144,7 +146,7 @@ pub(super) async fn in_a_place<T: Send + 'static>(
             let _place = place;
             read()
         };
-        Ok(world::off_thread(work).await)
+        Ok(start(Box::new(work)).await)
     };
     match timeout(in_time_for(waits), done).await.and_then(|done| done) {
         Ok(Ok(done)) => Ok(done),
@@ -202,11 +204,16 @@ mod tests {
     async fn a_long_read_keeps_its_place_until_it_ends() {
         static ONE: Semaphore = Semaphore::const_new(1);
         let (end, ended) = mpsc::channel::<()>();
-        let first = in_a_place(&ONE, Duration::from_millis(50), move || _ = ended.recv());
+        let first = in_a_place(&ONE, Duration::from_millis(50), move || _ = ended.recv(), world::off_thread);
         assert!(first.await.is_err(), "nobody has ended it");
-        let second = in_a_place::<()>(&ONE, Duration::from_millis(50), || unreachable!("the first one still reads"));
+        let second = in_a_place::<(), _, _>(
+            &ONE,
+            Duration::from_millis(50),
+            || unreachable!("the first one still reads"),
+            world::off_thread,
+        );
         assert!(second.await.is_err());
         drop(end);
-        assert_eq!(in_a_place(&ONE, Duration::from_secs(60), || 7).await.ok(), Some(7));
+        assert_eq!(in_a_place(&ONE, Duration::from_secs(60), || 7, world::off_thread).await.ok(), Some(7));
     }
 }

@@ -23,15 +23,35 @@ use crate::region::RegionPeer;
 static PLACES: Semaphore = Semaphore::const_new(READERS_MAX);
 /// A request for so many keys goes to another thread unchecked. Asking the caches for each key would cost more than that.
 const MANY_KEYS: usize = 8;
+/// After so many reads that the caches could not serve, only one in as many tries them.
+const MISSES_IN_A_ROW: u32 = 8;
 
 /// Runs `read` on this thread.
 ///
 /// # Errors
 /// It would probably have had to wait for the disk, or to pass over many deleted keys.
 pub fn without_waiting<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
-    let found = braid_rows::briefly(region.data().disk_waits().are_expected(), read);
+    let found = match region.data().disk_waits().are_expected() {
+        true => from_caches(region, read),
+        false => braid_rows::briefly(false, read),
+    };
     if matches!(found, Err(Hindrance::Deletes)) {
         region.shared().reads_stumble.store(true, Ordering::Relaxed);
+    }
+    found
+}
+
+/// Runs `read` on the caches alone. That takes most of a lookup's CPU. So while it keeps failing, it is tried only now and then, unless the
+/// read would have to wait for a place.
+fn from_caches<T>(region: &RegionPeer, read: impl FnOnce() -> T) -> Result<T, Hindrance> {
+    let misses = &region.shared().cache_misses;
+    let before = misses.fetch_add(1, Ordering::Relaxed);
+    if before >= MISSES_IN_A_ROW && !before.is_multiple_of(MISSES_IN_A_ROW) && PLACES.available_permits() > 0 {
+        return Err(Hindrance::Files);
+    }
+    let found = braid_rows::briefly(true, read);
+    if !matches!(found, Err(Hindrance::Files)) {
+        misses.store(0, Ordering::Relaxed);
     }
     found
 }
@@ -46,8 +66,9 @@ pub async fn from_disk<T: Send + 'static>(
     read: impl FnOnce(&RegionPeer) -> T + Send + 'static,
 ) -> Result<T, RegionResponse> {
     let _wait = trace::wait(Phase::Read);
-    let region = Arc::clone(region);
-    in_a_place(&PLACES, waits, move || region.data().disk_waits().serve_miss(|| read(&region))).await
+    let (readers, region) = (&region.shared().readers, Arc::clone(region));
+    let read = move || region.data().disk_waits().serve_miss(|| read(&region));
+    in_a_place(&PLACES, waits, read, |read| readers.run(read)).await
 }
 
 /// Calls `serve`, with the time that is left, once the old records of `request` are in the caches. It is evaluated under its region's lock.
@@ -64,7 +85,7 @@ pub fn once_cached<R: Send + 'static>(
         return serve(region, timeout, request);
     }
     let spans = spans_of(&request);
-    let is_cached = spans.len() < MANY_KEYS && braid_rows::from_caches(|| region.data().warm(&spans, 1)).is_some();
+    let is_cached = spans.len() < MANY_KEYS && from_caches(&region, || region.data().warm(&spans, 1)).is_ok();
     if is_cached || !region.leads() {
         return serve(region, timeout, request);
     }

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::{Ended, Errands, RegionPeer, StoreRounds, Unrest};
 use crate::engine::Boundary;
 use crate::flow::Flow;
+use crate::readers::Readers;
 use crate::space::Space;
 
 /// What all region peers of a store share.
@@ -47,6 +48,10 @@ pub struct Shared {
     pub is_asked: AtomicBool,
     /// Set by a read that meets many deleted keys.
     pub reads_stumble: AtomicBool,
+    /// The threads for short reads from the disk.
+    pub readers: Readers,
+    /// How many reads in a row have gone there.
+    pub cache_misses: AtomicU32,
     /// The highest `StorePace::busy_percent` since the last sweep was due.
     pub busy_percent_max: AtomicU32,
     /// What the modules behind [`Errands`] share.

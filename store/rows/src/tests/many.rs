@@ -48,7 +48,25 @@ fn many_lookups_find_what_single_ones_do() {
         let keys: Vec<_> = (0..random.below(150)).map(|_| [random.below(250) as u8]).collect();
         let many: Vec<_> = db.get_many_cf(family, &keys).map(|row| row.unwrap().map(|row| row.to_vec())).collect();
         assert_eq!(many, keys.iter().map(|key| db.get_cf(family, key).unwrap()).collect::<Vec<_>>());
+        // A snapshot uses no rows that were read ahead, or kept.
+        assert_eq!(many, keys.iter().map(|key| db.snapshot().get_cf(family, key).unwrap()).collect::<Vec<_>>());
+        db.warm_cf(family, &keys, 2);
     }
+}
+
+#[test]
+fn what_was_read_ahead_is_not_looked_up_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (db, keys) = cold(&dir, 3, 9);
+    let db = db.with_buffer(BufferOptions { bytes: 1 << 20, kept: Some(("one", 0)) });
+    let family = db.cf_handle("one").unwrap();
+    let (present, absent) = (keys[1], [9; 4]);
+    db.warm_cf(family, &[absent, present], 1);
+    // Behind the buffer's back, so that a lookup would show.
+    let (files, handle) = db.on_disk(family).unwrap();
+    [present, absent].iter().for_each(|key| files.put_cf(handle, key, [1]).unwrap());
+    assert_eq!([present, absent].map(|key| db.get_cf(family, key).unwrap()), [Some(vec![7; 9]), None]);
+    assert!(!db.get_pinned_cf(family, present).unwrap().unwrap().is_from_buffer(), "other replicas lack it");
 }
 
 #[test]
