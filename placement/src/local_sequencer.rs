@@ -18,6 +18,7 @@ use braid_proto::pb::number_answer::Refusal;
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{CloseWindow, NumberAnswer, NumberRequest, OpenWindow, StoredAnswer};
 use braid_proto::service::NumberService;
+use braid_world::backoff::Backoff;
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -34,9 +35,8 @@ const BEHIND_LOG_INTERVAL: Duration = Duration::from_secs(30);
 const RECORD_PATIENCE: Duration = Duration::from_secs(1);
 /// Pause between two attempts at a transfer that cannot start yet.
 const TRANSFER_PAUSE: Duration = Duration::from_millis(20);
-/// Pause between two offers of leadership; doubled after each one that fails.
-const OFFER_PAUSE: Duration = Duration::from_secs(5);
-const OFFER_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// Pause between two offers of leadership, while they fail.
+const OFFER_BACKOFF: Backoff = Backoff::from_millis(5_000, 300_000);
 
 /// This member's sequencer.
 pub struct LocalSequencer {
@@ -55,11 +55,11 @@ pub struct LocalSequencer {
     stays: AtomicU64,
 }
 
-/// The last offer, and the pause after it.
+/// The offers since the last one that succeeded.
 #[derive(Default)]
 struct Offers {
-    at: Option<Instant>,
-    pause: Duration,
+    made: u32,
+    not_before: Option<Instant>,
 }
 
 struct Meters {
@@ -190,11 +190,11 @@ impl LocalSequencer {
     pub fn offer(&self, term: Term, heir: PeerId) {
         let Some(this) = self.me.upgrade() else { return };
         let mut offers = self.offers.lock();
-        if offers.at.is_some_and(|at| at.elapsed() < offers.pause) {
+        if offers.not_before.is_some_and(|at| Instant::now() < at) {
             return;
         }
-        offers.at = Some(Instant::now());
-        offers.pause = (offers.pause * 2).clamp(OFFER_PAUSE, OFFER_PAUSE_MAX);
+        offers.not_before = Some(Instant::now() + OFFER_BACKOFF.after(offers.made));
+        offers.made += 1;
         drop(offers);
         let given = self.give_way(term, heir, Duration::ZERO);
         tokio::spawn(async move {

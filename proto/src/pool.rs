@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
+use braid_world::backoff::Backoff;
 use braid_world::sabotage;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -50,9 +51,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// A peer that nobody holds or asks for during so many of these pauses is forgotten.
 const UNUSED_MAX: u32 = 12;
-/// The first pause before another attempt to connect, and the longest.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Pause before another attempt to connect.
+const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 /// Bytes that a peer may send ahead: for one call on the shared connection, and for a stream with a connection of its own.
 const CALL_WINDOW_BYTES: u32 = 2 << 20;
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
@@ -268,13 +268,13 @@ impl Peer {
 
 /// Pauses between attempts to keep a stream to one peer.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Pause(Duration);
+pub struct Pause(u32);
 
 impl Pause {
     /// The pause after a stream that lasted for `stood`. It doubles until one has lasted for a while.
     pub fn after(&mut self, stood: Duration) -> Duration {
-        self.0 = if stood > PAUSE_MAX { PAUSE_MIN } else { (self.0 * 2).clamp(PAUSE_MIN, PAUSE_MAX) };
-        self.0
+        self.0 = if stood > BACKOFF.longest() { 1 } else { self.0.saturating_add(1) };
+        BACKOFF.after(self.0 - 1)
     }
 }
 

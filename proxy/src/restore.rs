@@ -42,6 +42,7 @@ use braid_store_client::bound::unheard;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::route::Route;
 use braid_store_client::{RegionClient, bound};
+use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tokio::sync::{mpsc, oneshot};
@@ -552,15 +553,14 @@ async fn until_accepted<T, F>(change: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    let (begun, mut pause) = (Instant::now(), PAUSE);
+    let (begun, mut backoff) = (Instant::now(), Backoff::new(PAUSE, SILENT));
     loop {
         match change().await {
             Err(ClientError::Refused(status))
                 if status.code() == Code::FailedPrecondition && begun.elapsed() < SILENT =>
             {
                 tracing::info!(why = explain(&status), "placement does not accept a change of users yet");
-                sleep(pause).await;
-                pause *= 2;
+                sleep(backoff.advance()).await;
             }
             ended => return ended,
         }

@@ -19,6 +19,7 @@ use braid_proto::id::ClusterId;
 use braid_proto::pb::{Guard, GuardKind, Guards};
 use braid_proto::pool::Peer;
 use braid_tls::error_text;
+use braid_world::backoff::Backoff;
 use futures::future::join_all;
 use prost::Message as _;
 use tokio::task::spawn_blocking;
@@ -29,8 +30,8 @@ use super::Security;
 
 /// Pause between two questions of a running process.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The first pause while no member has answered. It doubles, up to [`INTERVAL`].
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Pause while no member has answered.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), INTERVAL);
 
 /// Time limit for answers that a start can do without: members that are gone must not delay it.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -109,11 +110,10 @@ impl Inheritance {
             self.ask(members).await;
             return Ok(());
         }
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF;
         while let Some(error) = self.round(members.clone(), Duration::MAX).await? {
             warn!(error, "waiting for a placement member to say which certificates the cluster refuses");
-            sleep(pause).await;
-            pause = (pause * 2).min(INTERVAL);
+            sleep(backoff.advance()).await;
         }
         Ok(())
     }

@@ -2,23 +2,21 @@
 //! (rules Q2, F1).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
-use braid_store_client::retry;
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::{Blocker, Woken};
+use braid_world::backoff::Backoff;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::multi;
 use crate::region::RegionPeer;
 
-/// How long to wait for a lock before asking its primary. Most locks are gone by then.
-const LOCK_PATIENCE: Duration = Duration::from_millis(10);
-/// The wait doubles up to this while the primary does not answer. If its region is lost, each question fails at once.
-const LOCK_PATIENCE_MAX: Duration = Duration::from_millis(500);
+/// How long to wait for a lock before asking its primary. Most locks are gone by then. The wait grows while the primary does not answer:
+/// if its region is lost, each question fails at once.
+const LOCK_WAIT: Backoff = Backoff::from_millis(10, 500);
 
 /// Waits until nothing is in progress in `spans` that may have happened at or below `revision`. Returns the ranges that are deleted at that
 /// revision, but still have to be wiped from the data. If `masked`, the caller leaves them out by itself, and this does not wait for them.
@@ -70,8 +68,7 @@ pub async fn wait_for_earlier_writes(
             },
             Some(Blocker::Lock { token, txn, primary }) => {
                 let question = multi::Question { token, txn, primary, read_at: revision };
-                let patience = retry::doubled(unanswered, LOCK_PATIENCE, LOCK_PATIENCE_MAX);
-                let has_news = match timeout(patience, receiver).await {
+                let has_news = match timeout(LOCK_WAIT.after(unanswered), receiver).await {
                     Ok(Ok(Woken::Applied | Woken::Again)) => true,
                     Ok(Ok(Woken::Lost) | Err(_)) => return None,
                     // Boxed, because hardly any read needs it.

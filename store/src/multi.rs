@@ -10,9 +10,9 @@ use braid_proto::pb::{
 };
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::Ask;
-use braid_store_client::retry;
 use braid_store_core::epoch;
 use braid_store_core::pipeline::TxnOutcome;
+use braid_world::backoff::Backoff;
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::time::MissedTickBehavior;
@@ -27,11 +27,9 @@ pub const TICK: Duration = Duration::from_millis(500);
 const CARRY_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a question to a primary may take.
 const ASK_PATIENCE: Duration = Duration::from_secs(1);
-/// Pause after the first failed attempt to deliver a share: its region had no leader for [`CARRY_PATIENCE`]. It doubles with each further
-/// one.
-const CARRY_PAUSE: Duration = Duration::from_millis(200);
-/// The maximum. Until the share is delivered, its keys are locked.
-const CARRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Pause after a failed attempt to deliver a share: its region had no leader for [`CARRY_PATIENCE`]. It stays short, because the share's
+/// keys are locked until it is delivered.
+const CARRY_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
 
 /// Ticks every region that has locks or leases, until `stop` is set.
 pub async fn tick(regions: Arc<Regions>, mut stop: watch::Receiver<bool>) {
@@ -50,7 +48,7 @@ pub async fn tick(regions: Arc<Regions>, mut stop: watch::Receiver<bool>) {
 pub async fn carry(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revision: i64, share: Share) {
     let (anchor, under) = (share.key.clone(), share.token.unwrap_or_default());
     let op = region_request::Op::Commit(CommitRequest { txn: Some(txn), revision, share: Some(share) });
-    let mut attempts = 0;
+    let mut backoff = CARRY_BACKOFF;
     loop {
         let Some(region) = record.upgrade() else { return };
         let Some(term) = region.with(|pipeline, _| pipeline.leading()) else { return };
@@ -69,8 +67,7 @@ pub async fn carry(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revis
             }
         }
         drop(region);
-        tokio::time::sleep(retry::doubled(attempts, CARRY_PAUSE, CARRY_PAUSE_MAX)).await;
-        attempts += 1;
+        tokio::time::sleep(backoff.advance()).await;
     }
 }
 

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use braid_host::DataRange;
 use braid_rows::{DB, LiveFile};
+use braid_world::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::engine::{ATTACHED, Boundary, EVENTS, HISTORY, LATEST, data_ranges};
@@ -55,9 +56,8 @@ const FULL_REST: u32 = 5;
 const FULL_REST_MIN: Duration = Duration::from_secs(2);
 /// A full store begins each round of turns with so many files of the pass.
 const FULL_FILES_AHEAD: u32 = 16;
-/// Pause before files that were busy or too large are tried again. It doubles while nothing succeeds.
-const RETRY_MIN: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(8);
+/// Pause before files that were busy or too large are tried again. It grows while nothing succeeds.
+const RETRY: Backoff = Backoff::from_millis(500, 8_000);
 
 /// Why no space could be freed.
 pub type Failure = Box<dyn std::error::Error>;
@@ -113,7 +113,7 @@ pub struct Reclaimer {
     worked: Duration,
     /// What is left over is listed again from this time on. `None`: at once.
     retry: Option<Instant>,
-    pause: Duration,
+    backoff: Backoff,
     /// Whether a rewrite has found no room since the last one that succeeded.
     lacks_room: bool,
 }
@@ -154,7 +154,7 @@ impl Reclaimer {
             all_keys: None,
             worked: Duration::ZERO,
             retry: None,
-            pause: RETRY_MIN,
+            backoff: RETRY,
             lacks_room: false,
         }
     }
@@ -192,7 +192,7 @@ impl Reclaimer {
         let is_retry = self.retry.is_none_or(|retry| retry <= now);
         let has_leftovers = self.jobs.is_empty() && !self.dead.is_empty();
         if is_retry && (has_leftovers || self.passes.has_leftovers()) {
-            (self.retry, self.pause) = (Some(now + self.pause), RETRY_MAX.min(self.pause * 2));
+            self.retry = Some(now + self.backoff.advance());
         }
         if self.dead.len() > known || is_retry && has_leftovers {
             // Jobs are made anew, so that no range is in two of them.
@@ -231,9 +231,9 @@ impl Reclaimer {
             Rewrite::File(file) => (rewrite::in_place(files, &file, floor)?, true),
         };
         match outcome {
-            Outcome::Done => (self.retry, self.pause, self.lacks_room) = (None, RETRY_MIN, false),
+            Outcome::Done => (self.retry, self.backoff, self.lacks_room) = (None, RETRY, false),
             // Only if nothing else has fitted in several tries. Otherwise that may make the room.
-            Outcome::NoRoom if frees && self.pause >= RETRY_MAX / 2 => {
+            Outcome::NoRoom if frees && self.backoff.pause() >= RETRY.longest() / 2 => {
                 if !std::mem::replace(&mut self.lacks_room, true) {
                     tracing::warn!(
                         "the disk has no room to rewrite files with dead data: remove other files, or enlarge it"
@@ -271,7 +271,7 @@ impl Reclaimer {
             Want::Nothing | Want::Short => return false,
             Want::WasFull => return floor_rose,
             Want::Full => FULL_REST_MIN.max(self.worked * (1 + FULL_REST)),
-            Want::Stuck => RETRY_MIN,
+            Want::Stuck => RETRY.pause(),
         };
         let has_changed = |(at, writes)| now >= at + rest && writes != self.db.latest_sequence_number();
         floor_rose || self.jobs.is_empty() && self.all_keys.is_none_or(has_changed)

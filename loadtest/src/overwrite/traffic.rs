@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use braid_judges::Random;
+use braid_world::backoff::Backoff;
 use tonic::{Code, Status};
 
 use super::records::{Records, write_get};
@@ -22,8 +23,8 @@ use crate::runner::light::{Line, exchange};
 
 /// The run ends if no request succeeds for this long.
 pub(super) const STUCK: Duration = Duration::from_secs(120);
-/// The pause before a request is repeated doubles, from the first of these to the second.
-const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
+/// The pause before a request is repeated.
+const BACKOFF: Backoff = Backoff::from_millis(10, 1_000);
 /// The clock wakes the thread no more often, so that requests at a high rate leave in batches.
 const TICK: Duration = Duration::from_millis(1);
 /// How long after the end of a phase requests are still sent that were due before it.
@@ -176,7 +177,7 @@ struct Client {
 struct Call {
     keys: Range<u64>,
     due: Instant,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl Run {
@@ -229,7 +230,7 @@ impl Run {
             };
             job.left.start += keys.end - keys.start;
             self.free[number].pop_front();
-            self.clients[client].call = Some(Call { keys, due, pause: PAUSES[0] });
+            self.clients[client].call = Some(Call { keys, due, backoff: BACKOFF });
             self.send(client);
         }
     }
@@ -261,15 +262,14 @@ impl Run {
 
     fn end(&mut self, ended: &Ended, now: Instant, tally: &mut Tally) -> anyhow::Result<()> {
         let client = &mut self.clients[ended.caller];
-        let Call { keys, due, pause } = client.call.as_mut().expect("the client has a request");
+        let Call { keys, due, backoff } = client.call.as_mut().expect("the client has a request");
         let response = match ended.message() {
             Ok(response) => response,
             Err(status) => {
                 ensure!(status.code() != Code::InvalidArgument, "a request is invalid: {}", status.message());
                 tally.count_error(&status);
                 // Requests that were refused together must not all return together.
-                self.resting.push(Reverse((now + pause.mul_f64(0.5 + self.random.unit()), ended.caller)));
-                *pause = PAUSES[1].min(*pause * 2);
+                self.resting.push(Reverse((now + backoff.advance().mul_f64(0.5 + self.random.unit()), ended.caller)));
                 return Ok(());
             }
         };

@@ -25,6 +25,7 @@ use braid_proto::pb::{
 };
 use braid_proto::pool::door::CLUSTER_KEY;
 use braid_proto::pool::{Link, Peer, explain};
+use braid_world::backoff::Backoff;
 use braid_world::world;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -40,8 +41,8 @@ use crate::members::Members;
 
 /// Time limit for one member's answer before another one is tried, or half of the remaining time if that is longer.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// Pause after all members were tried. It doubles each time, up to ten times this.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Pause after all members were tried.
+const BACKOFF: Backoff = Backoff::from_millis(50, 500);
 /// If a leader has not answered for this long, it may have been replaced.
 const DOUBT: Duration = Duration::from_millis(300);
 /// Pause between searches for the new leader. It is ten times as long after some seconds, when an election is no longer likely.
@@ -346,7 +347,7 @@ impl PlacementClient {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let mut pause = PAUSE;
+        let mut backoff = BACKOFF;
         let mut tries = 0;
         loop {
             let (member, channel) = self.channel();
@@ -384,12 +385,11 @@ impl PlacementClient {
             };
             tries += 1;
             let endpoints = self.endpoints();
-            if Instant::now() + pause >= deadline {
+            if Instant::now() + backoff.pause() >= deadline {
                 return Err(ClientError::Unreachable { endpoints: endpoints.join(", "), last });
             }
             if tries % (endpoints.len() + 1) == 0 {
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE * 10);
+                tokio::time::sleep(backoff.advance()).await;
             }
         }
     }

@@ -23,6 +23,7 @@ use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{NumberAnswer, NumberRequest, number_answer::Refusal};
 use braid_proto::pool::{Link, explain};
 use braid_proto::service::NumberService;
+use braid_world::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -38,9 +39,8 @@ pub type Done = Box<dyn FnOnce(Result<Block, NumberError>) + Send + 'static>;
 
 /// How many requests a caller sends to the sequencer, for itself and others, before the task takes over.
 const ROUNDS: usize = 16;
-/// Pause before a request is repeated for the first time. It doubles each time, up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Pause before a request is repeated.
+const BACKOFF: Backoff = Backoff::from_millis(2, 100);
 
 /// Settings of a client of the sequencer.
 #[derive(Clone, Debug)]
@@ -333,7 +333,7 @@ impl Numbers {
 
     /// Repeats one request until it is answered or given up.
     async fn serve(&self, request: NumberRequest, stream: &mut Option<Stream>) {
-        let mut pause = PAUSE;
+        let mut backoff = BACKOFF;
         let why = loop {
             let why = match self.attempt(&request, stream).await {
                 Attempt::Ended => return,
@@ -341,11 +341,10 @@ impl Numbers {
                 Attempt::Failed(why) => why,
             };
             let deadline = self.state.lock().core.deadline();
-            if deadline.is_none_or(|deadline| Instant::now() + pause >= deadline) {
+            if deadline.is_none_or(|deadline| Instant::now() + backoff.pause() >= deadline) {
                 break why;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            tokio::time::sleep(backoff.advance()).await;
         };
         let callers = self.counting_holes(|state| state.core.give_up());
         time_out(callers, &why);

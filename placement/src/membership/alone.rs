@@ -24,6 +24,7 @@ use braid_proto::generation::Generation;
 use braid_proto::id::{StoreId, Term};
 use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{AllocateIds, HoldPeers, JoinRequest, MemberResponse, OpenWindow, RegionEpoch, Roll};
+use braid_world::backoff::Backoff;
 use braid_world::{durable, sabotage, world};
 use futures::future::join_all;
 use tokio::sync::oneshot;
@@ -58,8 +59,8 @@ const LISTENS: u32 = 5;
 const CAMPAIGNS_MAX: u32 = 100;
 /// Pause between two checks, and between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The longest pause between two reports of a loss. A leader of 0.2.0 never takes one.
-const REPORT_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Pause between two reports of a loss. A leader of 0.2.0 never takes one.
+const REPORT_BACKOFF: Backoff = Backoff::from_millis(10, 10_000);
 
 /// Requests that the member in `dir` becomes the only one of its group at its next start. Returns whether it will: not if that has already
 /// happened since the last call of [`forget`].
@@ -296,7 +297,7 @@ pub(crate) async fn make_up_for_another(shared: &Shared) {
 
 /// If entries are lost, asks `leader` to make up for them until it has.
 pub(crate) async fn report_loss(shared: &Shared, leader: Option<u64>) {
-    let mut pause = PAUSE / 10;
+    let mut backoff = REPORT_BACKOFF;
     // A request to continue alone is refused beside a leader.
     while *shared.has_lost.borrow() && !shared.is_forced.load(Ordering::Relaxed) {
         if let Some(leader) = super::others(shared).into_iter().find(|member| Some(member.id) == leader) {
@@ -308,8 +309,7 @@ pub(crate) async fn report_loss(shared: &Shared, leader: Option<u64>) {
                 return is_made_up_for(shared);
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = REPORT_PAUSE_MAX.min(pause * 2);
+        tokio::time::sleep(backoff.advance()).await;
     }
 }
 

@@ -15,6 +15,7 @@ use braid_proto::elections::{outlast, reach};
 use braid_proto::generation::Generation;
 use braid_proto::id::{PeerId, StoreId, Term};
 use braid_proto::pb::{MemberResponse, Store};
+use braid_world::backoff::Backoff;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -33,19 +34,18 @@ const GIVEN_UP: &str = "this server was given up by a placement that still runs,
 /// How long it looks for the leader of the recovered placement.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Pause between two rounds of questions. It grows while the same ones stay silent.
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(4);
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 4_000);
 
 /// Resolves when the member is outdated.
 pub(super) async fn noticed(shared: &Shared) {
-    let mut pause = PAUSE;
+    let mut unanswered = 0;
     loop {
         let news = shared.generations.after(shared.generations.newest());
         if shared.is_outdated() {
             return;
         }
         let ask = async {
-            sleep(pause).await;
+            sleep(BACKOFF.after(unanswered)).await;
             let given_up = shared.given_up_addresses();
             let counts = |member: &u64| !given_up.contains(&shared.addr_of(*member));
             let members: Vec<u64> = unheard(shared).into_iter().filter(counts).collect();
@@ -53,12 +53,12 @@ pub(super) async fn noticed(shared: &Shared) {
                 let says = shared.ask(member).await.unwrap_or_default();
                 shared.generations.hear(Generation(says.generation));
             });
-            if join_all(asked).await.is_empty() { PAUSE } else { PAUSE_MAX.min(pause * 2) }
+            if join_all(asked).await.is_empty() { 0 } else { unanswered + 1 }
         };
         tokio::select! {
             biased;
             _ = news => {}
-            next = ask => pause = next,
+            next = ask => unanswered = next,
         }
     }
 }
@@ -76,10 +76,9 @@ fn unheard(shared: &Shared) -> Vec<u64> {
 /// Asks the stores that do not report to the leader of `term`, for as long as it is polled. After two recoveries, neither placement may
 /// have a member that knows the other.
 pub async fn ask_stores(shared: &Shared, term: Term) {
-    let mut pause = PAUSE;
+    let mut backoff = BACKOFF;
     loop {
-        sleep(pause).await;
-        pause = PAUSE_MAX.min(pause * 2);
+        sleep(backoff.advance()).await;
         let silent: Vec<Store> = {
             let (memory, now) = (shared.memory(term), Instant::now());
             shared.replica.read(|state| {
@@ -87,7 +86,7 @@ pub async fn ask_stores(shared: &Shared, term: Term) {
                 state.present_stores().filter(is_silent).map(StoreRecord::as_seen).collect()
             })
         };
-        let answers = join_all(silent.iter().map(|store| shared.orders.greet(store, reach(PAUSE)))).await;
+        let answers = join_all(silent.iter().map(|store| shared.orders.greet(store, reach(BACKOFF.pause())))).await;
         if answers.iter().flatten().any(|says| has_given_up(says, shared)) {
             shared.left_behind.send_replace(Some(GIVEN_UP));
         }

@@ -207,6 +207,6 @@ fn pauses_grow_until_a_connection_has_stood_for_a_while() {
     let short = Duration::from_millis(1);
     let pauses: Vec<u128> = (0..7).map(|_| pause.after(short).as_millis()).collect();
     assert_eq!(pauses, [50, 100, 200, 400, 800, 1_000, 1_000]);
-    assert_eq!(pause.after(2 * SECOND), PAUSE_MIN);
-    assert_eq!(pause.after(short), PAUSE_MIN * 2);
+    assert_eq!(pause.after(2 * SECOND), BACKOFF.pause());
+    assert_eq!(pause.after(short), BACKOFF.pause() * 2);
 }

@@ -25,6 +25,11 @@ impl Backoff {
         self.pause
     }
 
+    /// The limit of its pauses.
+    pub const fn longest(self) -> Duration {
+        self.longest
+    }
+
     /// Returns the current pause, and doubles it for the next time.
     pub fn advance(&mut self) -> Duration {
         let next = self.after(1);

@@ -15,6 +15,7 @@ use braid_proto::{elections, error};
 use braid_store_client::deadline::Patience;
 use braid_store_client::retry;
 use braid_store_client::route::Route;
+use braid_world::backoff::Backoff;
 use braid_world::world;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -26,8 +27,8 @@ use crate::store_response::unexpected;
 /// Maximum TTL in seconds, the same as etcd's.
 pub const TTL_MAX: i64 = 9_000_000_000;
 
-/// How long to wait for the first region before trying another one. The time doubles with every attempt.
-const ATTEMPT: Duration = Duration::from_secs(1);
+/// How long to wait for a region before trying another one.
+const ATTEMPT: Backoff = Backoff::from_millis(1_000, 256_000);
 /// If a region keeps refusing for this long, another one is tried.
 const LEFT_AFTER: Duration = Duration::from_millis(50);
 /// Number of ids that are generated to find one in a healthy region.
@@ -80,7 +81,7 @@ pub async fn grant(
 /// A positive id in a healthy region, if one can be found, and how long to wait for that region.
 fn draw(shared: &Arc<Shared>, attempt: u32, patience: Patience) -> (i64, Patience) {
     let now = Instant::now();
-    let deadline = patience.deadline.min(now + ATTEMPT * 2_u32.saturating_pow(attempt.min(8)));
+    let deadline = patience.deadline.min(now + ATTEMPT.after(attempt));
     let elsewhere = Patience { deadline, lost_after: Some(LEFT_AFTER), ..patience };
     for _ in 0..DRAWS_MAX {
         let id = random();

@@ -41,7 +41,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::ClientBound;
 use braid_proto::{error, limits_reached};
 use braid_store_client::bound::Bound;
-use braid_store_client::retry;
+use braid_world::backoff::Backoff;
 use rustc_hash::FxHashMap;
 
 use super::batch::{Batch, View};
@@ -64,8 +64,8 @@ const TOO_MANY: &str = "braid: not enough memory for another watch: end those th
 /// The reason for ending a watch whose next revision cannot be held.
 const TOO_LARGE: &str = "braid: not enough memory for the events of the next revision: list the keys in pages and watch from \
                          there, watch without prev_kv, or give the server more memory";
-/// The first and the longest pause before watches that have found no memory are resumed.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+/// Pause before watches that have found no memory are resumed.
+const BACKOFF: Backoff = Backoff::from_millis(50, 2_000);
 /// The store's revision is never lower.
 const FIRST_REVISION: i64 = 1;
 /// Maximum number of requests waiting for bounds. Beyond it, the client's stream is not read.
@@ -390,7 +390,7 @@ impl Session {
         }
         self.stall(subscription);
         if !mem::replace(&mut self.is_pausing, true) {
-            self.orders.push(Order::Pause(retry::doubled(self.pauses, PAUSES.0, PAUSES.1)));
+            self.orders.push(Order::Pause(BACKOFF.after(self.pauses)));
             self.pauses += 1;
         }
     }

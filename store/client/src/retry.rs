@@ -22,6 +22,7 @@ use std::time::Duration;
 use braid_proto::error::{self, EtcdStatus};
 use braid_proto::id::StoreId;
 use braid_proto::pb::{Refusal, Region, refusal::Reason};
+use braid_world::backoff::Backoff;
 
 /// Why the outcome of a write is unknown if its connection broke. The text comes from [`crate::stores`], and distinguishes this case from a
 /// leader that was replaced.
@@ -32,10 +33,8 @@ pub const WIPING: &str = "a large delete of these keys advances";
 
 /// How many retries have no pause.
 const IMMEDIATE: u32 = 2;
-/// The first pause. It doubles with each attempt.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// The longest pause. An election takes one or two seconds, and its end may be noticed this late.
-const PAUSE_MAX: Duration = Duration::from_millis(320);
+/// The later pauses. An election takes one or two seconds, and its end may be noticed late by the longest one.
+const BACKOFF: Backoff = Backoff::from_millis(10, 320);
 /// While stores keep refusing, placement is asked again after this many attempts.
 const REFRESH_EVERY: u32 = 4;
 
@@ -103,7 +102,7 @@ pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
         (Some(Reason::Busy(busy)), _) => Step::Again {
             lesson: Lesson::Nothing,
             refresh: false,
-            pause: pause(attempt).max(Duration::from_millis(busy.retry_after_ms.into()).min(PAUSE_MAX)),
+            pause: pause(attempt).max(Duration::from_millis(busy.retry_after_ms.into()).min(BACKOFF.longest())),
             reason: "busy",
         },
         (Some(Reason::TimedOut(_)), _) => again("timed_out", Lesson::Nothing),
@@ -122,15 +121,7 @@ pub fn decide(kind: Kind, refusal: Refusal, attempt: u32) -> Step {
 
 /// The pause after attempt number `attempt`.
 pub fn pause(attempt: u32) -> Duration {
-    match attempt.checked_sub(IMMEDIATE) {
-        None => Duration::ZERO,
-        Some(doublings) => doubled(doublings, PAUSE_MIN, PAUSE_MAX),
-    }
-}
-
-/// `first`, doubled this many times, but at most `longest`: for retries that need other pauses than requests of clients.
-pub fn doubled(times: u32, first: Duration, longest: Duration) -> Duration {
-    first.saturating_mul(1 << times.min(16)).min(longest)
+    attempt.checked_sub(IMMEDIATE).map_or(Duration::ZERO, |doublings| BACKOFF.after(doublings))
 }
 
 #[cfg(test)]

@@ -19,10 +19,11 @@ use braid_proto::elections;
 use braid_proto::key::{KeyRange, lease_key};
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{GrantLeaseRequest, LeaseRange, RegisterLeaseRequest, region_response};
+use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::Ask;
-use braid_store_client::{RegionClient, retry};
 use braid_store_core::view::Damaged;
+use braid_world::backoff::Backoff;
 use braid_world::world;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
@@ -38,10 +39,8 @@ const PAGE: usize = 1_024;
 const AT_ONCE: usize = 32;
 /// How long one request to the region of a lease may take.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The pause after the first failed attempt. It doubles with each further one.
-const PAUSE: Duration = Duration::from_millis(200);
-/// The maximum. The region of the lease may be waiting for a person.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Pause after a failed attempt. It gets long, because the region of the lease may be waiting for a person.
+const BACKOFF: Backoff = Backoff::from_millis(200, 10_000);
 
 /// The checks of one process. Placement asks until it has heard that a check is done, so nothing is stored.
 #[derive(Default)]
@@ -134,7 +133,7 @@ async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
             Some(region_response::Result::RegisterLease(_) | region_response::Result::GrantLease(_)) => return,
             other => tracing::debug!(?other, lease = id, "a lease is not checked yet"),
         }
-        sleep(retry::doubled(attempt, PAUSE, PAUSE_MAX)).await;
+        sleep(BACKOFF.after(attempt)).await;
     }
 }
 

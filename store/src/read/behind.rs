@@ -18,9 +18,9 @@ use braid_proto::pb::{ReadRequest, RegionResponse, region_request};
 use braid_proto::range::{Fetch, fetch};
 use braid_store_client::deadline::{Patience, in_time_for, request_timeout};
 use braid_store_client::regions::Ask;
-use braid_store_client::retry;
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::timed_out;
+use braid_world::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::earlier_writes::wait_for_earlier_writes;
@@ -29,8 +29,8 @@ use crate::frontier::{self, Near};
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::request_scope::RequestScope;
 
-/// The first and the longest pause between two checks whether a wait still makes sense.
-const CHECK_PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(400));
+/// Pause between two checks whether a wait still makes sense.
+const CHECK_BACKOFF: Backoff = Backoff::from_millis(100, 400);
 /// A leader that has writes in progress, and applies nothing for this long, has lost the sequencer or its quorum.
 const STANDSTILL: Duration = Duration::from_millis(1_500);
 
@@ -62,7 +62,7 @@ pub async fn at_the_leader(
             if patience.is_over() {
                 return Some(refusal(timed_out("neither this replica nor its leader has the revision yet")));
             }
-            sleep(check_pause(checks).min(patience.deadline - Instant::now())).await;
+            sleep(CHECK_BACKOFF.after(checks).min(patience.deadline - Instant::now())).await;
             checks += 1;
         }
         None
@@ -109,7 +109,7 @@ pub async fn is_stuck(region: &Arc<RegionPeer>, range: &RangeRequest, floor: i64
     let revision = if range.revision > 0 { range.revision.min(floor) } else { floor };
     let mut written = pin!(wait_for_earlier_writes(region, asked.keys, (revision, term), true));
     let (mut applied, mut since, mut checks) = (region.handle().applied_index(), Instant::now(), 0);
-    while timeout(check_pause(checks), &mut written).await.is_err() {
+    while timeout(CHECK_BACKOFF.after(checks), &mut written).await.is_err() {
         if applied != region.handle().applied_index() {
             (applied, since) = (region.handle().applied_index(), Instant::now());
         }
@@ -119,10 +119,6 @@ pub async fn is_stuck(region: &Arc<RegionPeer>, range: &RangeRequest, floor: i64
         checks += 1;
     }
     false
-}
-
-fn check_pause(checks: u32) -> Duration {
-    retry::doubled(checks, CHECK_PAUSES.0, CHECK_PAUSES.1)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
 use braid_proto::service::BoxFuture;
 use braid_store_client::trace::{self, Phase};
+use braid_world::backoff::Backoff;
 use braid_world::world;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -132,7 +133,7 @@ impl<W> Turns<W> {
             self.in_vain = 0;
             return;
         }
-        let rest = (REST * (1 << self.in_vain.min(16))).min(REST_MAX);
+        let rest = Backoff::new(REST, REST_MAX).after(self.in_vain);
         self.rests_until = Some(now + world::span(rest));
         self.in_vain += 1;
     }

@@ -7,17 +7,15 @@ use braid_host::{is_damage, note_damage};
 use braid_proto::error;
 use braid_proto::id::Term;
 use braid_proto::pb::{NotLeader, Refusal, RegionResponse, refusal as refused};
-use braid_store_client::retry;
 use braid_store_core::pipeline::{Effect, busy};
+use braid_world::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{Effects, RegionPeer, etcd_error, refusal, renew};
 
-/// How long a peer keeps a term in which it cannot serve, if it has just given up another one. This doubles with each further term.
-const KEPT_MIN: Duration = Duration::from_secs(1);
-/// The maximum. Meanwhile, no other peer can lead.
-const KEPT_MAX: Duration = Duration::from_secs(8);
+/// How long a peer keeps a term in which it cannot serve, if it has just given up another one. Meanwhile, no other peer can lead.
+const KEPT: Backoff = Backoff::from_millis(1_000, 8_000);
 /// A peer that has given up no term for this long starts again from the shortest time.
 const FORGOTTEN: Duration = Duration::from_secs(60);
 
@@ -68,10 +66,7 @@ impl GivenUp {
 
 /// How long a peer keeps a term if it has given up this many `before`.
 fn kept(before: u32) -> Duration {
-    match before.checked_sub(1) {
-        None => Duration::ZERO,
-        Some(doublings) => retry::doubled(doublings, KEPT_MIN, KEPT_MAX),
-    }
+    before.checked_sub(1).map_or(Duration::ZERO, |doublings| KEPT.after(doublings))
 }
 
 impl RegionPeer {
@@ -258,7 +253,7 @@ mod tests {
             assert!(Instant::now() < deadline, "the peer never gives the term up");
             sleep(Duration::from_millis(5)).await;
         }
-        assert!(begun.elapsed() >= KEPT_MIN);
+        assert!(begun.elapsed() >= KEPT.pause());
         drop(peer);
         test_store.close().await;
     }

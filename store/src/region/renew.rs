@@ -29,9 +29,9 @@ use braid_proto::pb::{
 use braid_proto::pool;
 use braid_store_client::RegionClient;
 use braid_store_client::deadline::Patience;
-use braid_store_client::retry;
 use braid_store_client::route::Route;
 use braid_store_core::pipeline::busy;
+use braid_world::backoff::Backoff;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -43,10 +43,8 @@ static TURNS: Semaphore = Semaphore::const_new(4);
 const QUESTIONS: u32 = 8;
 /// Time between two rounds of attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Time between the first two attempts to give leadership away. It doubles with each further one.
-const HAND_OVER_PAUSE: Duration = Duration::from_millis(100);
-/// The maximum. Until another voter takes over, nobody serves the region.
-const HAND_OVER_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Time between two attempts to give leadership away. It stays short, because nobody serves the region until another voter takes over.
+const HAND_OVER_BACKOFF: Backoff = Backoff::from_millis(100, 2_000);
 /// How long a leader may take for a change, and a voter to take over leadership. This is longer than they take to give up themselves.
 const PATIENCE: Duration = Duration::from_secs(12);
 
@@ -88,15 +86,14 @@ pub async fn replace(me: Weak<RegionPeer>, term: Term) {
 /// Gives leadership away, for as long as the peer behind `me` leads `term`. The next leader decides what is in flight. If this peer leads
 /// again later, because the voter that was asked first did not take over, call this for the new term with the next `turn`.
 pub async fn hand_over(me: Weak<RegionPeer>, term: Term, turn: u32) {
-    let mut attempts = 0;
+    let mut backoff = HAND_OVER_BACKOFF;
     while let Some(region) = me.upgrade().filter(|region| !region.is_gone()) {
         let handle = region.handle().clone();
         drop(region);
         if offer(&handle, term, turn).await {
             return;
         }
-        sleep(retry::doubled(attempts, HAND_OVER_PAUSE, HAND_OVER_PAUSE_MAX)).await;
-        attempts += 1;
+        sleep(backoff.advance()).await;
     }
 }
 

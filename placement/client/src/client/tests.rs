@@ -135,7 +135,7 @@ fn within(duration: Duration) -> Instant {
 
 const LONG: Duration = Duration::from_secs(20);
 /// For calls that fail. It is just too short for a fourth pause, so the last attempt has time to get the answer that the error names.
-const SHORT: Duration = PAUSE.saturating_mul(1 + 2 + 4 + 8);
+const SHORT: Duration = BACKOFF.pause().saturating_mul(1 + 2 + 4 + 8);
 
 /// An address where nobody listens.
 async fn nowhere() -> String {

@@ -9,8 +9,8 @@ use std::io::{self, Read as _};
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::Duration;
 
+use braid_world::backoff::Backoff;
 use braid_world::world::{self, DiskBytes};
 use tracing::{error, warn};
 
@@ -30,9 +30,8 @@ const BYTES_MAX: u64 = 80 << 20;
 const REPLAY_BYTES: u64 = 80 << 20;
 /// It is not made on a disk with this many free bytes.
 const AMPLE_BYTES: u64 = 16 << 30;
-/// Time between two checks. After an error it doubles, up to [`INTERVAL_MAX`].
-const INTERVAL: Duration = Duration::from_millis(500);
-const INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// Time between two checks. It grows after an error.
+const INTERVAL: Backoff = Backoff::from_millis(500, 60_000);
 
 /// Makes and releases the reserve until it is dropped. It has a thread of its own, because all others may be waiting for the disk.
 #[derive(Debug)]
@@ -46,14 +45,11 @@ impl Keeper {
     pub fn start(dir: &Path) -> io::Result<Self> {
         let (dir, (stop, stopped)) = (dir.to_owned(), mpsc::channel());
         thread::Builder::new().name("reserve".to_owned()).spawn(move || {
-            let (mut pause, mut was_full) = (INTERVAL, false);
-            while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            let (mut interval, mut was_full) = (INTERVAL, false);
+            while stopped.recv_timeout(interval.advance()) == Err(RecvTimeoutError::Timeout) {
                 match adjust(&dir, was_full) {
-                    Ok(is_full) => (pause, was_full) = (INTERVAL, is_full),
-                    Err(error) => {
-                        warn!(%error, file = FILE, "cannot keep a reserve of disk space in the data folder");
-                        pause = INTERVAL_MAX.min(pause * 2);
-                    }
+                    Ok(is_full) => (interval, was_full) = (INTERVAL, is_full),
+                    Err(error) => warn!(%error, file = FILE, "cannot keep a reserve of disk space in the data folder"),
                 }
             }
         })?;

@@ -1,37 +1,34 @@
 //! Repeats the write of a small file that has failed, for example on a full disk.
 
 use std::io;
-use std::time::Duration;
 
+use braid_world::backoff::Backoff;
 use tokio::task::JoinError;
 use tokio::time::sleep;
 use tracing::warn;
 
-/// The pause before the first retry; doubles up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
-/// The pause before the next retry; `None` if the file is written.
+/// How many writes in a row have failed.
 #[derive(Debug, Default)]
-pub struct WriteRetry(Option<Duration>);
+pub struct WriteRetry(u32);
 
 impl WriteRetry {
     /// Takes the result of a write of `file`. Returns whether it has succeeded.
     pub fn is_written(&mut self, file: &str, ended: Result<io::Result<()>, JoinError>) -> bool {
         let ended = ended.map_err(io::Error::other).and_then(|written| written);
-        let pause = self.0.map_or(PAUSE, |pause| (pause * 2).min(PAUSE_MAX));
-        self.0 = ended.as_ref().err().map(|_| pause);
         if let Err(error) = &ended {
-            warn!(%error, file, again_in = ?pause, "a file in the data folder cannot be written now");
+            warn!(%error, file, again_in = ?BACKOFF.after(self.0), "a file in the data folder cannot be written now");
         }
+        self.0 = if ended.is_ok() { 0 } else { self.0 + 1 };
         ended.is_ok()
     }
 
     /// Returns when the write is to be repeated; never if it has succeeded.
     pub async fn due(&self) {
         match self.0 {
-            Some(pause) => sleep(pause).await,
-            None => std::future::pending().await,
+            0 => std::future::pending().await,
+            failures => sleep(BACKOFF.after(failures - 1)).await,
         }
     }
 }
@@ -53,8 +50,11 @@ mod tests {
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
         assert!(retry.is_written("file", Ok(Ok(()))));
-        assert!(tokio::time::timeout(PAUSE_MAX * 2, retry.due()).await.is_err(), "nothing is left to be written");
+        assert!(
+            tokio::time::timeout(BACKOFF.longest() * 2, retry.due()).await.is_err(),
+            "nothing is left to be written"
+        );
         retry.is_written("file", full());
-        assert_eq!(retry.0, Some(PAUSE));
+        assert_eq!(retry.0, 1, "the pauses start again");
     }
 }

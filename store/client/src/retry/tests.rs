@@ -70,18 +70,10 @@ fn a_full_disk_is_no_space_for_a_write() {
 fn pauses_grow_to_a_bound_and_placement_is_asked_now_and_then() {
     let pauses: Vec<u128> = (0..10).map(|attempt| pause(attempt).as_millis()).collect();
     assert_eq!(pauses, [0, 0, 10, 20, 40, 80, 160, 320, 320, 320]);
-    assert_eq!(pause(u32::MAX), PAUSE_MAX);
+    assert_eq!(pause(u32::MAX), BACKOFF.longest());
     check(Kind::Write, 3, not_leader(0), again("no_leader", Lesson::NotThisStore, true, 20));
     check(Kind::Write, 4, not_leader(0), again("no_leader", Lesson::NotThisStore, false, 40));
     check(Kind::Write, 7, not_leader(1), again("not_leader", Lesson::Leader(StoreId(1)), true, 320));
-}
-
-#[test]
-fn a_pause_of_any_length_doubles_up_to_its_bound() {
-    let (first, longest) = (Duration::from_millis(200), Duration::from_secs(2));
-    let pauses = (0..6).map(|times| doubled(times, first, longest).as_millis());
-    assert_eq!(pauses.collect::<Vec<_>>(), [200, 400, 800, 1_600, 2_000, 2_000]);
-    assert_eq!(doubled(u32::MAX, first, longest), longest);
 }
 
 #[test]

@@ -27,6 +27,7 @@ use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Unknown, refusal};
 use braid_proto::pieces;
 use braid_proto::pool::{LOOK, MUTE, Pause, Peer, Who};
+use braid_world::backoff::Backoff;
 use braid_world::world;
 use futures::Stream;
 use tokio::sync::oneshot::{self, error::RecvError};
@@ -36,15 +37,14 @@ use tonic::Streaming;
 use super::connection::{self, Down};
 use super::outbox::{Answer, Next, Outbox};
 use super::{error_of, lost, refusal_of};
-use crate::retry;
 use crate::trouble::Trouble;
 
 /// How long requests wait for an attempt to connect.
 const PATIENCE: Duration = Duration::from_millis(500);
 /// How long new requests are held back, so that those under way are answered before the connection takes another way.
 const DRAIN: Duration = Duration::from_millis(200);
-/// The longest pause between two attempts to leave a way that works.
-const DRAIN_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Pause between two attempts to leave a way that works.
+const DRAIN_BACKOFF: Backoff = Backoff::new(DRAIN.saturating_mul(10), Duration::from_secs(60));
 /// After a pause this long between two attempts to connect, only a request leads to the next: the store may have been removed.
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// So many reads in a row take the same connection, so that they still share frames.
@@ -291,7 +291,7 @@ impl Shared {
                 return;
             }
             self.outbox.open();
-            _ = timeout(retry::doubled(attempt, DRAIN * 10, DRAIN_PAUSE_MAX), drained()).await;
+            _ = timeout(DRAIN_BACKOFF.after(attempt), drained()).await;
         }
     }
 

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use braid_world::backoff::Backoff;
+
 use crate::support::Now;
 
 /// Ticks before the second attempt. Doubled after each failure.
@@ -68,8 +70,7 @@ impl Attempts {
     /// The snapshot was sent or given up. The pause begins now.
     pub fn end(&mut self, to: u64, now: Now, tick: Duration) {
         if let Some(attempt) = self.of(to) {
-            let ticks = PAUSE_TICKS.saturating_mul(1 << (attempt.tries - 1).min(16)).min(PAUSE_TICKS_MAX);
-            attempt.next = now.plus(tick * ticks);
+            attempt.next = now.plus(Backoff::new(tick * PAUSE_TICKS, tick * PAUSE_TICKS_MAX).after(attempt.tries - 1));
         }
     }
 
