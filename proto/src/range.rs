@@ -5,7 +5,7 @@
 //!
 //! 1. Read the keys in key order: only the first `limit + 1` if the request has no filters and its order is NONE, or ASCEND by KEY;
 //!    otherwise all of them ([`fetch`]).
-//! 2. Drop the keys that do not pass the four revision filters ([`passes`]).
+//! 2. Drop the keys that do not pass every [`Filter`].
 //! 3. Sort. Order NONE with a target other than KEY sorts ascending. Because of step 1, NONE with such a target and a limit sorts only the
 //!    first `limit + 1` keys.
 //! 4. Cut to `limit`. If this removed keys, `more` is set.
@@ -25,8 +25,10 @@ use crate::etcd::etcdserverpb::response_op::Response as Done;
 use crate::etcd::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use crate::etcd::mvccpb::KeyValue;
 
+mod filter;
 mod sieve;
 
+pub use filter::Filter;
 pub use sieve::Sieve;
 
 /// How many keys of a range must be read, in key order.
@@ -64,32 +66,28 @@ pub fn needs_values(request: &RangeRequest) -> bool {
     !request.count_only && (!request.keys_only || request.sort_target() == SortTarget::Value)
 }
 
-/// Whether any of the four revision filters is on.
+/// Whether any filter is on.
 pub fn has_filters(request: &RangeRequest) -> bool {
-    request.min_mod_revision != 0
-        || request.max_mod_revision != 0
-        || request.min_create_revision != 0
-        || request.max_create_revision != 0
+    Filter::of(request).next().is_some()
 }
 
-/// Whether `kv` passes the revision filters. They are inclusive, and 0 turns one off.
-pub fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
-    let low = |bound: i64, revision: i64| bound == 0 || revision >= bound;
-    let high = |bound: i64, revision: i64| bound == 0 || revision <= bound;
-    low(request.min_mod_revision, kv.mod_revision)
-        && high(request.max_mod_revision, kv.mod_revision)
-        && low(request.min_create_revision, kv.create_revision)
-        && high(request.max_create_revision, kv.create_revision)
+fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
+    Filter::of(request).all(|filter| filter.revision_of(kv).cmp(&filter.bound) != filter.dropped())
 }
 
 /// Makes the response of one region. `kvs` are the keys that [`fetch`] asked for, in key order; those that do not pass the filters may
 /// already be missing. `count` is the number of keys in the range. The caller adds the header.
 pub fn finish(request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i64) -> RangeResponse {
-    if request.count_only {
-        return RangeResponse { count, ..Default::default() };
-    }
     if has_filters(request) {
         kvs.retain(|kv| passes(request, kv));
+    }
+    finish_filtered(request, kvs, count)
+}
+
+/// Like [`finish`], for a caller that has applied the filters.
+pub fn finish_filtered(request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i64) -> RangeResponse {
+    if request.count_only {
+        return RangeResponse { count, ..Default::default() };
     }
     sort(request, &mut kvs);
     let more = cut(request, &mut kvs);

@@ -12,7 +12,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{FrontierRequest, FrontierResponse, region_request, region_response};
-use braid_proto::range::{for_each_region, merge};
+use braid_proto::range::{Filter, for_each_region, merge};
 use braid_store_client::bound::{Bound, is_compacted};
 use braid_store_client::deadline::Patience;
 use braid_store_client::regions::{Ask, NoAnswer};
@@ -33,8 +33,7 @@ const FANOUT: usize = 64;
 /// The same as etcd's; also "future" for a revision that the replicas have not reached yet.
 pub async fn range(shared: &Shared, request: &RangeRequest, patience: Patience) -> Result<RangeResponse, Status> {
     // A `revision` above the floor is left to the leaders. A filter would silently get older data.
-    let before_min = request.min_mod_revision.max(request.min_create_revision).saturating_sub(1);
-    let filter = request.max_mod_revision.max(request.max_create_revision).max(before_min);
+    let filter = Filter::of(request).map(Filter::seen_revision).fold(0, i64::max);
     let floor = shared.seen.floor_naming(&shared.numbers, filter, patience.deadline).await;
     sabotage!(N7, let floor = floor.max(request.revision));
     if is_compacted(request.revision, shared.seen.compacted()) {

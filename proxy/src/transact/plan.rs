@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::{Compare, PutRequest, RangeRequest, Request
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 use braid_proto::pb::{LockRange, LockRead};
-use braid_proto::range::needs_values;
+use braid_proto::range::{has_filters, needs_values};
 use braid_proto::span::op_writes;
 use braid_store_client::route::Route;
 use braid_store_core::eval::{Request, is_apart};
@@ -133,13 +133,7 @@ impl Planner {
         }
         for op in txn.success.iter().chain(&txn.failure) {
             if let Some(request_op::Request::RequestRange(range)) = &op.request {
-                let filters = [
-                    range.min_mod_revision,
-                    range.max_mod_revision,
-                    range.min_create_revision,
-                    range.max_create_revision,
-                ];
-                self.plan.names_revisions |= range.revision != 0 || filters != [0; 4];
+                self.plan.names_revisions |= range.revision != 0 || has_filters(range);
             }
             match &op.request {
                 Some(request_op::Request::RequestRange(range)) if is_apart(range) => {

@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use braid_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
-use braid_proto::range::{Fetch, Sieve, fetch, finish, has_filters};
+use braid_proto::range::{Fetch, Filter, Sieve, fetch, finish, finish_filtered, has_filters};
 
 use super::run::{ON, Run, Stop, key_value};
 use super::{WaitFor, fail, own_revision};
@@ -190,7 +190,6 @@ fn shape(run: &Run<'_>, request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i
     if !kvs.iter().any(is_unknown) {
         return Ok(finish(request, kvs, count));
     }
-    let mut sifted = request.clone();
     if has_filters(request) {
         let mut kept = Vec::with_capacity(kvs.len());
         let mut all_sure = true;
@@ -205,32 +204,22 @@ fn shape(run: &Run<'_>, request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i
             return Ok(own_revision::stand_in(request, kept, count));
         }
         kvs = kept;
-        // The filters have been applied. `finish` would compare the placeholders as if they were revisions.
-        (sifted.min_mod_revision, sifted.max_mod_revision) = (0, 0);
-        (sifted.min_create_revision, sifted.max_create_revision) = (0, 0);
     }
     match request.sort_target() {
         SortTarget::Mod => order_is_sure(run, kvs.iter().map(|kv| kv.mod_revision))?,
         SortTarget::Create => order_is_sure(run, kvs.iter().map(|kv| kv.create_revision))?,
         SortTarget::Key | SortTarget::Version | SortTarget::Value => {}
     }
-    Ok(finish(&sifted, kvs, count))
+    // `finish` would compare the placeholders with the filters as if they were revisions.
+    Ok(finish_filtered(request, kvs, count))
 }
 
 /// Whether `kv` passes the filters. `None`: that depends on the item's own number.
 fn passes(run: &Run<'_>, request: &RangeRequest, kv: &KeyValue) -> Result<Option<bool>, Stop> {
-    let low = |bound, revision| (bound, revision, Ordering::Less);
-    let high = |bound, revision| (bound, revision, Ordering::Greater);
-    let filters = [
-        high(request.max_mod_revision, kv.mod_revision),
-        low(request.min_mod_revision, kv.mod_revision),
-        high(request.max_create_revision, kv.create_revision),
-        low(request.min_create_revision, kv.create_revision),
-    ];
     let mut all_sure = true;
-    for (bound, revision, refused) in filters.into_iter().filter(|(bound, _, _)| *bound != 0) {
-        match compare(run, revision, bound)? {
-            Some(ordering) if ordering == refused => return Ok(Some(false)),
+    for filter in Filter::of(request) {
+        match compare(run, filter.revision_of(kv), filter.bound)? {
+            Some(ordering) if ordering == filter.dropped() => return Ok(Some(false)),
             ordering => all_sure &= ordering.is_some(),
         }
     }

@@ -1,0 +1,72 @@
+//! The filters of a range request. Only this file lists them.
+
+use std::cmp::Ordering;
+
+use crate::etcd::etcdserverpb::RangeRequest;
+use crate::etcd::mvccpb::KeyValue;
+
+/// A limit on one of a key's revisions.
+#[derive(Clone, Copy, Debug)]
+pub struct Filter {
+    kind: Kind,
+    /// Inclusive. Never 0, which turns a filter off.
+    pub bound: i64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    MaxMod,
+    MinMod,
+    MaxCreate,
+    MinCreate,
+}
+
+impl Filter {
+    /// The filters that are on in `request`.
+    pub fn of(request: &RangeRequest) -> impl Iterator<Item = Self> {
+        // Without `..`, so that a new field does not compile until it is known whether it filters.
+        let RangeRequest {
+            key: _,
+            range_end: _,
+            limit: _,
+            revision: _,
+            sort_order: _,
+            sort_target: _,
+            serializable: _,
+            keys_only: _,
+            count_only: _,
+            min_mod_revision,
+            max_mod_revision,
+            min_create_revision,
+            max_create_revision,
+        } = *request;
+        let all = [
+            Self { kind: Kind::MaxMod, bound: max_mod_revision },
+            Self { kind: Kind::MinMod, bound: min_mod_revision },
+            Self { kind: Kind::MaxCreate, bound: max_create_revision },
+            Self { kind: Kind::MinCreate, bound: min_create_revision },
+        ];
+        all.into_iter().filter(|filter| filter.bound != 0)
+    }
+
+    /// The revision of `kv` that is compared with the bound.
+    pub fn revision_of(self, kv: &KeyValue) -> i64 {
+        match self.kind {
+            Kind::MaxMod | Kind::MinMod => kv.mod_revision,
+            Kind::MaxCreate | Kind::MinCreate => kv.create_revision,
+        }
+    }
+
+    /// A key is dropped if its revision compares with the bound in this way.
+    pub fn dropped(self) -> Ordering {
+        match self.kind {
+            Kind::MaxMod | Kind::MaxCreate => Ordering::Greater,
+            Kind::MinMod | Kind::MinCreate => Ordering::Less,
+        }
+    }
+
+    /// The revision that a client has probably seen if it sets this filter: the last one that it wants, or the last that it does not.
+    pub fn seen_revision(self) -> i64 {
+        if self.dropped() == Ordering::Less { self.bound.saturating_sub(1) } else { self.bound }
+    }
+}
