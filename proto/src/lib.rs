@@ -14,6 +14,7 @@ pub mod check;
 pub mod elections;
 pub mod error;
 pub mod etcd;
+pub mod free_space;
 pub mod generation;
 pub mod guards;
 pub mod id;

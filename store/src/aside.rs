@@ -13,6 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use braid_host::{ASIDE, LOST, StoppedFolder, is_damage};
+use braid_proto::free_space;
 use braid_proto::key::TAG_USER;
 use braid_proto::pb::{Change, CopyRevision, Peer, Region, RegionEntry};
 use braid_rows::DB;
@@ -29,8 +30,6 @@ use crate::space::free_bytes;
 const KEPT: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Copies that placement is told of.
 const NAMED_MAX: usize = 64;
-/// Bytes of the disk that writing a copy leaves free, for the raft log.
-const FREE_BYTES_MIN: u64 = 128 << 20;
 /// Bytes of keys and values between two looks at the free space.
 const LOOK_BYTES: usize = 1 << 20;
 
@@ -64,7 +63,7 @@ fn write(db: &DB, region: &Region, path: &Path) -> io::Result<i64> {
         written = line(&mut out, key, record);
         if bytes >= LOOK_BYTES {
             bytes = 0;
-            if free_bytes(db.path()).is_some_and(|free| free < FREE_BYTES_MIN) {
+            if free_bytes(db.path()).is_some_and(|free| free < free_space::ASIDE_LEAVES) {
                 written = Err(io::Error::other("there is no room for another copy; move some files from there"));
             }
         }

@@ -7,19 +7,8 @@
 //! The quota applies to files. Data in memory takes less space once it is in files, because overwritten values are left out. So when both
 //! together reach the quota, memory is written to files first.
 //!
-//! The disk must always have room for the raft log and for what deletes write. So when free space runs short, the store does without the
-//! following, in this order. What is in memory and still has to be written does not count as free.
-//!
-//! ```text
-//!  free_bytes_min * 3/2 + headroom   the raft log keeps nothing for followers that are down
-//!  free_bytes_min * 5/4 + headroom   leaders move to other stores; headroom is what compactions may need at once
-//!  free_bytes_min       + headroom   puts are refused
-//!  free_bytes_min / 2   + headroom   RocksDB starts no compaction by itself
-//!  free_bytes_min / 2                followers take no puts, unless their region needs them
-//!  free_bytes_min * 3/16             deletes wait, and so do raft snapshots
-//!  free_bytes_min * 3/32             apply waits
-//!  free_bytes_min / 64               followers take no entry at all
-//! ```
+//! When free space runs short, the store gives up one thing after the other: see [`Thresholds`]. What is in memory and still has to be
+//! written does not count as free.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use braid_host::support::{Now, SupportTable};
 use braid_host::{Allowance, Host, PeerHandle};
 use braid_proto::etcd::EMPTY_BYTES;
+use braid_proto::free_space::{self, Thresholds};
 use braid_proto::pb::Shortage;
 use braid_proto::pb::store_stats::Full;
 use braid_rows::DB;
@@ -46,16 +36,10 @@ pub use keep::keep;
 /// The column families of regions' data.
 const FAMILIES: [&str; 6] = [LATEST, HISTORY, EVENTS, LOCKS, LEASES, ATTACHED];
 
-/// Puts are refused if the disk has fewer free bytes than this, in addition to what compactions need.
-const FREE_BYTES_MIN: u64 = 256 << 20;
 /// The raft log for followers that are down may take one part in this many of the data and the free space. Its index is in memory, and
 /// a start reads it, so there is a maximum.
 const LOG_SHARE: u64 = 20;
 const LOG_BYTES_MAX: u64 = 16 << 30;
-/// With this many free bytes, compactions have room in any case.
-pub const FREE_BYTES_PLENTY: u64 = 8 << 30;
-/// Free bytes that a rewrite of files leaves to everything else. Less than deletes leave, because it is what lets them go on.
-pub const FREE_BYTES_KEPT: u64 = FREE_BYTES_MIN / 32 * 3;
 
 /// When a store refuses puts.
 #[derive(Clone, Copy, Debug)]
@@ -69,7 +53,7 @@ pub struct SpaceLimits {
 
 impl Default for SpaceLimits {
     fn default() -> Self {
-        Self { quota_bytes: 0, free_bytes_min: FREE_BYTES_MIN }
+        Self { quota_bytes: 0, free_bytes_min: free_space::STORE.puts }
     }
 }
 
@@ -135,7 +119,7 @@ impl Space {
     /// Whether the disk may have too little room for compactions. This is asked before the data is open, when nobody knows how much they
     /// need.
     pub fn may_be_short(&self) -> bool {
-        self.has_less_than(FREE_BYTES_PLENTY)
+        self.has_less_than(free_space::ANY_COMPACTION)
     }
 
     /// Whether the disk has fewer than `bytes` free right now.
@@ -287,23 +271,22 @@ impl SpaceLimits {
     /// What there is room for, with data of `size` on a disk with `available` free bytes. `before` is the previous result.
     fn judge(self, size: DataSize, available: u64, before: Admission) -> Admission {
         let free = available.saturating_sub(size.memory);
-        let min = self.free_bytes_min;
+        let needs = Thresholds::new(self.free_bytes_min);
         // What is in memory would fill it again, just after it has said that there is room.
         let counted = if before.full == Full::Quota { size.total() } else { size.files };
         let full = if self.quota_bytes != 0 && counted >= self.quota_bytes {
             Full::Quota
-        } else if free < min + size.headroom {
+        } else if free < needs.puts + size.headroom {
             Full::Disk
         } else {
             Full::NotFull
         };
         // Once compactions wait, they wait until there is room for puts again. Otherwise they would start and stop by turns.
-        let enough = if before.compactions { min / 2 } else { min };
-        let deletes_min = min / 16 * 3;
+        let enough = if before.compactions { needs.compactions } else { needs.puts };
         let shortage = match full {
             Full::NotFull => Shortage::None,
-            _ if free < deletes_min + size.rewriting => Shortage::Deletes,
-            _ if free < min / 2 => Shortage::ReplicatedPuts,
+            _ if free < needs.deletes + size.rewriting => Shortage::Deletes,
+            _ if free < needs.replicated_puts => Shortage::ReplicatedPuts,
             _ => Shortage::Puts,
         };
         Admission {
@@ -312,10 +295,10 @@ impl SpaceLimits {
             compactions: free >= enough + size.headroom,
             host: Allowance {
                 shortage,
-                snapshot_bytes: free.saturating_sub(deletes_min),
+                snapshot_bytes: free.saturating_sub(needs.deletes),
                 // What is in memory can stay there. Without entries, a region could not even elect a leader to serve reads.
-                takes_entries: available >= min / 64,
-                keeps_log: free >= min + min / 2 + size.headroom,
+                takes_entries: available >= needs.entries,
+                keeps_log: free >= needs.log + size.headroom,
                 log_bytes: (size.files.saturating_add(available) / LOG_SHARE).min(LOG_BYTES_MAX),
             },
         }
@@ -323,11 +306,10 @@ impl SpaceLimits {
 
     /// Whether it is some way to the point where puts are refused. Leaders that have left come back only if it is twice as far.
     fn has_room_to_lead(self, size: DataSize, free: u64, leads: bool) -> bool {
-        let parts = if leads { 1 } else { 2 };
-        let disk = self.free_bytes_min / 4 * parts;
+        let needs = Thresholds::new(self.free_bytes_min);
+        let (disk, parts) = if leads { (needs.leaders, 1) } else { (needs.leaders_return, 2) };
         let quota = self.quota_bytes / 32 * parts;
-        free >= self.free_bytes_min + size.headroom + disk
-            && (self.quota_bytes == 0 || size.files + quota < self.quota_bytes)
+        free >= disk + size.headroom && (self.quota_bytes == 0 || size.files + quota < self.quota_bytes)
     }
 }
 

@@ -14,6 +14,7 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use braid_proto::free_space;
 use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::typed::oddity;
 use braid_world::durable;
@@ -36,11 +37,6 @@ use crate::cluster::roster::Roster;
 
 /// The lock on this file shows that a process is using the folder.
 pub(crate) const LOCK_FILE: &str = "LOCK";
-/// A new folder needs this many free bytes; with less, its store would refuse writes from the start.
-const FREE_BYTES_NEW: u64 = 256 << 20;
-/// An existing folder needs this many free bytes, otherwise the log could not create its next file. This is far less than a new folder
-/// needs, so that a store whose disk has filled up can restart and serve reads.
-const FREE_BYTES_KNOWN: u64 = 4 << 20;
 /// The subfolder of a placement member.
 pub const PLACEMENT: &str = "placement";
 /// The subfolder of a store.
@@ -140,7 +136,7 @@ impl Folder {
         let space = braid_world::world::disk(path).map_err(failed("determine the free space of"))?;
         // Read again under the lock, because another process may have written it in the meantime.
         let identity = Identity::read(path)?;
-        let needed = if identity.is_some() { FREE_BYTES_KNOWN } else { FREE_BYTES_NEW };
+        let needed = if identity.is_some() { free_space::RESTART } else { free_space::STORE.puts };
         check_space(path, space.available, needed)?;
         Ok(Self { path: path.to_owned(), identity, _reserve: None, _lock: lock })
     }

@@ -14,6 +14,7 @@ use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
 use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::free_space;
 use braid_proto::pb::KeyVersion;
 use braid_world::world;
 use prost::Message;
@@ -28,8 +29,6 @@ const RUNS_MERGED: usize = 32;
 const BUFFER: usize = 128 << 10;
 /// The memory for merging runs.
 pub const MERGE_BYTES: usize = RUNS_MERGED * 2 * BUFFER;
-/// Space that is left free on the disk. A store may be on the same one, and refuses puts when space runs out.
-const FREE_BYTES_KEPT: u64 = 2 << 30;
 /// Size of a head in a file.
 const HEAD: usize = 29;
 
@@ -104,7 +103,7 @@ struct Run {
 impl Spool {
     /// An empty spool with its files in `folder`, whose disk a store may be using.
     pub fn new(folder: PathBuf) -> Self {
-        Self::sparing(folder, FREE_BYTES_KEPT)
+        Self::sparing(folder, free_space::SPOOL_LEAVES)
     }
 
     /// The same on a machine without stores.

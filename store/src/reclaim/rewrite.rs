@@ -9,6 +9,7 @@ use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use braid_host::DataRange;
+use braid_proto::free_space;
 use librocksdb_sys as ffi;
 use parking_lot::Mutex;
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, NUM_ENTRIES_ACTIVE_MEM_TABLE};
@@ -20,7 +21,7 @@ use rocksdb::{
 use super::Failure;
 use super::ranges::{keys_of, overlaps};
 use crate::engine::{EVENTS, Fate, HISTORY, fate};
-use crate::space::{FREE_BYTES_KEPT, FREE_BYTES_PLENTY, free_bytes};
+use crate::space::free_bytes;
 
 /// Only for an input up to this size are rows read to find out how much would be left.
 const READ_BYTES_MAX: u64 = 4 << 30;
@@ -92,7 +93,7 @@ pub fn through_levels(db: &DB, range: &DataRange, floor: i64) -> Result<Outcome,
     let (handle, room) = (family(db, range.cf), room(db, &[HISTORY, range.cf])?);
     let mut input = 0;
     // Usually there is room for any job, and the files need not be listed.
-    if room < FREE_BYTES_PLENTY {
+    if room < free_space::ANY_COMPACTION {
         let mut files = db.live_files()?;
         files.retain(|file| file.column_family_name == range.cf);
         let reach = reach(&files, range);
@@ -167,7 +168,7 @@ fn room(db: &DB, flushed: &[&str]) -> Result<u64, Error> {
     for name in super::FAMILIES.iter().filter(|name| flushed.contains(name)) {
         free = free.saturating_sub(db.property_int_value_cf(family(db, name), CUR_SIZE_ALL_MEM_TABLES)?.unwrap_or(0));
     }
-    Ok(free - FREE_BYTES_KEPT.min(free / 2))
+    Ok(free - free_space::STORE.apply.min(free / 2))
 }
 
 /// Whether the output fits into `room` if files of `input` bytes are rewritten, all of whose rows are in `rows`.

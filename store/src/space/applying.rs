@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use braid_proto::free_space::{self, Thresholds};
 use braid_rows::DB;
 use braid_world::world;
 
@@ -15,8 +16,6 @@ use crate::reclaim::rewriting_bytes;
 
 /// Bytes that are applied between two measurements.
 const MEASURE_BYTES: u64 = 4 << 20;
-/// With this many free bytes, there is room for any batch of entries.
-const AMPLE_BYTES: u64 = 4 << 30;
 /// Time between two measurements while the apply thread waits.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -38,7 +37,7 @@ impl State {
 impl Space {
     /// Whether entries that delete have to be applied one by one.
     pub fn is_tight(&self) -> bool {
-        self.applying.free.load(Relaxed) < AMPLE_BYTES
+        self.applying.free.load(Relaxed) < free_space::ANY_BATCH
     }
 
     /// Counts what the apply thread has written.
@@ -69,7 +68,7 @@ impl Space {
         }
         let known = *self.size.lock();
         self.refresh(DataSize { memory: self.memtables.bytes(db), rewriting: rewriting_bytes(), ..known });
-        let has_room = self.applying.free.load(Relaxed) >= self.limits.free_bytes_min / 32 * 3;
+        let has_room = self.applying.free.load(Relaxed) >= Thresholds::new(self.limits.free_bytes_min).apply;
         if has_room {
             self.applying.applied.store(0, Relaxed);
         }

@@ -10,26 +10,22 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 
+use braid_proto::free_space::{NO_RESERVE, RELEASE_RESERVE, STORE};
 use braid_world::backoff::Backoff;
 use braid_world::world::{self, DiskBytes};
 use tracing::{error, warn};
-
-use super::FREE_BYTES_NEW;
 
 /// Its name in the data folder. It may be deleted at any time.
 pub const FILE: &str = "RESERVE";
 /// The part that is released only for a start.
 const START_BYTES: u64 = 16 << 20;
-/// With fewer free bytes, the rest is released. A little more than a store needs for deletes.
-const RELEASE_BELOW_BYTES: u64 = 56 << 20;
 /// Its size: one part in so many of the disk, up to [`BYTES_MAX`].
 const DISK_SHARE: u64 = 16;
 const BYTES_MAX: u64 = 80 << 20;
 /// Added to the part for a start if the disk is large enough. After a kill, a start applies the write buffer's entries again before it
-/// serves reads. That takes 32 MiB for RocksDB's log, as much for their flush, and the 24 MiB below which nothing is applied.
+/// serves reads. That takes 32 MiB for RocksDB's log, as much for their flush, and the free space below which nothing is applied.
 const REPLAY_BYTES: u64 = 80 << 20;
-/// It is not made on a disk with this many free bytes.
-const AMPLE_BYTES: u64 = 16 << 30;
+const _: () = assert!(START_BYTES + REPLAY_BYTES >= (64 << 20) + STORE.apply);
 /// Time between two checks. It grows after an error.
 const INTERVAL: Backoff = Backoff::from_millis(500, 60_000);
 
@@ -60,7 +56,7 @@ impl Keeper {
 /// Releases as much as a start needs.
 pub fn release_for_start(dir: &Path) -> io::Result<()> {
     let start = start_part(size(dir));
-    for (kept, needed) in [(start, RELEASE_BELOW_BYTES.max(start)), (0, start)] {
+    for (kept, needed) in [(start, RELEASE_RESERVE.max(start)), (0, start)] {
         if size(dir) > kept && world::disk(dir)?.available < needed {
             resize(dir, kept)?;
             report_full(dir);
@@ -72,7 +68,7 @@ pub fn release_for_start(dir: &Path) -> io::Result<()> {
 /// Returns whether the disk is full.
 fn adjust(dir: &Path, was_full: bool) -> io::Result<bool> {
     let disk = world::disk(dir)?;
-    let is_full = disk.available < RELEASE_BELOW_BYTES || braid_host::writes_wait_for_space();
+    let is_full = disk.available < RELEASE_RESERVE || braid_host::writes_wait_for_space();
     let kept = if braid_host::take_reserve_request() { START_BYTES } else { u64::MAX };
     resize(dir, wanted(size(dir), disk, is_full).min(kept))?;
     if is_full && !was_full {
@@ -91,7 +87,7 @@ fn wanted(held: u64, disk: DiskBytes, is_full: bool) -> u64 {
         return held.min(start_part(held));
     }
     let share = (disk.total / DISK_SHARE).max(START_BYTES);
-    let fits = |bytes: &u64| *bytes <= share && (FREE_BYTES_NEW + bytes..AMPLE_BYTES).contains(&disk.available);
+    let fits = |bytes: &u64| *bytes <= share && (STORE.puts + bytes..NO_RESERVE).contains(&disk.available);
     [BYTES_MAX + REPLAY_BYTES, share.min(BYTES_MAX)].into_iter().find(fits).map_or(held, |whole| whole.max(held))
 }
 

@@ -155,10 +155,10 @@ fn a_damaged_or_newer_identity_stops_the_start() {
 
 #[test]
 fn a_full_disk_is_said_before_anything_is_written() {
-    let error = check_space(Path::new("/data"), 3 << 20, FREE_BYTES_NEW).unwrap_err().to_string();
+    let error = check_space(Path::new("/data"), 3 << 20, free_space::STORE.puts).unwrap_err().to_string();
     assert_eq!(
         error,
         "the disk of the data folder /data has 3 MiB free and braid needs 256 MiB to start; free some space"
     );
-    assert!(check_space(Path::new("/data"), FREE_BYTES_KNOWN, FREE_BYTES_KNOWN).is_ok());
+    assert!(check_space(Path::new("/data"), free_space::RESTART, free_space::RESTART).is_ok());
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use braid_proto::free_space;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::store_stats::Full;
 use braid_proto::pb::{StorePace, StoreStats};
@@ -12,8 +13,6 @@ use crate::priority::Priority;
 
 /// A store that has been silent for longer is not chosen for anything new. This is two heartbeats, and half of one for delays.
 const FRESH_MS: u64 = 2_500;
-/// Free bytes that a store does not use for raft snapshots.
-const SENDER_KEEPS_BYTES: u64 = 48 << 20;
 /// No replica takes more than this many times its reported size.
 const COST_FACTOR_MAX: u64 = 8;
 
@@ -308,7 +307,7 @@ impl RegionMap {
                 // Unknown.
                 0 => u64::MAX,
                 // Sizes of regions are estimates.
-                free => free.saturating_sub(SENDER_KEEPS_BYTES) / 4 * 3,
+                free => free.saturating_sub(free_space::STORE.deletes) / 4 * 3,
             };
         }
     }
