@@ -254,15 +254,13 @@ pub(crate) async fn hold(shared: &Shared, revision: i64) -> std::convert::Infall
     }
 }
 
-/// All leases with their remaining seconds. `used` are the leases of keys in the backup, including those that have ended since the bound,
+/// All leases with their TTLs. `used` are the leases of keys in the backup, including those that have ended since the bound,
 /// because otherwise their keys would stay for ever.
 async fn leases(shared: &Shared, used: HashSet<i64>) -> Result<BTreeMap<u64, i64>, Status> {
     let answers = list::list_in(shared, all_leases(), patience()).await?;
-    let seconds = |left_ms: i64| (left_ms / 1_000).max(1);
     let listed = answers.into_iter().flat_map(|answer| answer.leases);
-    let granted = listed.map(|lease| (lease.id, if lease.ttl > 0 { lease.ttl } else { seconds(lease.left_ms) }));
     let mut all: BTreeMap<u64, i64> = used.into_iter().map(|id| (id as u64, ENDED_TTL)).collect();
-    all.extend(granted.map(|(id, ttl)| (id as u64, ttl)));
+    all.extend(listed.map(|lease| (lease.id as u64, lease.ttl)));
     Ok(all)
 }
 

@@ -28,7 +28,8 @@ pub fn serve(
     timeout: Duration,
 ) -> BoxFuture<RegionResponse> {
     // Rows can be loaded only where there are no keys yet. If the request is repeated, its keys may already be there.
-    if request.by_key && !request.once_more && region.handle().all_take_loaded() {
+    // Only a leader makes the files.
+    if request.by_key && !request.once_more && region.with(|pipeline, _| pipeline.leading()).is_some() {
         return load(region, request, epoch, timeout);
     }
     if request.by_key {
@@ -73,7 +74,7 @@ fn load(
     })
 }
 
-/// Sorts the changes by revision instead, because some replica does not know such rows.
+/// Sorts the changes by revision instead, for keys that cannot be loaded as rows.
 fn by_revision(request: &mut RestoreRequest) {
     let mut txns = BTreeMap::<i64, RestoredTxn>::new();
     for RestoredTxn { revision, changes } in std::mem::take(&mut request.txns) {

@@ -142,8 +142,7 @@ impl Numbers {
         self.request_above(0, count, done);
     }
 
-    /// The same, for revisions greater than `above`, which may not have been assigned yet. The revisions that this skips are never used. A
-    /// sequencer of an earlier version ignores `above`.
+    /// The same, for revisions greater than `above`, which may not have been assigned yet. The revisions that this skips are never used.
     pub fn request_above(&self, above: i64, count: u32, done: Done) {
         self.request_each(above, [(count, done)]);
     }

@@ -4,11 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::elections::reach;
-use braid_proto::id::ClusterId;
 use braid_proto::pb::meeting_client::MeetingClient;
 use braid_proto::pb::meeting_server::{Meeting, MeetingServer};
-use braid_proto::pb::members_client::MembersClient;
-use braid_proto::pb::{MeetRequest, MeetResponse, MemberRequest};
+use braid_proto::pb::{MeetRequest, MeetResponse};
 use braid_proto::pool::{Link, Peer};
 use braid_tls::error_text;
 use tonic::{Code, Request, Response, Status};
@@ -35,14 +33,13 @@ impl Meeting for IdentityService {
     }
 }
 
-/// Asks which member runs at `addr`, for at most `timeout`, or longer if a longer heartbeat interval says that servers are far apart. A
-/// process of an older version can only confirm that it belongs to `cluster`.
+/// Asks which member runs at `addr`, for at most `timeout`, or longer if a longer heartbeat interval says that servers are far apart.
 ///
 /// The connection is a new one, because a name may lead to another process by now.
-pub async fn ask(addr: &str, request: MeetRequest, cluster: ClusterId, timeout: Duration) -> Reply {
+pub async fn ask(addr: &str, request: MeetRequest, timeout: Duration) -> Reply {
     let asked = async {
         match Peer::at(addr).connect().await {
-            Ok(link) => ask_on(link, request, cluster).await,
+            Ok(link) => ask_on(link, request).await,
             Err(error) => unreachable(&error),
         }
     };
@@ -60,17 +57,12 @@ fn unreachable(error: &dyn std::error::Error) -> Reply {
 }
 
 /// Like [`ask`], on an existing connection and without a time limit.
-pub async fn ask_on(channel: Link, request: MeetRequest, cluster: ClusterId) -> Reply {
-    match MeetingClient::new(channel.clone()).meet(request).await {
-        Ok(answer) => return Reply::Member(answer.into_inner()),
-        Err(status) if status.code() == Code::Unimplemented => {}
-        Err(status) => return unreachable(&status),
-    }
-    match MembersClient::new(channel).get_member(MemberRequest { cluster_id: cluster.0 }).await {
-        Ok(_) => Reply::OldVersion,
-        Err(status) if status.code() == Code::FailedPrecondition => {
-            Reply::OldVersionMismatch(status.message().to_owned())
+pub async fn ask_on(channel: Link, request: MeetRequest) -> Reply {
+    match MeetingClient::new(channel).meet(request).await {
+        Ok(answer) => Reply::Member(answer.into_inner()),
+        Err(status) if status.code() == Code::Unimplemented => {
+            Reply::Unreachable("the response is not from a cluster member".to_owned())
         }
-        Err(_) => Reply::Unreachable("the response is not from a cluster member".to_owned()),
+        Err(status) => unreachable(&status),
     }
 }

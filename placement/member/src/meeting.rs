@@ -136,7 +136,7 @@ async fn refuse_copy(
     for addr in places.into_iter().filter(|addr| **addr != url.addr || !is_own) {
         let timeout = if *addr == url.addr { SHORT_TIMEOUT } else { REPLY_TIMEOUT };
         let request = MeetRequest { name: name.clone(), ..MeetRequest::default() };
-        if is_duplicate(listed, cluster, &identify::ask(addr, request, cluster, timeout).await) {
+        if is_duplicate(listed, cluster, &identify::ask(addr, request, timeout).await) {
             bail!(
                 "{name} of cluster {cluster} is running at {}, so the data folder {} is a copy of its folder; only one \
                  process may use a folder or a copy of it. To experiment, start a cluster with empty folders and restore \
@@ -245,12 +245,11 @@ impl Meeting {
 
     /// Who is at the addresses of all others now, in their order.
     async fn ask_all(&self, listed: &MemberList, timeout: Duration) -> Vec<Reply> {
-        let cluster = self.listed().derived().cluster_id;
         let mut asked = JoinSet::new();
         for (at, (_, url)) in listed.others().enumerate() {
             let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
             let addr = url.addr.clone();
-            asked.spawn(async move { (at, identify::ask(&addr, request, cluster, timeout).await) });
+            asked.spawn(async move { (at, identify::ask(&addr, request, timeout).await) });
         }
         let mut met = asked.join_all().await;
         met.sort_by_key(|(at, _)| *at);
@@ -309,8 +308,7 @@ impl Meeting {
         for caller in callers {
             let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
             if listed.others().all(|(_, url)| url.addr != caller)
-                && let Reply::Member(response) =
-                    identify::ask(&caller, request, ClusterId::INVALID, REPLY_TIMEOUT).await
+                && let Reply::Member(response) = identify::ask(&caller, request, REPLY_TIMEOUT).await
                 && let Some(roster) = cluster_of_caller(&listed, &response).filter(|_| response.has_changed)
             {
                 info!(cluster = %roster.cluster_id, by = response.name, "a cluster expects this member: rejoining it");
@@ -331,8 +329,7 @@ impl Meeting {
             };
             for caller in callers {
                 let request = MeetRequest { name: listed.me().0.clone(), ..MeetRequest::default() };
-                let Reply::Member(response) = identify::ask(&caller, request, ClusterId::INVALID, REPLY_TIMEOUT).await
-                else {
+                let Reply::Member(response) = identify::ask(&caller, request, REPLY_TIMEOUT).await else {
                     continue;
                 };
                 let (cluster, found) = (ClusterId(response.cluster_id), cluster_of_caller(&listed, &response));

@@ -218,7 +218,7 @@ impl Directory {
             }
             let reply = self.ask(&addr).await;
             let is_found = matches!(&reply, Reply::Member(it) if it.cluster_id == cluster && it.name == member.name);
-            if !is_found && matches!(reply, Reply::Member(_) | Reply::OldVersionMismatch(_)) {
+            if !is_found && matches!(reply, Reply::Member(_)) {
                 Peer::at(&addr).reconnect();
             }
             match reply {
@@ -234,8 +234,6 @@ impl Directory {
                     }
                     return Ok(());
                 }
-                // An older version cannot identify itself, nor can it change its address.
-                Reply::OldVersion if addr == last => return Ok(()),
                 // A process without a cluster is still finding out which one it belongs to.
                 Reply::Member(response) if addr == member.url.addr && response.cluster_id != 0 => {
                     let of = match response.cluster_id == cluster {
@@ -261,7 +259,7 @@ impl Directory {
             (membership.me().clone(), membership.cluster_id)
         };
         let request = MeetRequest { name: me.name, cluster_id: cluster.0, member_id: me.id, peer_addr: me.url.addr };
-        identify::within(REPLY_TIMEOUT, identify::ask_on(Peer::at(addr).link(), request, cluster)).await
+        identify::within(REPLY_TIMEOUT, identify::ask_on(Peer::at(addr).link(), request)).await
     }
 }
 

@@ -236,12 +236,6 @@ impl PeerHandle {
         uncapped && self.lease(term)
     }
 
-    /// Whether this peer leads, and every other peer of the region can apply entries with loaded rows.
-    pub fn all_take_loaded(&self) -> bool {
-        let basis = self.0.basis.load();
-        basis.term != 0 && basis.others.iter().all(|other| other.cell.takes_loaded())
-    }
-
     /// Proposes a data entry in `term`. `done` is called exactly once, possibly before this returns.
     ///
     /// Entries of one term are accepted in the order of the calls. If one is refused while this peer leads, all later ones of the term are

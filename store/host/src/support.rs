@@ -35,7 +35,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use braid_proto::pb::{Domain, Fitness, Shortage};
@@ -133,8 +133,6 @@ pub struct Standing {
 pub struct SupportCell {
     /// A [`SupportPeriod`], and the value of the cycle counter at which it ends. Written with the host's [`Pair`] locked.
     words: SeqLock<4>,
-    /// Whether the host applies entries with loaded rows. Likewise.
-    takes_loaded: AtomicBool,
 }
 
 impl SupportCell {
@@ -148,11 +146,6 @@ impl SupportCell {
         let [incarnation, since, until, until_cycles] = self.words.read();
         let until = if cycles < until_cycles { until } else { 0 };
         SupportPeriod { incarnation, since: Now(since), until: Now(until) }
-    }
-
-    /// Whether the host applies entries with loaded rows, according to its last request.
-    pub fn takes_loaded(&self) -> bool {
-        self.takes_loaded.load(Ordering::Relaxed)
     }
 
     /// The value of the cycle counter.
@@ -294,8 +287,6 @@ impl SupportTable {
         let host = self.host(from);
         let mut pair = host.pair.lock();
         if from_incarnation != pair.incarnation {
-            // It may have restarted with an older version. Otherwise its next request says so.
-            host.cell.takes_loaded.store(false, Ordering::Relaxed);
             if !pair.admits(from, from_incarnation, now, self.config.period) {
                 return None;
             }
@@ -329,7 +320,6 @@ impl SupportTable {
         if support.request_seq == 0 {
             return None;
         }
-        host.cell.takes_loaded.store(support.takes_loaded, Ordering::Relaxed);
         pair.compare_patience(from, Duration::from_millis(support.patience_ms), self.config.patience);
         // Set before the reply exists, and never shortened: a delayed frame may have an older `now`.
         pair.promised = pair.promised.max(now.plus(self.config.period));

@@ -33,10 +33,6 @@ use super::{MemberList, Names};
 pub enum Reply {
     /// A member's process.
     Member(MeetResponse),
-    /// One of an older version, whose cluster has the id that was made of these flags.
-    OldVersion,
-    /// One of an older version, whose cluster has another id, by its word.
-    OldVersionMismatch(String),
     /// Nobody, and why.
     Unreachable(String),
 }
@@ -82,8 +78,6 @@ pub enum JoinError {
          and another token"
     )]
     Expected { cluster: ClusterId, me: String },
-    #[error("{name} at {url} says: {why}")]
-    OldVersion { name: String, url: Url, why: String },
 }
 
 /// What follows for a member with a new folder from whom it has `met` at the addresses of all others, in their order.
@@ -92,24 +86,17 @@ pub fn judge(listed: &MemberList, begins: bool, met: &[Reply]) -> Result<Next, J
     let met: Vec<(&(String, Url), &Reply)> = listed.others().zip(met).collect();
     let (mut clusters, mut refusal): (Vec<(&str, Roster)>, _) = (Vec::new(), None);
     for ((name, url), met) in &met {
-        match met {
-            Reply::Member(answer) => {
-                if let Some(roster) = Roster::of_answer(answer) {
-                    let known = match roster.has_changed {
-                        true => admitted(listed, (name, url), answer, &roster),
-                        false => refuse_mismatch(listed, (name, url), answer, &roster).map(|()| roster),
-                    };
-                    match known {
-                        Ok(roster) => clusters.push((name, roster)),
-                        Err(why) => refusal = refusal.or(Some(why)),
-                    }
-                }
+        if let Reply::Member(answer) = met
+            && let Some(roster) = Roster::of_answer(answer)
+        {
+            let known = match roster.has_changed {
+                true => admitted(listed, (name, url), answer, &roster),
+                false => refuse_mismatch(listed, (name, url), answer, &roster).map(|()| roster),
+            };
+            match known {
+                Ok(roster) => clusters.push((name, roster)),
+                Err(why) => refusal = refusal.or(Some(why)),
             }
-            Reply::OldVersion => clusters.push((name, listed.derived())),
-            Reply::OldVersionMismatch(why) => {
-                return Err(JoinError::OldVersion { name: name.clone(), url: url.clone(), why: why.clone() });
-            }
-            Reply::Unreachable(_) => {}
         }
     }
     // Where members come and go, one may have heard of it later than another.
@@ -328,7 +315,6 @@ mod tests {
         let Ok(Next::Join(roster)) = judge(&three(), true, &[nobody(), met("n3", 7)]) else { panic!("it is let in") };
         let ids: Vec<u64> = roster.members.iter().map(|member| member.id).collect();
         assert_eq!((roster.cluster_id, ids), (ClusterId(7), vec![10, 11, 12]));
-        assert_eq!(judge(&three(), true, &[Reply::OldVersion, nobody()]), Ok(Next::Join(three().derived())));
         assert!(waits(&[met("n2", 8), met("n3", 7)]).starts_with("n2 and n3 are of two clusters"));
     }
 

@@ -418,18 +418,10 @@ fn the_clock_goes_forward() {
 }
 
 #[test]
-fn a_host_that_comes_back_with_an_older_version_takes_no_loaded_rows() {
+fn hosts_of_0_2_0_are_told_that_this_one_takes_loaded_rows() {
     let (a, b) = (SupportTable::new(1, 1, config()), SupportTable::new(2, 1, config()));
-    let cell = a.cell(2);
-    assert!(!cell.takes_loaded(), "nothing has been heard from it");
-    let granted = a.on_frame(2, 1, &request(&b, 1, ms(10)), ms(10)).expect("a grant");
-    assert!(cell.takes_loaded());
+    let asked = request(&b, 1, ms(10));
+    assert!(asked.takes_loaded);
+    let granted = a.on_frame(2, 1, &asked, ms(10)).expect("a grant");
     assert!(granted.takes_loaded, "a request that waits for the same frame is sent with this value");
-    let grant = pb::Support { grant_seq: 1, grant_incarnation: 1, grant_ms: 800, ..Default::default() };
-    a.on_frame(2, 1, &grant, ms(11));
-    assert!(cell.takes_loaded(), "a grant does not change it");
-    a.on_frame(2, 2, &grant, ms(12));
-    assert!(!cell.takes_loaded(), "another incarnation, which has not said so yet");
-    a.on_frame(2, 2, &pb::Support { request_seq: 1, ..Default::default() }, ms(13));
-    assert!(!cell.takes_loaded());
 }
