@@ -217,7 +217,7 @@ impl Placement {
             .add_service(RelayService::new(move |address| knows.has_process_at(address)))
             .add_service(self.planning.serve(MembersServer::new(MembersService::new(shared()))))
             .add_service(self.planning.serve(
-                // Stores of an older version report all their regions in one message.
+                // Stores before 0.1.0 report all their regions in one message.
                 placement.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX),
             ))
             .add_service(self.shared.last_hour.thread().serve(InsightServer::new(InsightService::new(shared()))))
@@ -361,7 +361,7 @@ fn check(config: &PlacementConfig) -> Result<Plan, PlacementError> {
     if ids.len() != config.members.len() || ids.contains(&0) {
         return wrong("members need ids that differ and are not 0".to_owned());
     }
-    // Earlier versions let a running cluster grow further. It has to start, so that members can be removed.
+    // Builds before 0.1.0 let a running cluster grow further. It has to start, so that members can be removed.
     if config.new && config.members.len() > MEMBERS_MAX {
         return wrong(format!("there are {} placement members; 1 to {MEMBERS_MAX} are possible", config.members.len()));
     }

@@ -82,7 +82,7 @@ pub struct State {
     regions_started: bool,
     window: WindowRecord,
     marks: Marks,
-    /// The compacted revision before the last compaction; -1: there was none. `None`: nothing was compacted yet, or an older version did
+    /// The compacted revision before the last compaction; -1: there was none. `None`: nothing was compacted yet, or a build before 0.1.0 did
     /// it.
     compacted_before: Option<i64>,
     scheduling: Scheduling,

@@ -132,7 +132,7 @@ async fn members_know(shared: &Shared) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Proxies of an older version, and those that do not reach placement, would continue to serve everyone.
+/// Proxies before 0.1.0, and those that do not reach placement, would continue to serve everyone.
 async fn proxies_know(shared: &Shared, term: Term) -> Result<(), Failed> {
     let mut followed = shared.users.followed.subscribe();
     let until = Instant::now() + WAIT;

@@ -134,7 +134,7 @@ impl Backups {
                 // 0 would mean that it was not announced again.
                 State::Resumed => (ago(word.upto), ago(word.since).max(1)),
             };
-            // Earlier versions know a resumed backup only as a stopped one.
+            // Version 0.1.0 (508803b) knows a resumed backup only as a stopped one.
             let (ended, next_ms) = (word.state >= State::Stopped, word.next.as_millis() as u64);
             FollowingBackup { place: place.clone(), behind_ms, ended, next_ms, announced_ms }
         };

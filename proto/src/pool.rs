@@ -40,8 +40,7 @@ use name::Name;
 pub const LOOK: Duration = Duration::from_millis(100);
 /// A peer that owes an answer and sends none for this long is silent.
 const PATIENCE: Duration = Duration::from_millis(400);
-/// A stream that stays silent for this long is broken, even if its peer answers otherwise. A store of an older version needs this time for
-/// a large answer, which it sends whole.
+/// A stream that stays silent for this long is broken, even if its peer answers otherwise.
 pub const MUTE: Duration = Duration::from_secs(10);
 /// A connection on which nothing arrives for this long is pinged.
 const PING: Duration = Duration::from_secs(1);

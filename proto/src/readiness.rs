@@ -18,7 +18,7 @@ pub enum Standing {
     Unknown(String),
     /// Data is missing: which, and when placement's leader said so.
     Lacks(String, Duration),
-    /// Placement's leader has an older version, which does not report this.
+    /// Placement's leader has version 0.1.0 (508803b), which does not report this.
     Unsaid,
     /// Everything is there.
     Ready,

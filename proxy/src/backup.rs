@@ -271,7 +271,7 @@ pub(crate) async fn users(shared: &Shared) -> Result<Book, Status> {
     let mut book = Book::default();
     let answer = match shared.placement.follow_users(request, patience.deadline).await {
         Ok(answer) => answer,
-        // An older version that does not support users.
+        // A build before 0.1.0, which does not support users.
         Err(ClientError::Refused(status)) if status.code() == tonic::Code::Unimplemented => return Ok(book),
         Err(_) => return Err(bound::no_leader(patience).into()),
     };

@@ -50,7 +50,7 @@ const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 /// After this many checks without a leader, streams that require one end. As in etcd, there is one check in each election timeout.
 const LEADER_MISSES_MAX: u32 = 3;
 
-/// After a change of placement's leader, all known members stay in the list for this long, because an older version starts with a list of
+/// After a change of placement's leader, all known members stay in the list for this long, because a leader before 0.1.0 starts with a list of
 /// only those that it has heard from.
 const SETTLED: Duration = Duration::from_secs(10);
 /// How long a Status waits for placement's current state. A leader that stops hands over in less time.

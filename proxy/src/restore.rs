@@ -77,7 +77,7 @@ const SILENT: Duration = Duration::from_secs(15);
 pub const PART_BYTES_MAX: usize = 40 << 20;
 /// Leases that are granted in parallel.
 const LEASES_AT_ONCE: usize = 64;
-/// Maximum number of revisions per request. A sequencer of an earlier version assigns no more at a time, and skips none.
+/// Maximum number of revisions per request. A sequencer before 0.1.0 assigns no more at a time, and skips none.
 const SKIP: i64 = 1 << 20;
 
 /// The Restoration service of one proxy.

@@ -27,8 +27,8 @@ pub struct ElectionArgs {
     pub election_timeout: u64,
 }
 
-/// Parses a number of milliseconds. Earlier versions did not use these flags, and started with every whole number, also one below 0 or of any
-/// size. They did not read the variables at all, so these can have durations.
+/// Parses a number of milliseconds. Version 0.1.0 (508803b) did not use these flags, and started with every whole number, also one below
+/// 0 or of any size. It did not read the variables at all, so these can have durations.
 fn milliseconds(text: &str) -> Result<u64, String> {
     let number = text.trim().parse::<i128>().ok();
     let number = number.or_else(|| i128::try_from(duration(text.trim())?.as_millis()).ok());
@@ -38,7 +38,7 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 
 impl ElectionArgs {
     /// The meaning of both flags together, and a message if other times are used than the given ones. etcd does not start with some of
-    /// those, but earlier versions of braid did, whatever was given. There is also a warning if the servers seem too far apart.
+    /// those, but braid 0.1.0 (508803b) did, whatever was given. There is also a warning if the servers seem too far apart.
     pub fn read(self) -> (Elections, Vec<Remark>) {
         let given = [self.heartbeat_interval, self.election_timeout];
         let [heartbeat, timeout] = given.map(Duration::from_millis);

@@ -171,7 +171,7 @@ mod tests {
         let _listeners = all_here(&[at("0.0.0.0")], &[]).expect("the port is free");
         tokio::net::TcpStream::connect(at("127.0.0.1")).await.expect("it is listened on");
         assert_eq!(tokio::net::TcpStream::connect(at("::1")).await.is_ok(), has_ipv6);
-        // Older versions needed a second URL for IPv6.
+        // Versions before 0.3.0 needed a second URL for IPv6.
         assert!(all_here(&[at("::1")], &[at("0.0.0.0"), at("::")]).expect("it is served already").is_empty());
     }
 

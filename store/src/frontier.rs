@@ -288,8 +288,7 @@ pub async fn has_newest(region: &RegionPeer) -> bool {
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
     let patience = Patience::within(NEWEST_PATIENCE);
     match region.shared().cluster.ask_store(leader, &region.handle().region(), &op, patience).await {
-        // Leaders of an earlier version answer another question.
-        Ok(region_response::Result::Frontier(answer)) if answer.newest => {
+        Ok(region_response::Result::Frontier(answer)) => {
             let is_applied = answer.index <= region.handle().applied_index();
             sabotage!(Q3, let is_applied = true);
             if is_applied {

@@ -14,7 +14,7 @@ use braid_proto::pb::PlacementHeader;
 pub(crate) struct Leader {
     /// Its address, as that member spells it.
     pub(crate) address: String,
-    /// Its id; 0: that member has an older version, which does not send it.
+    /// Its id; 0: that member has version 0.1.0 (508803b), which does not send it.
     pub(crate) id: u64,
 }
 

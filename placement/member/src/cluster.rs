@@ -151,7 +151,7 @@ impl MemberList {
         if advertised.is_wildcard() {
             return Err(MembershipError::Wildcard(advertised));
         }
-        // A running cluster may have grown further with an earlier version.
+        // A running cluster may have grown further with a build before 0.1.0.
         if settings.is_new && members.len() > MEMBERS_MAX {
             return Err(MembershipError::Count(members.len()));
         }

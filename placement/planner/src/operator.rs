@@ -263,7 +263,7 @@ impl Operator {
             return Progress::Failed(why);
         }
         let patience = if step.copies() {
-            // A second for each MiB is for installing the copy, and for stores of older versions, which do not say that they copy.
+            // A second for each MiB is for installing the copy, and for stores before 0.3.0, which do not say that they copy.
             config.snapshot_ms_max + self.copying_ms + self.bytes / 1_049
         } else {
             config.step_ms_max

@@ -2,8 +2,8 @@
 //! parse it.
 //!
 //! Only changed settings are stored, as text by name; all others have their default. Times are in seconds and may have a fraction; bytes
-//! may have a unit. Every number has a range, so that calculations with it cannot overflow. Earlier versions accepted some numbers outside
-//! of it. If one of these is stored, or was possible until there was a limit, the nearest possible number applies.
+//! may have a unit. Every number has a range, so that calculations with it cannot overflow. Version 0.1.0 (508803b) accepted
+//! some numbers outside of it. If one of these is stored, or was possible until there was a limit, the nearest possible number applies.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -28,8 +28,8 @@ const OPERATORS_MAX: usize = 10_000;
 /// Every ended operator takes a few hundred bytes.
 const HISTORY_MAX: usize = 100_000;
 
-/// Settings that had no upper limit in earlier versions. A number above the limit stands for the limit, because scripts may set it to switch
-/// something off.
+/// Settings that had no upper limit in version 0.1.0 (508803b). A number above the limit stands for the limit, because scripts may set
+/// it to switch something off.
 const ONCE_UNLIMITED: [&str; 11] = [
     "hot-bytes-min",
     "hot-ops-min",

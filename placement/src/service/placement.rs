@@ -398,7 +398,7 @@ impl Placement for PlacementService {
             answer.failed = format!("{id} of cluster {theirs} is no store of this cluster, {ours}");
             return Ok(Response::new(answer));
         }
-        // A store has saved an unbound id if it, or the leader at that time, was of an older version. If this fails, the next heartbeat
+        // A store has saved an unbound id if it, or the leader at that time, was of version 0.1.0 (508803b). If this fails, the next heartbeat
         // repeats it.
         if let Some(binding) = self.shared.binding(id).filter(|_| self.is_member(id)) {
             self.shared.replica.propose_then(term, binding, Box::new(drop));

@@ -97,7 +97,7 @@ impl State {
             }
         };
         let id = StoreId(record.store.id);
-        // Only older versions send any. A silent store is no longer removed because another one has its name.
+        // Only entries from before 0.1.0 have any. A silent store is no longer removed because another one has its name.
         for old in admit.replaces.iter().map(|old| StoreId(*old)).filter(|old| *old != id) {
             if let Some(old_record) = self.stores.get_mut(&old).filter(|old| old.removed.is_none()) {
                 old_record.removed = Some(format!("its folder was lost, and {id} took its place"));

@@ -7,7 +7,7 @@
 //!    is over, follows at this store are returned immediately, because another store most likely leads by then. The pauses double until a
 //!    connection has lasted for a while.
 //! 4. While a store owes a response, the pool probes it, with growing pauses: a frozen process keeps its connections. The stream ends if
-//!    the store is silent. Stores of older versions do not answer everything, so for them only pings detect that.
+//!    the store is silent. Stores of 0.1.0 (508803b) do not answer everything, so for them only pings detect that.
 //! 5. The connection also ends when a [detour](Detours) to the store begins or ends.
 //!
 //! The number of waiting orders is bounded: at most one follow and one unfollow for each piece that exists or has existed since the last

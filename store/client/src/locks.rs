@@ -7,7 +7,7 @@
 //!    transactions cannot wait for each other in a circle. After each wait, try everything that is left at once. The response to the lock
 //!    names transactions that held it before and have been decided. They need nothing more, so it is safe to wait for their locks
 //!    everywhere at once.
-//! 3. While waiting, release the locks that were granted beyond the one in the way. A store of an older version can only release everything
+//! 3. While waiting, release the locks that were granted beyond the one in the way. A store before 0.1.0 can only release everything
 //!    that a transaction has there, now or later. In that case, start again under another id, so that a late release finds nothing, and
 //!    take the locks one after the other. If the primary was not granted at once, the transaction also gets another id.
 //! 4. If many transactions want the same keys, step 1 only gets in the way of the one that has the primary. So it is skipped for a while.
@@ -252,7 +252,7 @@ impl Locks {
         Err(why)
     }
 
-    /// The primary's lock, unless its region may have another one: a store of an older version would release that one with it.
+    /// The primary's lock, unless its region may have another one: a store before 0.1.0 would release that one with it.
     fn only_lock_of_primary(&self, shares: &[Share]) -> Option<LockToken> {
         let (primary, route) = (shares.first()?.token?, self.regions.router.known(&self.primary)?);
         let is_beside = |other: &Share| {

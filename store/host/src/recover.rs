@@ -488,7 +488,7 @@ impl Recovery<'_> {
         let brought = brought.ok_or_else(|| self.damaged(format!("the raft snapshot of r{id} has no raft state")))?;
         let apply = Checks { db: self.db, log: self.log }.apply_state(id);
         let apply = apply.map_err(|what| self.damaged(format!("r{id}: {what}")))?;
-        // Earlier versions included entries that had arrived together with the snapshot (see `checks`).
+        // Version 0.1.0 (508803b) included entries that had arrived together with the snapshot (see `checks`).
         let brought = RaftState { commit: brought.commit.min(apply.applied_index), ..brought };
         let stored = self.log.raft_state(id).map_err(|error| self.damaged(error.to_string()))?;
         let behind = stored.is_none_or(|stored| stored.peer_id != brought.peer_id || stored.commit < brought.commit);

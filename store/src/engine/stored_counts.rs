@@ -64,7 +64,7 @@ pub fn continue_series(db: &DB, boundary: &Boundary, last: Option<u64>, start: u
     Ok(())
 }
 
-/// Makes the counts stale that a raft snapshot has brought. They may even be this folder's own, after a stay at an older version.
+/// Makes the counts stale that a raft snapshot has brought. They may even be this folder's own, after a stay at version 0.1.0.
 ///
 /// # Errors
 /// That cannot be written.

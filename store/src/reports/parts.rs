@@ -1,8 +1,7 @@
 //! Divides the region reports of a heartbeat into messages of a size that placement accepts.
 //!
-//! In a full report, the first part has `full` set and the others are numbered, so that placement knows when it has all of them. An older
-//! placement takes the first part for the whole report and the others for changes, which has the same result. Changes need no numbers: each
-//! of their parts is a heartbeat like any other.
+//! In a full report, the first part has `full` set and the others are numbered, so that placement knows when it has all of them. Changes
+//! need no numbers: each of their parts is a heartbeat like any other.
 
 use braid_proto::pb::{CensusPart, Holdings, RegionReport, StoreHeartbeatRequest};
 use prost::Message as _;

@@ -18,7 +18,7 @@ const FRAME_BYTES: usize = 1 << 20;
 /// Answers that are waiting to be sent.
 #[derive(Debug)]
 pub struct Outgoing {
-    /// Whether the proxy accepts large answers in pieces. Older versions do not.
+    /// Whether the caller accepts large answers in pieces. Placement's leader does not.
     in_pieces: bool,
     /// With their sizes.
     small: VecDeque<(TaggedResponse, usize)>,

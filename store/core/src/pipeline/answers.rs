@@ -44,7 +44,7 @@ pub fn busy(what: &str) -> Refusal {
 
 /// Refusal: try again, with a new timeout.
 pub fn wiping() -> Refusal {
-    // Senders know it by this text, and those of older versions simply try again.
+    // Senders know it by this text, and those of version 0.1.0 simply try again.
     busy("a large delete of these keys advances")
 }
 

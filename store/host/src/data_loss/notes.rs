@@ -6,7 +6,7 @@
 //! older note is good enough: the region is found by its first key or its id, and is asked to continue without a peer that is named by its
 //! id.
 //!
-//! Earlier versions did not write notes. Their folders get them at the first start of this version.
+//! Version 0.1.0 (508803b) did not write notes. Its folders get them at the first start of a later one.
 
 use std::collections::BTreeMap;
 

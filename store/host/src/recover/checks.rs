@@ -4,7 +4,7 @@
 //! commit index of the raft state must be in the log; and the entries that are still to be applied must be readable. Only a region that
 //! nothing was ever written to may have no log (after a crash right after its creation or split).
 //!
-//! There is one exception: earlier versions wrote the intent of a raft snapshot with the commit index of entries that had arrived together
+//! There is one exception: 0.1.0 (508803b) wrote the intent of a raft snapshot with the commit index of entries that had arrived together
 //! with it. A crash before the log write then left that index with an empty log. Nothing is lost in this case: the peer had acknowledged
 //! none of these entries, and gets them again.
 

@@ -255,7 +255,7 @@ fn look_at(view: &View<'_>, read: &LockRead, looks: &Looks) -> Result<LockedData
     if read.count_only {
         return Ok(LockedData { count: view.count(&range)? as i64, ..LockedData::default() });
     }
-    // Coordinators of older versions cannot read it in another way.
+    // Coordinators of version 0.1.0 (508803b) cannot read it in another way.
     let all = Looks::new(usize::MAX);
     let looks = if read.may_be_left && !range.is_single() { looks } else { &all };
     let found = match &read.compare {
