@@ -1,13 +1,12 @@
-//! Random programs run through the pipeline, while numbers and applied entries arrive at random. The results are compared with etcd in its
-//! simplest form: one request after the other on a single map. Every response, including its revisions, and the final state must be equal.
+//! Random programs run through the pipeline, while numbers and applied entries arrive at random. The results are compared with those of the
+//! model of etcd, which runs one request after the other. Every response, including its revisions, and the final state must be equal.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use braid_judges::model::{Dialect, Model as Etcd};
 use braid_proto::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
-    ResponseHeader, ResponseOp, TxnRequest, TxnResponse, compare, request_op, response_op,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare, request_op,
 };
-use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::user_key;
 use braid_proto::pb::{Region, RegionEntry, region_response};
 use braid_scripts::dice::Dice;
@@ -17,6 +16,7 @@ use prost::Message;
 use super::tests::EPOCH;
 use super::*;
 use crate::eval::Request;
+use crate::eval::tests::etcd;
 use crate::view::model::Model;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
@@ -28,129 +28,6 @@ fn some_key(random: &mut Dice) -> Bytes {
 /// A range of one key, or of all keys from one on.
 fn some_end(random: &mut Dice) -> Bytes {
     if random.below(3) == 0 { Bytes::from_static(b"\0") } else { Bytes::new() }
-}
-
-// ---------------------------------------------------------------- a naive etcd
-
-#[derive(Clone, Default)]
-struct Etcd {
-    keys: BTreeMap<Bytes, KeyValue>,
-    revision: i64,
-}
-
-impl Etcd {
-    fn matching(&self, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
-        let inside = |k: &Bytes| if end.is_empty() { k == key } else { k >= key };
-        self.keys.iter().filter(|(k, _)| inside(k)).map(|(_, kv)| kv.clone()).collect()
-    }
-
-    fn holds(&self, c: &Compare) -> bool {
-        let kvs = self.matching(&c.key, &c.range_end);
-        if kvs.is_empty() {
-            if matches!(c.target_union, Some(compare::TargetUnion::Value(_))) {
-                return false;
-            }
-            return decide(c, &KeyValue::default());
-        }
-        kvs.iter().all(|kv| decide(c, kv))
-    }
-
-    fn put(&mut self, put: &PutRequest, revision: i64) -> PutResponse {
-        let before = self.keys.get(&put.key).cloned();
-        let kv = KeyValue {
-            key: put.key.clone(),
-            create_revision: before.as_ref().map_or(revision, |kv| kv.create_revision),
-            mod_revision: revision,
-            version: before.as_ref().map_or(1, |kv| kv.version + 1),
-            value: put.value.clone(),
-            lease: 0,
-        };
-        self.keys.insert(put.key.clone(), kv);
-        PutResponse { header: header(revision), prev_kv: before.filter(|_| put.prev_kv) }
-    }
-
-    fn delete(&mut self, delete: &DeleteRangeRequest, revision: i64) -> DeleteRangeResponse {
-        let gone = self.matching(&delete.key, &delete.range_end);
-        gone.iter().for_each(|kv| _ = self.keys.remove(&kv.key));
-        let prev_kvs = if delete.prev_kv { gone.clone() } else { Vec::new() };
-        DeleteRangeResponse { header: header(revision), deleted: gone.len() as i64, prev_kvs }
-    }
-
-    fn range(&self, range: &RangeRequest, revision: i64) -> RangeResponse {
-        let kvs = self.matching(&range.key, &range.range_end);
-        RangeResponse { header: header(revision), count: kvs.len() as i64, kvs, more: false }
-    }
-
-    /// Runs `request` and returns etcd's response.
-    fn run(&mut self, request: &Request) -> region_response::Result {
-        let (before, own) = (self.revision, self.revision + 1);
-        match request {
-            Request::Put(put) => {
-                self.revision = own;
-                region_response::Result::Put(self.put(put, own))
-            }
-            Request::DeleteRange(delete) => {
-                let mut answer = self.delete(delete, own);
-                if answer.deleted == 0 {
-                    answer.header = header(before);
-                } else {
-                    self.revision = own;
-                }
-                region_response::Result::DeleteRange(answer)
-            }
-            Request::Txn(txn) => region_response::Result::Txn(self.txn(txn)),
-        }
-    }
-
-    fn txn(&mut self, txn: &TxnRequest) -> TxnResponse {
-        let (before, own) = (self.revision, self.revision + 1);
-        let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
-        let mut changed = false;
-        let mut responses = Vec::new();
-        for op in if succeeded { &txn.success } else { &txn.failure } {
-            let now = |changed: bool| if changed { own } else { before };
-            let response = match op.request.as_ref().expect("an operation") {
-                request_op::Request::RequestPut(put) => {
-                    changed = true;
-                    response_op::Response::ResponsePut(self.put(put, own))
-                }
-                request_op::Request::RequestDeleteRange(delete) => {
-                    let mut answer = self.delete(delete, own);
-                    changed |= answer.deleted > 0;
-                    answer.header = header(now(changed));
-                    response_op::Response::ResponseDeleteRange(answer)
-                }
-                request_op::Request::RequestRange(range) => {
-                    response_op::Response::ResponseRange(self.range(range, now(changed)))
-                }
-                request_op::Request::RequestTxn(_) => unreachable!("programs do not nest"),
-            };
-            responses.push(ResponseOp { response: Some(response) });
-        }
-        self.revision = if changed { own } else { before };
-        TxnResponse { header: header(self.revision), succeeded, responses }
-    }
-}
-
-fn header(revision: i64) -> Option<ResponseHeader> {
-    Some(ResponseHeader { revision, ..Default::default() })
-}
-
-fn decide(c: &Compare, kv: &KeyValue) -> bool {
-    use compare::TargetUnion as U;
-    let order = match c.target_union.as_ref().expect("a target") {
-        U::Version(v) => kv.version.cmp(v),
-        U::CreateRevision(r) => kv.create_revision.cmp(r),
-        U::ModRevision(r) => kv.mod_revision.cmp(r),
-        U::Value(v) => kv.value.cmp(v),
-        U::Lease(l) => kv.lease.cmp(l),
-    };
-    match c.result() {
-        compare::CompareResult::Equal => order.is_eq(),
-        compare::CompareResult::Greater => order.is_gt(),
-        compare::CompareResult::Less => order.is_lt(),
-        compare::CompareResult::NotEqual => order.is_ne(),
-    }
 }
 
 // ---------------------------------------------------------------- programs
@@ -305,13 +182,14 @@ fn any_program_answers_as_one_etcd_would() {
             world.number();
             world.apply();
         }
-        let mut etcd = Etcd { revision: 1, ..Default::default() };
+        let mut etcd = Etcd::new(Dialect::Etcd);
         for (id, request) in program.iter().enumerate() {
-            assert_eq!(world.answers[&id], etcd.run(request), "seed {seed}, request {id}: {request:?}");
+            let (expected, _) = etcd::run(&mut etcd, request).expect("no program is refused");
+            assert_eq!(world.answers[&id], expected, "seed {seed}, request {id}: {request:?}");
         }
         for key in KEYS {
             let value = world.applied.at(&user_key(key.as_bytes()), i64::MAX).map(|record| record.value.clone());
-            assert_eq!(value, etcd.keys.get(key.as_bytes()).map(|kv| kv.value.clone()), "seed {seed}, {key}");
+            assert_eq!(value, etcd.get(key.as_bytes()).map(|kv| kv.value), "seed {seed}, {key}");
         }
     }
 }
