@@ -185,7 +185,7 @@ impl Presence {
         self.stores.get(&store).is_some_and(|heard| heard.start.incarnation != 0)
     }
 
-    /// Whether the process of a store runs an older version, which does not report replicas without a leader.
+    /// Whether the process of a store runs version 0.1.0 (508803b), which does not report replicas without a leader.
     pub fn is_older(&self, store: StoreId) -> bool {
         self.has_beaten(store) && self.stores.get(&store).is_some_and(|heard| heard.start.life == 0)
     }

@@ -56,11 +56,7 @@ pub enum Failed {
 /// # Errors
 /// See [`Failed`].
 pub async fn change(shared: &Arc<Shared>, term: Term, change: Change) -> Result<(), Failed> {
-    let (is_first, was_enabled) =
-        shared.replica.read(|state| (state.users().version() == 0, state.users().is_enabled()));
-    if is_first {
-        members_know(shared).await?;
-    }
+    let was_enabled = shared.replica.read(|state| state.users().is_enabled());
     let enables = matches!(change, Change::Enable(_));
     if enables && !was_enabled {
         proxies_know(shared, term).await?;
@@ -117,19 +113,6 @@ async fn spread(shared: &Shared, term: Term, version: u64) {
 /// Until when some proxy may use an older version than `version`; `None`: none does.
 pub(crate) fn behind(shared: &Shared, term: Term, version: u64) -> Option<Instant> {
     shared.followers(term).behind(version, Instant::now())
-}
-
-/// Members of an older version would stop at the first entry about users.
-async fn members_know(shared: &Shared) -> Result<(), Failed> {
-    for member in shared.members().iter().filter(|member| member.id != shared.member) {
-        if shared.ask(member.id).await.is_ok_and(|says| !says.knows_users) {
-            let name = &member.name;
-            return Err(Failed::NotYet(format!(
-                "{name} runs an older version, which does not know users and roles: upgrade it first"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Proxies before 0.1.0, and those that do not reach placement, would continue to serve everyone.

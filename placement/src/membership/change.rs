@@ -130,9 +130,6 @@ pub async fn edit<T>(
     if roll == before {
         return Ok(changed);
     }
-    if before == Roll::default() {
-        members_know(shared).await?;
-    }
     let alarms = roll.alarms.clone();
     match timeout(TIMEOUT, shared.commit_in_turn(turn, term, Op::SetRoll(roll))).await {
         Ok(Ok(_)) => {
@@ -160,23 +157,6 @@ pub fn begin(shared: &Shared, roll: &mut Roll) {
     roll.members = shared.founders.iter().map(member).collect();
     roll.members.sort_unstable_by_key(|member| member.id);
     roll.replicas_max = shared.replicas_max as u32;
-}
-
-/// Members of an older version would stop at the first entry with a roll.
-async fn members_know(shared: &Shared) -> Result<(), Failed> {
-    let members = shared.members();
-    for member in members.iter().filter(|member| member.id != shared.member) {
-        let (name, says) = (&member.name, shared.ask(member.id).await);
-        match says {
-            Ok(says) if says.knows_roll => {}
-            Ok(_) => return Err(refused(format!("{name} runs an older version: upgrade it first"))),
-            // It is not known with which version it will come back.
-            Err(why) => {
-                tracing::warn!(name, why, "a member does not respond, and must not come back with an older version");
-            }
-        }
-    }
-    Ok(())
 }
 
 /// The voters that respond now, including this member.

@@ -22,7 +22,7 @@ pub(super) const GOES_ON: Duration = Duration::from_millis(1_500);
 pub struct Start {
     /// Counted by the folder. A copy continues from the same number.
     pub incarnation: u64,
-    /// A random number of the process; 0: it is of an older version.
+    /// A random number of the process; 0: it has version 0.1.0 (508803b).
     pub life: u64,
 }
 

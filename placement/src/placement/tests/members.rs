@@ -243,20 +243,15 @@ async fn a_learner_does_not_delay_a_voter_that_has_lost_its_folder() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_written_that_a_member_of_an_older_version_stops_at() {
+async fn a_member_that_is_down_can_be_removed_but_none_can_be_added_beside_it() {
     let mut group = Group::start(3).await;
-    let old = group.follower().await;
-    group.net.make_old(old);
+    let down = group.follower().await;
     let add = || Change::Add(AddMember { peer_urls: vec!["http://n4:1".into()], learner: false });
-    let refused = group.wish(add()).await;
-    assert!(refusal(&refused).is_some_and(|why| why.contains("older version: upgrade it first")), "{refused:?}");
-    assert_eq!(group.leader().await.roll().borrow().members.len(), 0);
-    // A member that does not respond does not prevent the change by its version. But three of four members have to respond.
-    group.net.heal();
-    group.kill(old).await;
+    group.kill(down).await;
+    // Three of four members would have to respond.
     assert_eq!(refusal(&group.wish(add()).await), says(error::UNHEALTHY));
     assert_eq!(
-        refusal(&group.wish(Change::Remove(old)).await),
+        refusal(&group.wish(Change::Remove(down)).await),
         None,
         "a member that is down does not count towards the majority now"
     );

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use braid_host::{Inbound, Transport};
 use braid_proto::pb::members_server::Members as _;
-use braid_proto::pb::{ChronicleCopy, JoinRequest, JoinResponse, MemberRequest, MemberResponse, RaftFrame};
+use braid_proto::pb::{ChronicleCopy, JoinRequest, JoinResponse, MemberRequest, RaftFrame};
 use braid_proto::service::BoxFuture;
 use parking_lot::Mutex;
 use tonic::{Request, Response};
@@ -28,8 +28,6 @@ pub struct Net {
     isolated: Mutex<BTreeSet<u64>>,
     /// Members that answer the requests of others, but get no answers themselves.
     deaf: Mutex<BTreeSet<u64>>,
-    /// Members that report that they support neither users nor the roll.
-    old: Mutex<BTreeSet<u64>>,
     pub snapshots: AtomicUsize,
 }
 
@@ -58,11 +56,6 @@ impl Net {
         self.isolated.lock().insert(member);
     }
 
-    /// Makes `member` respond like an older version.
-    pub fn make_old(&self, member: u64) {
-        self.old.lock().insert(member);
-    }
-
     /// From now on `member` answers the requests of others, but gets no answers itself.
     pub fn deafen(&self, member: u64) {
         self.deaf.lock().insert(member);
@@ -71,7 +64,6 @@ impl Net {
     pub fn heal(&self) {
         self.isolated.lock().clear();
         self.deaf.lock().clear();
-        self.old.lock().clear();
     }
 
     fn reach(&self, frame: &RaftFrame) -> Option<Arc<dyn Inbound>> {
@@ -118,16 +110,9 @@ impl Others for Company {
     fn ask(&self, member: &MemberConfig) -> BoxFuture<Says> {
         let service = self.net.service(self.from, member.id).ok_or("no answer".to_owned());
         let request = MemberRequest { cluster_id: CLUSTER.0 };
-        let is_old = self.net.old.lock().contains(&member.id);
         Box::pin(async move {
             let answer = service?.get_member(Request::new(request)).await.map(Response::into_inner);
-            answer
-                .map(|says| MemberResponse {
-                    knows_users: says.knows_users && !is_old,
-                    knows_roll: says.knows_roll && !is_old,
-                    ..says
-                })
-                .map_err(|status| status.message().to_owned())
+            answer.map_err(|status| status.message().to_owned())
         })
     }
 

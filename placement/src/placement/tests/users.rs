@@ -92,16 +92,9 @@ async fn what_is_refused_because_it_is_done_applies_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_does_not_know_users_is_named_before_anything_is_written() {
+async fn a_proxy_that_does_not_ask_for_users_is_named_before_authentication_is_enabled() {
     let mut group = Group::start(3).await;
     let leader = group.leader().await;
-    let old = (1..=3).find(|id| *id != leader.id()).expect("another one");
-    group.net.make_old(old);
-    let refused = change(leader, user("root")).await.expect_err("refused");
-    assert!(refused.message().contains("does not know users and roles: upgrade it first"), "{refused}");
-    assert_eq!(leader.shared.replica.read(|state| state.users().version()), 0);
-
-    group.net.heal();
     let grant = Change::GrantRole(AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() });
     for done in [user("root"), grant] {
         assert_eq!(change(leader, done).await.expect("answered").error, None);

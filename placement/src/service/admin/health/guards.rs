@@ -1,6 +1,6 @@
 //! Processes that accept certificates which a member refuses, because they lack one of its lists and could not inherit it.
 //!
-//! Stores and proxies report what they lack in their heartbeats. Members are asked, and so are stores of older versions.
+//! Stores and proxies report what they lack in their heartbeats. Members are asked, and so are stores before 0.3.0.
 
 use std::collections::BTreeMap;
 
@@ -79,7 +79,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         }
         for proxy in presence.proxies(scene.now).into_iter().filter(|proxy| proxy.member.peer_urls.is_empty()) {
             let has = proxy.certificate.as_ref().and_then(|told| told.guards.as_ref());
-            // One of an older version cannot be asked, because it has no cluster port. So only its client port is in doubt.
+            // One before 0.3.0 cannot be asked, because it has no cluster port. So only its client port is in doubt.
             let has_tls = proxy.member.client_urls.iter().any(|url| url.starts_with("https://"));
             if has.is_some() || guard.is_for_clients() && has_tls {
                 check(format!("proxy {}", proxy.member.name), has);
