@@ -147,7 +147,12 @@ async fn what_is_deleted_is_free_once_that_revision_is_compacted() {
     let delete = |revision| pb::Change { key: key(revision), supersedes: revision, delete: true, ..Default::default() };
     apply(newest, (2..newest).map(delete).collect());
     let files = || store.host.data_bytes();
-    assert!(files() > 32 * MB);
+    // Full memtables are flushed in the background.
+    let begin = Instant::now();
+    while files() <= 32 * MB {
+        assert!(begin.elapsed() < LIMIT, "only {} bytes are in files", files());
+        tokio::task::yield_now().await;
+    }
     compaction.look(ClusterRevisions { compacted: newest, drop_below: 0, newest });
     passes.recv_timeout(LIMIT).expect("a pass");
     assert!(files() < MB, "{} bytes are left", files());
