@@ -4,7 +4,7 @@ import { address, changed, filter, periodChoice } from "./address.js";
 import { axisOf, stepsOf, timeline } from "./chart.js";
 import { lanes } from "./events.js";
 import { clientLink, gaps, prefixLink } from "./insight.js";
-import { el, table, tag } from "./page.js";
+import { el, section, table, tag } from "./page.js";
 import { count, duration, rate } from "./text.js";
 
 // A kind keeps its colour, whichever others have requests.
@@ -30,7 +30,7 @@ export function callCharts(calls, events) {
       { title: "Requests/s", format: rate,
         lines: (kind ? [chosen] : kinds).map((one) => ({ name: one.kind, values: rates(one.requests), colour: colourOf(one.kind) })) },
       { title: "Failures/s", format: rate, low: true, lines: [
-        { name: "errors", values: rates(chosen.errors), colour: "bad" }, { name: "refused", values: rates(chosen.refused), colour: "warn" }] },
+        { name: "errors", values: rates(chosen.errors), colour: "bad" }, { name: "refused", values: rates(chosen.refused), colour: "soft" }] },
     ], lanes(axis, events)),
     el("p", { class: "note" }, "Click on a chart for the slow requests of that minute, or on a kind of call for its charts."),
     gaps({ coverage }),
@@ -42,13 +42,13 @@ export function callCharts(calls, events) {
       ["p50", ({ total }) => duration(total?.p50_micros), "number"],
       ["p99", ({ total }) => duration(total?.p99_micros), "number"],
     ], kinds.length ? series : [], "There were no requests in this time."),
-    chosen.failures && table([
+    chosen.failures && section("Why calls failed", table([
       ["Failed", (failure) => count(failure.calls), "number"],
       ["Code", (failure) => tag(failure.code, failure.is_mistake ? "warning" : "error")],
       ["Reason", (failure) => failure.reason, "wide"],
       ["Mostly from", (failure) => clientLink(failure)],
       ["Prefix", (failure) => prefixLink(failure.prefix)],
-    ], chosen.failures, "", "cards"));
+    ], chosen.failures, "", "cards")));
 }
 
 /** @param {string} kind */

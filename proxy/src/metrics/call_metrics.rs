@@ -12,14 +12,14 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use braid_insight::calls::{CallKind, CallRecorder, Outcome};
-use braid_proto::error;
 use braid_proto::pb::Failure;
+use braid_proto::{budget, error};
 use braid_store_client::deadline::timeout_of;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::{Counter, Label};
 use prometheus::{Histogram, HistogramVec, register_histogram_vec};
 use tokio::time::Instant;
-use tonic::Code;
+use tonic::{Code, Status};
 
 /// Calls that were started.
 const STARTED: &str = "grpc_server_started_total";
@@ -293,8 +293,7 @@ impl Call {
     pub fn explain(&self, code: Code, message: &str, names: impl FnOnce() -> Failure) {
         let method = &self.all.methods[self.method];
         let Some(series) = method.series.filter(|_| !method.is_served(code)) else { return };
-        // Other messages may contain keys.
-        let reason = message.strip_prefix("etcdserver: ").unwrap_or_default().to_owned();
+        let reason = reason(code, message).to_owned();
         let is_impatient = self.is_hasty || (code == Code::Cancelled && self.took() < PATIENCE_MIN);
         let is_mistake = is_mistake(code, message, is_impatient);
         let failure = Failure { code: code_name(code).to_owned(), reason, is_mistake, calls: 1, ..names() };
@@ -379,14 +378,29 @@ pub fn code_name(code: Code) -> &'static str {
     CODES[code as usize % CODES.len()]
 }
 
+/// What may be shown of an error's message. Only fixed texts are, because others may contain keys.
+fn reason(code: Code, message: &str) -> &str {
+    match message.split_once(": ") {
+        Some(("etcdserver", text)) => text,
+        Some(("election" | "mutex", _)) => message,
+        _ if lacks_memory(code, message) => "not enough memory",
+        _ => "",
+    }
+}
+
+fn lacks_memory(code: Code, message: &str) -> bool {
+    message.starts_with("braid: ") && budget::is_refusal(&Status::new(code, message))
+}
+
 /// Whether the client is at fault for a call that has failed. The code alone does not say so.
 fn is_mistake(code: Code, message: &str, is_impatient: bool) -> bool {
     match code {
         Code::Cancelled | Code::DeadlineExceeded => is_impatient,
         Code::Unavailable => is_impatient && message == error::TIMEOUT.message,
-        // All others say that this client asks for too much at once.
-        Code::ResourceExhausted => ![error::NO_SPACE.message, error::TOO_MANY_REQUESTS.message].contains(&message),
-        Code::Unknown => message == error::NO_PASSWORD_USER.message,
+        // Unless the server lacks space, time or memory, this client asks for too much at once.
+        Code::ResourceExhausted => !message.starts_with("etcdserver: ") && !lacks_memory(code, message),
+        // As in etcd, this is also the code of routine answers, such as that an election has no leader.
+        Code::Unknown => !message.starts_with("etcdserver: ") && !message.starts_with("braid: "),
         Code::Internal => message.starts_with("failed to decode Protobuf message"),
         Code::DataLoss => false,
         _ => true,
@@ -539,6 +553,7 @@ mod tests {
     async fn a_failure_says_who_is_at_fault() {
         let calls = Arc::new(CallMetrics::new());
         let of = |error: error::EtcdStatus| (error.code, error.message);
+        let no_memory = "braid: not enough memory for this request: all requests of a server may hold 16 MiB together";
         for (method, (code, message), took_ms, expected) in [
             ("KV/Put", (Code::Ok, ""), 0, None),
             ("Watch/Watch", (Code::Cancelled, ""), 5_000, None),
@@ -550,6 +565,9 @@ mod tests {
             ("KV/Put", of(error::NO_LEADER), 0, Some(("no leader", false))),
             ("KV/Put", of(error::TOO_MANY_REQUESTS), 0, Some(("too many requests", false))),
             ("KV/Put", (Code::ResourceExhausted, "grpc: received message larger than max"), 0, Some(("", true))),
+            ("KV/Put", (Code::ResourceExhausted, no_memory), 0, Some(("not enough memory", false))),
+            ("KV/Put", (Code::Unknown, "election: no leader"), 0, Some(("election: no leader", true))),
+            ("KV/Put", (Code::Unknown, "braid: the outcome is not known"), 0, Some(("", false))),
             ("KV/Put", of(error::INVALID_AUTH_TOKEN), 0, Some(("invalid auth token", true))),
             ("Lease/LeaseGrant", of(error::LEASE_EXISTS), 0, Some(("lease already exists", true))),
         ] {

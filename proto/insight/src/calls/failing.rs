@@ -24,7 +24,8 @@ pub struct Failing {
     pub failed: u64,
     /// The reason of most of those.
     pub most_frequent: Failure,
-    /// The cluster is at fault, and in more than one step. A change of leader fails calls too, but only for a moment.
+    /// The cluster is at fault, in three steps, or for most calls of two. A change of leader fails calls only for a moment, but that
+    /// may lie in two steps.
     pub has_lasted: bool,
 }
 
@@ -51,13 +52,15 @@ fn judge(kind: Option<&'static str>, steps: &[Sum], is_mistake: bool) -> Option<
     if failed < least || !fails(&total) || !steps.last().is_some_and(fails) {
         return None;
     }
+    let mostly_fails = |step: &&Sum| step.failures.calls(is_mistake) > step.requests / 2;
+    let is_long = steps.iter().filter(|step| fails(step)).count() > 2 || steps.iter().filter(mostly_fails).count() > 1;
     Some(Failing {
         kind,
         // A call's failure may be in one step, and its count in the next.
         requests: total.requests.max(failed),
         failed,
         most_frequent: total.failures.list().into_iter().find(|failure| failure.is_mistake == is_mistake)?,
-        has_lasted: !is_mistake && steps.iter().filter(|step| fails(step)).count() > 1,
+        has_lasted: !is_mistake && is_long,
     })
 }
 
@@ -93,6 +96,8 @@ mod tests {
             ("one client that times out", [[0, 0, 1, 0]; 3], Some((3, false, true))),
             ("clients have left", [bad, bad, none], None),
             ("a change of leader", [well, well, bad], Some((80, false, false))),
+            ("the same between two steps", [well, [0, 90, 10, 0], [0, 90, 10, 0]], Some((20, false, false))),
+            ("most calls of two steps", [well, bad, bad], Some((160, false, true))),
             ("over", [bad, bad, well], None),
             ("only mistakes", [[0, 0, 0, 50]; 3], Some((150, true, false))),
             ("a slip of an operator", [none, none, [0, 0, 0, 3]], None),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use braid_insight::calls::Failing;
 use braid_insight::suspects::WINDOW_MS;
-use braid_proto::error::TOO_MANY_REQUESTS;
+use braid_proto::error::NO_SPACE;
 use braid_proto::id::StoreId;
 use tonic::Status;
 
@@ -45,7 +45,7 @@ fn judge(failing: &Failing, store: Option<String>) -> (Kind, Rank, String) {
             format!("{share} were refused or given up {figures}: check the client's requests, rights and deadlines");
         return (Kind::CallsRefused, Rank::Notice, text);
     }
-    let is_overload = TOO_MANY_REQUESTS.message.strip_prefix("etcdserver: ") == Some(most.reason.as_str());
+    let is_overload = most.code == "ResourceExhausted" && !NO_SPACE.message.ends_with(&most.reason);
     // Under overload, the clients that send little are still served.
     let (rank, advice) = match is_overload {
         true => (Rank::Warning, "slow down the clients that `braid admin load` names, or add servers"),
@@ -65,7 +65,8 @@ mod tests {
     #[test]
     fn only_failures_of_the_cluster_that_have_lasted_change_the_exit_code() {
         let judged = |reason: &str, is_mistake, has_lasted| {
-            let (code, reason) = ("Code".to_owned(), reason.to_owned());
+            let code = if reason == "request timed out" { "Code" } else { "ResourceExhausted" };
+            let (code, reason) = (code.to_owned(), reason.to_owned());
             let most_frequent = Failure { code, reason, is_mistake, ..Failure::default() };
             let failing = Failing { kind: Some("put"), requests: 500, failed: 400, most_frequent, has_lasted };
             judge(&failing, Some("n2 (s2)".to_owned()))
@@ -76,6 +77,7 @@ mod tests {
         assert!(rank == Rank::Error && text.starts_with(begins), "{text}");
         assert_eq!(judged("request timed out", false, false).1, Rank::Notice);
         assert_eq!(judged("too many requests", false, true).1, Rank::Warning);
+        assert_eq!(judged("mvcc: database space exceeded", false, true).1, Rank::Error);
         let (kind, rank, text) = judged("permission denied", true, false);
         assert!(matches!(kind, Kind::CallsRefused) && rank == Rank::Notice && !text.contains("n2"), "{text}");
     }
