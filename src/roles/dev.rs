@@ -65,7 +65,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let cluster_id =
         folder.identity().and_then(|identity| identity.cluster_id()).unwrap_or(ClusterId(world::draw().max(1)));
     folder.claim(claim(Role::Dev, NAME, cluster_id, Some(stores)))?;
-    let _run = braid_member::Run::begin(&folder);
+    let run = braid_member::Run::begin(&folder);
     if known && (args.regions.is_some() || !args.split_keys.is_empty()) {
         tracing::warn!("the folder already has regions: --regions and --split-keys have no effect");
     }
@@ -81,7 +81,7 @@ pub async fn run(args: DevArgs) -> Result<()> {
     let result = dev.serve(&member, client_urls, client_ports, &mut peers).await;
     member.shutdown().await;
     peers.stop().await;
-    result
+    run.end(result)
 }
 
 impl Dev {

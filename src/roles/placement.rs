@@ -44,7 +44,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let settled = member::settle(&settings, Role::Placement, &listed, &mut folder, ports, &process).await?;
     let Some(Settled { membership, ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
-    let _run = braid_member::Run::begin(&folder);
+    let run = braid_member::Run::begin(&folder);
     let _own = Peer::own(&membership.me().url.addr, ports.addresses());
     let fabric = Arc::new(Fabric::new(membership.cluster_id, TransportConfig::default(), Generations::default()));
     let mut member =
@@ -68,7 +68,7 @@ pub async fn run(mut args: PlacementArgs) -> Result<ExitCode> {
     let result = serving.await;
     member.shutdown().await;
     peers.stop().await;
-    result
+    run.end(result)
 }
 
 /// Runs until it is dropped.

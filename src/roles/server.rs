@@ -78,7 +78,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let settled = member::settle(&settings, Role::Server, &listed, &mut folder, peer_ports, &process).await?;
     let Some(Settled { membership, ports: peer_ports, guards }) = settled else { return Ok(ExitCode::SUCCESS) };
 
-    let _run = braid_member::Run::begin(&folder);
+    let run = braid_member::Run::begin(&folder);
     let _own = Peer::own(&membership.me().url.addr, peer_ports.addresses());
     let placement = Arc::new(PlacementClient::new(membership.endpoints()));
     let fabric =
@@ -101,7 +101,7 @@ pub async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let result = server.serve(&member, placement, client_ports, &mut peers).await;
     member.shutdown().await;
     peers.stop().await;
-    result
+    run.end(result)
 }
 
 impl Server {

@@ -74,7 +74,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
         anyhow::Ok(registered)
     };
     let Some(registered) = process.unless_stopped(joining).await? else { return Ok(()) };
-    let _run = braid_member::Run::begin(&folder);
+    let run = braid_member::Run::begin(&folder);
     let members = Arc::clone(&placement);
     guards.follow(move || members.endpoints());
     let fabric =
@@ -100,7 +100,7 @@ pub async fn run(mut args: StoreArgs) -> Result<()> {
     remembering.abort();
     saving.abort();
     peers.stop().await;
-    result
+    run.end(result)
 }
 
 /// The URL at which other processes reach this one.

@@ -1,4 +1,4 @@
-//! Notices that the previous process has stopped uncleanly: it was killed, has ended itself after a fault, or its machine has failed.
+//! Notices that the previous process has stopped uncleanly: it was killed, has ended with an error, or its machine has failed.
 //!
 //! Each start adds its time to the folder's lock file, and an orderly stop empties that. So every start but the first in the file has
 //! followed a crash. Versions before 0.3.0 ignore the file's content. It only informs administrators, so a failure to write it stops nothing.
@@ -15,8 +15,9 @@ use crate::folder::{Folder, LOCK_FILE};
 /// How many starts are kept.
 const STARTS_MAX: usize = 100;
 
-/// A run of a process on its folder. Dropping it counts as an orderly stop, except in a panic.
+/// A run of a process on its folder.
 #[derive(Debug)]
+#[must_use = "a run that is not ended counts as a crash"]
 pub struct Run {
     path: PathBuf,
 }
@@ -30,6 +31,11 @@ impl Run {
         }
         crashes::set(crashes_ms);
         run
+    }
+
+    /// Notes an orderly stop, unless the process ends with an error. Returns `result`.
+    pub fn end<T>(self, result: anyhow::Result<T>) -> anyhow::Result<T> {
+        result.inspect(|_| self.write(&[]))
     }
 
     /// Also returns the times of the starts that followed crashes.
@@ -56,14 +62,6 @@ impl Run {
     }
 }
 
-impl Drop for Run {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            self.write(&[]);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,15 +69,14 @@ mod tests {
     #[test]
     fn crashes_are_counted_until_an_orderly_stop() {
         let folder = tempfile::tempdir().unwrap();
-        let start_and_crash = |now_ms| {
-            let (run, crashes_ms) = Run::begin_at(folder.path(), now_ms);
-            std::mem::forget(run);
-            crashes_ms
-        };
-        assert!(start_and_crash(1).is_empty());
-        assert_eq!(start_and_crash(2), [2]);
-        assert_eq!(start_and_crash(3), [2, 3]);
-        drop(Run::begin_at(folder.path(), 4));
-        assert!(start_and_crash(5).is_empty());
+        let start = |now_ms| Run::begin_at(folder.path(), now_ms);
+        assert!(start(1).1.is_empty());
+        let (run, crashes_ms) = start(2);
+        assert_eq!(crashes_ms, [2]);
+        assert!(run.end::<()>(Err(anyhow::anyhow!("a fault"))).is_err());
+        let (run, crashes_ms) = start(3);
+        assert_eq!(crashes_ms, [2, 3]);
+        run.end(Ok(())).unwrap();
+        assert!(start(4).1.is_empty());
     }
 }
