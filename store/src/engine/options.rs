@@ -18,8 +18,9 @@ const BLOOM_BITS: f64 = 10.0;
 /// The last level has nine tenths of the keys, and is rewritten least often. Its filters are Ribbon filters, which take 30 % less of the
 /// cache for the same precision, and longer to build.
 const RIBBON_LEVEL: i32 = 6;
-/// One key in so many of an index is stored whole, and the others as differences. That leaves a third of the index, or less with long keys.
-const INDEX_RESTART_KEYS: i32 = 8;
+/// One key in so many of an index is stored whole, and the others as differences. That leaves less than half of the index. A lookup decodes
+/// the differences one by one, in every file that it asks.
+const INDEX_RESTART_KEYS: i32 = 4;
 /// Block size of live records. A point read decompresses a whole block; smaller blocks make the index larger.
 const LATEST_BLOCK_BYTES: usize = 4 << 10;
 /// Live records per slot of the hash index that a block has besides its sorted keys, for point reads.
