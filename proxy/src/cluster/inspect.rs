@@ -3,8 +3,12 @@
 use std::sync::Arc;
 
 use braid_proto::pb::change_members_request::Change;
+use braid_proto::pb::checked_region::Verdict;
 use braid_proto::pb::inspect_server::Inspect;
-use braid_proto::pb::{CancelRemovalRequest, CancelRemovalResponse, RegionCheckRequest, RegionCheckResponse};
+use braid_proto::pb::{
+    CancelRemovalRequest, CancelRemovalResponse, CheckedRegion, CheckedReplica, Peer, Region, RegionCheckRequest,
+    RegionCheckResponse, RegionListRequest, RegionState,
+};
 use braid_store_client::deadline::Patience;
 use tonic::{Code, Request, Response, Status};
 
@@ -33,12 +37,14 @@ impl Inspect for InspectService {
     ) -> Result<Response<RegionCheckResponse>, Status> {
         self.shared.administrator(&request).await?;
         let patience = Patience::of(request.metadata(), HASHING_MAX);
-        let answer = self.shared.placement.compare_replicas(request.into_inner().region_id, patience.deadline).await;
-        match answer.map_err(refusal) {
+        let region_id = request.into_inner().region_id;
+        match self.shared.placement.compare_replicas(region_id, patience.deadline).await.map_err(refusal) {
             Ok(answer) => Ok(Response::new(answer.check.unwrap_or_default())),
-            Err(status) if status.code() == Code::Unimplemented => Err(Status::failed_precondition(
-                "braid: placement's leader runs an older version, so nothing was compared: upgrade all members first",
-            )),
+            Err(status) if status.code() == Code::Unimplemented => {
+                let request = RegionListRequest { region_id, ..RegionListRequest::default() };
+                let listed = self.shared.placement.region_list(request, patience.deadline).await.map_err(refusal)?;
+                Ok(Response::new(not_compared(listed.regions)))
+            }
             Err(status) => Err(status),
         }
     }
@@ -51,4 +57,22 @@ impl Inspect for InspectService {
         members::change(&self.shared, Change::Keep(request.into_inner().member_id), patience).await?;
         Ok(Response::new(CancelRemovalResponse {}))
     }
+}
+
+/// The result for `regions` if placement's leader has a version before 0.3.0, which compares no replicas on request.
+fn not_compared(regions: Vec<RegionState>) -> RegionCheckResponse {
+    let replica = |peer: &Peer| CheckedReplica {
+        store_id: peer.store_id,
+        hash: None,
+        failed: "placement's leader runs an older version: upgrade it first".to_owned(),
+    };
+    let incomplete = |region: Region| CheckedRegion {
+        replicas: region.peers.iter().map(replica).collect(),
+        region: Some(region),
+        verdict: Verdict::Incomplete.into(),
+        ..CheckedRegion::default()
+    };
+    let regions: Vec<_> = regions.into_iter().filter_map(|state| state.report?.region).map(incomplete).collect();
+    let failed = if regions.is_empty() { "there is no such region" } else { "" };
+    RegionCheckResponse { regions, failed: failed.to_owned() }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use braid_proto::etcd::etcdserverpb::{HashKvRequest, HashKvResponse};
+use braid_proto::pb::checked_region::Verdict;
 use braid_proto::pb::inspect_client::InspectClient;
 use braid_proto::pb::{RegionCheckRequest, region_response};
 use tonic::transport::Channel;
@@ -120,9 +121,13 @@ async fn a_long_hash_has_every_store_keep_its_history() {
 
 /// The placement of these tests does not have the service.
 #[tokio::test]
-async fn an_older_placement_compares_no_replicas_and_the_error_says_what_to_do() {
+async fn while_an_older_placement_leads_every_region_is_incomplete_with_the_reason() {
     let (cluster, _) = filled().await;
     let answer = InspectClient::new(cluster.channel().await).region_check(RegionCheckRequest::default()).await;
-    let refused = answer.expect_err("nobody can compare");
-    assert!(refused.message().contains("runs an older version, so nothing was compared"), "{refused:?}");
+    let regions = answer.expect("served").into_inner().regions;
+    assert_eq!(regions.len(), 4);
+    for region in regions {
+        assert_eq!((region.verdict(), region.replicas.len()), (Verdict::Incomplete, 3));
+        assert!(region.replicas.iter().all(|replica| replica.failed.contains("runs an older version")), "{region:?}");
+    }
 }

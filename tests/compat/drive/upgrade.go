@@ -50,9 +50,9 @@ func (u *upgrade) run(lines *lines, servers *cluster.Cluster) error {
 	return lines.progress("all servers were upgraded")
 }
 
-// Whether a server of the next version has refused `region check`, because a released one leads placement.
+// Whether a server of the next version could not compare replicas, because a released one leads placement.
 func lacksComparison(err error) bool {
-	return strings.Contains(err.Error(), "runs an older version, so nothing was compared")
+	return strings.Contains(err.Error(), "not compared: placement's leader runs an older version")
 }
 
 // Has a cluster of the next version write something that the released one cannot read. That one must refuse the folder then, and leave it

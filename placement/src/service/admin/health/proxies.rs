@@ -48,7 +48,7 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
     }
     if !silent.is_empty() {
         let text = format!(
-            "{} stopped reporting without an orderly stop, so clients need other endpoints: start it again, or take it \
+            "{} stopped reporting, so clients need other endpoints: start it again, or take it \
              off their list with `etcdctl member remove`",
             named(&silent)
         );
