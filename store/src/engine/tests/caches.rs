@@ -48,8 +48,10 @@ fn a_miss_in_the_caches_is_never_taken_for_an_absent_key_or_the_end_of_a_range()
     let dir = tempfile::tempdir().expect("a temporary folder");
     let (db, mut random) = (large(&dir), Dice(2));
     let reader = Reader::now(&db);
-    let (mut hits, mut misses, mut number) = (0, 0, 0);
-    for _ in 0..3_000 {
+    let (mut hits, mut misses, mut number) = (0_u32, 0_u32, 0);
+    // Which blocks the cache keeps differs from run to run, so it takes more or fewer reads to see enough of both.
+    while hits + misses < 3_000 || hits.min(misses) < 300 {
+        assert!(hits + misses < 100_000, "{hits} hits, {misses} misses");
         number = if random.below(4) == 0 { random.below(KEYS) } else { number + random.below(8) };
         let range = KeyRange { start: key(number).into(), end: key(number + 20).into() };
         let is_get = random.below(2) == 0;
@@ -68,7 +70,6 @@ fn a_miss_in_the_caches_is_never_taken_for_an_absent_key_or_the_end_of_a_range()
         *if cached.is_some() { &mut hits } else { &mut misses } += 1;
         assert!(cached.is_none_or(|cached| cached == Ok(whole)), "{number}");
     }
-    assert!(hits > 300 && misses > 300, "{hits} hits, {misses} misses");
 }
 
 #[test]
