@@ -173,6 +173,11 @@ mod tests {
         }
         assert!(!region.is_damaged(), "a miss is no damage");
 
+        // After many misses, even a read that needs no file is seldom tried on this thread. One hit ends that.
+        region.shared().cache_misses.store(MISSES_IN_A_ROW + 1, Ordering::Relaxed);
+        let tried: Vec<bool> = (0..MISSES_IN_A_ROW + 1).map(|_| from_caches(&region, || ()).is_ok()).collect();
+        assert_eq!(tried, [false, false, false, false, false, false, false, true, true]);
+
         let all = Arc::new(std::sync::Barrier::new(32));
         let meet = |all: Arc<std::sync::Barrier>| from_disk(&region, limit, move |_| _ = all.wait());
         assert!(join_all(std::iter::repeat_n(all, 32).map(meet)).await.iter().all(Result::is_ok));
