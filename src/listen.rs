@@ -137,7 +137,6 @@ impl Ports {
         Ok(Self { kind: paths::Port::Cluster, bound: vec![Port { url, listeners: vec![listener.into()], tls: None }] })
     }
 
-    /// The URLs of the ports.
     pub fn urls(&self) -> Vec<Url> {
         self.bound.iter().map(|port| port.url.clone()).collect()
     }

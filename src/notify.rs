@@ -15,7 +15,6 @@ use tracing::warn;
 pub enum State {
     /// The process is serving.
     Ready,
-    /// The process is stopping.
     Stopping,
 }
 

@@ -41,7 +41,6 @@ impl Admin {
         Ok(Self(AdminClient::new(endpoint.channel().await?).max_decoding_message_size(usize::MAX)))
     }
 
-    /// All stores.
     pub async fn stores(&mut self) -> anyhow::Result<Vec<StoreState>> {
         Ok(answer(self.0.store_list(StoreListRequest {})).await?.stores)
     }
@@ -58,7 +57,6 @@ impl Admin {
         Ok(answer(self.0.region_list(RegionListRequest::default())).await?.regions)
     }
 
-    /// One region.
     pub async fn region(&mut self, region_id: u64) -> anyhow::Result<RegionState> {
         let request = RegionListRequest { region_id, ..RegionListRequest::default() };
         let regions = answer(self.0.region_list(request)).await?.regions;
@@ -147,7 +145,6 @@ fn ending(operator: &OperatorState) -> Option<Ending> {
     }
 }
 
-/// The progress of an operator.
 fn progress(operator: &OperatorState) -> String {
     let step = operator.steps.get(operator.at as usize).map_or("no step left", String::as_str);
     let said = if operator.said.is_empty() { String::new() } else { format!(", {}", operator.said) };

@@ -33,7 +33,6 @@ pub use role::Role;
 /// How to set up a cluster, except for its location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setup {
-    /// Members.
     pub members: usize,
     /// In place of each `braid server`, start a proxy, a placement member and a store. Does not work with `secure`.
     pub separate_roles: bool,
@@ -133,15 +132,12 @@ impl Setup {
 /// One member.
 #[derive(Debug)]
 pub struct Member {
-    /// Its name.
     pub name: String,
     /// What it does.
     pub role: Role,
     /// Where clients reach it; its cluster port if it serves none.
     pub client: Address,
-    /// Its data dir.
     pub data_dir: PathBuf,
-    /// Its process.
     pub process: Process,
 }
 

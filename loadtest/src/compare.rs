@@ -46,7 +46,6 @@ pub struct Options {
     pub binaries: [Binary; 2],
     /// How the two clusters are set up.
     pub setups: [Setup; 2],
-    /// The rows.
     pub rows: Vec<Row>,
     /// How often each row is measured on each side, at least.
     pub rounds: usize,
@@ -122,7 +121,6 @@ pub struct CompareReport {
     pub members: usize,
     /// Number of keys loaded before.
     pub keys: u64,
-    /// Bytes of a value.
     pub value_bytes: usize,
     /// The two systems.
     pub sides: [Side; 2],
@@ -142,7 +140,6 @@ impl CompareReport {
 /// One system.
 #[derive(Debug, Clone, Serialize)]
 pub struct Side {
-    /// Its name.
     pub name: String,
     /// Its version output.
     pub version: String,
@@ -159,7 +156,6 @@ pub struct Side {
 /// Usage of all members of a cluster together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Footprint {
-    /// Resident memory.
     pub resident_bytes: u64,
     /// Disk space of the data dirs.
     pub disk_bytes: u64,
@@ -199,7 +195,6 @@ pub struct RowOutcome {
 /// Medians over the rounds of one row on one side.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Medians {
-    /// Operations per second.
     pub operations_per_second: f64,
     /// Half of the operations were at least this fast, in microseconds.
     pub p50_us: f64,
@@ -216,7 +211,6 @@ pub struct Medians {
 /// Ratios of the rounds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Ratio {
-    /// Their median.
     pub median: f64,
     /// The lowest.
     pub min: f64,

@@ -70,13 +70,10 @@ const PROGRESS: Duration = Duration::from_secs(1);
 pub struct Plan {
     /// Nodes of the cluster.
     pub nodes: u64,
-    /// Pods of each node.
     pub pods_per_node: u64,
-    /// API servers.
     pub api_servers: usize,
     /// Time before the measurement.
     pub warmup: Duration,
-    /// Duration of the measurement.
     pub duration: Duration,
     /// Time between two compactions.
     pub compaction: Duration,

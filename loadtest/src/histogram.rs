@@ -32,7 +32,6 @@ impl Latencies {
         self.0.add(&other.0).expect("all histograms have the same bounds");
     }
 
-    /// The number of latencies.
     pub fn count(&self) -> u64 {
         self.0.len()
     }
@@ -66,9 +65,7 @@ impl Default for Latencies {
 /// Latencies in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct Summary {
-    /// How many.
     pub count: u64,
-    /// Their mean.
     pub mean_us: f64,
     /// Half of them were not longer.
     pub p50_us: f64,

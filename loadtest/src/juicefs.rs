@@ -35,7 +35,6 @@ const READY: Duration = Duration::from_secs(60);
 pub struct Plan {
     /// Files, which are rounded up to whole directories.
     pub files: u64,
-    /// Servers of the cluster.
     pub servers: usize,
     /// Regions that braid starts with.
     pub regions: u64,
@@ -67,7 +66,6 @@ pub struct Report {
 /// The results of one step. An operation of `load` is a transaction, one of `walk` a page.
 #[derive(Debug, Clone, Serialize)]
 pub struct Step {
-    /// Its name.
     pub name: &'static str,
     /// Wall time.
     pub seconds: f64,

@@ -34,7 +34,6 @@ pub struct KeySpace {
     pub prefix: String,
     /// How many keys.
     pub count: u64,
-    /// Bytes of a value.
     pub value_bytes: usize,
 }
 
@@ -75,7 +74,6 @@ impl KeySpace {
         out.put_slice(&digits);
     }
 
-    /// The key with this number.
     pub fn key(&self, number: u64) -> Bytes {
         let mut out = BytesMut::with_capacity(self.prefix.len() + DIGITS);
         self.put_key(&mut out, number);

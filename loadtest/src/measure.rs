@@ -35,7 +35,6 @@ pub enum Measure {
     LeaseExpiry,
     /// Progress requests, beside puts to the watched keys.
     WatchProgress,
-    /// Watches.
     Watch(Scenario),
 }
 

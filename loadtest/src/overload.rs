@@ -79,7 +79,6 @@ pub struct Report {
 /// The results of one system.
 #[derive(Debug, Clone, Serialize)]
 pub struct Side {
-    /// Its name.
     pub name: String,
     /// Its version output.
     pub version: String,

@@ -26,9 +26,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, kill_proce
 pub struct Spec {
     /// Its name in errors.
     pub name: String,
-    /// Path of the program.
     pub program: PathBuf,
-    /// Its arguments.
     pub args: Vec<String>,
     /// Additional environment variables.
     pub env: Vec<(String, String)>,
@@ -66,7 +64,6 @@ impl Process {
         Ok(Self { spec, child, ended: None, present_pid })
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }

@@ -38,7 +38,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The direction from one server to another, by their numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Way {
-    /// The sender.
     pub from: usize,
     /// The receiver, which gets nothing.
     pub to: usize,

@@ -24,7 +24,6 @@ pub struct Report {
     pub connections: usize,
     /// Keys and value size.
     pub keys: u64,
-    /// Bytes of a value.
     pub value_bytes: usize,
     /// Scheduled operations per second; none for a closed loop.
     pub rate: Option<f64>,
@@ -90,7 +89,6 @@ pub struct Watching {
 pub(crate) struct Cpu {
     /// This process.
     pub(crate) client: f64,
-    /// All servers.
     pub(crate) servers: Option<f64>,
     /// Groups of their threads.
     pub(crate) groups: BTreeMap<String, f64>,
@@ -164,7 +162,6 @@ impl Report {
         self.backlog.is_none_or(|backlog| backlog as f64 <= scheduled / 100.0)
     }
 
-    /// Failed operations.
     pub fn failed(&self) -> u64 {
         self.errors.values().sum()
     }

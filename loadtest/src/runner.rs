@@ -43,7 +43,6 @@ use worker::Share;
 /// What to run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The workload.
     pub workload: Workload,
     /// The endpoints, used in turn.
     pub endpoints: Vec<Address>,

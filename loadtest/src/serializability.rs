@@ -35,11 +35,8 @@ const READERS: usize = 8;
 /// The clients, their keys and their endpoints.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Endpoints.
     pub endpoints: Vec<Address>,
-    /// Clients.
     pub clients: u32,
-    /// The keys.
     pub keys: Keys,
     /// How long to wait for an answer. After that, the request has an unknown outcome.
     pub attempt: Duration,

@@ -28,11 +28,9 @@ pub struct Verified {
     pub keys: u64,
     /// Bytes of their keys and values.
     pub bytes: u64,
-    /// Number of pages.
     pub pages: u64,
     /// Revision of all pages.
     pub revision: i64,
-    /// Number of all problems.
     pub problems: u64,
     /// The first problems, as text.
     pub first_problems: Vec<String>,

@@ -56,7 +56,6 @@ pub const PARTS: u64 = 16;
 /// The shape of the load; the same on all systems that are compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Shape {
-    /// Watches.
     pub watches: usize,
     /// Watch streams that they share.
     pub streams: usize,

@@ -32,7 +32,6 @@ pub use driver::AnyDriver;
 /// The workloads. Each is parsed from the name that it prints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Workload {
-    /// Puts.
     Put,
     /// Linearizable gets of one key.
     Get,
@@ -168,21 +167,17 @@ impl fmt::Display for Workload {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
 pub enum Kind {
-    /// A put.
     Put,
-    /// A get.
     Get,
     /// A transaction whose comparison held.
     Txn,
     /// A transaction whose comparison did not hold.
     TxnConflict,
-    /// A keep-alive.
     KeepAlive,
     /// A grant, a put with the lease and a revoke.
     LeaseCycle,
     /// A lock: wait for it, take it and release it.
     Lock,
-    /// A delete.
     Delete,
     /// A range of many keys: all in its span, or the first ones.
     Range,
@@ -200,7 +195,6 @@ pub enum Kind {
     Heartbeat,
     /// An object with an etcd lease.
     EventCreate,
-    /// A compaction.
     Compaction,
     /// An event of a put at a watch; latency counts from the put's start.
     WatchEvent,

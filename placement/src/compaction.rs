@@ -45,7 +45,6 @@ pub enum Failed {
     Judged {
         /// The newest revision at that time.
         newest: Revision,
-        /// etcd's error.
         error: EtcdStatus,
     },
     /// This member does not lead. Ask another one.

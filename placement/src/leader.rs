@@ -119,7 +119,6 @@ impl Memory {
 
 /// Everything that the services of a member share.
 pub struct Shared {
-    /// The cluster.
     pub cluster_id: ClusterId,
     /// This member.
     pub member: u64,
@@ -133,7 +132,6 @@ pub struct Shared {
     pub setup: Setup,
     /// The replicated state.
     pub replica: Arc<Replica>,
-    /// The sequencer.
     pub sequencer: Arc<LocalSequencer>,
     /// What proxies and stores have reported about the last hour.
     pub last_hour: LastHour,

@@ -221,7 +221,6 @@ impl LocalSequencer {
         }
     }
 
-    /// The sequencer's status.
     pub fn status(&self) -> SequencerStatus {
         self.sequencer.lock().status()
     }

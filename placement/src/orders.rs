@@ -27,7 +27,6 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// A store could not be reached, or has not answered. It may still have carried out the order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoAnswer {
-    /// The store.
     pub store: StoreId,
     /// The error of the connection.
     pub why: String,
@@ -108,7 +107,6 @@ pub trait StoreOrders: Send + Sync + 'static {
 
 /// Orders over gRPC, to the stores of this cluster.
 pub struct GrpcOrders {
-    /// The cluster.
     pub cluster_id: ClusterId,
     /// Orders state the generation of this state.
     pub replica: Arc<Replica>,

@@ -71,9 +71,7 @@ const LOG_PURGE_BYTES: u64 = 64 << 20;
 /// The configuration of a member.
 #[derive(Clone, Debug)]
 pub struct PlacementConfig {
-    /// Its folder.
     pub dir: PathBuf,
-    /// The cluster.
     pub cluster_id: ClusterId,
     /// The id of this process in `members`.
     pub member_id: u64,
@@ -281,7 +279,6 @@ impl Placement {
         is_set(self.shared.has_taken_part.subscribe())
     }
 
-    /// Whether this member leads.
     pub fn leads(&self) -> bool {
         self.shared.leading().is_some()
     }

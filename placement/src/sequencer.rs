@@ -91,7 +91,6 @@ pub struct Window {
 /// Effect: the sequencer serves from now on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Started {
-    /// Its epoch.
     pub epoch: SequencerEpoch,
     /// The bound at the start: the first number is the next revision.
     pub base: Revision,

@@ -143,7 +143,6 @@ impl State {
         self.stores().filter(|record| self.is_given_up(StoreId(record.store.id)))
     }
 
-    /// One store.
     pub fn store(&self, id: StoreId) -> Option<&StoreRecord> {
         self.stores.get(&id)
     }

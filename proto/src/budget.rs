@@ -239,7 +239,6 @@ impl Drop for Charge {
 }
 
 impl<'a> Tab<'a> {
-    /// An empty one.
     pub fn new(budget: &'a Budget) -> Self {
         Self { budget, owed: Cell::new(0), charge: RefCell::default(), lacked: Cell::new(None) }
     }

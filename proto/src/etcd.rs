@@ -5,31 +5,31 @@
 //! names, because the JSON gateway and reflection show them to users.
 
 /// Keys, values and events.
-#[allow(missing_docs, clippy::all, reason = "generated from proto/etcd/kv.proto, where the docs are")]
+#[allow(clippy::all, reason = "generated from proto/etcd/kv.proto, where the docs are")]
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");
 }
 
 /// Users, roles and permissions.
-#[allow(missing_docs, clippy::all, reason = "generated from proto/etcd/auth.proto, where the docs are")]
+#[allow(clippy::all, reason = "generated from proto/etcd/auth.proto, where the docs are")]
 pub mod authpb {
     tonic::include_proto!("authpb");
 }
 
 /// The services KV, Watch, Lease, Cluster, Maintenance and Auth.
-#[allow(missing_docs, clippy::all, reason = "generated from proto/etcd/rpc.proto, where the docs are")]
+#[allow(clippy::all, reason = "generated from proto/etcd/rpc.proto, where the docs are")]
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
 /// The lock recipe as a service.
-#[allow(missing_docs, clippy::all, reason = "generated from proto/etcd/lock.proto, where the docs are")]
+#[allow(clippy::all, reason = "generated from proto/etcd/lock.proto, where the docs are")]
 pub mod v3lockpb {
     tonic::include_proto!("v3lockpb");
 }
 
 /// The election recipe as a service.
-#[allow(missing_docs, clippy::all, reason = "generated from proto/etcd/election.proto, where the docs are")]
+#[allow(clippy::all, reason = "generated from proto/etcd/election.proto, where the docs are")]
 pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }

@@ -58,7 +58,6 @@ pub struct Generations {
 }
 
 impl Generations {
-    /// The newest one.
     pub fn newest(&self) -> Generation {
         *self.newest.borrow()
     }

@@ -79,7 +79,6 @@ impl KeyRange {
         Self { start: key, end: end.freeze() }
     }
 
-    /// Whether it is a [`Self::single`] key.
     pub fn is_single(&self) -> bool {
         self.end.len() == self.start.len() + 1 && self.end.ends_with(&[0]) && self.end.starts_with(&self.start)
     }

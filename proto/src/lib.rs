@@ -34,7 +34,7 @@ pub mod span;
 pub mod typed;
 pub mod url;
 
-#[allow(missing_docs, clippy::all, reason = "generated from proto/braid/*.proto, where the docs are")]
+#[allow(clippy::all, reason = "generated from proto/braid/*.proto, where the docs are")]
 mod generated {
     tonic::include_proto!("braid");
 }

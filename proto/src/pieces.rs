@@ -81,7 +81,6 @@ pub struct Pieces {
 pub struct Piece {
     /// Not empty.
     pub bytes: Bytes,
-    /// How many keys it has.
     pub keys: u32,
 }
 

@@ -135,7 +135,6 @@ impl Peer {
         peer
     }
 
-    /// Its address.
     pub fn address(&self) -> &str {
         &self.0.name.address
     }

@@ -38,7 +38,6 @@ pub enum Fetch {
     Nothing,
     /// This many of the first ones: one more than the limit, to see whether there are more.
     First(usize),
-    /// All of them.
     All,
 }
 

@@ -55,7 +55,6 @@ impl Url {
         Self::of_address(self.addr.clone())
     }
 
-    /// Whether it uses TLS.
     pub fn has_tls(&self) -> bool {
         matches!(self.scheme, Scheme::Https | Scheme::Unixs)
     }

@@ -104,7 +104,6 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// The credentials of a request.
     pub fn of<T>(request: &Request<T>) -> Self {
         Shown::by(request).into()
     }

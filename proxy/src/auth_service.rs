@@ -29,7 +29,6 @@ pub struct AuthService {
 }
 
 impl AuthService {
-    /// Creates the service.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

@@ -34,7 +34,6 @@ pub struct ClusterService {
 }
 
 impl ClusterService {
-    /// Creates the service.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

@@ -52,7 +52,6 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// Creates the service.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared, operations: Operations::default() }
     }

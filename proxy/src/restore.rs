@@ -86,7 +86,6 @@ pub struct RestoreService {
 }
 
 impl RestoreService {
-    /// Creates the service.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

@@ -39,9 +39,7 @@ const REVISION_PATIENCE: Duration = Duration::from_millis(500);
 
 /// What all services of a proxy share.
 pub struct Shared {
-    /// The configuration.
     pub config: ProxyConfig,
-    /// The regions.
     pub regions: Arc<RegionClient>,
     /// The sequencer's client.
     pub numbers: Arc<Numbers>,

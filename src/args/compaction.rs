@@ -89,7 +89,6 @@ impl FromStr for Mode {
 pub enum Retention {
     /// Hours or revisions, depending on the mode.
     Number(u32),
-    /// A duration.
     Time(Duration),
 }
 

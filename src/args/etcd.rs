@@ -73,7 +73,6 @@ impl Remark {
         Self { warns: false, text: text.into() }
     }
 
-    /// A warning.
     pub fn warning(text: impl Into<String>) -> Self {
         Self { warns: true, text: text.into() }
     }

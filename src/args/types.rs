@@ -89,7 +89,6 @@ impl FromStr for Time {
 pub enum LogOutput {
     /// Standard error, where systemd and containers expect them.
     Stderr,
-    /// Standard output.
     Stdout,
     /// Appended to this file.
     File(PathBuf),

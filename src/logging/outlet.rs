@@ -40,7 +40,6 @@ struct State {
     /// Whether the thread is running.
     runs: bool,
     waiting: VecDeque<Said>,
-    /// Bytes in the queue.
     bytes: usize,
     /// Lines that were dropped because the queue was full, since the thread last looked.
     crowded_out: u64,

@@ -18,7 +18,6 @@ const SHOW_EVERY: Duration = Duration::from_secs(1);
 
 /// Shared by all parts of a process.
 pub struct Links {
-    /// Placement.
     pub placement: Arc<PlacementClient>,
     /// The sequencer.
     pub numbers: Arc<Numbers>,

@@ -52,7 +52,6 @@ enum Health {
 
 /// A process that has started.
 pub struct Process {
-    /// Its metrics.
     pub metrics: Metrics,
     /// Describes it for a bundle.
     pub describe: Describe,

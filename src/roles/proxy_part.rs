@@ -30,7 +30,6 @@ const PROBE_EVERY_MIN: Duration = Duration::from_secs(1);
 
 /// The identity of a proxy.
 pub struct ProxyIdentity {
-    /// Its cluster.
     pub cluster_id: ClusterId,
     /// Its id in the member list, which survives restarts.
     pub member_id: u64,
@@ -49,7 +48,6 @@ pub struct Beside {
     stores: Vec<Box<dyn Fn() -> Condition + Send + Sync>>,
     /// The member list as known to its placement member.
     members: Vec<ProxyMember>,
-    /// Its data folder.
     folder: Option<PathBuf>,
 }
 

@@ -63,9 +63,7 @@ pub struct Heartbeat {
     pub cluster_id: ClusterId,
     /// This store.
     pub store_id: StoreId,
-    /// Its raft host.
     pub host: Arc<Host>,
-    /// Its regions.
     pub regions: Arc<Regions>,
     /// What its regions share, such as revisions and disk space.
     pub shared: Arc<Shared>,
@@ -75,7 +73,6 @@ pub struct Heartbeat {
     pub news: Arc<Notify>,
     /// Why placement refuses this store; empty if it does not.
     pub refused: watch::Sender<String>,
-    /// The way to placement.
     pub placement: Arc<PlacementClient>,
     /// Keeps the addresses of the other stores.
     pub addresses: AddressBook,

@@ -40,7 +40,6 @@ impl InProgress {
         Self { requests: FuturesUnordered::new(), looked: Instant::now() }
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.requests.len()
     }

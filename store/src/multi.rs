@@ -73,9 +73,7 @@ pub async fn carry(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revis
 
 /// What a participant wants to know.
 pub struct Question {
-    /// Its lock.
     pub token: LockToken,
-    /// The transaction.
     pub txn: TxnId,
     /// A key in the region that has its record.
     pub primary: Bytes,

@@ -138,7 +138,6 @@ impl RegionPeer {
         })
     }
 
-    /// The id of its region.
     pub fn id(&self) -> RegionId {
         self.handle.region().region_id()
     }
@@ -211,7 +210,6 @@ impl RegionPeer {
         self.pipeline.lock()
     }
 
-    /// Whether it leads.
     pub fn leads(&self) -> bool {
         self.pipeline.lock().leading().is_some()
     }

@@ -218,7 +218,6 @@ impl Store {
         }));
     }
 
-    /// Its id.
     pub fn store_id(&self) -> StoreId {
         self.config.store_id
     }

@@ -24,7 +24,6 @@ pub enum Answer {
     Refused {
         /// Its gRPC code.
         code: Code,
-        /// Its text.
         message: String,
     },
 }

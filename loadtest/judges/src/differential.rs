@@ -43,9 +43,7 @@ pub struct Agreement {
 /// A program that a target answers differently than the model.
 #[derive(Debug, Clone)]
 pub struct Failure {
-    /// The target.
     pub target: String,
-    /// The seed.
     pub seed: u64,
     /// The program's number.
     pub number: u64,

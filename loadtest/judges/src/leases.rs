@@ -43,7 +43,6 @@ pub struct Ledger {
     leases: Vec<Doomed>,
     /// For each key: the index of its lease, and whether the key is gone.
     keys: HashMap<Bytes, (usize, bool)>,
-    /// Keys that are gone.
     gone: usize,
 }
 
@@ -83,12 +82,10 @@ impl Ledger {
         Ok(())
     }
 
-    /// Keys that are gone.
     pub fn gone(&self) -> usize {
         self.gone
     }
 
-    /// All keys.
     pub fn keys(&self) -> usize {
         self.keys.len()
     }

@@ -83,7 +83,6 @@ pub const FIRST_REVISION: i64 = 1;
 pub const NEVER_COMPACTED: i64 = -1;
 
 impl Model {
-    /// A new store.
     pub fn new(dialect: Dialect) -> Self {
         Self::starting_at(dialect, FIRST_REVISION, NEVER_COMPACTED)
     }

@@ -7,15 +7,10 @@ use bytes::Bytes;
 /// One request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Request {
-    /// KV.Range
     Range(RangeRequest),
-    /// KV.Put
     Put(PutRequest),
-    /// KV.DeleteRange
     DeleteRange(DeleteRangeRequest),
-    /// KV.Txn
     Txn(TxnRequest),
-    /// KV.Compact
     Compact(CompactionRequest),
 }
 

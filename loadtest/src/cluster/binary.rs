@@ -31,7 +31,6 @@ impl fmt::Display for System {
 pub struct Binary {
     /// Which flags it takes.
     pub system: System,
-    /// Its path.
     pub path: PathBuf,
 }
 

@@ -83,7 +83,6 @@ pub struct Run {
 /// One row at one size.
 #[derive(Debug, Clone, Serialize)]
 pub struct Cell {
-    /// The size.
     pub size: Size,
     /// The row's name.
     pub row: String,

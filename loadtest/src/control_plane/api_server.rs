@@ -84,7 +84,6 @@ impl ApiServer {
         self.ready.load(Ordering::Relaxed)
     }
 
-    /// Its cache of a resource.
     pub fn cache(&self, resource: Resource) -> Arc<Mutex<Cache>> {
         Arc::clone(&locked(&self.caches).all[resource as usize])
     }

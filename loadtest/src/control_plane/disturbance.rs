@@ -73,7 +73,6 @@ pub struct Stage<'a> {
     pub cluster: &'a mut Cluster,
     /// Their program.
     pub binary: &'a Binary,
-    /// Their folder.
     pub folder: &'a Path,
 }
 

@@ -19,15 +19,12 @@ pub enum Resource {
     Node,
     /// The lease object that shows that a node is alive.
     Lease,
-    /// A pod.
     Pod,
     /// The addresses of a service's pods.
     EndpointSlice,
     /// An event. There are none at first; each has an etcd lease.
     Event,
-    /// A config map.
     ConfigMap,
-    /// A secret.
     Secret,
     /// A custom resource.
     Custom,
@@ -95,7 +92,6 @@ const _: () = assert!(SCRAMBLE.wrapping_mul(UNSCRAMBLE) == 1);
 pub struct Objects {
     nodes: u64,
     pods: u64,
-    /// Their values.
     pub values: Values,
 }
 
@@ -133,7 +129,6 @@ impl Objects {
         panic!("there are only {} objects", self.total())
     }
 
-    /// Key of an object.
     pub fn key(&self, resource: Resource, number: u64) -> Bytes {
         let mut key = BytesMut::with_capacity(KEY_BYTES);
         key.put_slice(resource.prefix().as_bytes());

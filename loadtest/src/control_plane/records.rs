@@ -23,7 +23,6 @@ pub enum Request {
     LeaseRenewal,
     /// A node reports its status.
     NodeStatus,
-    /// A new pod.
     PodCreate,
     /// A pod is read.
     PodGet,
@@ -33,9 +32,7 @@ pub enum Request {
     PodDelete,
     /// The addresses of a service change.
     EndpointSlice,
-    /// A new event.
     EventCreate,
-    /// A compaction.
     Compaction,
 }
 

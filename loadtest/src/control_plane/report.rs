@@ -43,7 +43,6 @@ pub struct Report {
 /// A report of a cluster that was started for it.
 #[derive(Debug, Clone, Serialize)]
 pub struct Started {
-    /// Its version.
     pub version: String,
     /// How long it took to load the objects.
     pub load_seconds: f64,
@@ -88,7 +87,6 @@ impl Seen {
         }
     }
 
-    /// Attempts that failed.
     pub fn failed(&self) -> u64 {
         self.requests.values().flat_map(|outcome| outcome.errors.values()).sum()
     }

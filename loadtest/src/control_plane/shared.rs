@@ -19,7 +19,6 @@ const LOOK: Duration = Duration::from_millis(50);
 pub struct Shared {
     /// The members' addresses.
     pub endpoints: Vec<Address>,
-    /// The objects.
     pub objects: Objects,
     /// What has been written.
     pub ledger: Ledger,

@@ -56,7 +56,6 @@ const COMPACTION_ANSWER: Duration = Duration::from_secs(5);
 /// The clients, and where they write and watch.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Servers.
     pub endpoints: Vec<Address>,
     /// Prefixes of the keys. It is best to have one in each region.
     pub prefixes: Vec<String>,

@@ -56,7 +56,6 @@ impl Fault {
     pub const USUAL: [Self; 6] =
         [Self::Kill, Self::Pause, Self::Restart, Self::Split, Self::TransferLeader, Self::MovePeer];
 
-    /// Its name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",

@@ -21,7 +21,6 @@ pub struct Verdict {
     pub refused: BTreeMap<Fault, String>,
     /// What was done and observed, a line for each check.
     pub seen: Vec<String>,
-    /// All violations.
     pub violations: Vec<String>,
 }
 

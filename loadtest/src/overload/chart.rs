@@ -23,7 +23,6 @@ struct Curve {
     points: Vec<(f64, f64)>,
 }
 
-/// The chart.
 pub fn svg(report: &Report) -> String {
     let curves = curves(report);
     let all = || curves.iter().flat_map(|curve| &curve.points);

@@ -23,7 +23,6 @@ const PANELS: [Panel; 5] = [
     ("Disk of all servers, MiB", |it| it.disk_bytes as f64 / MIB),
 ];
 
-/// The chart.
 pub fn svg(reports: &[Report]) -> String {
     let all = || reports.iter().flat_map(|report| &report.windows);
     let end = all().map(|window| window.end_seconds).fold(1.0, f64::max);

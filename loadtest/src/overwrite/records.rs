@@ -30,7 +30,6 @@ const FIELD_2: u8 = 0x12;
 /// The shape of the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Records {
-    /// Bytes of a value.
     pub value_bytes: usize,
     /// The percentage of a value that is zeros.
     pub compressible_percent: u8,

@@ -20,7 +20,6 @@ pub struct Window {
     pub seconds: f64,
     /// Latencies of updates, or of the transactions of the load.
     pub puts: Summary,
-    /// Latencies of gets.
     pub gets: Summary,
     /// Keys that were loaded or updated.
     pub keys_put: u64,
@@ -38,7 +37,6 @@ pub struct Window {
     pub cpu_seconds: f64,
     /// CPU time of this program.
     pub client_cpu_seconds: f64,
-    /// Bytes written to disks.
     pub written_bytes: u64,
     /// Bytes read from disks.
     pub read_bytes: u64,
@@ -83,7 +81,6 @@ pub struct Total {
 pub struct Report {
     /// Its path.
     pub program: String,
-    /// Its version.
     pub version: String,
     /// Keys that the servers hold.
     pub keys: u64,
@@ -91,7 +88,6 @@ pub struct Report {
     pub error: Option<String>,
     /// The load, unless the folder held all keys, and the phases.
     pub phases: Vec<Total>,
-    /// The windows of the load.
     pub load_windows: Vec<Window>,
     /// The windows after the load. The remaining figures are of these.
     pub windows: Vec<Window>,

@@ -94,7 +94,6 @@ pub struct Share<'a> {
     pub plan: &'a Plan,
     /// Number of the thread.
     pub number: usize,
-    /// Number of threads.
     pub threads: usize,
     /// Number of connections of the plan.
     pub connections: usize,
@@ -237,7 +236,6 @@ impl Turns {
 pub(super) struct Worker {
     /// Its operations.
     pub(super) driver: AnyDriver,
-    /// Its connection.
     pub(super) client: Client,
     /// Open loop.
     turns: Option<Rc<Turns>>,

@@ -34,7 +34,6 @@ pub struct Rebalanced {
     pub replicas_moved: usize,
     /// Replicas and leaders of each store afterwards, by store.
     pub replicas: BTreeMap<u64, u32>,
-    /// Leaders.
     pub leaders: BTreeMap<u64, u32>,
 }
 

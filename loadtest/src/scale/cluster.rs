@@ -25,9 +25,7 @@ const LOOK: Duration = Duration::from_millis(50);
 pub struct Setup {
     /// Members of placement's group.
     pub placements: usize,
-    /// Proxies.
     pub proxies: usize,
-    /// Stores.
     pub stores: usize,
     /// Replicas of each region.
     pub replicas: usize,
@@ -114,7 +112,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// How many stores there are.
     pub fn stores(&self) -> usize {
         self.local.stores.len()
     }
@@ -139,7 +136,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// All processes.
     pub fn processes(&self) -> Vec<Observable<'_>> {
         let all = self.local.members.iter().chain(&self.local.stores).map(|member| Observable {
             name: &member.name,

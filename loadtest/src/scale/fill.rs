@@ -21,7 +21,6 @@ use crate::session::{Idempotent, Policy, Pool, Session};
 /// Keys and values.
 #[derive(Debug, Clone)]
 pub struct DataSet {
-    /// The keys.
     pub space: KeySpace,
     /// Percentage of each value that is compressible.
     pub compressible: u8,
@@ -44,7 +43,6 @@ impl DataSet {
         Self::new(prefix.to_owned(), count, value_bytes, compressible)
     }
 
-    /// The key with a number.
     pub fn key(&self, number: u64) -> Bytes {
         self.space.key(number)
     }

@@ -90,11 +90,9 @@ pub struct Plan {
     pub bears: Option<f64>,
     /// Members of placement's group.
     pub placements: usize,
-    /// Proxies.
     pub proxies: usize,
     /// Number of regions that a cluster starts with.
     pub regions: Option<u64>,
-    /// Keys.
     pub keys: KeySpace,
     /// Clients for each store, each with one operation in flight. With a fixed number for all stores, batches would shrink as stores are
     /// added, and a put would cost more only because of that.
@@ -122,9 +120,7 @@ pub struct Plan {
 /// The results of one part with one number of stores.
 #[derive(Debug, Clone, Serialize)]
 pub struct Row {
-    /// The part.
     pub part: Part,
-    /// Number of stores.
     pub stores: usize,
     /// The load while stores joined, in percent of what the first stores bear.
     pub share_percent: Option<f64>,

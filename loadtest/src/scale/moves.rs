@@ -38,13 +38,11 @@ const PROBED: u64 = 64;
 /// The parameters of the measurement.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The data.
     pub data: DataSet,
     /// Initial size of a region, keys and values.
     pub region_bytes: u64,
     /// Members of placement's group.
     pub placements: usize,
-    /// Proxies.
     pub proxies: usize,
     /// Clients while loading.
     pub fillers: u64,

@@ -14,7 +14,6 @@ use tokio::sync::Semaphore;
 /// A number of events and the sum of their revisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Events.
     pub events: u64,
     /// Sum of their revisions; wraps.
     pub revisions: u64,

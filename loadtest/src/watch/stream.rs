@@ -102,7 +102,6 @@ impl WatchStream {
         Ok(stream)
     }
 
-    /// The number of watches.
     pub fn watches(&self) -> usize {
         self.watches
     }

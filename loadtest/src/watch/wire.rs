@@ -17,7 +17,6 @@ pub struct WatchMessage(Bytes);
 /// The content of a response, except for its events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Head {
-    /// The id of the watch.
     pub watch_id: i64,
     /// The revision in its header.
     pub revision: i64,
@@ -34,7 +33,6 @@ pub struct Event<'a> {
     pub revision: i64,
     /// The value that was put; empty for a delete.
     pub value: &'a [u8],
-    /// The key.
     pub key: &'a [u8],
     /// The key's version after a put; 0 for a delete.
     pub version: i64,

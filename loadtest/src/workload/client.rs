@@ -16,9 +16,7 @@ use crate::client::{Channel, Kv, Leases};
 pub struct Client {
     /// Keys.
     pub kv: Kv,
-    /// Leases.
     pub leases: Leases,
-    /// Watches.
     pub watches: WatchClient<Channel>,
     /// The connection, for other requests.
     pub channel: Channel,

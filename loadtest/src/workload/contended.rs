@@ -67,7 +67,6 @@ impl Shape {
         })
     }
 
-    /// The number of keys.
     pub fn keys(self) -> u64 {
         match self {
             Self::Same(keys) | Self::Stm(keys) => keys,

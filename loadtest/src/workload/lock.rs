@@ -36,9 +36,7 @@ use crate::keys::Picker;
 /// What implements the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recipe {
-    /// The client.
     Client,
-    /// The server.
     Server,
 }
 

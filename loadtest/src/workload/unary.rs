@@ -11,9 +11,7 @@ use super::{Kind, Trouble, get};
 
 /// One worker's operations.
 pub enum Unary {
-    /// Gets.
     Get(Get),
-    /// Puts.
     Put(Put),
     /// Compare and put.
     Txn(Txn),

@@ -46,7 +46,6 @@ pub struct Block {
     pub epoch: u64,
     /// The last revision before them: they are `base + 1 ..= base + count`. If `count` is 0, `base` is a bound.
     pub base: i64,
-    /// How many there are.
     pub count: u32,
     /// Newest compacted revision; 0: none.
     pub compacted: i64,

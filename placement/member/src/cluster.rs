@@ -72,7 +72,6 @@ pub struct Membership {
 
 /// What is wrong with the flags that describe the cluster.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum MembershipError {
     #[error("--initial-cluster: {0:?} must be NAME=http://HOST:PORT, for example n1=http://127.0.0.1:2380")]
     Entry(String),

@@ -55,7 +55,6 @@ const HARMLESS: [&str; 8] = [
 
 /// Why a data folder cannot be used.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum FolderError {
     #[error("cannot {what} the data folder {path}: {source}", path = path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
@@ -202,7 +201,6 @@ impl Folder {
         FolderError::Io { what: "write to", path: self.path.clone(), source }
     }
 
-    /// The folder's path.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -143,7 +143,6 @@ impl Member {
         self.placement.proxies()
     }
 
-    /// Whether this member leads.
     pub fn leads(&self) -> bool {
         self.placement.leads()
     }

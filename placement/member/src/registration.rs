@@ -26,7 +26,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub struct Registered {
     /// The cluster that the store now belongs to.
     pub cluster_id: ClusterId,
-    /// Its id.
     pub store_id: StoreId,
 }
 

@@ -110,7 +110,6 @@ impl Planner {
         Ok(Self { map: RegionMap::new(location_labels), config, operators, paused, statuses, slow })
     }
 
-    /// The region map.
     pub fn map(&self) -> &RegionMap {
         &self.map
     }
@@ -125,7 +124,6 @@ impl Planner {
         &self.operators
     }
 
-    /// The configuration.
     pub fn config(&self) -> &Config {
         &self.config
     }

@@ -47,7 +47,6 @@ pub struct Order {
     pub region: Region,
     /// The store that leads the region.
     pub leader: StoreId,
-    /// What to do.
     pub step: Step,
     /// The region to merge into, as it was reported.
     pub target: Option<Region>,
@@ -82,9 +81,7 @@ const SETTLE_MS: u64 = 4_000;
 /// A plan in progress.
 #[derive(Clone, Debug)]
 pub struct Operator {
-    /// Its id.
     pub id: OperatorId,
-    /// What to do.
     pub plan: Plan,
     /// The index of the current step. Equal to the number of steps when all are done.
     pub at: usize,

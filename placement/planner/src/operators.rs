@@ -62,7 +62,6 @@ impl fmt::Display for OperatorOutcome {
 pub struct Ended {
     /// The operator when it ended.
     pub operator: Operator,
-    /// How it ended.
     pub outcome: OperatorOutcome,
     /// When it ended.
     pub at_ms: u64,
@@ -85,7 +84,6 @@ impl Operators {
         self.active.values()
     }
 
-    /// The operator on a region.
     pub fn on(&self, region: RegionId) -> Option<&Operator> {
         self.active.get(&region)
     }

@@ -14,7 +14,6 @@ mod pace;
 /// The origin of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum By {
-    /// A scheduler.
     Scheduler(Kind),
     /// An administrator.
     Admin,
@@ -32,13 +31,11 @@ impl std::fmt::Display for By {
 /// A planned change of a region.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// The region.
     pub region: RegionId,
     /// The region's epoch when the plan was made. At any other epoch, the plan does not start.
     pub epoch: RegionEpoch,
     /// Its origin.
     pub by: By,
-    /// Its priority.
     pub priority: Priority,
     /// The reason, for administrators.
     pub why: String,

@@ -95,7 +95,6 @@ impl Setting {
         Some(self.value(&settings))
     }
 
-    /// The setting with this name.
     pub fn named(name: &str) -> Option<&'static Setting> {
         TABLE.iter().find(|setting| setting.name == name)
     }

@@ -26,7 +26,6 @@ pub enum Step {
     AddLearner {
         /// The store of the new peer.
         store: StoreId,
-        /// Its id.
         peer: PeerId,
     },
     /// Promotes learners to voters and demotes voters to learners, all at once, by joint consensus.
@@ -37,10 +36,7 @@ pub enum Step {
         demote: Vec<StoreId>,
     },
     /// Removes a peer without a vote.
-    RemovePeer {
-        /// The store of this peer.
-        store: StoreId,
-    },
+    RemovePeer { store: StoreId },
     /// Makes a voter the leader.
     TransferLeader {
         /// The store of this voter.

@@ -51,7 +51,6 @@ impl OwnFolder {
         })
     }
 
-    /// Its path.
     pub fn dir(&self) -> &Path {
         &self.dir
     }

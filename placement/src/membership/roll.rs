@@ -31,7 +31,6 @@ pub const MEMBERS_MAX: usize = 7;
 pub struct MemberConfig {
     /// Its id, the same on every member.
     pub id: u64,
-    /// Its name.
     pub name: String,
     /// Where it listens, as `host:port`.
     pub peer_addr: String,

@@ -36,9 +36,7 @@ impl Block {
 /// The last answer to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastAnswer {
-    /// The client.
     pub client: u64,
-    /// Its incarnation.
     pub incarnation: Incarnation,
     /// The sequence number of its request.
     pub seq: u64,

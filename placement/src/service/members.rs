@@ -20,7 +20,6 @@ pub struct MembersService {
 }
 
 impl MembersService {
-    /// Creates the service of a member.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

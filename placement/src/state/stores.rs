@@ -33,9 +33,7 @@ pub struct StoreRecord {
 pub struct Drain {
     /// Milliseconds since 1970.
     pub since_ms: u64,
-    /// Replicas.
     pub replicas: u64,
-    /// Leaders.
     pub leaders: u64,
 }
 

@@ -108,7 +108,6 @@ struct Server {
 
 /// One endpoint, for one call.
 pub struct Session {
-    /// Its channel.
     pub channel: Channel,
     token: Option<Token>,
     deadline: Option<Instant>,

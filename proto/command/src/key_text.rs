@@ -28,7 +28,6 @@ impl FromStr for Key {
 /// Why a text is not a key.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum KeyTextError {
-    /// The text is empty.
     #[error("a key cannot be empty")]
     Empty,
     /// A backslash that does not start a known escape.

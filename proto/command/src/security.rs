@@ -17,7 +17,6 @@ pub struct CertificateFlags {
     pub cacert: &'static str,
     /// The client's certificate.
     pub cert: &'static str,
-    /// Its key.
     pub key: &'static str,
 }
 
@@ -86,7 +85,6 @@ impl Dial {
         Ok((urls, Self { plain: Dialler::new(None), tls }))
     }
 
-    /// The dialler for `url`.
     pub fn to(&self, url: &Url) -> Dialler {
         let dialler = self.tls.as_ref().filter(|_| url.has_tls()).map_or(&self.plain, |(_, dialler)| dialler);
         url.socket().map_or_else(|| dialler.clone(), |path| dialler.through(path))

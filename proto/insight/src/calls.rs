@@ -28,11 +28,9 @@ const ALL: Range<usize> = 0..NAMES.len();
 pub enum CallKind {
     /// Gets and lists.
     Range = 0,
-    /// Puts.
     Put = 1,
     /// Deletes.
     Delete = 2,
-    /// Transactions.
     Txn = 3,
     /// Calls about leases. A stream of keep-alives is one call.
     Lease = 4,

@@ -47,7 +47,6 @@ pub struct Usage {
     pub is_write: bool,
     /// Whether another write was in its way.
     pub is_conflict: bool,
-    /// Whether it is a watch.
     pub is_watch: bool,
 }
 
@@ -195,7 +194,6 @@ pub fn prefix(key: &[u8]) -> &[u8] {
     &key[..slash.or_else(word).unwrap_or(key.len())]
 }
 
-/// All lists.
 pub fn lists(sources: &mut LoadSources) -> [&mut Vec<LoadSource>; 6] {
     let LoadSources { total: _, clients, unread, users, prefixes, keys, watches } = sources;
     [clients, unread, users, prefixes, keys, watches]

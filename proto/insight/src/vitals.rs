@@ -25,7 +25,6 @@ pub struct Processes {
 /// A store that the planner finds slow at the moment.
 #[derive(Clone, Debug)]
 pub struct SlowStore {
-    /// Its id.
     pub store_id: u64,
     /// What is to blame.
     pub kind: Kind,

@@ -26,7 +26,6 @@ pub(super) const STRANGER: &str = "braid-stranger";
 pub enum Who {
     /// The placement member with this id.
     Member(ClusterId, u64),
-    /// A store.
     Store(ClusterId, StoreId),
 }
 

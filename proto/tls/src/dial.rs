@@ -175,7 +175,6 @@ fn in_words(error: io::Error) -> io::Error {
 pub enum Dialled {
     /// Without TLS.
     Plain {
-        /// The connection.
         stream: Socket,
         /// Whether the other side has sent anything yet.
         has_read: bool,

@@ -18,7 +18,6 @@ const LABEL_MAX: usize = 40;
 
 /// Why a file does not have the expected contents.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the texts say what the fields are")]
 pub enum PemError {
     /// There is nothing of the kind.
     #[error("it holds no {wanted}{found}")]

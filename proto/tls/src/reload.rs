@@ -29,7 +29,6 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Why certificates cannot be used. Each text includes its cause, so there is no `source`: a printed chain of errors would repeat it.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "the texts say what the fields are")]
 pub enum LoadError {
     /// A file cannot be read.
     #[error("{file}: cannot read it: {error}")]
@@ -75,7 +74,6 @@ impl From<rustls::Error> for LoadError {
 /// A file that was read, and when its certificates expire.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
-    /// The file.
     pub file: File,
     /// Seconds since 1970.
     pub ends: i64,

@@ -14,7 +14,6 @@ use thiserror::Error;
 pub struct File {
     /// With its dashes.
     pub flag: &'static str,
-    /// Its path.
     pub path: PathBuf,
 }
 
@@ -108,7 +107,6 @@ impl FromStr for Version {
 
 /// Why the settings for versions and ciphers are invalid.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the texts say what the fields are")]
 pub enum ProtocolError {
     /// No such version.
     #[error("{0:?} is not a version of TLS that braid supports; use TLS1.2 or TLS1.3")]

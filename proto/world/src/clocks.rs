@@ -73,7 +73,6 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// The current moment.
     pub fn now() -> Self {
         Self { at: Now::monotonic(), cycles: cycles::now() }
     }

@@ -232,7 +232,6 @@ pub fn sync(file: &File) -> io::Result<()> {
 /// The size of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskBytes {
-    /// All of it.
     pub total: u64,
     /// What is unused.
     pub free: u64,

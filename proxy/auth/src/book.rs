@@ -106,7 +106,6 @@ impl Book {
         &self.keys
     }
 
-    /// One user.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
     }

@@ -9,7 +9,6 @@ use smallvec::{SmallVec, smallvec};
 /// The kind of access to keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Reading.
     Read,
     /// Putting or deleting.
     Write,
@@ -40,26 +39,22 @@ impl Needs {
         Self { ranges: smallvec![(Access::Read, keys)], leases: Vec::new() }
     }
 
-    /// For a Range.
     pub fn range(request: &RangeRequest) -> Self {
         Self::read(&request.key, &request.range_end)
     }
 
-    /// For a Put.
     pub fn put(request: &PutRequest) -> Self {
         let mut needs = Self::default();
         needs.add_put(request);
         needs
     }
 
-    /// For a DeleteRange.
     pub fn delete_range(request: &DeleteRangeRequest) -> Self {
         let mut needs = Self::default();
         needs.add_delete_range(request);
         needs
     }
 
-    /// For a Txn.
     pub fn txn(request: &TxnRequest) -> Self {
         let mut needs = Self::default();
         needs.add_txn(request);

@@ -72,7 +72,6 @@ impl Book {
         }
     }
 
-    /// All rows.
     pub fn rows(&self) -> Vec<UserRow> {
         let roles = self.roles.keys().cloned().map(Name::Role);
         let users = self.user_names().into_iter().map(Name::User);

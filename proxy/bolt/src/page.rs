@@ -47,7 +47,6 @@ pub struct Header {
 }
 
 impl Header {
-    /// Encodes the header.
     pub fn encode(self) -> [u8; HEADER] {
         let mut out = [0; HEADER];
         out[..8].copy_from_slice(&self.page.to_le_bytes());

@@ -56,7 +56,6 @@ pub struct Field {
     pub number: u32,
     /// The type of its value.
     pub kind: Kind,
-    /// Whether it is repeated.
     pub repeated: bool,
     /// The index of its oneof in the message.
     pub oneof: Option<usize>,

@@ -33,7 +33,6 @@ pub struct ArchivalService {
 }
 
 impl ArchivalService {
-    /// Creates the service.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

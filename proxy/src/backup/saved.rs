@@ -84,7 +84,6 @@ pub struct Summary {
     pub has_delete_at_compacted: bool,
     /// Versions of keys, including deletes.
     pub changes: u64,
-    /// Leases.
     pub leases: u64,
     /// Users.
     pub users: u64,

@@ -55,7 +55,6 @@ impl Place {
         Self { revision, sub: 0, deleted: false }
     }
 
-    /// Encodes the place.
     pub fn encode(self) -> Vec<u8> {
         let mut out = Vec::with_capacity(PLACE + 1);
         out.extend_from_slice(&self.revision.to_be_bytes());
@@ -84,7 +83,6 @@ impl Place {
 /// etcd's `leasepb.Lease`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Lease {
-    /// Its id.
     #[prost(int64, tag = "1")]
     pub id: i64,
     /// The TTL in seconds, as granted.

@@ -31,7 +31,6 @@ pub struct BundleService {
 }
 
 impl BundleService {
-    /// Creates the service.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

@@ -23,7 +23,6 @@ pub struct InspectService {
 }
 
 impl InspectService {
-    /// Creates the service.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

@@ -37,7 +37,6 @@ pub struct MaintenanceService {
 }
 
 impl MaintenanceService {
-    /// Creates the service.
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }

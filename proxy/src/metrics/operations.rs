@@ -18,7 +18,6 @@ pub struct Operations {
 /// Numbers of operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
-    /// Puts.
     pub puts: u64,
     /// Requests to delete a range.
     pub deletes: u64,

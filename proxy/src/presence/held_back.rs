@@ -10,7 +10,6 @@ use braid_proto::id::RegionId;
 pub struct HeldBack {
     /// The region; invalid if unknown.
     pub region: RegionId,
-    /// The reason.
     pub why: Why,
     /// The duration.
     pub held: Duration,

@@ -28,7 +28,6 @@ use crate::requests::note;
 pub struct ElectionService(Arc<Recipes>);
 
 impl ElectionService {
-    /// Creates the service.
     pub fn new(recipes: Arc<Recipes>) -> Self {
         Self(recipes)
     }

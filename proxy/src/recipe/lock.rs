@@ -18,7 +18,6 @@ use crate::requests::note;
 pub struct LockService(Arc<Recipes>);
 
 impl LockService {
-    /// Creates the service.
     pub fn new(recipes: Arc<Recipes>) -> Self {
         Self(recipes)
     }

@@ -26,9 +26,7 @@ pub struct Place {
     recipes: Arc<Recipes>,
     /// The prefix of all keys in the queue.
     prefix: Bytes,
-    /// Its key.
     pub key: Bytes,
-    /// Its lease.
     pub lease: i64,
     /// The revision at which the key was created.
     pub created: i64,

@@ -21,7 +21,6 @@ use super::plan::{Look, LookAt};
 /// The content of some ranges.
 #[derive(Default)]
 struct Read {
-    /// The ranges.
     ranges: KeySet,
     /// All their live keys.
     live: BTreeMap<Bytes, Record>,
@@ -71,7 +70,6 @@ impl Fetched {
         }
     }
 
-    /// The number of keys.
     pub fn keys(&self) -> usize {
         self.records.live.len() + self.keys.live.len() + self.named_keys.live.len()
     }

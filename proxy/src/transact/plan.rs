@@ -99,7 +99,6 @@ struct Planner {
 }
 
 impl Plan {
-    /// The plan for `request`.
     pub fn of(request: &Request) -> Self {
         let mut planner = Planner::default();
         match request {

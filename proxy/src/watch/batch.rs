@@ -43,7 +43,6 @@ impl View {
 /// All events in a range at one revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Moment {
-    /// The revision.
     pub revision: i64,
     /// At least one, in order of sub-revision.
     pub events: Vec<Event>,
@@ -80,7 +79,6 @@ impl Batch {
         self.moments.len()
     }
 
-    /// Whether it is empty.
     pub fn is_empty(&self) -> bool {
         self.moments.is_empty()
     }
@@ -162,7 +160,6 @@ fn encode(event: &Event, view: View, bytes: &mut BytesMut) {
 pub struct Encoded {
     /// The fields.
     pub bytes: Bytes,
-    /// The number of events.
     pub events: usize,
 }
 

@@ -106,7 +106,6 @@ impl Limits {
 pub enum Effect {
     /// Find out which regions have `range`, and their leaders, then call [`Merge::placed`].
     Place {
-        /// The piece.
         piece: u64,
         /// Its keys.
         range: KeyRange,
@@ -119,7 +118,6 @@ pub enum Effect {
     Follow {
         /// To this store.
         store: StoreId,
-        /// The order.
         order: Follow,
     },
     /// Send this order.
@@ -137,21 +135,12 @@ pub enum Effect {
         revision: i64,
     },
     /// A wait has ended: this subscription has received everything up to this revision.
-    Reached {
-        /// The subscription.
-        id: SubscriptionId,
-        /// The revision.
-        revision: i64,
-    },
+    Reached { id: SubscriptionId, revision: i64 },
     /// Log an error: a store has sent an event that its frontier had already covered (rule F1). No watch has missed it.
     Broken {
-        /// The store.
         store: StoreId,
-        /// The event's region.
         region: RegionId,
-        /// The follow.
         follow: u64,
-        /// The event's revision.
         revision: i64,
         /// The promised frontier.
         frontier: i64,
@@ -174,9 +163,7 @@ pub enum Trouble {
 pub struct Tile {
     /// Its keys.
     pub range: KeyRange,
-    /// Their region.
     pub region: RegionId,
-    /// The region's epoch.
     pub epoch: RegionEpoch,
     /// The store that most likely leads it.
     pub store: StoreId,
@@ -185,7 +172,6 @@ pub struct Tile {
 /// Figures for the metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Groups.
     pub groups: usize,
     /// Subscriptions.
     pub watches: usize,

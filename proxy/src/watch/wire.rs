@@ -73,7 +73,6 @@ impl Response {
 /// A response with its header.
 #[derive(Debug)]
 pub struct Frame {
-    /// The header.
     pub header: Option<ResponseHeader>,
     /// The rest.
     pub response: Response,

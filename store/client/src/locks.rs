@@ -81,7 +81,6 @@ pub struct GrantedLock {
     pub key: Bytes,
     /// The locked ranges.
     pub ranges: Vec<KeyRange>,
-    /// Its token.
     pub token: LockToken,
     /// The data that was read.
     pub data: Vec<LockedData>,
@@ -200,7 +199,6 @@ impl Locks {
         }
     }
 
-    /// The transaction's id.
     pub fn txn(&self) -> TxnId {
         self.txn
     }

@@ -85,7 +85,6 @@ pub struct Ask<'a, C> {
     pub anchor: &'a [u8],
     /// Whether a region with this range holds everything that the operation accesses.
     pub within: C,
-    /// The operation.
     pub op: &'a region_request::Op,
 }
 

@@ -29,7 +29,6 @@ const DOUBT: Duration = Duration::from_millis(100);
 /// One region as this process knows it, and the store that is believed to lead it.
 #[derive(Debug)]
 pub struct Route {
-    /// Its id.
     pub region: RegionId,
     /// The epoch that requests contain.
     pub epoch: RegionEpoch,

@@ -131,7 +131,6 @@ pub enum Answering {
 
 /// The next news about a request.
 pub enum Word {
-    /// The answer.
     Answer(RegionResponse),
     /// The store has fallen silent before it has answered. It may still process the request, and then the answer arrives here.
     Silence(Answering),

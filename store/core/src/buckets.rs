@@ -88,7 +88,6 @@ impl Builder {
         self.open.keys += 1;
     }
 
-    /// The buckets.
     pub fn finish(mut self) -> Buckets {
         self.done.push(self.open);
         Buckets::from_buckets(self.done)
@@ -98,7 +97,6 @@ impl Builder {
 /// A bucket that should be split. The owner scans it and calls [`Buckets::split`] after every [`Self::piece`] keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overfull {
-    /// Its range.
     pub range: KeyRange,
     /// The number of live keys in it.
     pub keys: u64,

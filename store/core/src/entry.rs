@@ -14,7 +14,6 @@ const TXNS_FIELD: u32 = 3;
 /// [`Txns`] keeps the memory of so many transactions, and in each of them that of so many changes.
 const KEPT_MAX: (usize, usize) = (4_096, 4);
 
-/// Encodes `entry`.
 pub fn encode(entry: &RegionEntry) -> Bytes {
     let mut data = Vec::with_capacity(1 + entry.encoded_len());
     if entry.loaded.is_some() {

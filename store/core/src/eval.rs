@@ -206,7 +206,6 @@ pub enum Evaluated {
     Wait(WaitFor),
     /// Nothing changes, and the response is an error.
     Fail {
-        /// The error.
         error: EtcdError,
         /// See above.
         rests_on: Option<u64>,
@@ -224,7 +223,6 @@ pub enum Evaluated {
     Write {
         /// In sub-revision order. `supersedes` and `create_revision` may be placeholders.
         changes: Vec<Change>,
-        /// The response.
         response: region_response::Result,
         /// See above.
         rests_on: Option<u64>,

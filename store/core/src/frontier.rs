@@ -19,18 +19,15 @@ pub struct Frontier {
 /// Keys that a transaction may still change above `revision`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LockedRange {
-    /// The keys.
     pub range: KeyRange,
     /// Everything up to here is applied. Inclusive.
     pub revision: i64,
-    /// The transaction's lock.
     pub token: LockToken,
 }
 
 /// A transaction's lock that may hold back a frontier.
 #[derive(Clone, Copy, Debug)]
 pub struct Holder<'a> {
-    /// The lock.
     pub token: LockToken,
     /// The locked ranges. Only those locked for writing hold back a frontier.
     pub ranges: &'a [LockRange],

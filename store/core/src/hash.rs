@@ -57,7 +57,6 @@ pub struct RangeHash {
     pub bytes: u64,
     /// The number of keys. The caller of [`Self::add`] counts them.
     pub keys: u64,
-    /// The number of versions.
     pub versions: u64,
 }
 

@@ -32,7 +32,6 @@ pub struct Record {
     pub version: i64,
     /// The lease attached to the key. 0: none.
     pub lease: i64,
-    /// The value.
     pub value: Bytes,
 }
 

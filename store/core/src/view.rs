@@ -24,7 +24,6 @@ pub struct Damaged(pub String);
 /// A live key's record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
-    /// The record.
     pub record: Record,
     /// The stored row, if it had to be read from a file. Otherwise empty.
     pub row: Bytes,

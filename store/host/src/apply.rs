@@ -560,7 +560,6 @@ impl Core {
         }
     }
 
-    /// The host's column family.
     pub fn cf_host(&self) -> braid_rows::Family<'_> {
         self.db.cf_handle(CF_HOST).expect("opened with the database")
     }

@@ -11,7 +11,6 @@ pub enum OpenError {
     /// The folder was made by another cluster, or by another store or member of it.
     #[error("{dir} belongs to {found}, not to {wanted}: point the process at its own folder, or at an empty one")]
     Foreign {
-        /// The folder.
         dir: PathBuf,
         /// Its owner.
         found: String,
@@ -20,17 +19,13 @@ pub enum OpenError {
     },
     /// A running process has it open.
     #[error("{dir} is in use by another running process: stop that one first, or choose another folder")]
-    Locked {
-        /// The folder.
-        dir: PathBuf,
-    },
+    Locked { dir: PathBuf },
     /// The data in it is inconsistent or cannot be read.
     #[error(
         "{dir} is damaged ({what}): do not delete single files; put an undamaged copy of the folder in its place or, if \
          other servers have its data, start with an empty folder"
     )]
     Damaged {
-        /// The folder.
         dir: PathBuf,
         /// What is wrong.
         what: String,
@@ -41,7 +36,6 @@ pub enum OpenError {
          continue with what is left, create the file {dir}/ACCEPT-LOSS and start again"
     )]
     Lost {
-        /// The folder.
         dir: PathBuf,
         /// What is wrong.
         what: String,
@@ -51,7 +45,6 @@ pub enum OpenError {
     /// Written by a newer version of the program.
     #[error("{dir} was written by a newer version (format {found}, this program knows {known}): start that version")]
     Format {
-        /// The folder.
         dir: PathBuf,
         /// Format found.
         found: u32,
@@ -64,26 +57,20 @@ pub enum OpenError {
          start that version, or start this one on an empty folder"
     )]
     OldFormat {
-        /// The folder.
         dir: PathBuf,
         /// Format found.
         found: u32,
         /// The format this program reads and writes.
         known: u32,
     },
-    /// The disk is full.
     #[error("no space left on the disk of {dir}: free some, then start again")]
-    DiskFull {
-        /// The folder.
-        dir: PathBuf,
-    },
+    DiskFull { dir: PathBuf },
     /// The configuration is inconsistent.
     #[error("{0}")]
     Config(String),
     /// The folder cannot be read or written.
     #[error("cannot use {path}: {error}")]
     Io {
-        /// The path.
         path: PathBuf,
         /// The system's error. It is in the text, so it is not the `source`: a printed chain of errors would repeat it.
         error: io::Error,

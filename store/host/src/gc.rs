@@ -28,9 +28,7 @@ pub struct Span {
 /// How much log is kept for followers that lag.
 #[derive(Clone, Copy, Debug)]
 pub struct Keep {
-    /// Entries.
     pub entries: u64,
-    /// Bytes.
     pub bytes: u64,
 }
 

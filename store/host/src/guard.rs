@@ -17,11 +17,9 @@ use raft::eraftpb::{Message, MessageType};
 /// The leader that a peer follows, or followed last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Followed {
-    /// Its peer.
     pub peer: u64,
     /// The term it leads.
     pub term: u64,
-    /// Its host.
     pub host: u64,
     /// The incarnation of that host in which it leads. Support for another one proves nothing.
     pub incarnation: u64,

@@ -406,7 +406,6 @@ impl Host {
         &self.core
     }
 
-    /// The raft log.
     #[cfg(test)]
     pub fn log(&self) -> &dyn crate::log::LogStore {
         &*self.core.log

@@ -35,7 +35,6 @@ pub struct Seen {
 /// Another peer of a leader's region. A peer without a vote does not count, but when it was seen is kept, because it may get a vote.
 #[derive(Clone)]
 pub struct Voter {
-    /// Its peer id.
     pub peer: u64,
     /// The support from its store.
     pub cell: Arc<SupportCell>,

@@ -21,7 +21,6 @@ use crate::meta::{CF_HOST, Key, PeerState, RegionState};
 /// A region as the peer on one disk has applied it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Replica {
-    /// The region.
     pub region: Region,
     /// Whether the peer no longer takes part.
     pub is_gone: bool,

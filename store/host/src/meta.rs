@@ -62,7 +62,6 @@ pub enum Key {
 const REGION: u8 = 0x10;
 
 impl Key {
-    /// The key's bytes.
     pub fn encode(self) -> Vec<u8> {
         let (region, kind) = match self {
             Key::Ident => return vec![0x01],
@@ -108,7 +107,6 @@ pub struct Ident {
     /// [`FORMAT`].
     #[prost(uint32, tag = "1")]
     pub format: u32,
-    /// Cluster.
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
     /// A `pb::Domain`.
@@ -372,7 +370,6 @@ pub struct Bump {
 /// The region continues from the copy of one peer, which becomes its only peer.
 #[derive(Clone, PartialEq, Message)]
 pub struct Force {
-    /// The peer.
     #[prost(uint64, tag = "1")]
     pub peer: u64,
     /// The lowest epoch that the region has afterwards. If its configuration is already that new, the entry is refused.
@@ -400,7 +397,6 @@ pub struct Split {
     /// First key of the child.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
-    /// The child's id.
     #[prost(uint64, tag = "2")]
     pub child_id: u64,
     /// The child's peers, in the order of the parent's.

@@ -67,7 +67,6 @@ pub fn answered(domain: Domain, host: u64, took: Duration) {
 
 /// Metrics of what is sent to one host.
 pub struct SendMeters {
-    /// Bytes.
     pub bytes: Counter,
     /// Frames that were dropped because the host cannot be reached or is too slow.
     pub failures: Counter,

@@ -90,7 +90,6 @@ impl Proposals {
 
 /// A data entry to propose.
 pub struct Proposal {
-    /// Data of the entry.
     pub data: Bytes,
     /// Called with the outcome.
     pub done: Done,

@@ -28,7 +28,6 @@ pub fn take_reserve_request() -> bool {
 pub struct Allowance {
     /// What other hosts are told.
     pub shortage: Shortage,
-    /// Bytes of raft snapshots.
     pub snapshot_bytes: u64,
     /// Whether any entry fits.
     pub takes_entries: bool,

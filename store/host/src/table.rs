@@ -149,7 +149,6 @@ impl RegionTable {
         peers.map(|peer| peer.store_id).filter(|store| *store != host).collect()
     }
 
-    /// How many regions there are.
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.regions.len()

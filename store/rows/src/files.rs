@@ -144,7 +144,6 @@ pub enum TableWriter<'a> {
     Disk(rocksdb::SstFileWriter<'a>),
     /// For a database in memory.
     Memory {
-        /// The file's path.
         path: PathBuf,
         /// Its contents so far.
         bytes: Vec<u8>,

@@ -167,12 +167,10 @@ impl OwnedSnapshot {
         Self { snapshot: borrowed.snapshot(), db }
     }
 
-    /// The database.
     pub fn db(&self) -> &DB {
         &self.db
     }
 
-    /// The snapshot.
     pub fn snapshot<'a>(&'a self) -> &'a Snapshot<'a> {
         &self.snapshot
     }

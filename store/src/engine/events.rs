@@ -57,7 +57,6 @@ pub struct PastEvent {
     pub revision: i64,
     /// Position among the transaction's changes.
     pub sub: u32,
-    /// The event.
     pub event: Event,
 }
 

@@ -65,24 +65,17 @@ pub enum StoredKey {
     /// `events`: region id 8 bytes and nothing else; sorts before the region's events.
     /// Value: revision 8 bytes, exclusive. Above it, no event in the region's range is missing here. Written when the region gets data
     /// without its events: at the first start after a split, in a merge, and when rows are loaded. Absent: 0.
-    EventsMark {
-        /// The region.
-        region: RegionId,
-    },
+    EventsMark { region: RegionId },
     /// `events`: region id 8 bytes and a zero byte; sorts between the mark and the events.
     /// Value: revision 8 bytes: the newest that the region has applied, even if its event has been dropped. Written with every batch that
     /// raises it. Absent: nothing above the events mark was ever applied.
-    AppliedMark {
-        /// The region.
-        region: RegionId,
-    },
+    AppliedMark { region: RegionId },
     /// `events`: one zero byte; sorts before every region.
     /// Value: revision 8 bytes: older history may be gone; revision 8 bytes: the boundary of the last complete pass over all history.
     /// Absent: nothing was ever compacted.
     Boundary,
     /// `events`: region id 8 bytes, 8 zero bytes, part 4 bytes. That is the key of an event at revision 0, which no version reads.
     Counts {
-        /// The region.
         region: RegionId,
         /// What the value is.
         part: CountsPart,

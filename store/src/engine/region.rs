@@ -145,7 +145,6 @@ impl RegionData {
         }
     }
 
-    /// The region's id.
     pub fn region(&self) -> RegionId {
         self.region
     }

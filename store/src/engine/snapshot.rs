@@ -53,12 +53,10 @@ impl Snapshot {
         self.published.applied.max(self.published.events_mark) > revision && revision < self.boundary()
     }
 
-    /// The region.
     pub fn region(&self) -> RegionId {
         self.region
     }
 
-    /// The region's range.
     pub fn range(&self) -> &KeyRange {
         &self.published.range
     }

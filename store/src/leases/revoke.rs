@@ -75,7 +75,6 @@ const TURN_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Error)]
 #[error("lease {lease:x} is not revoked after {attempts} attempts: {why}")]
 pub struct NotDone {
-    /// The lease.
     pub lease: i64,
     /// Attempts that were made.
     pub attempts: u32,

@@ -12,12 +12,10 @@ use tokio::sync::oneshot;
 
 use super::{RegionPeer, Reply};
 
-/// A response that is a refusal.
 pub fn refusal(refusal: Refusal) -> RegionResponse {
     RegionResponse { result: Some(region_response::Result::Refusal(refusal)), phases: None }
 }
 
-/// A response that is one of etcd's errors.
 pub fn etcd_error(error: EtcdStatus) -> RegionResponse {
     RegionResponse { result: Some(region_response::Result::Error(error.into())), phases: None }
 }

@@ -90,7 +90,6 @@ struct LastFrontier {
 /// See [`Feed::follows`].
 #[derive(Default)]
 pub struct Follows {
-    /// All of them.
     pub by_id: FxHashMap<u64, Arc<Follow>>,
     /// Regions with follows.
     pub regions: FxHashMap<RegionId, Followed>,
@@ -102,7 +101,6 @@ pub struct Follows {
 
 /// What a proxy follows of one region.
 pub struct Followed {
-    /// The region.
     pub region: Weak<RegionPeer>,
     /// Ids of follows, by their range.
     pub follows: Ranges<Vec<u64>>,
@@ -116,7 +114,6 @@ pub struct Follow {
     pub id: u64,
     /// The region's peer.
     pub region: Weak<RegionPeer>,
-    /// The region's id.
     pub region_id: RegionId,
     /// The term of the region's leader when the follow began.
     pub term: Term,

@@ -13,7 +13,6 @@ pub struct Hearing {
     asked: i64,
     /// Ticks between the last question and the next.
     pause: u32,
-    /// How many of them are left.
     left: u32,
 }
 

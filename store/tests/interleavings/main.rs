@@ -11,12 +11,12 @@ mod follows;
 mod frontiers;
 #[path = "../../src/watch/handover.rs"]
 mod handover;
-#[allow(missing_docs, dead_code, reason = "the store's own module, of which one part is run here")]
+#[allow(dead_code, reason = "the store's own module, of which one part is run here")]
 #[path = "../../src/watch/promises.rs"]
 mod promises;
 #[allow(dead_code, unused_imports, reason = "for all that are tested like this")]
 #[path = "../../host/tests/interleavings/sync.rs"]
 mod sync;
-#[allow(missing_docs, dead_code, reason = "the store's own module, of which one part is run here")]
+#[allow(dead_code, reason = "the store's own module, of which one part is run here")]
 #[path = "../../src/region/unrest.rs"]
 mod unrest;

@@ -59,7 +59,6 @@ pub struct Taken {
 /// What a coordinator was told at its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecisionResult {
-    /// Nothing.
     Nothing,
     /// It has happened.
     Revision(i64),
@@ -71,9 +70,7 @@ pub enum DecisionResult {
 pub struct Coordinator {
     /// Where its regions are.
     pub world: Arc<World>,
-    /// Its name.
     pub name: Arc<str>,
-    /// Its transaction.
     pub txn: TxnId,
     /// In key order, so that the primary's part is the first.
     pub parts: Vec<Part>,

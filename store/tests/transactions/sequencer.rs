@@ -33,7 +33,6 @@ struct State {
 /// What gets lost with the next answer that has numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Losing {
-    /// Nothing.
     Nothing,
     /// The answer. If the request is repeated, it gets through.
     Answer,

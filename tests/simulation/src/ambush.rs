@@ -12,7 +12,6 @@ use crate::net::Address;
 pub enum Change {
     /// It absorbs its neighbour.
     Merge,
-    /// It is split.
     Split,
     /// It gets other peers.
     Peers,

@@ -69,7 +69,6 @@ pub struct Book {
     pub begun: Rc<RefCell<bool>>,
     /// All faults have ended for good.
     pub healed: Rc<RefCell<bool>>,
-    /// Servers of the cluster.
     pub servers: u64,
     /// The process that has only a proxy, if there is one.
     pub separate_proxy: Option<Address>,
@@ -89,7 +88,6 @@ pub struct Book {
     pub scene: Rc<Scene>,
     /// Wrong reports, and requests that waited without a reason.
     pub untrue: Rc<RefCell<Vec<Violation>>>,
-    /// The planted bug.
     pub bug: Option<Bug>,
 }
 

@@ -26,7 +26,6 @@ pub use mishap::{Blow, Mishap};
 
 /// A fault that lasts for a while.
 enum Trouble {
-    /// The server is down.
     Down(Address),
     /// Nothing passes this way.
     Cut(Way),
@@ -36,7 +35,6 @@ enum Trouble {
     Flaps(Address, Address),
     /// The server runs with an empty folder. This is its real one.
     Without(Address, Folder),
-    /// The server is frozen.
     Frozen(Address),
     /// The server's disk takes no rows.
     Stuck(Address),
@@ -208,9 +206,7 @@ pub struct Faults {
 
 /// What faults act on.
 pub struct Struck<'a, 'b> {
-    /// All computers.
     pub computers: &'a mut Computers<'b>,
-    /// The servers.
     pub machines: &'a [Arc<Machine>],
     /// Where faults are recorded.
     pub book: &'a Book,

@@ -37,7 +37,6 @@ pub type Address = u64;
 /// From one computer to another, or only the traffic of the connections to one port of either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Way {
-    /// The sender.
     pub from: Address,
     /// The receiver.
     pub to: Address,
@@ -68,7 +67,6 @@ pub struct Late {
     pub to: Address,
     /// The sender; `None`: all others.
     pub from: Option<Address>,
-    /// The port.
     pub port: u16,
     /// How many milliseconds later.
     pub by: u64,

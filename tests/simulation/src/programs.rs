@@ -69,7 +69,6 @@ impl Setup {
 /// The result of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// Its setup.
     pub setup: Setup,
     /// On failure, the first response that differs from etcd's, or why there was none.
     pub outcome: Result<Agreement, String>,

@@ -45,7 +45,6 @@ const TROUBLES: Duration = Duration::from_secs(15);
 /// The result of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// Its setup.
     pub setup: Setup,
     /// What must not have happened.
     pub violations: Vec<Violation>,

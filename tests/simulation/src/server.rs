@@ -93,7 +93,6 @@ pub struct Machine {
     pub disk_bytes: Option<u64>,
     /// How many requests its store serves in a second, if that is limited.
     pub speed: Option<u32>,
-    /// Its planted bug.
     pub bug: Option<Bug>,
     /// What its cluster goes through.
     pub mishap: Option<Mishap>,
@@ -138,7 +137,6 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// An empty one.
     pub fn new(dir: PathBuf) -> Self {
         Self { dir, ..Self::default() }
     }

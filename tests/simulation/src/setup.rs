@@ -20,7 +20,6 @@ const PREFIXES: [&str; 6] = ["a/", "b/", "c/", "d/", "x/", "y/"];
 /// A cluster, its clients and its faults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setup {
-    /// The seed.
     pub seed: u64,
     /// The number of servers. Each region has three replicas.
     pub servers: u64,

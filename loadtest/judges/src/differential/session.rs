@@ -69,7 +69,6 @@ impl<T: Target> Session<T> {
         Ok(session)
     }
 
-    /// The target.
     pub fn target(&mut self) -> &mut T {
         &mut self.target
     }

@@ -13,7 +13,6 @@ pub struct Layout {
     /// Prefixes of keys, used in turn: give one in each region to write to all regions. No prefix may start with another, and no other key
     /// may start with one of them.
     pub prefixes: Vec<String>,
-    /// How many keys there are.
     pub keys: u32,
     /// Bytes of a value, at least `VALUE_BYTES_MIN`.
     pub value_bytes: usize,
@@ -69,7 +68,6 @@ impl Layout {
 /// One put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Write {
-    /// Its key.
     pub key: u32,
     /// Its number: higher than that of every earlier write of the key.
     pub number: u32,
@@ -95,7 +93,6 @@ pub enum PutOutcome {
 /// One linearizable get of a key by its writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Read {
-    /// Its key.
     pub key: u32,
     /// Just before it was sent.
     pub sent: Moment,

@@ -9,7 +9,6 @@ use super::{Found, Layout};
 /// The keys of a layout at one revision.
 #[derive(Debug, Clone, Default)]
 pub struct FinalState {
-    /// The revision.
     pub revision: i64,
     /// Keys that are there.
     pub keys: BTreeMap<u32, Found>,

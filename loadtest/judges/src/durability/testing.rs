@@ -13,12 +13,10 @@ pub fn unknown(key: u32, number: u32, span: (u64, u64)) -> Write {
     write(key, number, span, PutOutcome::Unknown)
 }
 
-/// A put.
 pub fn write(key: u32, number: u32, (sent, ended): (u64, u64), outcome: PutOutcome) -> Write {
     Write { key, number, sent: Moment(sent), ended: Moment(ended), outcome }
 }
 
-/// A get.
 pub fn read(key: u32, (sent, ended): (u64, u64), revision: i64, found: Option<Found>) -> Read {
     Read { key, sent: Moment(sent), ended: Moment(ended), revision, found }
 }
@@ -28,7 +26,6 @@ pub fn found(number: u32, mod_revision: i64, version: i64) -> Found {
     Found { number: Some(number), mod_revision, version }
 }
 
-/// A history.
 pub fn history(writes: impl Into<Vec<Write>>, reads: impl Into<Vec<Read>>) -> History {
     History { writes: writes.into(), reads: reads.into() }
 }

@@ -14,7 +14,6 @@ use crate::model::{RangeReply, Refusal, Reply, TxnReply};
 /// A field that differs from the model's answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Difference {
-    /// Which field.
     pub field: String,
     /// The model's value.
     pub expected: String,

@@ -137,7 +137,6 @@ impl<'a> Blame<'a> {
         }
     }
 
-    /// All violations.
     pub fn finish(self) -> Vec<Violation> {
         let seen = if self.lacking.is_empty() { HashMap::new() } else { self.seen() };
         let mut violations = Vec::new();

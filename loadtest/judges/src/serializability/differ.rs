@@ -15,7 +15,6 @@ use crate::Answer;
 pub enum Difference {
     /// A key was not shown as it was.
     Key {
-        /// The key.
         key: Bytes,
         /// What it held.
         right: Option<KeyValue>,

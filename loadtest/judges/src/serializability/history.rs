@@ -16,7 +16,6 @@ use crate::{Answer, Moment, Request, rules_out};
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
-    /// Answered.
     Answered {
         /// Revision in the answer's header.
         revision: i64,
@@ -43,7 +42,6 @@ impl Outcome {
 /// One request of one client.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Op {
-    /// The client.
     pub client: u32,
     /// Its number. The numbers of one client increase.
     pub number: u32,
@@ -53,7 +51,6 @@ pub struct Op {
     pub ended: Moment,
     /// What was asked.
     pub request: Request,
-    /// Its outcome.
     pub outcome: Outcome,
 }
 
@@ -85,9 +82,7 @@ pub struct History {
 /// Keys whose balances always add up to the same sum, once they exist.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Accounts {
-    /// The keys.
     pub keys: BTreeSet<Bytes>,
-    /// The sum.
     pub total: i64,
 }
 

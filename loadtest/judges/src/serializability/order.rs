@@ -8,7 +8,6 @@ use crate::{Request, Violation};
 /// The highest revision that was shown before a request was sent.
 #[derive(Debug, Clone, Copy)]
 pub struct Floor {
-    /// The revision.
     pub revision: i64,
     /// The request whose answer showed it; none if it is the history's first revision.
     pub shown_by: Option<usize>,

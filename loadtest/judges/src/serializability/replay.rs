@@ -31,7 +31,6 @@ pub(super) struct Replayed {
 /// The change at one revision.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Change {
-    /// The revision.
     pub revision: i64,
     /// The events that a watch with `prev_kv` must receive, in this order.
     pub events: Vec<Event>,

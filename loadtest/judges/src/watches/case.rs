@@ -40,7 +40,6 @@ pub struct Asked {
     pub number: u64,
     /// The server's name.
     pub server: String,
-    /// The request.
     pub request: WatchCreateRequest,
     /// Whether the stream should end if there is no leader.
     pub require_leader: bool,
@@ -53,7 +52,6 @@ pub struct Asked {
 /// What was known when a watch received something.
 #[derive(Debug, Clone, Copy)]
 pub struct Known {
-    /// The moment.
     pub now: Moment,
     /// The newest revision that any client had seen.
     pub newest: i64,

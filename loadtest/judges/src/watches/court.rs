@@ -51,7 +51,6 @@ struct Open {
 pub struct Counts {
     /// Writes that took effect.
     pub writes: u64,
-    /// Watches.
     pub watches: u64,
     /// The most watches that were open at once.
     pub most: usize,

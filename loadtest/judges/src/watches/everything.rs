@@ -21,9 +21,7 @@ const TOLD: usize = 20;
 /// One event.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seen {
-    /// Its revision.
     pub revision: i64,
-    /// Its key.
     pub key: Bytes,
     /// The new value; none if the key was deleted.
     pub value: Option<Bytes>,

@@ -54,7 +54,6 @@ impl Started {
         self.placements.into()
     }
 
-    /// Proxies.
     pub fn proxies(&self) -> usize {
         self.proxies.into()
     }

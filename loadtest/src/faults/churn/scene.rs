@@ -57,7 +57,6 @@ pub enum Stage {
 /// What all clients share.
 #[derive(Debug)]
 pub struct Scene {
-    /// The servers.
     pub endpoints: Vec<Address>,
     /// Prefixes of all keys.
     pub areas: Vec<Bytes>,
@@ -69,7 +68,6 @@ pub struct Scene {
     pub seed: u64,
     /// The faults of the servers.
     pub weather: Weather,
-    /// The current phase.
     pub phase: watch::Receiver<Phase>,
     /// The stage of the run.
     pub stage: watch::Receiver<Stage>,

@@ -20,7 +20,6 @@ const TEXTS_MAX: usize = 16;
 pub struct Tally {
     /// Each second, until the last request ended.
     pub seconds: Vec<Counts>,
-    /// The window.
     pub window: Period,
     /// The whole flood, with its warm-up and the wait for the last answers.
     pub whole: Period,

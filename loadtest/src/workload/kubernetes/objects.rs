@@ -23,7 +23,6 @@ pub const COMPACT_KEY: &str = "compact_rev_key";
 /// Pods of one namespace.
 const NAMESPACE_PODS: u64 = 200;
 
-/// Key of a pod.
 pub fn pod_key(number: u64) -> Bytes {
     format!("{PODS}team-{:06}/pod-{number:010}", number / NAMESPACE_PODS).into()
 }

@@ -26,7 +26,6 @@ use super::State;
 /// A bug with leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseFault {
-    /// Nothing.
     None,
     /// Keep-alives are answered as if the lease were gone.
     KeepAliveLost,

@@ -100,7 +100,6 @@ pub enum WhichStore {
 /// Why a string does not identify a store.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WhichStoreError {
-    /// It is empty.
     #[error("give the name of a store, or its id as shown by `braid admin store list`")]
     Empty,
     /// `id=` is followed by something else.

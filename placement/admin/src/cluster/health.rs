@@ -95,7 +95,6 @@ impl Health {
         self.notices.iter().chain(&self.findings).collect()
     }
 
-    /// The exit code.
     pub fn code(&self) -> u8 {
         match self.findings.iter().any(Finding::is_error) {
             true => 2,

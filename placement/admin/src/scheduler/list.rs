@@ -36,7 +36,6 @@ impl From<SchedulerState> for SchedulerView {
 }
 
 impl SchedulerList {
-    /// Whether the scheduler with this name is paused.
     pub fn is_paused(&self, name: &str) -> bool {
         self.schedulers.iter().any(|scheduler| scheduler.name == name && scheduler.paused)
     }

@@ -24,7 +24,6 @@ pub struct SettingView {
 }
 
 impl SettingList {
-    /// The setting with this name.
     pub fn named(&self, name: &str) -> Option<&SettingView> {
         self.settings.iter().find(|setting| setting.name == name)
     }

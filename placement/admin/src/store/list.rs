@@ -45,7 +45,6 @@ fn view(mut store: StoreState, by_older: bool) -> StoreView {
 }
 
 impl StoreList {
-    /// The store with this id.
     pub fn by_id(&self, id: u64) -> Result<&StoreView> {
         let found = self.stores.iter().find(|store| store.id == id);
         found.with_context(|| unknown(&StoreId(id).to_string()))

@@ -45,7 +45,6 @@ pub fn from<'a>(known: &'a LastState, top: &'a Bytes) -> impl Iterator<Item = &'
     regions.skip_while(move |state| region(state).is_some_and(|region| !region.end.is_empty() && region.end <= *top))
 }
 
-/// The region itself.
 pub fn region(state: &RegionState) -> Option<&Region> {
     state.report.as_ref()?.region.as_ref()
 }

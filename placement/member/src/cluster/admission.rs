@@ -50,7 +50,6 @@ pub enum Next {
 
 /// Why a member with a new folder does not belong to those that it was told to belong to.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum JoinError {
     #[error("{name} at {url} is of a cluster with another --initial-cluster-token; correct it, or --initial-cluster")]
     Token { name: String, url: Url },

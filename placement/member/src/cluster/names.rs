@@ -10,7 +10,6 @@ use super::admission::Reply;
 /// What a member knows of the others' names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NameLookup {
-    /// All.
     All,
     /// More than before: it asks again, with this list.
     More(MemberList),

@@ -9,7 +9,6 @@ use super::Names;
 /// See the module's page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
-    /// The cluster.
     pub cluster_id: ClusterId,
     /// `--initial-cluster-token` when it began.
     pub token: String,

@@ -25,7 +25,6 @@ pub enum Source<'a> {
 
 /// Flags that do not go together.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum SourceError {
     #[error("{0} and {1} both say who the members are; give one of them")]
     Both(&'static str, &'static str),

@@ -42,7 +42,6 @@ pub struct Resolver {
 pub struct Service {
     /// The host, without a dot at its end.
     pub host: String,
-    /// Its port.
     pub port: u16,
 }
 

@@ -21,7 +21,6 @@ pub struct Host {
 
 /// Why the records do not say who the members are.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum RecordsError {
     #[error(
         "--discovery-srv: DNS has no SRV records {name}; make one for each member, or correct --discovery-srv and \

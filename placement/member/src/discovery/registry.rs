@@ -43,7 +43,6 @@ pub struct Entry {
 pub enum Next {
     /// It puts this key and looks again: another one may have been faster.
     Register {
-        /// Its key.
         key: String,
         /// Its name and address.
         value: String,
@@ -56,7 +55,6 @@ pub enum Next {
 
 /// Why a member does not belong to the cluster that it was told to begin.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum RegistryError {
     #[error(
         "--discovery-token {token}: nobody has set up this cluster; correct the token, or say how many members the cluster \

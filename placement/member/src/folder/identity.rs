@@ -29,9 +29,7 @@ pub enum Role {
     Dev,
     /// Placement, store and proxy.
     Server,
-    /// A placement member.
     Placement,
-    /// A store.
     Store,
 }
 
@@ -49,7 +47,6 @@ impl Role {
 /// The identity that a process claims. Fields that it cannot know yet are `None` and are not compared.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// Its role.
     pub role: Role,
     /// `--name`.
     pub name: String,
@@ -108,7 +105,6 @@ impl TryFrom<String> for Hex {
 
 /// Why the identity of a folder prevents a process from using it.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each message explains its variant")]
 pub enum IdentityError {
     #[error("cannot read {path}: {source}", path = path.display())]
     Read { path: PathBuf, source: io::Error },

@@ -37,7 +37,6 @@ pub struct Index {
     pub unwell: BTreeSet<RegionId>,
     /// Regions with an operator in progress.
     pub moving: BTreeSet<RegionId>,
-    /// Frozen regions.
     pub frozen: BTreeSet<RegionId>,
     /// Operations per second of all regions.
     pub ops: u64,

@@ -33,7 +33,6 @@ pub enum Source {
     Store,
     /// A replica that has known no leader for some seconds. The region still exists, or did when this replica last had contact.
     Replica,
-    /// Its leader.
     Leader,
 }
 
@@ -53,7 +52,6 @@ pub struct RegionNews {
     pub bytes: u64,
     /// Approximate number of keys.
     pub keys: u64,
-    /// Its load.
     pub load: Load,
     /// Its leader is new and has not measured the load yet.
     pub uncounted: bool,

@@ -19,7 +19,6 @@ const NO_DATA_BYTES_MAX: u64 = 64 << 10;
 /// Where a region will be when its operator has succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Goal {
-    /// Stores of its peers.
     pub stores: Vec<StoreId>,
     /// The store that leads; `None`: the current one, if it stays.
     pub leader: Option<StoreId>,
@@ -138,12 +137,10 @@ impl RegionView {
         self.steady.unwrap_or(self.news.load)
     }
 
-    /// Its id.
     pub fn id(&self) -> RegionId {
         self.news.region.region_id()
     }
 
-    /// Its peers.
     pub fn peers(&self) -> &[Peer] {
         &self.news.region.peers
     }
@@ -158,7 +155,6 @@ impl RegionView {
         self.voters().map(|peer| if peer.store_id == from.0 { to } else { StoreId(peer.store_id) }).collect()
     }
 
-    /// Stores of the voters.
     pub fn voter_stores(&self) -> Vec<StoreId> {
         self.voters().map(|peer| StoreId(peer.store_id)).collect()
     }

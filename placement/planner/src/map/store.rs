@@ -41,7 +41,6 @@ pub enum StoreState {
 pub struct Sums {
     /// Replicas, including learners.
     pub replicas: u64,
-    /// Leaders.
     pub leaders: u64,
     /// Bytes of all replicas. Each region counts at least `REGION_BYTES_MIN`.
     pub bytes: u64,
@@ -58,7 +57,6 @@ pub struct Sums {
 /// What schedulers know about a store. Replicas, leaders and sums are counted from the regions.
 #[derive(Clone, Debug)]
 pub struct StoreView {
-    /// Its id.
     pub id: StoreId,
     /// Its name; empty if it is known only because regions name it.
     pub name: String,

@@ -9,7 +9,6 @@ use crate::dispatch::Dispatch;
 /// How many ids or names a text lists at most.
 const LISTED_MAX: usize = 5;
 
-/// An operator in progress.
 pub fn running(operator: &Operator, now_ms: u64) -> OperatorState {
     OperatorState {
         id: operator.id.0,
@@ -53,7 +52,6 @@ pub fn paused(kind: Kind, defaults_paused: &[String]) -> String {
     format!("{kind} is paused{default}; `braid admin scheduler resume {kind}` resumes it")
 }
 
-/// An operator that has ended.
 pub fn ended(ended: &Ended) -> OperatorState {
     OperatorState {
         said: ended.outcome.to_string(),

@@ -37,7 +37,6 @@ pub struct Manifest {
     /// Its moments, in order. There are several if it grew for a while.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moments: Vec<Moment>,
-    /// Its other files.
     pub files: Vec<Part>,
 }
 
@@ -91,7 +90,6 @@ impl Part {
 }
 
 impl Manifest {
-    /// Its bytes.
     pub fn encode(&self) -> Vec<u8> {
         let json = serde_json::to_string_pretty(self).expect("text and numbers are JSON");
         format!("{}\n{json}\n", first_line(&json)).into_bytes()

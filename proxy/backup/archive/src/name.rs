@@ -15,7 +15,6 @@ const TIME: &[FormatItem<'_>] = format_description!("[year][month][day]T[hour][m
 /// One backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Name {
-    /// The cluster's id.
     pub cluster: u64,
     /// The newest revision in it.
     pub revision: i64,

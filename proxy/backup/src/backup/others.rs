@@ -19,7 +19,6 @@ use super::place::Place;
 
 /// What a cluster had besides keys.
 pub struct Reading {
-    /// When.
     pub moment: Moment,
     /// Leases, users, roles and settings.
     pub others: RestorePart,

@@ -366,7 +366,6 @@ impl Place {
 }
 
 impl Listing {
-    /// All of them.
     pub fn names(&self) -> Vec<Name> {
         self.0.keys().copied().collect()
     }

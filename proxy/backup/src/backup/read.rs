@@ -25,7 +25,6 @@ const HELD_BYTES: u64 = 64 << 20;
 pub enum Target {
     /// The newest available.
     Newest,
-    /// A revision.
     Revision(i64),
     /// Seconds since 1970.
     Time(i64),

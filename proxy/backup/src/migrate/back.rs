@@ -118,7 +118,6 @@ struct Replaying<'r> {
     new: &'r Client,
     /// The old side's revision.
     at: i64,
-    /// Its leases.
     leases: BTreeSet<i64>,
     /// The revision at which this has compacted it last.
     compacted: i64,

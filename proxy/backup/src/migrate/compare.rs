@@ -42,7 +42,6 @@ pub struct Mismatch(String);
 /// What both sides have.
 #[derive(Default)]
 pub struct Same {
-    /// Number of keys.
     pub keys: u64,
     /// Some of the keys, sorted, with roughly equal amounts of data in between.
     marks: Vec<Bytes>,

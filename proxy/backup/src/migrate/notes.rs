@@ -53,7 +53,6 @@ pub struct MoveState {
     /// Set by an undo if clients may have seen revisions that the old side does not have.
     #[serde(default)]
     pub seen: Option<ClosedRevisions>,
-    /// The stage of the move.
     pub stage: Stage,
 }
 

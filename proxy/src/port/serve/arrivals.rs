@@ -42,7 +42,6 @@ struct Port {
 pub struct NewConnection {
     /// The client's address, for people.
     pub from: String,
-    /// The connection itself.
     pub connection: Connection,
 }
 

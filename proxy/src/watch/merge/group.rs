@@ -34,7 +34,6 @@ const TRIM_SHARE: usize = 16;
 
 /// A subscription in a group.
 pub struct Member {
-    /// Its id.
     pub id: SubscriptionId,
     /// The first revision that it wanted originally.
     pub start: i64,
@@ -45,7 +44,6 @@ pub struct Member {
     pub counted_on: i64,
     /// Its receiver had no room. `next` is in the backlog, unless it is above the group's frontier.
     pub behind: bool,
-    /// Its receiver.
     pub receiver: Arc<dyn Receiver>,
 }
 
@@ -82,7 +80,6 @@ struct Delivery {
 
 /// The watches on one range.
 pub struct Group {
-    /// The range.
     pub range: KeyRange,
     /// Whether events include the previous value.
     pub prev_kv: bool,
@@ -106,7 +103,6 @@ pub struct Group {
     pub handover: Option<Handover>,
     /// Too many events are waiting, but all of them have the same revision. This many must wait before that is checked again.
     pub patience: usize,
-    /// The number of waiting events.
     pub waiting_events: usize,
     /// Their size in bytes.
     pub waiting_bytes: usize,

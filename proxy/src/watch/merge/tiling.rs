@@ -143,7 +143,6 @@ impl Tiling {
         Self { pieces: vec![whole], silent: 1, stores: Vec::new(), summary: None, holder: 0 }
     }
 
-    /// The pieces.
     pub fn pieces(&self) -> &[Piece] {
         &self.pieces
     }

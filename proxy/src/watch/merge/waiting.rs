@@ -55,7 +55,6 @@ impl Waiting {
         self.chunks.iter().map(Vec::len).sum()
     }
 
-    /// All events.
     pub fn events(&self) -> impl Iterator<Item = &Event> {
         self.chunks.iter().flatten().map(|waiting| &waiting.event)
     }
@@ -74,7 +73,6 @@ impl Waiting {
     }
 }
 
-/// The key of an event.
 pub fn key(event: &Event) -> &[u8] {
     event.kv.as_ref().map_or(&[][..], |kv| &kv.key[..])
 }

@@ -24,13 +24,11 @@ const TIGHT_BYTES_MAX: usize = 32 << 10;
 
 /// Events of one or more revisions for one watch.
 pub struct Delivery {
-    /// The watch.
     pub watch_id: i64,
     /// Their last revision.
     pub revision: i64,
     /// The revision for the header: the same, or a higher one for history.
     pub newest: i64,
-    /// The number of revisions.
     pub revisions: u32,
     /// At least one.
     pub events: Encoded,
@@ -65,7 +63,6 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// An empty outbox.
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,

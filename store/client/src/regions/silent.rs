@@ -30,7 +30,6 @@ const LOOK: Duration = Duration::from_millis(100);
 pub(super) struct Question<'a> {
     /// A key in the region.
     pub key: &'a [u8],
-    /// The operation.
     pub op: &'a region_request::Op,
     /// Whether it may be repeated.
     pub kind: Kind,

@@ -68,7 +68,6 @@ type Reply = oneshot::Sender<Answer>;
 /// The contents of a frame.
 #[derive(Debug, Default, PartialEq)]
 pub struct Next {
-    /// Requests.
     pub requests: Vec<TaggedRequest>,
     /// Requests whose callers no longer wait for the remaining pieces.
     pub unwanted: Vec<u64>,

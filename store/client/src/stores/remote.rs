@@ -97,7 +97,6 @@ impl Remote {
         self.connections.iter().for_each(Connection::start_once);
     }
 
-    /// Its address.
     pub fn address(&self) -> &str {
         &self.connections[0].shared.address
     }

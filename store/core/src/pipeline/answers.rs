@@ -11,12 +11,10 @@ pub fn judge<R, W>(to: R, term: Term, answer: region_response::Result) -> Effect
     Effect::Judge { to, term, answer: RegionResponse { result: Some(answer), phases: None } }
 }
 
-/// A response.
 pub fn reply<R, W>(to: R, result: region_response::Result) -> Effect<R, W> {
     Effect::Reply { to, answer: RegionResponse { result: Some(result), phases: None } }
 }
 
-/// A refusal.
 pub fn refuse<R, W>(to: R, refusal: Refusal) -> Effect<R, W> {
     Effect::Reply {
         to,

@@ -135,7 +135,6 @@ impl Barrier {
         Self { id, until, stage }
     }
 
-    /// Whether it stops evaluation.
     pub fn stops_evaluation(&self) -> bool {
         self.stage != Stage::Unlocking
     }

@@ -56,19 +56,16 @@ pub enum Effect<R, W> {
         to: R,
         /// The term whose lease is needed.
         term: Term,
-        /// The response.
         answer: RegionResponse,
     },
     /// Answer `to`.
     Reply {
         /// The client.
         to: R,
-        /// The response.
         answer: RegionResponse,
     },
     /// The wait of this reader has ended.
     Wake {
-        /// The reader.
         reader: W,
         /// How.
         woken: Woken,
@@ -82,7 +79,6 @@ pub enum Effect<R, W> {
     Drained(BarrierId),
     /// There was a panic while this peer evaluated in `term`. It does not evaluate in this term any more. Give up the leadership.
     Broken {
-        /// The term.
         term: Term,
         /// The panic's message.
         why: String,
@@ -92,9 +88,7 @@ pub enum Effect<R, W> {
     Carry {
         /// The token of the record.
         token: LockToken,
-        /// The transaction.
         txn: TxnId,
-        /// Its revision.
         revision: i64,
         /// The region's changes.
         share: Share,
@@ -103,7 +97,6 @@ pub enum Effect<R, W> {
     Ask {
         /// The lock that waits for the answer.
         token: LockToken,
-        /// The transaction.
         txn: TxnId,
         /// Its primary key.
         primary: Bytes,
@@ -112,7 +105,6 @@ pub enum Effect<R, W> {
     Register {
         /// The id to pass to it.
         question: u64,
-        /// The lease.
         lease: i64,
         /// The range where keys are going to have this lease.
         range: KeyRange,
@@ -120,7 +112,6 @@ pub enum Effect<R, W> {
     /// No key can be attached to `lease` any more. Try to delete its keys, which are in `ranges`, then call
     /// [`super::Pipeline::lease_keys_gone`] or [`super::Pipeline::lease_keys_stay`].
     Revoke {
-        /// The lease.
         lease: i64,
         /// The ranges that may have its keys.
         ranges: Vec<LeaseRange>,

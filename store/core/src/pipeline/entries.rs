@@ -33,7 +33,6 @@ pub struct Entries<R> {
 }
 
 impl<R> Entries<R> {
-    /// No entries.
     pub fn new() -> Self {
         Self { in_flight: VecDeque::new(), bytes: 0 }
     }
@@ -64,7 +63,6 @@ impl<R> Entries<R> {
         self.in_flight.is_empty()
     }
 
-    /// The number of entries.
     pub fn len(&self) -> usize {
         self.in_flight.len()
     }

@@ -20,7 +20,6 @@ use crate::view::{BaseView, Damaged, View};
 
 /// The context of an evaluation.
 pub struct Evaluator<'a, R, W> {
-    /// The current reign.
     pub reign: &'a mut Reign<R, W>,
     /// The state that outlives it.
     pub lasting: &'a mut Lasting<R>,

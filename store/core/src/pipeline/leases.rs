@@ -48,14 +48,12 @@ pub use until_gone::{UntilGone, revocation_continues};
 pub enum LeaseWork {
     /// Create a lease.
     Grant {
-        /// Its id.
         id: i64,
         /// Its TTL in seconds.
         ttl: i64,
     },
     /// Create a lease that has keys already.
     Restore {
-        /// Its id.
         id: i64,
         /// Its TTL in seconds.
         ttl: i64,
@@ -63,12 +61,7 @@ pub enum LeaseWork {
         ranges: Vec<LeaseRange>,
     },
     /// Add a range to its record, where keys are going to have it.
-    Register {
-        /// Its id.
-        id: i64,
-        /// The range.
-        range: KeyRange,
-    },
+    Register { id: i64, range: KeyRange },
     /// Revoke it and delete its keys. Answered when that is done.
     Revoke(i64),
     /// The region's own work: revoke it, because its time is over.
@@ -83,7 +76,6 @@ pub enum LeaseWork {
     Attach(i64),
     /// List the keys of this region that have it.
     Keys {
-        /// Its id.
         id: i64,
         /// Also close it here, so that no more keys can be attached.
         close: bool,

@@ -66,9 +66,7 @@ pub enum Blocker {
     Share(LockToken),
     /// A transaction may have happened at or below the revision; its primary knows.
     Lock {
-        /// The lock.
         token: LockToken,
-        /// Its transaction.
         txn: TxnId,
         /// The primary key, where the record is.
         primary: Bytes,

@@ -21,7 +21,6 @@ use super::{BatchId, Work};
 pub struct Queued<R> {
     /// The recipient of the response. `None`: the region's own work.
     pub to: Option<R>,
-    /// What to do.
     pub work: Work,
     /// The epoch by which it was routed, if the region with this epoch has everything that it touches.
     pub epoch: Option<RegionEpoch>,
@@ -83,7 +82,6 @@ pub struct Queue<R> {
 }
 
 impl<R> Queue<R> {
-    /// An empty queue.
     pub fn new() -> Self {
         Self { line: VecDeque::new(), blocked: None, aside: BTreeMap::new(), parked: Vec::new() }
     }

@@ -29,7 +29,6 @@ pub struct ReignId(u64);
 /// frozen meanwhile.
 #[derive(Default)]
 pub struct Led {
-    /// The term.
     pub term: Term,
     /// Transactions that it has declared over.
     pub denied: Denied,
@@ -37,7 +36,6 @@ pub struct Led {
 
 /// See the module documentation.
 pub struct Reign<R, W> {
-    /// Its id.
     pub id: ReignId,
     /// Its term.
     pub led: Led,
@@ -139,7 +137,6 @@ impl<R, W> Reign<R, W> {
         effects.extend(readers.map(lost));
     }
 
-    /// Its term.
     pub fn term(&self) -> Term {
         self.led.term
     }

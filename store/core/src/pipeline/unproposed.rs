@@ -45,7 +45,6 @@ pub struct Item<R> {
     pub numbering: Numbering,
     /// How soon it needs its entry.
     pub urgency: Urgency,
-    /// Its changes of keys.
     pub changes: Vec<Change>,
     /// The sub-revisions of the changes. If empty, they are numbered in order.
     pub subs: Vec<u32>,

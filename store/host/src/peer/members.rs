@@ -51,7 +51,6 @@ impl Members {
         self.peers.iter().filter(move |peer| peer.id != own)
     }
 
-    /// The address of the peer `id`.
     pub fn address(&self, id: u64) -> Option<PeerMeta> {
         self.peers.iter().chain(&self.strangers).find(|peer| peer.id == id).copied()
     }

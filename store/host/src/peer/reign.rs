@@ -45,7 +45,6 @@ pub(super) struct Heard {
 }
 
 struct Reshaping {
-    /// Index of its entry.
     index: u64,
     freezes: bool,
 }
@@ -134,7 +133,6 @@ impl Reign {
 }
 
 impl Peer {
-    /// The current reign.
     pub(super) fn reign(&self) -> Option<&Reign> {
         self.reign.as_deref().filter(|reign| self.leads(reign.term))
     }

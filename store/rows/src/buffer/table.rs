@@ -59,7 +59,6 @@ impl Table {
         self.bytes
     }
 
-    /// The number of keys.
     pub fn keys(&self) -> u64 {
         self.index.len() as u64
     }

@@ -80,7 +80,6 @@ const WAYS: [(&str, Way); 4] = [
     (", after a put", |range, draw| Request::Txn(txn([Op::RequestPut(put(draw.key())), Op::RequestRange(range)]))),
 ];
 
-/// All shapes.
 pub fn all() -> Vec<Shape> {
     let mut all = Vec::new();
     for (how, send) in WAYS {

@@ -20,7 +20,6 @@ pub enum Handicap {
     NoPlacement,
     /// It reaches placement, but no other store.
     NoStores,
-    /// It is frozen.
     Frozen,
 }
 

@@ -50,7 +50,6 @@ pub type Keys = BTreeMap<Bytes, (Bytes, i64)>;
 #[derive(Clone)]
 pub struct Cluster {
     held: Arc<Mutex<Contents>>,
-    /// The newest revision.
     newest: watch::Sender<i64>,
     /// How often leases were requested.
     asked: Arc<AtomicI64>,
@@ -91,7 +90,6 @@ impl Cluster {
         self.newest.send_replace(revision);
     }
 
-    /// The newest revision.
     pub fn newest(&self) -> i64 {
         *self.newest.borrow()
     }

@@ -96,7 +96,6 @@ pub fn end(now: u64, seconds: i64) -> u64 {
 /// What has happened to a lease when an item is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Became {
-    /// It was granted.
     Granted,
     /// Its ranges or its stored remaining time have changed.
     Changed,

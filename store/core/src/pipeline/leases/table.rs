@@ -110,7 +110,6 @@ impl LeaseTable {
         revoking
     }
 
-    /// The number of leases.
     pub fn len(&self) -> usize {
         self.leases.len()
     }

@@ -221,7 +221,6 @@ impl Lock {
         }
     }
 
-    /// Its token.
     pub fn token(&self) -> LockToken {
         self.row.token.unwrap_or_default()
     }

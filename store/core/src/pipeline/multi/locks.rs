@@ -49,22 +49,18 @@ impl LockTable {
         self.locks.len()
     }
 
-    /// All locks.
     pub fn iter(&self) -> impl Iterator<Item = &Lock> {
         self.locks.iter()
     }
 
-    /// All locks.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Lock> {
         self.locks.iter_mut()
     }
 
-    /// The lock with this token.
     pub fn get(&self, token: LockToken) -> Option<&Lock> {
         self.locks.iter().find(|lock| lock.token() == token)
     }
 
-    /// The lock with this token.
     pub fn get_mut(&mut self, token: LockToken) -> Option<&mut Lock> {
         self.locks.iter_mut().find(|lock| lock.token() == token)
     }

@@ -27,7 +27,6 @@ impl Alarms {
         if self.is_due(now) { self.0.pop().map(|Reverse(next)| next) } else { None }
     }
 
-    /// The number of alarms.
     pub fn len(&self) -> usize {
         self.0.len()
     }
