@@ -43,7 +43,6 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use config::AuthConfig;
-pub(crate) use follow::too_old;
 use passwords::Passwords;
 use tokens::{Refused, Tokens};
 

@@ -20,7 +20,7 @@ use braid_store_client::deadline::Patience;
 use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
-use crate::auth::{Caller, LOG_TARGET, RightsAge, too_old};
+use crate::auth::{Caller, LOG_TARGET, RightsAge};
 use crate::shared::Shared;
 
 /// The Auth service of one proxy.
@@ -42,7 +42,6 @@ impl AuthService {
         let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
         let answer = self.shared.placement.change_users(request, patience.deadline).await;
         let answer = answer.map_err(|error| match error {
-            ClientError::Refused(status) if status.code() == Code::Unimplemented => too_old(),
             ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
             error => {
                 tracing::debug!(target: LOG_TARGET, %error, "cannot change users and roles");
@@ -115,11 +114,7 @@ impl EtcdAuth for AuthService {
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
         let patience = self.shared.patience(request.metadata());
         let look = |book: &Book| (book.is_enabled(), book.revision());
-        let (enabled, auth_revision) = match self.look(patience, look).await {
-            // If placement does not support authentication, it is off.
-            Err(status) if status.code() == Code::FailedPrecondition => (false, 1),
-            known => known?,
-        };
+        let (enabled, auth_revision) = self.look(patience, look).await?;
         Ok(Response::new(AuthStatusResponse { header: self.header().await, enabled, auth_revision }))
     }
 

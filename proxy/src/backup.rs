@@ -21,7 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_auth::{Book, Name};
-use braid_placement_client::ClientError;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::etcd::etcdserverpb::SnapshotResponse;
 use braid_proto::key::{KeyRange, all_leases};
@@ -269,12 +268,8 @@ pub(crate) async fn users(shared: &Shared) -> Result<Book, Status> {
     let request = FollowUsersRequest { at_once: true, ..FollowUsersRequest::default() };
     let patience = patience();
     let mut book = Book::default();
-    let answer = match shared.placement.follow_users(request, patience.deadline).await {
-        Ok(answer) => answer,
-        // A build before 0.1.0, which does not support users.
-        Err(ClientError::Refused(status)) if status.code() == tonic::Code::Unimplemented => return Ok(book),
-        Err(_) => return Err(bound::no_leader(patience).into()),
-    };
+    let answer = shared.placement.follow_users(request, patience.deadline).await;
+    let answer = answer.map_err(|_| Status::from(bound::no_leader(patience)))?;
     for row in &answer.rows {
         let name = Name::from_key(&row.name);
         let taken = name.is_some_and(|name| book.take(&name, row.value.as_deref()).is_ok());

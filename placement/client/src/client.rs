@@ -394,8 +394,8 @@ impl PlacementClient {
         }
     }
 
-    /// Checks that `member`, which does not support a call, leads. Only the leader's version decides what placement supports: a proxy
-    /// concludes from it that there can be no users. If `member` does not lead, another one is asked next.
+    /// Checks that `member`, which does not support a call, leads. Only the leader's version decides what placement supports.
+    /// If `member` does not lead, another one is asked next.
     ///
     /// # Errors
     /// It does not lead, or does not say so.

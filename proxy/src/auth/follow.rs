@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use braid_auth::{Book, Name, RowError};
-use braid_placement_client::{ClientError, PlacementClient};
+use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_store_client::bound;
@@ -16,7 +16,7 @@ use braid_world::world;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{Auth, OFF, ON, State, UNHEARD};
 
@@ -27,8 +27,6 @@ const PATIENCE: Duration = Duration::from_millis(2_000);
 const WRITES_END: Duration = Duration::from_millis(700);
 /// Pause after a request without a response.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Interval for checking whether placement supports users by now.
-const OLD_LOOK: Duration = Duration::from_secs(1);
 
 impl Auth {
     /// Follows placement for ever.
@@ -56,10 +54,6 @@ impl Auth {
             Ok(answer) => {
                 self.take_in(request.version, answer, asked);
                 *version = self.older_end().await;
-            }
-            Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
-                self.nobody_knows();
-                tokio::time::sleep(OLD_LOOK).await;
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot get users and roles from placement");
@@ -89,12 +83,9 @@ impl Auth {
     /// Placement does not answer in time.
     pub async fn catch_up(&self, placement: &PlacementClient, patience: Patience) -> Result<(), Status> {
         let request = FollowUsersRequest { version: self.known(), at_once: true, ..Default::default() };
-        let answer = placement.follow_users(request, patience.deadline).await.map_err(|error| match error {
-            ClientError::Refused(status) if status.code() == Code::Unimplemented => too_old(),
-            error => {
-                tracing::debug!(%error, "cannot get users and roles from placement");
-                bound::no_leader(patience).into()
-            }
+        let answer = placement.follow_users(request, patience.deadline).await.map_err(|error| {
+            tracing::debug!(%error, "cannot get users and roles from placement");
+            Status::from(bound::no_leader(patience))
         })?;
         let (mut heard, version) = (self.heard.subscribe(), answer.version);
         self.take_in(request.version, answer, Moment::now());
@@ -109,13 +100,6 @@ impl Auth {
     /// The known version; `None` if there is none.
     fn known(&self) -> Option<u64> {
         (self.gate.load(Ordering::Acquire) != UNHEARD).then(|| self.version())
-    }
-
-    /// Placement's members run a version without users, so authentication cannot be on.
-    fn nobody_knows(&self) {
-        if self.gate.compare_exchange(UNHEARD, OFF, Ordering::AcqRel, Ordering::Acquire).is_ok() {
-            self.heard.send_replace(());
-        }
     }
 
     /// Processes the response to a request that was sent at `asked` with `version`.
@@ -168,11 +152,4 @@ impl State {
 fn take(book: &mut Book, row: &UserRow) -> Result<(), RowError> {
     let name = Name::from_key(&row.name).ok_or(RowError)?;
     book.take(&name, row.value.as_deref())
-}
-
-/// The error for requests that need a newer placement.
-pub fn too_old() -> Status {
-    Status::failed_precondition(
-        "braid: placement's members run an older version without users and roles: upgrade them first",
-    )
 }

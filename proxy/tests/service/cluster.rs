@@ -16,6 +16,7 @@ use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::members_server::{Members, MembersServer};
 use braid_proto::pb::placement_server::{Placement, PlacementServer};
 use braid_proto::pb::sequencer_server::{Sequencer, SequencerServer};
+use braid_proto::pb::users_server::{Users, UsersServer};
 use braid_proto::pb::*;
 use braid_proxy::port::serve::arrivals::Arrivals;
 use braid_proxy::{Proxy, ProxyConfig};
@@ -153,6 +154,7 @@ fn serve_placement(placement: Arc<FakePlacement>) -> Process {
         .add_service(PlacementServer::from_arc(Arc::clone(&placement)))
         .add_service(SequencerServer::from_arc(Arc::clone(&placement)))
         .add_service(MembersServer::from_arc(Arc::clone(&placement)))
+        .add_service(UsersServer::from_arc(Arc::clone(&placement)))
         .add_service(AdminServer::from_arc(placement));
     Process::start("127.0.0.1:0", router)
 }
@@ -330,6 +332,26 @@ impl Members for FakePlacement {
             _ => return Err(Status::unimplemented("no such call")),
         }
         Ok(Response::new(ChangeMembersResponse { header: self.header(), ..Default::default() }))
+    }
+}
+
+/// There are no users, and authentication is off.
+#[tonic::async_trait]
+impl Users for FakePlacement {
+    async fn change_users(&self, _: Request<ChangeUsersRequest>) -> Result<Response<ChangeUsersResponse>, Status> {
+        let error = Some(error::ROOT_USER_NOT_EXIST.into());
+        Ok(Response::new(ChangeUsersResponse { header: self.header(), error }))
+    }
+
+    async fn follow_users(
+        &self,
+        request: Request<FollowUsersRequest>,
+    ) -> Result<Response<FollowUsersResponse>, Status> {
+        let request = request.into_inner();
+        if request.version.is_some() && !request.at_once {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        Ok(Response::new(FollowUsersResponse { header: self.header(), whole: true, ..Default::default() }))
     }
 }
 

@@ -275,9 +275,7 @@ async fn what_is_missing_says_so() {
     let cluster = Cluster::local(&[]).await;
     let channel = cluster.channel().await;
     let mut auth = AuthClient::new(channel.clone());
-    // The placement of these tests knows neither users nor changes of members, as one of an older version.
-    let too_old = "braid: placement's members run an older version without users and roles: upgrade them first";
-    fails(auth.auth_enable(AuthEnableRequest {}).await, Code::FailedPrecondition, too_old);
+    fails_as(auth.auth_enable(AuthEnableRequest {}).await, error::ROOT_USER_NOT_EXIST);
     fails_as(auth.authenticate(AuthenticateRequest::default()).await, error::AUTH_NOT_ENABLED);
     assert!(!auth.auth_status(AuthStatusRequest {}).await.expect("served").into_inner().enabled);
     let added = ClusterClient::new(channel.clone()).member_add(MemberAddRequest::default()).await;
