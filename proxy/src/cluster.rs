@@ -21,7 +21,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::{AddMember, ProxyMember, UpdateMember};
 use braid_store_client::deadline::Patience;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::auth::RightsAge;
 use crate::metrics::meters;
@@ -81,14 +81,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         self.shared.root(&request).await?;
         let (patience, id) = (members::removal_timeout(request.metadata()), request.get_ref().id);
-        let status = match members::change(&self.shared, Change::Remove(id), patience).await {
-            Ok(_) => self.ask(self.shared.patience(request.metadata())).await?,
-            // Placement before 0.1.0 can only remove proxies from the list.
-            Err(status) if status.code() == Code::Unimplemented => {
-                self.shared.presence.remove(id, self.shared.patience(request.metadata()).deadline).await?
-            }
-            Err(status) => return Err(status),
-        };
+        members::change(&self.shared, Change::Remove(id), patience).await?;
+        let status = self.ask(self.shared.patience(request.metadata())).await?;
         Ok(Response::new(MemberRemoveResponse { header: self.shared.header(0), members: listed(&status) }))
     }
 

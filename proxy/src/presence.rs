@@ -50,9 +50,6 @@ const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 /// After this many checks without a leader, streams that require one end. As in etcd, there is one check in each election timeout.
 const LEADER_MISSES_MAX: u32 = 3;
 
-/// After a change of placement's leader, all known members stay in the list for this long, because a leader before 0.1.0 starts with a list of
-/// only those that it has heard from.
-const SETTLED: Duration = Duration::from_secs(10);
 /// How long a Status waits for placement's current state. A leader that stops hands over in less time.
 const NEWS_PATIENCE: Duration = Duration::from_millis(500);
 
@@ -82,8 +79,6 @@ pub struct ClusterStatus {
     asked: Instant,
     /// Whether the list has more than this proxy.
     knows_others: bool,
-    /// Until then, no member leaves the list unless it is removed.
-    settled: Instant,
     /// When this proxy started.
     begun: Instant,
     /// Whether its server has its data.
@@ -245,35 +240,12 @@ impl Presence {
     async fn send(&self, deadline: Instant) -> Result<Arc<ClusterStatus>, ClientError> {
         let asked = Instant::now();
         let answer = self.placement.proxy_heartbeat(self.beat(), deadline).await?;
-        Ok(self.take_in(&answer, None, asked))
+        Ok(self.take_in(&answer, asked))
     }
 
     /// Placement's current state, or the last known one if it does not respond soon.
     pub async fn news(&self) -> Arc<ClusterStatus> {
         self.ask(Instant::now() + NEWS_PATIENCE).await.unwrap_or_else(|_| self.status())
-    }
-
-    /// Removes a member from the list.
-    ///
-    /// # Errors
-    /// See [`NotDone`].
-    pub async fn remove(&self, member_id: u64, deadline: Instant) -> Result<Arc<ClusterStatus>, NotDone> {
-        let asked = Instant::now();
-        let request = ProxyHeartbeatRequest { remove_member: member_id, ..self.beat() };
-        let answer = self.placement.proxy_heartbeat(request, deadline).await.map_err(NotDone::Unheard)?;
-        let listed = answer.members.iter().any(|member| member.member_id == member_id);
-        let why = match &answer.not_removed {
-            Some(why) => Some(NotDone::Refused(why.clone().into())),
-            None if listed => Some(NotDone::too_old()),
-            None => None,
-        };
-        match why {
-            Some(why) => {
-                self.take_in(&answer, None, asked);
-                Err(why)
-            }
-            None => Ok(self.take_in(&answer, Some(member_id), asked)),
-        }
     }
 
     /// Transfers the leadership of the placement group to another member.
@@ -284,7 +256,7 @@ impl Presence {
         let asked = Instant::now();
         let request = ProxyHeartbeatRequest { lead_member: member_id, ..self.beat() };
         let answer = self.placement.proxy_heartbeat(request, deadline).await.map_err(NotDone::Unheard)?;
-        self.take_in(&answer, None, asked);
+        self.take_in(&answer, asked);
         match answer.not_led {
             Some(why) => Err(NotDone::Refused(why.into())),
             None if answer.leader_member != member_id => Err(NotDone::too_old()),
@@ -310,12 +282,12 @@ impl Presence {
         }
     }
 
-    fn take_in(&self, answer: &ProxyHeartbeatResponse, removed: Option<u64>, asked: Instant) -> Arc<ClusterStatus> {
+    fn take_in(&self, answer: &ProxyHeartbeatResponse, asked: Instant) -> Arc<ClusterStatus> {
         let now = Instant::now();
         self.placement.know(&answer.placement);
         self.placement.shun(answer.given_up.clone());
         self.backups.lock().hear(&answer.backups, now);
-        self.status.rcu(|status| status.after(answer, removed, asked, now));
+        self.status.rcu(|status| status.after(answer, asked, now));
         self.status()
     }
 
@@ -384,33 +356,20 @@ impl ClusterStatus {
             unanswered: 0,
             asked: now,
             knows_others,
-            settled: now,
             begun: now,
             standing: Standing::default(),
         }
     }
 
-    /// The state after `answer` to a request sent at `asked`. `removed` is a member that was removed from the list.
-    fn after(&self, answer: &ProxyHeartbeatResponse, removed: Option<u64>, asked: Instant, now: Instant) -> Self {
+    /// The state after `answer` to a request sent at `asked`.
+    fn after(&self, answer: &ProxyHeartbeatResponse, asked: Instant, now: Instant) -> Self {
         if asked < self.asked {
             // Answers can overtake each other: this one may lack changes that the known state has.
-            let mut known = self.clone();
-            known.members.retain(|member| Some(member.member_id) != removed);
-            return known;
+            return self.clone();
         }
         let raft_term = answer.raft_term.max(1);
-        let settled = if raft_term == self.raft_term { self.settled } else { now + SETTLED };
-        let mut members = answer.members.clone();
-        if now < settled && !answer.is_whole {
-            let stays = |known: &&ProxyMember| {
-                Some(known.member_id) != removed && members.iter().all(|member| member.member_id != known.member_id)
-            };
-            let kept: Vec<ProxyMember> = self.members.iter().filter(stays).cloned().collect();
-            members.extend(kept);
-            members.sort_unstable_by_key(|member| member.member_id);
-        }
         Self {
-            members,
+            members: answer.members.clone(),
             leader_member: answer.leader_member,
             raft_term,
             raft_index: answer.raft_index,
@@ -425,7 +384,6 @@ impl ClusterStatus {
             unanswered: 0,
             asked,
             knows_others: true,
-            settled,
             begun: self.begun,
             standing: self.standing.after(answer.readiness.as_ref(), now.saturating_duration_since(self.begun)),
         }
@@ -504,31 +462,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_leader_that_has_heard_few_shortens_no_list() {
-        let now = Instant::now();
-        let second = Duration::from_secs(1);
-        let begun = ClusterStatus::new(members(&[2]).remove(0), &members(&[1, 2, 3]), now);
-        assert_eq!((ids(&begun), begun.knows_others()), (vec![1, 2, 3], true));
-        let settled = begun.after(&answer(5, &[1, 2, 3, 4]), None, now, now);
-        let changed = settled.after(&answer(6, &[2]), None, now, now + second);
-        assert_eq!(ids(&changed), [1, 2, 3, 4]);
-        assert_eq!(ids(&changed.after(&answer(6, &[2, 3]), Some(4), now, now + second * 2)), [1, 2, 3]);
-        let later = changed.after(&answer(6, &[2, 3]), None, now, now + SETTLED + second);
-        assert_eq!(ids(&later), [2, 3], "by then it has heard everybody");
-        assert_eq!(ids(&later.after(&answer(6, &[2]), None, now, now + SETTLED + second)), [2]);
-    }
-
-    #[tokio::test]
     async fn an_answer_that_was_overtaken_brings_nobody_back() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let whole = |ids: &[u64]| ProxyHeartbeatResponse { is_whole: true, ..answer(5, ids) };
         let status = ClusterStatus::new(members(&[2]).remove(0), &members(&[1, 2, 3]), begun);
-        let removed = status.after(&whole(&[1, 2]), None, at(2), at(3));
-        let late = removed.after(&whole(&[1, 2, 3]), None, at(1), at(4));
+        let removed = status.after(&answer(5, &[1, 2]), at(2), at(3));
+        let late = removed.after(&answer(5, &[1, 2, 3]), at(1), at(4));
         assert_eq!(ids(&late), [1, 2]);
-        assert_eq!(ids(&late.after(&whole(&[1, 2, 4]), None, at(5), at(6))), [1, 2, 4]);
-        assert_eq!(ids(&late.after(&answer(5, &[1]), Some(1), at(1), at(6))), [2], "who was removed is not listed");
+        assert_eq!(ids(&late.after(&answer(5, &[1, 2, 4]), at(5), at(6))), [1, 2, 4]);
     }
 
     #[tokio::test]
@@ -536,7 +477,7 @@ mod tests {
         let now = Instant::now();
         let alone = ClusterStatus::new(members(&[2]).remove(0), &[], now);
         assert_eq!((ids(&alone), alone.knows_others()), (vec![2], false));
-        assert!(alone.after(&answer(5, &[2]), None, now, now).knows_others(), "placement says that it is the only one");
+        assert!(alone.after(&answer(5, &[2]), now, now).knows_others(), "placement says that it is the only one");
     }
 
     #[tokio::test(start_paused = true)]
@@ -545,13 +486,13 @@ mod tests {
         tokio::time::advance(STALE).await;
         assert!(!begun.is_cut_off(), "the others may be starting as well");
         let now = Instant::now();
-        let heard = begun.after(&answer(5, &[2]), None, now, now);
+        let heard = begun.after(&answer(5, &[2]), now, now);
         let (once, twice) = (heard.after_silence(), heard.after_silence().after_silence());
         assert!(!twice.is_cut_off(), "an election may take that long");
         tokio::time::advance(STARTING).await;
         assert!(begun.is_cut_off() && twice.is_cut_off());
         assert!(!heard.is_cut_off() && !once.is_cut_off(), "this process may have been frozen");
-        assert!(!twice.after(&answer(5, &[2]), None, Instant::now(), Instant::now()).is_cut_off());
+        assert!(!twice.after(&answer(5, &[2]), Instant::now(), Instant::now()).is_cut_off());
     }
 
     #[tokio::test(start_paused = true)]
@@ -561,7 +502,7 @@ mod tests {
         let presence = Presence::new(nobody, regions, &ProxyConfig::new(ClusterId(1), 2, "p"));
         let (asking, asked) = (presence.asking.lock().await, Instant::now());
         let other = async {
-            presence.take_in(&ProxyHeartbeatResponse { leader_member: 2, ..answer(5, &[2]) }, None, asked);
+            presence.take_in(&ProxyHeartbeatResponse { leader_member: 2, ..answer(5, &[2]) }, asked);
             drop(asking);
         };
         let (has_leader, ()) = tokio::join!(presence.has_leader(), other);
@@ -573,9 +514,9 @@ mod tests {
         let now = Instant::now();
         let begun = ClusterStatus::new(members(&[2]).remove(0), &[], now);
         let restoring = ProxyHeartbeatResponse { restoring: true, ..answer(5, &[2]) };
-        let changed = begun.after(&restoring, None, now, now).after(&answer(6, &[2]), None, now, now);
+        let changed = begun.after(&restoring, now, now).after(&answer(6, &[2]), now, now);
         assert!(changed.restoring);
-        assert!(!changed.after(&answer(6, &[2]), None, now, now).restoring, "by then it has heard everybody");
+        assert!(!changed.after(&answer(6, &[2]), now, now).restoring, "by then it has heard everybody");
     }
 
     #[tokio::test]
@@ -586,11 +527,11 @@ mod tests {
             ProxyHeartbeatResponse { full, stores: Some(StoresSize::default()), ..answer(term, &[2]) }
         };
         let full = |status: &ClusterStatus| status.full.iter().map(|store| store.store_id).collect::<Vec<_>>();
-        let status = ClusterStatus::new(members(&[2]).remove(0), &[], now).after(&heard(5, &[1, 3]), None, now, now);
+        let status = ClusterStatus::new(members(&[2]).remove(0), &[], now).after(&heard(5, &[1, 3]), now, now);
         let young = ProxyHeartbeatResponse { stores: None, ..heard(6, &[3]) };
-        let changed = status.after(&young, None, now, now);
+        let changed = status.after(&young, now, now);
         assert_eq!(full(&changed), [3, 1]);
-        assert_eq!(full(&changed.after(&heard(6, &[3]), None, now, now)), [3]);
+        assert_eq!(full(&changed.after(&heard(6, &[3]), now, now)), [3]);
     }
 
     #[tokio::test]
@@ -598,7 +539,7 @@ mod tests {
         let now = Instant::now();
         let size = StoresSize { used_bytes: 7, capacity_bytes: 9 };
         let status = ClusterStatus::new(members(&[2]).remove(0), &[], now);
-        let status = status.after(&ProxyHeartbeatResponse { stores: Some(size), ..answer(5, &[2]) }, None, now, now);
-        assert_eq!(status.after(&answer(6, &[2]), None, now, now).stores, size);
+        let status = status.after(&ProxyHeartbeatResponse { stores: Some(size), ..answer(5, &[2]) }, now, now);
+        assert_eq!(status.after(&answer(6, &[2]), now, now).stores, size);
     }
 }

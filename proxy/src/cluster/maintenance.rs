@@ -19,7 +19,7 @@ use braid_proto::pb::RaisedAlarm;
 use braid_proto::pb::change_members_request::Change;
 use braid_store_client::bound::unheard;
 use tokio::time::timeout_at;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::auth::{Caller, RightsAge};
 use crate::backup;
@@ -90,11 +90,7 @@ impl Maintenance for MaintenanceService {
         }
         if request.action() == AlarmAction::Deactivate {
             // Only placement knows all alarms: this server may not have heard of the newest yet.
-            match members::change(&self.shared, Change::Lower(meant), patience).await {
-                // Placement before 0.1.0 has no alarms.
-                Err(status) if status.code() == Code::Unimplemented => {}
-                lowered => _ = lowered?,
-            }
+            members::change(&self.shared, Change::Lower(meant), patience).await?;
             _ = self.shared.presence.news().await;
         }
         Ok(Response::new(AlarmResponse { header: self.shared.header(revision), alarms: raised }))

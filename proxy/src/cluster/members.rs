@@ -33,7 +33,6 @@ pub async fn change(shared: &Shared, change: Change, patience: Patience) -> Resu
         change: Some(change),
     };
     let answer = shared.placement.change_members(request, patience.deadline).await.map_err(|error| match error {
-        ClientError::Refused(status) if status.code() == Code::Unimplemented => too_old(),
         ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
         why => {
             tracing::debug!(%why, "cannot change members or alarms");
@@ -44,8 +43,4 @@ pub async fn change(shared: &Shared, change: Change, patience: Patience) -> Resu
         Some(error) => Err(error.into()),
         None => Ok(answer.member_id),
     }
-}
-
-fn too_old() -> Status {
-    Status::unimplemented("braid: placement's leader runs an older version: upgrade it first")
 }

@@ -235,9 +235,6 @@ impl Placement for FakePlacement {
             peer_urls: request.peer_urls,
         };
         let mut word = self.word.lock();
-        let listed = word.members.len();
-        word.members.retain(|member| member.member_id != request.remove_member);
-        let absent = request.remove_member != 0 && word.members.len() == listed;
         let mut members = word.members.clone();
         members.insert(0, myself);
         let can_lead = members.iter().any(|member| member.member_id == request.lead_member);
@@ -245,13 +242,7 @@ impl Placement for FakePlacement {
             word.leader_member = request.lead_member;
         }
         let not_led = (request.lead_member != 0 && !can_lead).then(|| error::BAD_LEADER_TRANSFEREE.into());
-        Ok(Response::new(ProxyHeartbeatResponse {
-            header: self.header(),
-            members,
-            not_removed: absent.then(|| error::MEMBER_NOT_FOUND.into()),
-            not_led,
-            ..word.clone()
-        }))
+        Ok(Response::new(ProxyHeartbeatResponse { header: self.header(), members, not_led, ..word.clone() }))
     }
 
     async fn register_store(
@@ -324,14 +315,19 @@ impl Members for FakePlacement {
         request: Request<ChangeMembersRequest>,
     ) -> Result<Response<ChangeMembersResponse>, Status> {
         let mut word = self.word.lock();
-        match request.into_inner().change {
-            Some(Change::Lower(alarm)) if word.alarms.contains(&alarm) => {
+        let error = match request.into_inner().change {
+            Some(Change::Lower(alarm)) => {
                 word.alarms.retain(|raised| *raised != alarm);
+                None
             }
-            // Like an older version, which knows neither alarms nor changes of members.
-            _ => return Err(Status::unimplemented("no such call")),
-        }
-        Ok(Response::new(ChangeMembersResponse { header: self.header(), ..Default::default() }))
+            Some(Change::Remove(id)) => {
+                let listed = word.members.len();
+                word.members.retain(|member| member.member_id != id);
+                (word.members.len() == listed).then(|| error::MEMBER_NOT_FOUND.into())
+            }
+            _ => return Err(Status::unimplemented("not for these tests")),
+        };
+        Ok(Response::new(ChangeMembersResponse { header: self.header(), error, ..Default::default() }))
     }
 }
 

@@ -62,32 +62,19 @@ async fn what_was_changed_elsewhere_is_on_every_list() {
     // More often than the proxy asks by itself.
     for member_id in 10..30 {
         let added = pb::ProxyMember { member_id, ..Default::default() };
-        {
-            let mut word = cluster.placement.word.lock();
-            (word.is_whole, word.members) = (true, vec![added]);
-        }
+        cluster.placement.word.lock().members = vec![added];
         let list = client.member_list(MemberListRequest { linearizable: false }).await.expect("served").into_inner();
         assert_eq!(list.members.iter().map(|member| member.id).collect::<Vec<_>>(), [MEMBER, member_id]);
     }
 }
 
 #[tokio::test]
-async fn a_new_leader_of_placement_and_a_new_proxy_shorten_no_list() {
+async fn a_new_proxy_shortens_no_list() {
     let cluster = Cluster::local(&[]).await;
     let mut client = ClusterClient::new(cluster.channel().await);
     // The first answer of all, linearizable or not, is placement's.
-    let list = async |client: &mut ClusterClient<_>, linearizable| {
-        let list = client.member_list(MemberListRequest { linearizable }).await.expect("served").into_inner();
-        list.members.iter().map(|member| member.id).collect::<Vec<_>>()
-    };
-    assert_eq!(list(&mut client, false).await, [MEMBER, 6]);
-    {
-        let mut word = cluster.placement.word.lock();
-        (word.raft_term, word.members) = (10, Vec::new());
-    }
-    for linearizable in [true, false] {
-        assert_eq!(list(&mut client, linearizable).await, [MEMBER, 6]);
-    }
+    let list = client.member_list(MemberListRequest { linearizable: false }).await.expect("served").into_inner();
+    assert_eq!(list.members.iter().map(|member| member.id).collect::<Vec<_>>(), [MEMBER, 6]);
 }
 
 #[tokio::test]
@@ -278,8 +265,6 @@ async fn what_is_missing_says_so() {
     fails_as(auth.auth_enable(AuthEnableRequest {}).await, error::ROOT_USER_NOT_EXIST);
     fails_as(auth.authenticate(AuthenticateRequest::default()).await, error::AUTH_NOT_ENABLED);
     assert!(!auth.auth_status(AuthStatusRequest {}).await.expect("served").into_inner().enabled);
-    let added = ClusterClient::new(channel.clone()).member_add(MemberAddRequest::default()).await;
-    fails(added, Code::Unimplemented, "braid: placement's leader runs an older version: upgrade it first");
     let routes = pb::placement_client::PlacementClient::new(channel).get_routes(pb::RouteRequest::default()).await;
     fails(routes, Code::Unimplemented, "braid: no such service");
 }
