@@ -7,9 +7,8 @@
 //!    transactions cannot wait for each other in a circle. After each wait, try everything that is left at once. The response to the lock
 //!    names transactions that held it before and have been decided. They need nothing more, so it is safe to wait for their locks
 //!    everywhere at once.
-//! 3. While waiting, release the locks that were granted beyond the one in the way. A store before 0.1.0 can only release everything
-//!    that a transaction has there, now or later. In that case, start again under another id, so that a late release finds nothing, and
-//!    take the locks one after the other. If the primary was not granted at once, the transaction also gets another id.
+//! 3. While waiting, release the locks that were granted beyond the one in the way. If the primary was not granted at once, release
+//!    everything instead, and start again under another id, so that a late release finds nothing.
 //! 4. If many transactions want the same keys, step 1 only gets in the way of the one that has the primary. So it is skipped for a while.
 //! 5. If a region must learn of a lease first, or says that the transaction would change nothing, release everything and tell the caller,
 //!    which deals with that and starts again.
@@ -146,8 +145,6 @@ enum LockAnswer {
         lock: GrantedLock,
         /// These transactions have been decided, but may still hold other locks.
         happened: Vec<TxnId>,
-        /// It can be released alone.
-        returnable: bool,
     },
     /// Another transaction's lock is in the way.
     Conflict,
@@ -313,12 +310,10 @@ impl Locks {
         match self.regions.ask(ask, patience).await {
             Ok(region_response::Result::Lock(LockResponse { conflict: true, .. })) => Ok(LockAnswer::Conflict),
             Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAnswer::Fails),
-            Ok(region_response::Result::Lock(LockResponse {
-                token: Some(token), data, decided, returnable, ..
-            })) => {
+            Ok(region_response::Result::Lock(LockResponse { token: Some(token), data, decided, .. })) => {
                 let ranges = part.ranges.iter().map(key_range).collect();
                 let lock = GrantedLock { key: part.key().clone(), ranges, token, data };
-                Ok(LockAnswer::Taken { lock, happened: decided, returnable })
+                Ok(LockAnswer::Taken { lock, happened: decided })
             }
             Ok(region_response::Result::Lock(LockResponse { unattached, .. })) if !unattached.is_empty() => {
                 Ok(LockAnswer::Unattached(unattached))

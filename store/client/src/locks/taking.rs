@@ -27,10 +27,8 @@ pub struct Taking<'a> {
 enum Tried {
     /// Everything is locked.
     All,
-    /// A lock is in the way, and nothing beyond it is locked.
+    /// A lock is in the way. Nothing beyond it is locked, unless it is the primary's: then everything has to be released.
     InTheWay,
-    /// A lock is in the way, and others beyond it are locked. Everything has to be released.
-    Tangled,
 }
 
 impl<'a> Taking<'a> {
@@ -49,25 +47,13 @@ impl<'a> Taking<'a> {
             match self.try_rest(beside).await? {
                 Tried::All => return Ok((self.locks, self.taken)),
                 Tried::InTheWay if !self.taken.is_empty() => {}
-                Tried::InTheWay | Tried::Tangled => self.begin_again().await,
+                Tried::InTheWay => self.begin_again().await,
             }
         }
-        let mut in_order = false;
         loop {
             self.wait_for_next(beside).await?;
-            if self.taken.len() == self.parts.len() {
+            if self.taken.len() == self.parts.len() || matches!(self.try_rest(None).await?, Tried::All) {
                 return Ok((self.locks, self.taken));
-            }
-            if in_order {
-                continue;
-            }
-            match self.try_rest(None).await? {
-                Tried::All => return Ok((self.locks, self.taken)),
-                Tried::InTheWay => {}
-                Tried::Tangled => {
-                    self.begin_again().await;
-                    in_order = true;
-                }
             }
         }
     }
@@ -86,16 +72,13 @@ impl<'a> Taking<'a> {
         let answers: Vec<LockAnswer> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
         self.locks.asked.truncate(self.locks.asked.len() - left.len());
         let (mut missing, mut fails, mut conflicts) = (Vec::new(), false, false);
-        let (mut behind, mut all_returnable) = (Vec::new(), true);
+        let mut behind = Vec::new();
         for ((at, part), answer) in (first..).zip(left).zip(answers) {
             match answer {
-                LockAnswer::Taken { lock, returnable, .. } => {
+                LockAnswer::Taken { lock, .. } => {
                     self.locks.asked.push(part.key().clone());
                     match conflicts {
-                        true => {
-                            all_returnable &= returnable;
-                            behind.push(lock);
-                        }
+                        true => behind.push(lock),
                         false => self.taken.push(lock),
                     }
                 }
@@ -114,9 +97,8 @@ impl<'a> Taking<'a> {
         if !conflicts {
             return Ok(Tried::All);
         }
-        let alone = self.taken.is_empty() && !behind.is_empty();
-        if alone || !all_returnable {
-            return Ok(Tried::Tangled);
+        if self.taken.is_empty() {
+            return Ok(Tried::InTheWay);
         }
         self.locks.asked.truncate(self.taken.len());
         if !behind.is_empty() {

@@ -24,8 +24,6 @@ enum Line {
 
 #[derive(Default)]
 struct Script {
-    /// Whether the stores have a version that can only release everything that a transaction has.
-    old: bool,
     /// How many terms the leaders are past the first one.
     elections: u64,
     /// The next answers to lock requests, whichever region gets them.
@@ -56,11 +54,10 @@ impl RegionService for Store {
                 script.asked.push(format!("r{region} lock{how}{leases}"));
                 script.txns.push(lock.txn.expect("an id"));
                 let token = LockToken { region_id: region, term: 4 + script.elections, seq: script.txns.len() as u64 };
-                let returnable = !script.old;
                 region_response::Result::Lock(match script.lines.pop_front().unwrap_or(Line::Locked) {
-                    Line::Locked => LockResponse { token: Some(token), returnable, ..LockResponse::default() },
+                    Line::Locked => LockResponse { token: Some(token), ..LockResponse::default() },
                     Line::LockedAfter(txn) => {
-                        LockResponse { token: Some(token), decided: vec![txn], returnable, ..LockResponse::default() }
+                        LockResponse { token: Some(token), decided: vec![txn], ..LockResponse::default() }
                     }
                     Line::Fails => LockResponse { fails: true, ..LockResponse::default() },
                     Line::Conflict => LockResponse { conflict: true, ..LockResponse::default() },
@@ -242,18 +239,6 @@ async fn what_is_locked_behind_somebody_is_given_back() {
     assert_eq!(asked, ["r1 lock wait", "r2 lock", "r3 lock", "r3 release one", "r2 lock wait", "r3 lock"]);
     let txns = world.store.0.lock().txns.clone();
     assert!(txns.iter().all(|txn| *txn == txns[0]), "{txns:?}");
-}
-
-/// If only everything can be released, the next locks have another id, so that a late release finds nothing.
-#[tokio::test]
-async fn an_old_store_has_everything_given_up() {
-    let world = World::new([]);
-    world.store.0.lock().old = true;
-    let asked = world.take_all([Line::Locked, Line::Conflict, Line::Locked]).await;
-    let first = ["r1 lock wait", "r2 lock", "r3 lock", "r1 release", "r3 release"];
-    assert_eq!(asked, [&first[..], &["r1 lock wait", "r2 lock wait", "r3 lock wait"]].concat());
-    let txns = world.store.0.lock().txns.clone();
-    assert!(txns[0] == txns[2] && txns[2] != txns[3] && txns[3] == txns[5], "{txns:?}");
 }
 
 /// If several transactions want one primary, nothing is locked at the same time as the primary, until the contention is over.
