@@ -77,8 +77,6 @@ const SILENT: Duration = Duration::from_secs(15);
 pub const PART_BYTES_MAX: usize = 40 << 20;
 /// Leases that are granted in parallel.
 const LEASES_AT_ONCE: usize = 64;
-/// Maximum number of revisions per request. A sequencer before 0.1.0 assigns no more at a time, and skips none.
-const SKIP: i64 = 1 << 20;
 
 /// The Restoration service of one proxy.
 pub struct RestoreService {
@@ -457,19 +455,16 @@ fn grants_nothing(change: &UserChange) -> Option<&AuthRoleGrantPermissionRequest
 
 /// Has the sequencer skip all revisions up to `revision`.
 async fn skip_to(numbers: &Numbers, revision: i64) -> Result<(), Status> {
-    let mut newest = bound::take(numbers, patience()).await?.revision;
-    while newest < revision {
-        let (sender, receiver) = oneshot::channel();
-        let count = (revision - newest).min(SKIP);
-        let done = Box::new(move |answer| _ = sender.send(answer));
-        numbers.request_above(revision - count, count as u32, done);
-        newest = match receiver.await {
-            Ok(Ok(block)) => block.base + i64::from(block.count),
-            // The sequencer did not respond within the time limit. It may have skipped them all the same.
-            Ok(Err(_)) | Err(_) => return Err(error::TIMEOUT_LEADER_FAIL.into()),
-        };
+    if bound::take(numbers, patience()).await?.revision >= revision {
+        return Ok(());
     }
-    Ok(())
+    let (sender, receiver) = oneshot::channel();
+    numbers.request_above(revision - 1, 1, Box::new(move |answer| _ = sender.send(answer)));
+    match receiver.await {
+        Ok(Ok(_)) => Ok(()),
+        // The sequencer did not respond within the time limit. It may have skipped them all the same.
+        Ok(Err(_)) | Err(_) => Err(error::TIMEOUT_LEADER_FAIL.into()),
+    }
 }
 
 /// Sends one part to a region. Retries if the outcome is unknown because the region's leader has changed.
@@ -714,7 +709,7 @@ mod tests {
 
     #[tokio::test]
     async fn revisions_are_skipped_once_even_if_the_answer_is_lost() {
-        const END: i64 = 3 * SKIP;
+        const END: i64 = 3_000_000;
         let placement = Arc::new(PlacementClient::new(vec!["127.0.0.1:1".to_owned()]));
         let sequencer = Arc::new(Forgetful::default());
         let local = Arc::clone(&sequencer) as Arc<dyn NumberService>;
