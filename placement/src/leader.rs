@@ -306,7 +306,7 @@ impl Shared {
         self.others.ask(&member).await
     }
 
-    /// Checks that every other member that answers supports an entry: those of an older version would stop at it.
+    /// Checks that every other member that answers supports an entry: those before 0.3.0 stop at one that they do not know.
     ///
     /// # Errors
     /// Which member to upgrade.

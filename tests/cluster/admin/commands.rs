@@ -241,7 +241,7 @@ fn wrong_uses(cluster: &Cluster) {
     assert_eq!(unreachable.status.code(), Some(2), "nobody to ask is no mere warning");
 }
 
-/// Earlier versions did so without a question.
+/// Builds before 0.1.0 (768648f) did so without a question.
 fn scripts_can_ask_for_more_replicas_than_there_are_stores(cluster: &Cluster) {
     let set = cluster.admin_output(&["scheduler", "set", "replicas=5"]);
     let said = String::from_utf8_lossy(&set.stderr);

@@ -152,7 +152,7 @@ async fn of_two_members_that_are_added_at_once_the_eighth_is_refused() {
     group.stop_all().await;
 }
 
-/// Earlier versions let a cluster grow further. If its members did not start, none could be removed.
+/// Builds before 0.1.0 let a cluster grow further. If its members did not start, none could be removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_more_members_than_can_be_added_starts_and_shrinks() {
     let mut group = Group::start(1).await;

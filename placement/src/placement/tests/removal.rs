@@ -190,7 +190,7 @@ async fn an_id_that_a_folder_has_kept_goes_to_no_other_folder_though_it_has_no_r
     assert!(world.join("n4").await > first);
     assert_eq!(world.group.register(keeping).await.store_id, first, "the first folder comes back");
 
-    // A store of an older version registers only once.
+    // A store before 0.1.0 (768648f) registers only once.
     let older = world.join("n5").await;
     let shared = Arc::clone(&world.group.leader().await.shared);
     world.until("its heartbeats bind its id", async |_| shared.binding(StoreId(older)).is_none().then_some(())).await;

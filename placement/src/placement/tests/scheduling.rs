@@ -348,7 +348,7 @@ async fn a_leader_that_an_administrator_has_placed_stays_when_placement_has_anot
     world.group.stop_all().await;
 }
 
-/// An earlier version had no limit for sizes. Here the larger one is reduced, and is no longer four times the other.
+/// Builds before 0.1.0 (768648f) had no limit for sizes. Here the larger one is reduced, and is no longer four times the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_of_another_version_that_contradict_each_other_prevent_no_change_of_others() {
     let mut world = World::start(1, 3, paused).await;

@@ -1,4 +1,4 @@
-//! Answers of all sizes over a real connection, to proxies of this version and older ones.
+//! Answers of all sizes over a real connection, to proxies of this version and those before 0.3.0.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

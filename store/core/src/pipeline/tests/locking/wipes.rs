@@ -23,7 +23,7 @@ fn wiping() -> Script {
     script
 }
 
-/// Applies the next entry. Every delete has the position of its key, and the rest stays in the order that older versions expect.
+/// Applies the next entry. Every delete has the position of its key, and the rest stays in the order that versions before 0.3.0 expect.
 fn step(script: &mut Script) {
     let next = script.proposed();
     for txn in RegionEntry::decode(next.1.clone()).expect("an entry").txns {
