@@ -5,11 +5,11 @@
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Duration;
 
-/// The first pause; it doubles up to [`PAUSE_MAX`].
-const PAUSE: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+use braid_world::backoff::Backoff;
+
+/// Pauses between attempts.
+const BACKOFF: Backoff = Backoff::from_millis(10, 500);
 
 static WAITING: AtomicUsize = AtomicUsize::new(0);
 
@@ -32,16 +32,15 @@ pub fn writes_wait_for_space() -> bool {
 /// Any other error of `write`.
 #[allow(clippy::disallowed_methods, reason = "simulated writes do not fail")]
 pub fn until_it_fits<T, E: Display>(mut write: impl FnMut() -> Result<T, E>) -> Result<T, E> {
-    let mut pause = PAUSE;
+    let mut backoff = BACKOFF;
     loop {
         match write() {
             Err(error) if is_no_space(&error) => {}
             ended => return ended,
         }
         WAITING.fetch_add(1, Relaxed);
-        std::thread::sleep(pause);
+        std::thread::sleep(backoff.advance());
         WAITING.fetch_sub(1, Relaxed);
-        pause = PAUSE_MAX.min(pause * 2);
     }
 }
 

@@ -10,11 +10,11 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use braid_command::client::{Client, Session};
 use braid_proto::pb::RestoredTxn;
+use braid_world::backoff::Backoff;
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -29,7 +29,7 @@ const HEAD: usize = 8;
 /// Approximate number of bytes per read.
 const PIECE_BYTES: usize = 1 << 20;
 /// Pause between retries while the old side does not answer.
-const PAUSE: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 2_000);
 
 /// The file, and the watch that writes it.
 pub struct ChangeLog {
@@ -128,12 +128,13 @@ async fn write(
             Err(Interruption::Old(status)) => status,
             Err(broken) => return Err(broken),
         };
+        let mut backoff = BACKOFF;
         events = loop {
             if let Some(why) = old.must_end(&status) {
                 return Err(Interruption::Ended(why.context(OLD)));
             }
             old.pass_over();
-            sleep(PAUSE).await;
+            sleep(backoff.advance()).await;
             let opened = match old.session().await {
                 Ok(session) => open(&session, revision).await,
                 Err(status) => Err(Interruption::Old(status)),
