@@ -31,6 +31,7 @@ pub mod relay;
 pub mod room;
 pub mod service;
 pub mod span;
+pub mod text;
 pub mod typed;
 pub mod url;
 

@@ -2,7 +2,7 @@
 
 import { admin } from "./api.js";
 import { ask, el, say } from "./page.js";
-import { bound, count, holds, internal, keyBytes, size, visible } from "./text.js";
+import { bound, count, counted, holds, internal, keyBytes, size, visible } from "./text.js";
 
 const pick = (name, options) => el("select", { name }, options.map(([value, text]) => el("option", { value }, text)));
 export const title = (store) => `${visible(store.name)} (s${store.store.id})`;
@@ -67,7 +67,7 @@ export const scatter = (redraw) => ask("Scatter all regions",
   "Places all regions again, with neighbours on different stores. This may copy a lot of data, within the schedulers' limits.", [], "Scatter",
   async () => {
     const answer = await admin("Scatter");
-    say(answer.said || `${count(answer.regions)} regions will move`);
+    say(answer.said || `${counted(answer.regions, "region")} will move`);
     redraw();
   });
 

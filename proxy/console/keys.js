@@ -3,7 +3,7 @@
 import { rights } from "./api.js";
 import { el, later, table } from "./page.js";
 import { countKeys, firstKeys } from "./scan.js";
-import { behind, count, fromBase64, keyBytes, keyText } from "./text.js";
+import { behind, count, counted, fromBase64, keyBytes, keyText } from "./text.js";
 import * as value from "./value.js";
 
 const PAGE = 100;
@@ -18,7 +18,7 @@ export async function show(path, page) {
   const first = keyBytes(from || prefix || "\\x00");
   const end = to ? keyBytes(to) : prefix ? behind(keyBytes(prefix)) : Uint8Array.of(0);
   const { kvs, count: left, isCounted } = await firstKeys(first, end, { limit: PAGE + 1, keys_only: true }, page.isShown);
-  const total = (keys) => `${count(keys)} keys${from ? " from here on" : ""}`;
+  const total = (keys) => `${counted(keys, "key")}${from ? " from here on" : ""}`;
   const countAll = () => note.replaceChildren(later(countKeys(first, end, page.isShown).then(total)).place);
   const note = el("div", { class: "row soft" }, isCounted ? total(left) : [`At least ${total(left)}`, el("button", { onclick: countAll }, "Count")]);
   return [

@@ -7,7 +7,7 @@ import { callCharts } from "./calls.js";
 import { readEvents } from "./events.js";
 import { clientLink, prefixLink, suspectList } from "./insight.js";
 import { el, facts, later, section, table, tag } from "./page.js";
-import { ago, count, size, visible } from "./text.js";
+import { ago, count, counted, size, visible } from "./text.js";
 
 export const live = true;
 
@@ -81,7 +81,7 @@ async function readServed() {
 const comparison = ({ is_off, is_running, full_pass_ended_ms, skipped_regions }) => [
   is_off && "It is turned off.",
   full_pass_ended_ms ? `The last full pass ended on ${new Date(Number(full_pass_ended_ms)).toLocaleString()}.` : "No full pass is known.",
-  skipped_regions && `The last pass skipped ${count(skipped_regions)} regions.`,
+  skipped_regions && `The last pass skipped ${counted(skipped_regions, "region")}.`,
   is_running && "A pass is running.",
 ].filter(Boolean).join(" ");
 

@@ -8,7 +8,7 @@ import { eventTable, lanes, readEvents } from "./events.js";
 import { storeLink, suspectList } from "./insight.js";
 import { bar, el, facts, later, section, table, tag } from "./page.js";
 import { slowTable } from "./slow.js";
-import { ago, count, duration, percent, size, visible } from "./text.js";
+import { ago, count, counted, duration, percent, size, visible } from "./text.js";
 
 // Slow requests and events that are shown here.
 const ROWS = 5;
@@ -26,7 +26,7 @@ export async function showStore(id, { redraw }) {
       store.state !== "removed" && buttons(store, stores.filter((one) => one.state !== "removed"), replicas, redraw), periodChoice()),
     el("div", { class: "row soft" }, el("span", {}, visible(store.store.peer_addr)), el("span", {}, `version ${visible(store.store.version) || "unknown"}`),
       labelsOf(store).map((label) => tag(label)),
-      el("a", { href: link("regions", { store: id }) }, `${count(store.replicas)} replicas, ${count(store.leaders)} leaders`),
+      el("a", { href: link("regions", { store: id }) }, `${counted(store.replicas, "replica")}, ${counted(store.leaders, "leader")}`),
       el("span", {}, `${size(store.stats?.used_bytes)} of data, ${size(store.stats?.available_bytes)} free`)),
     hour.place,
   ];

@@ -79,6 +79,11 @@ export function count(number) {
   return Number(number || 0).toLocaleString("en");
 }
 
+/** `1 key` or `2 keys`. */
+export function counted(number, one) {
+  return `${count(number)} ${one}${Number(number) === 1 ? "" : "s"}`;
+}
+
 export function ago(seconds) {
   const value = Number(seconds || 0);
   if (value < 120) return `${Math.round(value)} s`;

@@ -24,6 +24,7 @@ use braid_proto::pb::placement_client::PlacementClient;
 use braid_proto::pb::sequencer_client::SequencerClient;
 use braid_proto::pb::{MemberRequest, NumberAnswer, NumberRequest, StatusRequest};
 use braid_proto::pool::Peer;
+use braid_proto::text::counted;
 use braid_store::{Condition, Store};
 use braid_world::world;
 use tokio_stream::Stream;
@@ -154,8 +155,14 @@ impl StorePage {
 fn judge(store: &Condition) -> Result<(), String> {
     match (store.damaged_regions, store.leaderless_regions) {
         (0, 0) => store.unfit.map_or(Ok(()), |why| Err(why.to_owned())),
-        (0, leaderless) => Err(format!("{leaderless} regions of this store have no known leader")),
-        (damaged, _) => Err(format!("{damaged} regions of this store are damaged; see its log")),
+        (0, leaderless) => Err(format!(
+            "{} no known leader",
+            counted(leaderless, "region of this store has", "regions of this store have")
+        )),
+        (damaged, _) => Err(format!(
+            "{} damaged; see its log",
+            counted(damaged, "region of this store is", "regions of this store are")
+        )),
     }
 }
 

@@ -170,7 +170,7 @@ fn what_users_store_and_type_stays_what_it_is() {
     browser.reads("No keys start with this.");
 
     prefix("=");
-    browser.reads("1 keys");
+    browser.reads("1 key");
     key("=odd");
     browser.reads("the right one");
     screen("Keys");

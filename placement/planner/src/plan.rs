@@ -3,6 +3,7 @@
 
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::RegionEpoch;
+use braid_proto::text::counted;
 
 use super::map::{Goal, RegionMap, RegionView};
 pub use super::priority::Priority;
@@ -191,16 +192,17 @@ impl Plan {
         let sender = map.store(region.leader_store());
         if let Some(sender) = sender.filter(|sender| sender.sending >= config.snapshots_sending_max) {
             return Err(format!(
-                "{} sends {} replicas, as many as it may (snapshots-sending-max)",
-                sender.id, sender.sending
+                "{} sends {}, as many as it may (snapshots-sending-max)",
+                sender.id,
+                counted(sender.sending, "replica", "replicas")
             ));
         }
         for id in self.receivers() {
             let store = map.store(id).ok_or_else(|| format!("there is no store {id}"))?;
             if store.receiving >= receiving_max {
                 return Err(format!(
-                    "{id} receives {} replicas, as many as it may (snapshots-receiving-max)",
-                    store.receiving
+                    "{id} receives {}, as many as it may (snapshots-receiving-max)",
+                    counted(store.receiving, "replica", "replicas")
                 ));
             }
             if !urgent && store.paced_until_ms > now_ms {

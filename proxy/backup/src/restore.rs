@@ -13,6 +13,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use braid_command::security::Dial;
 use braid_proto::pb::restoration_client::RestorationClient;
 use braid_proto::pb::{RestoreEnd, RestorePart};
+use braid_proto::text::counted;
 use braid_proto::url::Url;
 use braid_proxy::backup::saved::{Summary, Unusable};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -118,8 +119,11 @@ async fn fill(args: &RestoreArgs, source: Arc<Source>) -> Result<()> {
     // The cluster is restored even if this line cannot be printed.
     _ = writeln!(
         io::stdout(),
-        "restored {changes} changes of keys, {leases} leases and {users} users; the {what}'s revision was {revision}, the \
+        "restored {} of keys, {} and {}; the {what}'s revision was {revision}, the \
          cluster's is {}{kept}",
+        counted(changes, "change", "changes"),
+        counted(leases, "lease", "leases"),
+        counted(users, "user", "users"),
         done.revision
     );
     for setting in &done.not_set {

@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use braid_proto::text::counted;
 use tonic::Status;
 
 use super::{no_page, query_values, read};
@@ -51,7 +52,10 @@ impl Check {
         match self {
             Self::DataCorruption => match shared.config.database.as_ref().map_or(0, |look| look().damaged_regions) {
                 0 => Ok(()),
-                damaged => Err(format!("{damaged} regions are damaged in this process's store; see its log")),
+                damaged => {
+                    let regions = counted(damaged, "region is", "regions are");
+                    Err(format!("{regions} damaged in this process's store; see its log"))
+                }
             },
             Self::SerializableRead => read(shared, true).await.map_err(message),
             Self::LinearizableRead => {

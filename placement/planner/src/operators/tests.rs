@@ -94,7 +94,7 @@ fn schedule_limits_copies_to_and_from_a_store_and_keeps_one_place_for_repair() {
     start(1, 4, Priority::Balance).unwrap();
     assert_eq!(
         start(2, 4, Priority::Balance).unwrap_err(),
-        "s4 receives 1 replicas, as many as it may (snapshots-receiving-max)"
+        "s4 receives 1 replica, as many as it may (snapshots-receiving-max)"
     );
     start(2, 4, Priority::Repair).unwrap();
     assert_eq!(
@@ -146,7 +146,7 @@ fn a_region_that_may_have_been_filled_is_paced() {
         operators.drive_all(&mut map, &config, 1_000);
         operators.may_start(&moving(&map, 2, 5, Priority::Balance), &map, &config, 1_000).err().unwrap_or_default()
     };
-    let sends = "s1 sends 1 replicas, as many as it may (snapshots-sending-max)";
+    let sends = "s1 sends 1 replica, as many as it may (snapshots-sending-max)";
     assert_eq!(waits(&|_| {}), "");
     assert_eq!(waits(&|map| (1..=2).for_each(|id| report(map, id, 1, 0))), sends);
     assert_eq!(waits(&|map| report(map, 1, 0, 2_000)), sends, "clients write to its store");

@@ -100,10 +100,10 @@ async fn a_store_is_not_removed_while_regions_need_it_unless_it_must_be() {
     assert!(needed.contains("would have no quorum") && needed.contains("--force"), "{needed}");
     let health = world.health().await;
     assert!(health.contains("error: 12 regions have no quorum of healthy voters"), "{health}");
-    assert!(!health.contains("stores are in service"), "they may come back: {health}");
+    assert!(!health.contains("in service, 3 replicas"), "they may come back: {health}");
     assert_eq!(world.remove(world.ids[0], true).await, "");
     let health = world.health().await;
-    assert!(health.contains("1 stores are in service, 3 replicas of a region need as many"), "{health}");
+    assert!(health.contains("1 store is in service, 3 replicas of a region need as many"), "{health}");
 
     // A store that was given up may still come back, even to a leader that does not know the regions that need it.
     world.group.stop(1).await;

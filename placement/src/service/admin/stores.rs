@@ -7,6 +7,7 @@ use braid_proto::pb::placement_command::Op;
 use braid_proto::pb::{
     DrainProgress, RemoveStore, SetStore, StoreRemoveRequest, StoreSetRequest, StoreState, StoredDrain,
 };
+use braid_proto::text::counted;
 use tokio::time::Instant;
 
 use super::texts::{self, drain_waits};
@@ -171,19 +172,19 @@ fn may_be_removed(shared: &Shared, term: Term, id: StoreId, force: bool) -> Resu
     let held = store.counted_on();
     if memory.presence.is_up(id, Instant::now()) && held > 0 {
         return Err(format!(
-            "{id} is up and holds {held} replicas: empty it first with `braid admin store drain {id}`, or stop its process \
-             if it is to be given up"
+            "{id} is up and holds {}: empty it first with `braid admin store drain {id}`, or stop its process \
+             if it is to be given up",
+            counted(held, "replica", "replicas")
         ));
     }
     match memory.dispatch.can_lose(id, &gone) {
         Ok(()) => Ok(()),
         Err(_) if force => Ok(()),
         Err(Needed::By(lost)) => Err(format!(
-            "{} regions ({}) would have no quorum of healthy voters without {id}: start their other stores again, or \
+            "{} would have no quorum of healthy voters without {id}: start their other stores again, or \
              wait until their replicas have caught up and have moved off stores that are removed or leaving; --force \
              gives up what only {id} holds",
-            lost.len(),
-            texts::listed(lost.iter().copied())
+            texts::regions_named(lost.iter().copied())
         )),
         Err(Needed::Unknown(why)) => {
             Err(format!("{why}; {id} may be the last that holds them, and --force gives up what only {id} holds"))

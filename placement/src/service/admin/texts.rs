@@ -3,6 +3,7 @@
 use braid_planner::{Ended, Kind, Operator};
 use braid_proto::id::StoreId;
 use braid_proto::pb::OperatorState;
+use braid_proto::text::counted;
 
 use crate::dispatch::Dispatch;
 
@@ -68,11 +69,6 @@ pub fn listed(all: impl ExactSizeIterator<Item: ToString>) -> String {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
     }
-}
-
-/// `1 region has` or `2 regions have`, from the words for `one` and for `many`.
-pub fn counted(count: usize, one: &str, many: &str) -> String {
-    format!("{count} {}", if count == 1 { one } else { many })
 }
 
 /// `1 region (r7)` or `2 regions (r7, r8)`.

@@ -18,6 +18,7 @@ use braid_archive::name::{Name, shown};
 use braid_command::client::Client;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::etcd::etcdserverpb::kv_client::KvClient;
+use braid_proto::text::counted;
 use braid_world::pace::Pace;
 use bytes::Bytes;
 
@@ -222,10 +223,10 @@ pub fn line(work: &Work, name: Name, manifest: &Manifest) -> String {
         false => "changes since the last backup",
     };
     format!(
-        "{}: {what}, up to revision {}: {} changes of keys in {}",
+        "{}: {what}, up to revision {}: {} of keys in {}",
         work.place.shown(name),
         name.revision,
-        manifest.changes,
+        counted(manifest.changes, "change", "changes"),
         size(bytes)
     )
 }

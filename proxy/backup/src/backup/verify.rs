@@ -12,6 +12,7 @@ use braid_archive::hash::Keys;
 use braid_archive::manifest::{Manifest, unhex};
 use braid_archive::merge::Merge;
 use braid_archive::name::Name;
+use braid_proto::text::counted;
 use braid_store_core::hash::{RangeHash, never_zero};
 
 use super::place::{Listing, Place, State};
@@ -65,10 +66,11 @@ async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Resu
         let (place, manifest) = (place.clone(), manifest.clone());
         tokio::task::spawn_blocking(move || read(&place, name, &manifest)).await??
     };
-    ensure!(changes == manifest.changes, "it has {changes} changes instead of {}", manifest.changes);
+    let found = counted(changes, "change", "changes");
+    ensure!(changes == manifest.changes, "it has {found} instead of {}", manifest.changes);
     let (Level::Hash, Some(said)) = (level, manifest.hash) else {
         let without = if level == Level::Hash { "; it has no hash from the cluster to compare with" } else { "" };
-        return Ok(format!("{changes} changes, all checksums match{without}"));
+        return Ok(format!("{found}, all checksums match{without}"));
     };
     let past = Past::to(place.clone(), name.cluster, &|whole| Chain::to(whole, name.revision)).await?;
     let place = place.clone();
@@ -76,7 +78,7 @@ async fn check(place: &Place, found: &Listing, name: Name, level: Level) -> Resu
     if never_zero(hash) != never_zero(said) {
         bail!("its keys have the hash {hash:08x}, but those of the cluster had {said:08x}");
     }
-    Ok(format!("{changes} changes, and the keys have the same hash as in the cluster"))
+    Ok(format!("{found}, and the keys have the same hash as in the cluster"))
 }
 
 /// Reads the whole backup. Returns the number of changes.

@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::{Client, Session};
 use braid_command::stop::Stop;
 use braid_proto::pb::RestoredTxn;
+use braid_proto::text::counted;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 use super::compare::{Mismatch, Same};
@@ -99,7 +100,7 @@ async fn compare_and_follow(sides: &Sides, notes: &mut Notes, goal: Goal) -> Res
     must_be_at(at.min(sides::now(&sides.new).await.context(NEW)?.revision), at)?;
     let same = compare::are_the_same((&sides.old, at), (&sides.new, at), &Same::default()).await;
     let same = same.context("cannot keep the old side in sync")?;
-    say(format_args!("both sides have the same {} keys at revision {at}", same.keys));
+    say(format_args!("both sides have the same {} at revision {at}", counted(same.keys, "key", "keys")));
     until(sides, notes, goal).await?;
     Ok(same)
 }
@@ -281,7 +282,7 @@ async fn close(sides: &Sides, notes: &mut Notes, before: &Same) -> Result<()> {
     loop {
         until(sides, notes, Goal::Revision(last)).await?;
         let Same { keys, .. } = compare::are_the_same((&sides.old, last), (&sides.new, last), before).await?;
-        say(format_args!("both sides have the same {keys} keys at revision {last}"));
+        say(format_args!("both sides have the same {} at revision {last}", counted(keys, "key", "keys")));
         leases::copy_back(sides).await?;
         sleep_until(settled).await;
         let asked = Instant::now();

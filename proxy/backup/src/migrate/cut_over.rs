@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use braid_command::client::Unanswered;
 use braid_proto::pb::{RestoreEnd, RestorePart, RestoredLease, UserChange};
+use braid_proto::text::counted;
 use tokio::time::{Instant, timeout};
 
 use super::compare::Same;
@@ -160,8 +161,8 @@ async fn rehearse(sides: &Sides, notes: &Notes) -> Result<Same> {
     let same = compare::are_the_same((&sides.old, revision), (&sides.new, newest), &Same::default()).await?;
     let seconds = begun.elapsed().as_secs_f64();
     say(format_args!(
-        "both sides have the same {} keys at revision {revision}; comparing them takes {seconds:.1} s",
-        same.keys
+        "both sides have the same {} at revision {revision}; comparing them takes {seconds:.1} s",
+        counted(same.keys, "key", "keys")
     ));
     Ok(same)
 }
@@ -187,7 +188,7 @@ async fn go(sides: &Sides, notes: &mut Notes, users: &Users, before: &Same) -> R
 
         let newest = show(sides, last, notes.state()?.compacted).await?;
         let Same { keys, .. } = compare::are_the_same((&sides.old, last), (&sides.new, newest), before).await?;
-        say(format_args!("both sides have the same {keys} keys at revision {last}"));
+        say(format_args!("both sides have the same {} at revision {last}", counted(keys, "key", "keys")));
         ensure!(users.are_those_of(&sides.old).await?, "users or roles have changed in the meantime: run it again");
         // Those that exist on the new side already would keep their passwords and rights.
         ensure!(

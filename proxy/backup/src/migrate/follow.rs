@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use braid_command::client::Unanswered;
 use braid_proto::alarm::UNFINISHED_MOVE;
 use braid_proto::pb::{RestorePart, RestoredTxn};
+use braid_proto::text::counted;
 use braid_proto::url::Url;
 use braid_world::world;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -156,7 +157,11 @@ async fn first(sides: &Sides, notes: &mut Notes) -> Result<MoveState> {
         seen: None,
         stage: Stage::Begun,
     };
-    say(format_args!("the snapshot has {} changes up to revision {}", summary.changes, state.base));
+    say(format_args!(
+        "the snapshot has {} up to revision {}",
+        counted(summary.changes, "change", "changes"),
+        state.base
+    ));
     notes.set_state(state.clone())?;
     Ok(state)
 }

@@ -21,6 +21,7 @@ use braid_proto::etcd::etcdserverpb::{
     response_op,
 };
 use braid_proto::etcd::mvccpb::KeyValue;
+use braid_proto::text::counted;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use tokio::sync::mpsc;
@@ -92,8 +93,9 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
     let (new, old) = (puts.values().filter(|put| put.seen == 0).count(), puts.len());
     let kept = if args.delete { "" } else { " and are kept; use --delete to delete them" };
     say(format_args!(
-        "{new} keys are missing now, {} have another value, {} did not exist then{}; {leased} with a lease are skipped",
-        old - new,
+        "{} missing now, {} another value, {} did not exist then{}; {leased} with a lease are skipped",
+        counted(new, "key is", "keys are"),
+        counted(old - new, "has", "have"),
         only_now.len(),
         if only_now.is_empty() { "" } else { kept }
     ));
@@ -102,13 +104,14 @@ pub async fn run(args: &RestoreArgs, source: Arc<Source>, start: &Bytes, end: By
     }
     let deletes = if args.delete { only_now } else { BTreeMap::new() };
     if puts.len() + deletes.len() > 0 {
-        let what = format!("put {} keys and delete {}", puts.len(), deletes.len());
+        let what = format!("put {} and delete {}", counted(puts.len(), "key", "keys"), deletes.len());
         confirm_or_warn(args.yes, &what, "This cluster is in use, and its clients see the old values at once.")?;
     }
     let (done, changed) = carry_out(&client, source, (start.clone(), end), puts, deletes).await?;
-    say(format_args!("{done} keys restored"));
+    say(format_args!("{} restored", counted(done, "key", "keys")));
     if changed > 0 {
-        bail!("{changed} keys have changed in the meantime and were skipped; run the command again to see them");
+        let keys = counted(changed, "key", "keys");
+        bail!("skipped {keys} that changed in the meantime; run the command again to see which");
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ use braid_archive::manifest::{Part, unhex};
 use braid_archive::name::shown;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{RestorePart, RestoredChange, RestoredTxn, UsersAndSettings};
+use braid_proto::text::counted;
 use braid_proxy::backup::saved::{Saved, Summary, Unusable};
 use bytes::Bytes;
 use tokio::runtime::Handle;
@@ -68,9 +69,9 @@ impl Source {
             let time = past.time.or(past.is_at_an_end().then(|| past.last().time));
             let of = time.map_or_else(String::new, |time| format!(" of {}", shown(time)));
             crate::backup::say(format_args!(
-                "restoring revision {}{of}, from {} backups",
+                "restoring revision {}{of}, from {}",
                 past.revision,
-                past.links.len()
+                counted(past.links.len(), "backup", "backups")
             ));
             let others = if args.keys().is_some() { Others::default() } else { past.others().await? };
             return Ok(Self::Own(past, Box::new(others)));

@@ -3,6 +3,7 @@
 use braid_planner::StoreState;
 use braid_proto::id::{RegionId, StoreId};
 use braid_proto::pb::CopyRevision;
+use braid_proto::text::counted;
 
 use super::{Findings, Kind, Scene};
 use crate::recovery::decision::revision_of;
@@ -14,11 +15,15 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         let fenced = scene.memory.census.report(store.id).map_or(0, |report| report.fenced);
         newer_aside(scene, store.id, found);
         if fenced > 0 {
-            found.error(Kind::StoreDamaged, format!(
-                "{} has {fenced} replicas that wait after ACCEPT-LOSS: start all other stores, damaged ones with that \
-                 file too; if this lasts, `braid admin recover` shows what can be done",
-                scene.name(store.id)
-            ));
+            found.error(
+                Kind::StoreDamaged,
+                format!(
+                    "{} has {} after ACCEPT-LOSS: start all other stores, damaged ones with that \
+                     file too; if this lasts, `braid admin recover` shows what can be done",
+                    scene.name(store.id),
+                    counted(fenced, "replica that waits", "replicas that wait")
+                ),
+            );
         } else if damaged > 0 {
             found.error(Kind::StoreDamaged, format!(
                 "{} has damaged or lost {damaged} of its replicas, which are rebuilt if the other replicas are enough: its \

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use braid_planner::{StoreState, StoreView};
 use braid_proto::id::RegionId;
+use braid_proto::text::counted;
 
 use super::{Rank, Scene, regions};
-use crate::service::admin::texts::counted;
 
 /// What depends on the stores of a silent process.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -1,6 +1,7 @@
 //! Problems with stores that share a name, and with removed stores that are back.
 
 use braid_proto::id::StoreId;
+use braid_proto::text::counted;
 use tokio::time::Instant;
 
 use crate::leader::{Memory, Shared};
@@ -11,11 +12,11 @@ pub fn findings(shared: &Shared, memory: &Memory, name: impl Fn(StoreId) -> Stri
     let held = |id: StoreId| map.store(id).map_or(0, |store| store.replicas.len());
     let replaced = config.namesakes.replaced.iter().filter(|(old, _)| held(**old) > 0).map(|(old, new)| {
         format!(
-            "{} is silent, and {} has its name: the replicas of {} regions are being rebuilt; if its folder is not \
+            "{} is silent, and {} has its name: the replicas of {} are being rebuilt; if its folder is not \
              lost, start it with that folder, and it continues",
             name(*old),
             name(*new),
-            held(*old)
+            counted(held(*old), "region", "regions")
         )
     });
     let twins = config.namesakes.twins.iter().map(|(new, old)| {
@@ -32,10 +33,10 @@ pub fn findings(shared: &Shared, memory: &Memory, name: impl Fn(StoreId) -> Stri
     });
     let back = removed.into_iter().filter(|id| held(*id) > 0 && memory.presence.speaks(*id, now)).map(|id| {
         format!(
-            "{} has been removed and is back: it serves until the replicas of its {} regions are on other stores; add \
+            "{} has been removed and is back: it serves until the replicas of its {} are on other stores; add \
              one if there are too few",
             name(id),
-            held(id)
+            counted(held(id), "region", "regions")
         )
     });
     replaced.chain(twins).chain(back).collect()

@@ -7,11 +7,12 @@ use braid_planner::{Gaps, RegionMap, RegionView};
 use braid_proto::elections;
 use braid_proto::id::{PeerId, RegionId, StoreId};
 use braid_proto::pb::Peer;
+use braid_proto::text::counted;
 use braid_world::world;
 
 use super::{Findings, Kind, Scene};
 use crate::presence::DOWN;
-use crate::service::admin::texts::{counted, listed, regions_named};
+use crate::service::admin::texts::{listed, regions_named};
 
 /// After a split or merge, reports may be missing for one or two heartbeats, which is less than this. After a failover, they are missing
 /// until the region has another leader.

@@ -1,10 +1,10 @@
 //! Silent, removed, slow and lagging stores, and too few stores.
 
 use braid_planner::{StoreState, StoreView};
+use braid_proto::text::counted;
 
 use super::impact::Impact;
 use super::{Findings, Kind, Scene, namesakes};
-use crate::service::admin::texts::counted;
 
 /// A store that needs this long to apply an entry is reported. A burst of writes takes less.
 const APPLY_LAG_SECONDS: u32 = 5;
@@ -24,8 +24,9 @@ pub fn look(scene: &Scene<'_>, found: &mut Findings) {
         found.warning(
             Kind::TooFewStores,
             format!(
-                "{in_service} stores are in service, {} replicas of a region need as many: add stores",
-                config.replicas
+                "{} in service, {} as many: add stores",
+                counted(in_service, "store is", "stores are"),
+                counted(config.replicas, "replica of a region needs", "replicas of a region need")
             ),
         );
     }
