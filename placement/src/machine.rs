@@ -105,9 +105,9 @@ impl Replica {
     }
 
     /// Reads the state.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    pub fn read<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
         let state = Arc::clone(&self.state.read());
-        look(&state)
+        reader(&state)
     }
 
     /// The group's raft peer. `None` before the host is open.

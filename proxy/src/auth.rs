@@ -317,8 +317,8 @@ impl Auth {
     }
 
     /// Reads from the book.
-    pub fn read<T>(&self, look: impl FnOnce(&Book) -> T) -> T {
-        look(&self.state.read().book)
+    pub fn read<T>(&self, reader: impl FnOnce(&Book) -> T) -> T {
+        reader(&self.state.read().book)
     }
 
     /// Hashes and checks passwords.

@@ -55,9 +55,9 @@ impl AuthService {
     }
 
     /// Reads from the book after this proxy has caught up.
-    async fn look<T>(&self, patience: Patience, look: impl FnOnce(&Book) -> T) -> Result<T, Status> {
+    async fn read_book<T>(&self, patience: Patience, reader: impl FnOnce(&Book) -> T) -> Result<T, Status> {
         self.shared.auth.catch_up(&self.shared.placement, patience).await?;
-        Ok(self.shared.auth.read(look))
+        Ok(self.shared.auth.read(reader))
     }
 
     async fn hashed(&self, password: String) -> Result<String, Status> {
@@ -113,8 +113,8 @@ impl EtcdAuth for AuthService {
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
         let patience = self.shared.patience(request.metadata());
-        let look = |book: &Book| (book.is_enabled(), book.revision());
-        let (enabled, auth_revision) = self.look(patience, look).await?;
+        let reader = |book: &Book| (book.is_enabled(), book.revision());
+        let (enabled, auth_revision) = self.read_book(patience, reader).await?;
         Ok(Response::new(AuthStatusResponse { header: self.header().await, enabled, auth_revision }))
     }
 
@@ -168,13 +168,13 @@ impl EtcdAuth for AuthService {
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Result<Response<AuthUserGetResponse>, Status> {
         let user = request.get_ref().name.clone();
         let patience = self.concerned(&request, |_, name| name == user).await?;
-        let roles = self.look(patience, |book| book.roles_of(&user)).await??;
+        let roles = self.read_book(patience, |book| book.roles_of(&user)).await??;
         Ok(Response::new(AuthUserGetResponse { header: self.header().await, roles }))
     }
 
     async fn user_list(&self, request: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
         let patience = self.shared.root(&request).await?;
-        let users = self.look(patience, Book::user_names).await?;
+        let users = self.read_book(patience, Book::user_names).await?;
         Ok(Response::new(AuthUserListResponse { header: self.header().await, users }))
     }
 
@@ -182,13 +182,13 @@ impl EtcdAuth for AuthService {
         let role = request.get_ref().role.clone();
         let has = |book: &Book, name: &str| book.user(name).is_some_and(|user| user.roles.contains(&role));
         let patience = self.concerned(&request, has).await?;
-        let perm = self.look(patience, |book| book.permissions(&role)).await??;
+        let perm = self.read_book(patience, |book| book.permissions(&role)).await??;
         Ok(Response::new(AuthRoleGetResponse { header: self.header().await, perm }))
     }
 
     async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
         let patience = self.shared.root(&request).await?;
-        let roles = self.look(patience, Book::role_names).await?;
+        let roles = self.read_book(patience, Book::role_names).await?;
         Ok(Response::new(AuthRoleListResponse { header: self.header().await, roles }))
     }
 }

@@ -2,7 +2,7 @@
 //! with its crash points. The regions' part is in their pipeline.
 //!
 //! ```text
-//!   1. look    guess from the nearest replicas; unless it  what changes nothing ends here (rule M1)
+//!   1. read    guess from the nearest replicas; unless it  what changes nothing ends here (rule M1)
 //!              writes, evaluate at a bound, without locks
 //!   2. attach  leases of puts, to the regions of the keys  before the locks, which hold them there
 //!   3. lock    the primary first, the others at once;     in key order if other locks are in the way

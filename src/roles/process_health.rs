@@ -116,11 +116,11 @@ async fn store(mut services: Router, page: &str) -> Result<(), String> {
 }
 
 /// A store, and a function that returns its condition.
-type Look = (StoreId, Box<dyn Fn() -> Condition + Send + Sync>);
+type ConditionSource = (StoreId, Box<dyn Fn() -> Condition + Send + Sync>);
 
 /// The pages of a store that may open later.
 #[derive(Clone, Default)]
-pub struct StorePage(Arc<OnceLock<Look>>);
+pub struct StorePage(Arc<OnceLock<ConditionSource>>);
 
 impl StorePage {
     /// Starts to report on `store`.
@@ -140,7 +140,7 @@ impl StorePage {
         let store = Arc::clone(&self.0);
         get(move || {
             let found = match store.get() {
-                Some((id, look)) => judge(&look()).and_then(|()| and(*id)),
+                Some((id, read_condition)) => judge(&read_condition()).and_then(|()| and(*id)),
                 None => Err("starting".to_owned()),
             };
             let answer = match found {
@@ -178,8 +178,8 @@ mod tests {
         let services = page.add_to(Router::new());
         assert_eq!(of_parts(services.clone(), false).await, Err("starting".to_owned()));
         let damaged_regions = Arc::new(AtomicUsize::new(0));
-        let look = Arc::clone(&damaged_regions);
-        let condition = move || Condition { damaged_regions: look.load(Ordering::Relaxed), ..Condition::default() };
+        let damaged = Arc::clone(&damaged_regions);
+        let condition = move || Condition { damaged_regions: damaged.load(Ordering::Relaxed), ..Condition::default() };
         assert!(page.0.set((StoreId(77), Box::new(condition))).is_ok());
         assert_eq!(of_parts(services.clone(), false).await, Ok(()));
         let why = of_parts(services.clone(), true).await.expect_err("placement has not said that it has its data");

@@ -65,7 +65,7 @@ impl Beside {
 
 /// The sum over several stores, as shown to clients.
 fn database(stores: &[Box<dyn Fn() -> Condition + Send + Sync>]) -> Database {
-    stores.iter().map(|look| look()).fold(Database::default(), |sum, store| Database {
+    stores.iter().map(|read| read()).fold(Database::default(), |sum, store| Database {
         bytes: sum.bytes + store.data_bytes,
         capacity_bytes: sum.capacity_bytes + store.capacity_bytes,
         damaged_regions: sum.damaged_regions + store.damaged_regions,
@@ -96,7 +96,7 @@ impl ProxyPart {
         let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
         let Beside { stores, members, folder } = beside;
         let has_stores = !stores.is_empty();
-        let look = move || database(&stores);
+        let read = move || database(&stores);
         let config = ProxyConfig {
             client_urls: texts(&identity.client_urls),
             peer_urls: texts(&identity.peer_urls),
@@ -106,7 +106,7 @@ impl ProxyPart {
             watch_shards: watch_shards(client, crate::threads::cores()),
             members,
             spool: folder,
-            database: has_stores.then(|| Arc::new(look) as Arc<dyn Fn() -> Database + Send + Sync>),
+            database: has_stores.then(|| Arc::new(read) as Arc<dyn Fn() -> Database + Send + Sync>),
             member: Some(process.member(identity.cluster_id)),
             connections: terms(client),
             strict_reconfig_check: client.strict_reconfig_check,

@@ -113,14 +113,14 @@ impl Bench {
             ..Default::default()
         };
         let range = KeyRange::user(&request.key, &request.range_end);
-        let answer = self.data.look(&|| true).range(&request, &range, revision, &[], ALL).expect("readable");
+        let answer = self.data.read_view(&|| true).range(&request, &range, revision, &[], ALL).expect("readable");
         assert_eq!(answer.count as u64, self.keys - n);
     }
 
     fn count(&mut self, revision: i64) {
         let n = self.any();
         let range = KeyRange::user(name(n).as_bytes(), b"/registry/pods0");
-        let count = self.data.look(&|| true).snapshot().expect("readable").count_at(&range, revision);
+        let count = self.data.read_view(&|| true).snapshot().expect("readable").count_at(&range, revision);
         assert_eq!(count, Ok(self.keys - n));
     }
 
@@ -152,7 +152,7 @@ impl Bench {
             let view = View { overlay: &overlay, base: &self.data };
             evaluate(&Request::Put(put), &view, &Context::default()).expect("readable");
         });
-        measure("snapshot, made and dropped", || drop(self.data.look(&|| true).snapshot().expect("readable")));
+        measure("snapshot, made and dropped", || drop(self.data.read_view(&|| true).snapshot().expect("readable")));
         measure("page of 500 with count, random start", || self.page(newest));
         measure("count from a random key to the end", || self.count(newest));
         let begin = Instant::now();

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::region::{RegionPeer, etcd_error};
 use crate::regions::Regions;
-use crate::replica::{self, Look};
+use crate::replica::{self, ReadParams};
 
 /// How long history is kept after the last request. A backup asks each store several times a minute.
 pub const HOLD: Duration = Duration::from_secs(60);
@@ -42,9 +42,9 @@ pub async fn serve(
     }
     let patience = Patience::within(timeout);
     let keys = KeyRange { start, end };
-    let look = Look { keys, epoch, revision, patience, catch_up: patience, places: &PAGES, gives_way: true };
+    let params = ReadParams { keys, epoch, revision, patience, catch_up: patience, places: &PAGES, gives_way: true };
     let before = before.map(|place| (place.revision, place.sub));
-    let page = replica::look(&regions, Arc::clone(&region), look, move |snapshot, range, _| {
+    let page = replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
         snapshot.versions(range, before, revision, PAGE_ROWS)
     });
     match page.await {

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use crate::engine::Unhashed;
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::regions::Regions;
-use crate::replica::{self, Look};
+use crate::replica::{self, ReadParams};
 
 /// Scans that run at the same time, in all stores of a process; others wait. Two keep the disk busy.
 const SCANS_MAX: usize = 2;
@@ -41,13 +41,17 @@ pub async fn serve(
     let HashRequest { revision, boundary, start, end, piece_bytes, .. } = request;
     let is_piece = piece_bytes > 0;
     let places = if is_piece { &PIECE_SCANS } else { &SCANS };
-    let look = Look { keys: KeyRange { start, end }, epoch, revision, patience, catch_up, places, gives_way: is_piece };
-    let hash = replica::look(&regions, Arc::clone(&region), look, move |snapshot, range, go_on| match is_piece {
-        true => {
-            snapshot.hash_piece(range, boundary, revision, piece_bytes, go_on).map(region_response::Result::HashedPiece)
-        }
-        false => snapshot.hash(range, boundary, revision, go_on).map(|hash| region_response::Result::Hash(hash.into())),
-    });
+    let params =
+        ReadParams { keys: KeyRange { start, end }, epoch, revision, patience, catch_up, places, gives_way: is_piece };
+    let hash =
+        replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, go_on| match is_piece {
+            true => snapshot
+                .hash_piece(range, boundary, revision, piece_bytes, go_on)
+                .map(region_response::Result::HashedPiece),
+            false => {
+                snapshot.hash(range, boundary, revision, go_on).map(|hash| region_response::Result::Hash(hash.into()))
+            }
+        });
     match hash.await {
         Ok(Ok(hash)) => RegionResponse { result: Some(hash), phases: None },
         Ok(Err(Unhashed::Compacted)) => etcd_error(error::COMPACTED),

@@ -52,7 +52,7 @@ impl Default for Revocations {
     }
 }
 
-/// The result of a look at a lease.
+/// The result of reading a lease.
 enum Seen<T> {
     Answer(T),
     /// The lease is about to end. The receiver is notified when it is gone.
@@ -64,7 +64,7 @@ enum Seen<T> {
 /// Keeps a lease alive. The answer comes from memory.
 pub async fn keep(region: Arc<RegionPeer>, id: i64, epoch: RegionEpoch) -> RegionResponse {
     loop {
-        let seen = look(&region, id, epoch, |pipeline, wait| match pipeline.keep_lease(id) {
+        let seen = with_lease(&region, id, epoch, |pipeline, wait| match pipeline.keep_lease(id) {
             Keep::Alive(ttl) => Seen::Answer(ttl),
             Keep::Gone => Seen::Answer(0),
             Keep::Clear => Seen::Clear,
@@ -120,7 +120,7 @@ async fn renewed(region: &RegionPeer, (term, epoch): (Term, RegionEpoch), answer
 /// The state of a lease.
 pub async fn state(region: Arc<RegionPeer>, id: i64, at_once: bool, epoch: RegionEpoch) -> RegionResponse {
     loop {
-        let seen = look(&region, id, epoch, |pipeline, wait| match pipeline.lease_is_ending(id) && !at_once {
+        let seen = with_lease(&region, id, epoch, |pipeline, wait| match pipeline.lease_is_ending(id) && !at_once {
             true => wait(pipeline),
             false => Seen::Answer(pipeline.lease_state(id)),
         });
@@ -158,14 +158,14 @@ pub async fn list(region: Arc<RegionPeer>, epoch: RegionEpoch) -> RegionResponse
 
 type Line<'a, T> = &'a mut dyn FnMut(&mut Pipeline<Requester, Waker>) -> Seen<T>;
 
-/// Looks at a lease, or queues up to wait until it is gone.
-fn look<T>(
+/// Reads a lease, or queues up to wait until it is gone.
+fn with_lease<T>(
     region: &RegionPeer,
     id: i64,
     epoch: RegionEpoch,
     see: impl FnOnce(&mut Pipeline<Requester, Waker>, Line<'_, T>) -> Seen<T>,
 ) -> Result<(Term, Seen<T>), Box<RegionResponse>> {
-    let looked = region.with(|pipeline, effects| {
+    let result = region.with(|pipeline, effects| {
         let term = pipeline.speaks_of_leases(&[id], epoch)?;
         let mut wait = |pipeline: &mut Pipeline<Requester, Waker>| {
             let (wake, woken) = oneshot::channel();
@@ -174,7 +174,7 @@ fn look<T>(
         };
         Ok((term, see(pipeline, &mut wait)))
     });
-    looked.map_err(|refused| refusal(refused).into())
+    result.map_err(|refused| refusal(refused).into())
 }
 
 /// Asks the region of a lease's record to add `range` to the record. A put with a lease waits for this.
@@ -272,7 +272,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
 async fn is_revoking(region: Weak<RegionPeer>, id: i64) -> bool {
     let Some(region) = region.upgrade() else { return false };
     let epoch = region.handle().region().region_epoch();
-    let seen = look(&region, id, epoch, |pipeline, _| {
+    let seen = with_lease(&region, id, epoch, |pipeline, _| {
         Seen::Answer(pipeline.leases().get(id).is_some_and(|lease| lease.row.revoking))
     });
     let Ok((term, Seen::Answer(true))) = seen else { return false };

@@ -7,7 +7,7 @@
 //! 4. Check that no compaction has overtaken R meanwhile. If one has, and the client named no revision, start again with a new R (rule Q5).
 //! 5. Check the lease of the term in which all this happened. Without a lease, ask a quorum.
 //!
-//! After each look at the data, the read also checks that this is still the region that was asked for ([`crate::request_scope`]).
+//! After each access to the data, the read also checks that this is still the region that was asked for ([`crate::request_scope`]).
 //!
 //! A serializable read takes none of these steps. It is answered at the frontier of this replica ([`crate::frontier`]), which should cover
 //! whatever its client may know of. If the replica cannot catch up to that soon, its leader reads instead. Only if no leader responds,
@@ -27,7 +27,7 @@ use braid_store_core::pipeline::busy;
 use braid_world::sabotage;
 
 use crate::earlier_writes::wait_for_earlier_writes;
-use crate::engine::{Effort, Look};
+use crate::engine::{Effort, ReadView};
 use crate::frontier;
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::request_scope::{RequestScope, Unanswered};
@@ -165,8 +165,8 @@ async fn collect(
     timeout: Duration,
 ) -> Result<RangeResponse, Unanswered> {
     let range = range.clone();
-    let read = move |look: &Look<'_>, keys: &[KeyRange], effort: Effort<'_>| {
-        look.range(&range, &keys[0], revision, &gone, effort)
+    let read = move |view: &ReadView<'_>, keys: &[KeyRange], effort: Effort<'_>| {
+        view.range(&range, &keys[0], revision, &gone, effort)
     };
     let mut answer = at_length(region, asked, timeout, read).await?;
     answer.header = Some(ResponseHeader { revision: now, ..Default::default() });

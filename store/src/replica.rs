@@ -29,7 +29,7 @@ use crate::regions::Regions;
 use crate::request_scope::RequestScope;
 
 /// What to read, and how.
-pub struct Look {
+pub struct ReadParams {
     /// Internal keys. If neither end is set: the whole region.
     pub keys: KeyRange,
     /// The region's epoch, as the caller knows it.
@@ -50,10 +50,10 @@ pub struct Look {
 ///
 /// # Errors
 /// The response for the caller.
-pub async fn look<T, E, F>(
+pub async fn read_snapshot<T, E, F>(
     regions: &Regions,
     region: Arc<RegionPeer>,
-    look: Look,
+    params: ReadParams,
     read: F,
 ) -> Result<Result<T, E>, Box<RegionResponse>>
 where
@@ -61,17 +61,17 @@ where
     E: From<Damaged> + Send + 'static,
     F: FnOnce(&Snapshot, &KeyRange, &dyn Fn() -> bool) -> Result<T, E> + Send + 'static,
 {
-    admit(&region, &look)?;
-    let region = caught_up(regions, region, &look).await?;
-    let Ok(Ok(place)) = timeout_at(look.patience.deadline, look.places.acquire()).await else {
+    admit(&region, &params)?;
+    let region = caught_up(regions, region, &params).await?;
+    let Ok(Ok(place)) = timeout_at(params.patience.deadline, params.places.acquire()).await else {
         return Err(Box::new(refusal(timed_out("too many ranges are being read"))));
     };
     let asker = Asker::default();
-    let (still_asked, gives_way) = (asker.waits_on(), look.gives_way);
+    let (still_asked, gives_way) = (asker.waits_on(), params.gives_way);
     let scan = move || {
         let _place = place;
-        let go_on = || still_asked() && Instant::now() < look.patience.deadline;
-        now(&region, &look, |snapshot, range| read(snapshot, range, &go_on))
+        let go_on = || still_asked() && Instant::now() < params.patience.deadline;
+        now(&region, &params, |snapshot, range| read(snapshot, range, &go_on))
     };
     let found = match gives_way {
         true => at_low_priority(scan).await,
@@ -88,11 +88,11 @@ where
 async fn caught_up(
     regions: &Regions,
     mut region: Arc<RegionPeer>,
-    look: &Look,
+    params: &ReadParams,
 ) -> Result<Arc<RegionPeer>, Box<RegionResponse>> {
     let id = region.id();
     loop {
-        let is_here = frontier::reach(&region, look.revision, look.catch_up).await;
+        let is_here = frontier::reach(&region, params.revision, params.catch_up).await;
         if !region.is_gone() {
             let behind = "this replica does not have everything up to the revision yet";
             return if is_here { Ok(region) } else { Err(Box::new(refusal(timed_out(behind)))) };
@@ -103,24 +103,24 @@ async fn caught_up(
 
 fn now<T, E: From<Damaged>>(
     region: &RegionPeer,
-    look: &Look,
+    params: &ReadParams,
     read: impl FnOnce(&Snapshot, &KeyRange) -> Result<T, E>,
 ) -> Result<Result<T, E>, Box<RegionResponse>> {
-    let range = admit(region, look)?;
-    let asked = RequestScope { epoch: look.epoch, keys: slice::from_ref(&range) };
-    let found = region.look(asked, |data| Ok(read(&data.snapshot()?, &range)));
+    let range = admit(region, params)?;
+    let asked = RequestScope { epoch: params.epoch, keys: slice::from_ref(&range) };
+    let found = region.with_read_view(asked, |data| Ok(read(&data.snapshot()?, &range)));
     found.map_err(|why| Box::new(why.response()))
 }
 
 /// The keys to read, if this replica can serve them.
-fn admit(region: &RegionPeer, look: &Look) -> Result<KeyRange, Box<RegionResponse>> {
+fn admit(region: &RegionPeer, params: &ReadParams) -> Result<KeyRange, Box<RegionResponse>> {
     if region.is_damaged() {
         return Err(Box::new(etcd_error(error::CORRUPT)));
     }
-    let range = match look.keys.start.is_empty() && look.keys.end.is_empty() {
+    let range = match params.keys.start.is_empty() && params.keys.end.is_empty() {
         true => region.handle().region().range(),
-        false => look.keys.clone(),
+        false => params.keys.clone(),
     };
-    region.admit(RequestScope { epoch: look.epoch, keys: slice::from_ref(&range) })?;
+    region.admit(RequestScope { epoch: params.epoch, keys: slice::from_ref(&range) })?;
     Ok(range)
 }

@@ -6,8 +6,8 @@
 //!
 //! 1. [`RegionPeer::admit`] refuses requests that came to the wrong peer.
 //! 2. The request waits for whatever it needs: a bound, writes in flight, a thread.
-//! 3. [`RegionPeer::look`] reads the data, and [`RegionPeer::lead`] the leader's state in memory. Both check again: the first after
-//!    reading, the second under the lock of what it reads. Neither can wait.
+//! 3. [`RegionPeer::with_read_view`] reads the data, and [`RegionPeer::lead`] the leader's state in memory. Both check again: the first
+//!    after reading, the second under the lock of what it reads. Neither can wait.
 //! 4. A leader's answer goes through [`RegionPeer::judged`]. It checks term and lease last (rule Q2), and whether the region was split
 //!    meanwhile.
 
@@ -21,7 +21,7 @@ use braid_store_core::epoch;
 use braid_store_core::pipeline::{Pipeline, busy};
 use braid_world::sabotage;
 
-use crate::engine::{Look, Unread};
+use crate::engine::{ReadView, Unread};
 use crate::region::{Effects, RegionPeer, Requester, Waker, etcd_error, refusal};
 
 /// What a request is about.
@@ -102,10 +102,10 @@ impl RegionPeer {
     ///
     /// # Errors
     /// This peer may no longer answer the request, or `read` has failed.
-    pub fn look<T>(
+    pub fn with_read_view<T>(
         &self,
         asked: RequestScope<'_>,
-        read: impl FnOnce(&Look<'_>) -> Result<T, Unread>,
+        read: impl FnOnce(&ReadView<'_>) -> Result<T, Unread>,
     ) -> Result<T, Unanswered> {
         let replaced = || Unanswered::from(refusal(busy("this replica's data is being replaced")));
         let data = self.handle().replacements().ok_or_else(replaced)?;
@@ -114,7 +114,7 @@ impl RegionPeer {
             sabotage!(Q6, return true);
             is_same() && self.admit(asked).is_ok()
         };
-        let found = read(&self.data().look(&is_served));
+        let found = read(&self.data().read_view(&is_served));
         if let Some(refused) = self.without_data() {
             return Err(refusal(refused).into());
         }

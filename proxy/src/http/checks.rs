@@ -50,7 +50,7 @@ impl Check {
     async fn run(self, shared: &Shared) -> Result<(), String> {
         let message = |status: Status| status.message().to_owned();
         match self {
-            Self::DataCorruption => match shared.config.database.as_ref().map_or(0, |look| look().damaged_regions) {
+            Self::DataCorruption => match shared.config.database.as_ref().map_or(0, |read| read().damaged_regions) {
                 0 => Ok(()),
                 damaged => {
                     let regions = counted(damaged, "region is", "regions are");
@@ -60,7 +60,7 @@ impl Check {
             Self::SerializableRead => read(shared, true).await.map_err(message),
             Self::LinearizableRead => {
                 read(shared, false).await.map_err(message)?;
-                shared.config.database.as_ref().and_then(|look| look().unfit).map_or(Ok(()), |why| Err(why.to_owned()))
+                shared.config.database.as_ref().and_then(|read| read().unfit).map_or(Ok(()), |why| Err(why.to_owned()))
             }
             Self::NonLearner => ready::takes_part(shared).await,
         }

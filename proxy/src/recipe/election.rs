@@ -64,7 +64,7 @@ impl Election for ElectionService {
         let observer = Observer {
             recipes: Arc::clone(&self.0),
             prefix: prefix(&request.get_ref().name),
-            phase: Phase::Look,
+            phase: Phase::Read,
             by,
             _ticket: ticket,
         };
@@ -145,7 +145,7 @@ struct Observer {
 
 enum Phase {
     /// Reads the current leader.
-    Look,
+    Read,
     /// There is no leader. Waits for the first candidate.
     Vacant(Follow),
     /// Follows the key of the current leader.
@@ -156,7 +156,7 @@ impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             match &mut self.phase {
-                Phase::Look => {
+                Phase::Read => {
                     let (leader, revision) = self.recipes.first(&self.prefix, &self.by).await?;
                     match leader {
                         Some(leader) => return self.lead(leader, revision).await,
@@ -172,13 +172,13 @@ impl Observer {
                         return self.lead(event.kv.unwrap_or_default(), revision).await;
                     }
                     Some(_) => {}
-                    None => self.phase = Phase::Look,
+                    None => self.phase = Phase::Read,
                 },
                 Phase::Led(follow) => match self.recipes.unless_stopped(follow.next()).await? {
                     Some((revision, event)) if event.r#type == EventType::Put as i32 => {
                         return Ok(LeaderResponse { header: self.recipes.shared.header(revision), kv: event.kv });
                     }
-                    Some(_) | None => self.phase = Phase::Look,
+                    Some(_) | None => self.phase = Phase::Read,
                 },
             }
         }

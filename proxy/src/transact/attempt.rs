@@ -1,4 +1,4 @@
-//! One attempt at a transaction: look, attach, lock, decide.
+//! One attempt at a transaction: read, attach, lock, decide.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use super::attach::{KnownLeases, attach_leases};
 use super::compared;
 use super::fetched::Fetched;
 use super::locks;
-use super::plan::{self, Look, LookAt, Part, Plan, by_region, surely_writes};
+use super::plan::{self, Part, Plan, PlannedRead, ReadKind, by_region, surely_writes};
 use super::{BYTES_MAX, CHANGES_MAX, Failed, too_large};
 use crate::kv::range::{is, next_keys, overtaken, snapshot};
 use crate::kv::replicas;
@@ -43,7 +43,7 @@ use crate::user_range::user_range;
 /// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.
 const GUESS_PATIENCE: Duration = Duration::from_millis(50);
 /// Maximum number of keys that are read from one range before anything is locked.
-const LOOKED_KEYS_MAX: usize = 1_000;
+const UNLOCKED_KEYS_MAX: usize = 1_000;
 /// Maximum number of records that the ranges of an evaluation may read in total, because all of them are in memory.
 const LOOKS_MAX: usize = 4 * CHANGES_MAX;
 /// Maximum number of keys that are evaluated on the thread that serves requests.
@@ -90,7 +90,7 @@ pub async fn run(
         ControlFlow::Continue(bound) => bound,
     };
     reachable(shared, plan, patience).await?;
-    let looked = begun.elapsed();
+    let read_took = begun.elapsed();
     let known = attach_leases(shared, request, &mut parts, patience).await?;
     let Locked { locks, taken, bound, outcome } =
         Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, patience)).await?;
@@ -108,7 +108,7 @@ pub async fn run(
             let locked = begun.elapsed();
             let revision = decide(shared, locks, shares, patience).await?;
             let decided = begun.elapsed();
-            tracing::debug!(regions = taken.len(), ?looked, ?locked, ?decided, revision, "a transaction over regions");
+            tracing::debug!(regions = taken.len(), looked = ?read_took, ?locked, ?decided, revision, "a transaction over regions");
             complete(shared, request, answer, own, revision, patience).await
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
@@ -157,7 +157,7 @@ async fn without_locks(
         return Ok(ControlFlow::Continue(None));
     }
     let bound = bound::take(&shared.numbers, patience).await?;
-    let state = look(shared, plan, bound, patience).await?;
+    let state = read_unlocked(shared, plan, bound, patience).await?;
     if let Evaluation::Read(answer) = evaluate(shared.budget(), request, &state, bound, Leases::default())? {
         if plan.writes() {
             shared.write_streak.note(false);
@@ -234,9 +234,9 @@ fn is_judged_in_turn(shared: &Shared, parts: &[Part]) -> bool {
 /// wrong guess only costs time: if it predicts a write, the transaction is evaluated under its locks, otherwise at a bound.
 async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
     let patience = Patience::within(GUESS_PATIENCE);
-    let reads = plan.looks.iter().map(|look| async move {
-        let request = RangeRequest { limit: world::limit(LOOKED_KEYS_MAX) as i64, ..look.request() };
-        replicas::nearest(shared, request, &look.span, patience).await
+    let reads = plan.reads.iter().map(|planned| async move {
+        let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
+        replicas::nearest(shared, request, &planned.span, patience).await
     });
     let Ok(answers) = try_join_all(reads).await else { return false };
     if answers.iter().any(|answer| answer.more) {
@@ -245,8 +245,8 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
     }
     let mut state = Fetched::default();
     let heard = shared.numbers.heard().1;
-    for (look, answer) in plan.looks.iter().zip(answers) {
-        state.add(look, answer.kvs);
+    for (planned, answer) in plan.reads.iter().zip(answers) {
+        state.add(planned, answer.kvs);
     }
     let bound = Bound { revision: heard, compacted: 0 };
     matches!(
@@ -257,18 +257,18 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
 
 /// Reads at the bound what decides the outcome of the transaction. Large ranges that it may delete are left out: if it deletes one, it
 /// surely changes something.
-async fn look(shared: &Shared, plan: &Plan, bound: Bound, patience: Patience) -> Result<Fetched, Failed> {
-    let reads = plan.looks.iter().map(|look| async move {
-        if let LookAt::Compare(compare) = &look.at {
-            return compared::deciding(shared, (look, compare), bound.revision, patience).await.map_err(failed);
+async fn read_unlocked(shared: &Shared, plan: &Plan, bound: Bound, patience: Patience) -> Result<Fetched, Failed> {
+    let reads = plan.reads.iter().map(|planned| async move {
+        if let ReadKind::Compare(compare) = &planned.kind {
+            return compared::deciding(shared, (planned, compare), bound.revision, patience).await.map_err(failed);
         }
-        let limit = if look.is_for_delete() { world::limit(LOOKED_KEYS_MAX) as i64 } else { 0 };
-        let request = RangeRequest { limit, ..look.request() };
-        read_at_bound(shared, request, &look.span, bound, patience).await
+        let limit = if planned.is_for_delete() { world::limit(UNLOCKED_KEYS_MAX) as i64 } else { 0 };
+        let request = RangeRequest { limit, ..planned.request() };
+        read_at_bound(shared, request, &planned.span, bound, patience).await
     });
     let mut state = Fetched::default();
-    for (look, answer) in plan.looks.iter().zip(try_join_all(reads).await?) {
-        if answer.more { state.lacks = true } else { state.add(look, answer.kvs) }
+    for (planned, answer) in plan.reads.iter().zip(try_join_all(reads).await?) {
+        if answer.more { state.lacks = true } else { state.add(planned, answer.kvs) }
     }
     Ok(state)
 }
@@ -286,10 +286,10 @@ async fn under(
     let (mut state, mut left) = (Fetched::default(), Vec::new());
     for (part, lock) in parts.iter().zip(taken) {
         let mut found = std::mem::take(&mut lock.data).into_iter();
-        for look in &part.looks {
+        for planned in &part.reads {
             match found.next().filter(|data| !data.left) {
-                Some(data) => state.add(look, data.kvs),
-                None if all || !look.is_for_delete() => left.push(look),
+                Some(data) => state.add(planned, data.kvs),
+                None if all || !planned.is_for_delete() => left.push(planned),
                 None => state.lacks = true,
             }
         }
@@ -298,12 +298,12 @@ async fn under(
         return Ok(state);
     }
     let bound = bound::take(&shared.numbers, patience).await?;
-    let late: Vec<_> = left.into_iter().map(|look| read_late(shared, look, bound, patience)).collect();
+    let late: Vec<_> = left.into_iter().map(|planned| read_late(shared, planned, bound, patience)).collect();
     let mut late = futures::stream::iter(late).buffered(FANOUT);
-    while let Some((look, found)) = late.try_next().await? {
+    while let Some((planned, found)) = late.try_next().await? {
         match found {
-            Late::Judged(compare, judged) => state.judge(compare, &look.span, judged),
-            Late::Read(kvs) => state.add(look, kvs),
+            Late::Judged(compare, judged) => state.judge(compare, &planned.span, judged),
+            Late::Read(kvs) => state.add(planned, kvs),
             Late::TooMuch => state.lacks = true,
         }
     }
@@ -317,28 +317,28 @@ enum Late<'a> {
     TooMuch,
 }
 
-/// Carries out `look`, whose keys are locked, at a bound taken after the lock.
+/// Carries out `planned`, whose keys are locked, at a bound taken after the lock.
 async fn read_late<'a>(
     shared: &Shared,
-    look: &'a Look,
+    planned: &'a PlannedRead,
     bound: Bound,
     patience: Patience,
-) -> Result<(&'a Look, Late<'a>), Failed> {
-    if let LookAt::Compare(compare) = &look.at {
-        return Ok((look, Late::Judged(compare, judge(shared, compare, &look.span, patience).await?)));
+) -> Result<(&'a PlannedRead, Late<'a>), Failed> {
+    if let ReadKind::Compare(compare) = &planned.kind {
+        return Ok((planned, Late::Judged(compare, judge(shared, compare, &planned.span, patience).await?)));
     }
-    let mut request = RangeRequest { revision: bound.revision, limit: FIRST_PIECE, ..look.request() };
-    let (mut rest, mut kvs) = (look.span.clone(), Vec::new());
+    let mut request = RangeRequest { revision: bound.revision, limit: FIRST_PIECE, ..planned.request() };
+    let (mut rest, mut kvs) = (planned.span.clone(), Vec::new());
     while !rest.is_empty() {
         let piece = next_keys(shared, request.clone(), &mut rest, patience).await.map_err(failed)?;
         let bytes = piece.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         request.limit = if bytes > PIECE_BYTES { (request.limit / 2).max(1) } else { request.limit * 2 };
         kvs.extend(piece);
         if kvs.len() > LOOKS_MAX {
-            return Ok((look, Late::TooMuch));
+            return Ok((planned, Late::TooMuch));
         }
     }
-    Ok((look, Late::Read(kvs)))
+    Ok((planned, Late::Read(kvs)))
 }
 
 /// Has the region of `span`, which is locked, evaluate a compare there, outside its pipeline.
@@ -408,7 +408,7 @@ pub async fn parts(shared: &Shared, plan: &Plan, patience: Patience) -> Result<V
         let found = shared.regions.pieces(span, patience).await?;
         pieces.extend(found.into_iter().map(|(route, piece)| (route, piece, *exclusive)));
     }
-    by_region(pieces, &plan.looks).ok_or(Failed::Again("split"))
+    by_region(pieces, &plan.reads).ok_or(Failed::Again("split"))
 }
 
 /// Sends the decision to the primary. From then on the transaction belongs to the primary, whatever the response is.
@@ -453,7 +453,7 @@ async fn evaluate_all(
     bound: Bound,
     known: &KnownLeases,
 ) -> Result<Evaluation, Failed> {
-    if plan.looks.len() + state.keys() <= EVALUATED_HERE_MAX {
+    if plan.reads.len() + state.keys() <= EVALUATED_HERE_MAX {
         return evaluate(budget, request, &state, bound, known.leases());
     }
     let (budget, request, known) = (budget.clone(), request.clone(), known.clone());

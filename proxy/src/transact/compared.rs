@@ -10,7 +10,7 @@ use braid_world::world;
 use futures::stream::{StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::plan::Look;
+use super::plan::PlannedRead;
 use crate::kv::range::next_keys;
 use crate::shared::Shared;
 
@@ -21,16 +21,16 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Regions that are read in parallel.
 const FANOUT: usize = 16;
 
-/// Returns one key of `look` that decides `compare` at `revision` as all of them do, or none if there are none.
+/// Returns one key of `planned` that decides `compare` at `revision` as all of them do, or none if there are none.
 pub async fn deciding(
     shared: &Shared,
-    (look, compare): (&Look, &Compare),
+    (planned, compare): (&PlannedRead, &Compare),
     revision: i64,
     patience: Patience,
 ) -> Result<RangeResponse, Status> {
     let mut reads = Vec::new();
-    for (_, span) in shared.regions.pieces(&look.span, patience).await? {
-        reads.push(deciding_in(shared, span, RangeRequest { revision, ..look.request() }, compare, patience));
+    for (_, span) in shared.regions.pieces(&planned.span, patience).await? {
+        reads.push(deciding_in(shared, span, RangeRequest { revision, ..planned.request() }, compare, patience));
     }
     let (mut reads, mut found) = (futures::stream::iter(reads).buffered(FANOUT), None);
     while !fails(compare, found.as_ref())

@@ -16,7 +16,7 @@ use braid_store_core::view::{BaseView, Damaged, Judged, Visit};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::plan::{Look, LookAt};
+use super::plan::{PlannedRead, ReadKind};
 
 /// The content of some ranges.
 #[derive(Default)]
@@ -59,14 +59,14 @@ pub struct Fetched {
 }
 
 impl Fetched {
-    /// Adds the result of `look`, or of a part of it in one region.
-    pub fn add(&mut self, look: &Look, kvs: Vec<KeyValue>) {
-        match &look.at {
-            LookAt::Records => self.records.add(&look.span, kvs),
-            LookAt::Keys => self.keys.add(&look.span, kvs),
-            LookAt::NamedKeys => self.named_keys.add(&look.span, kvs),
-            LookAt::Compare(compare) => self.judge(compare, &look.span, judged(compare, kvs)),
-            LookAt::Count => {}
+    /// Adds the result of `planned`, or of a part of it in one region.
+    pub fn add(&mut self, planned: &PlannedRead, kvs: Vec<KeyValue>) {
+        match &planned.kind {
+            ReadKind::Records => self.records.add(&planned.span, kvs),
+            ReadKind::Keys => self.keys.add(&planned.span, kvs),
+            ReadKind::NamedKeys => self.named_keys.add(&planned.span, kvs),
+            ReadKind::Compare(compare) => self.judge(compare, &planned.span, judged(compare, kvs)),
+            ReadKind::Count => {}
         }
     }
 

@@ -36,7 +36,7 @@ pub async fn take(
     let part = |part: &Part| locks::Part {
         region: part.route.region,
         ranges: part.ranges.clone(),
-        reads: part.reads(),
+        reads: part.lock_reads(),
         puts,
         attaches: part.attaches.clone(),
         compares: part.compares.clone(),

@@ -20,7 +20,7 @@ pub struct Plan {
     /// Ranges to lock, in key order and without overlaps, and whether each may be written.
     pub locks: Vec<(KeyRange, bool)>,
     /// What has to be read there to decide the outcome.
-    pub looks: Vec<Look>,
+    pub reads: Vec<PlannedRead>,
     /// Ranges that are read separately ([`super::apart`]) and need no lock.
     pub apart: Vec<KeyRange>,
     /// Whether a range names a revision, to read at or as a filter. Only then does the evaluation depend on the current revision.
@@ -29,14 +29,14 @@ pub struct Plan {
 
 /// A read under the locks.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Look {
+pub struct PlannedRead {
     pub span: KeyRange,
-    pub at: LookAt,
+    pub kind: ReadKind,
 }
 
 /// What to read of each key.
 #[derive(Clone, Debug, PartialEq)]
-pub enum LookAt {
+pub enum ReadKind {
     /// The whole record.
     Records,
     /// Everything except the value, for a delete of a range.
@@ -49,38 +49,39 @@ pub enum LookAt {
     Count,
 }
 
-impl LookAt {
+impl ReadKind {
     fn values_if(needed: bool) -> Self {
         if needed { Self::Records } else { Self::Keys }
     }
 }
 
-impl Look {
+impl PlannedRead {
     /// Whether the read only matters if the transaction deletes this range. If the range has many keys, the transaction surely changes
     /// something then.
     pub fn is_for_delete(&self) -> bool {
-        matches!(self.at, LookAt::Keys | LookAt::Records) && !self.span.is_single()
+        matches!(self.kind, ReadKind::Keys | ReadKind::Records) && !self.span.is_single()
     }
 
     /// The request for reading it without a lock.
     pub fn request(&self) -> RangeRequest {
         let (key, range_end) = user_range(&self.span);
-        let keys_only = match &self.at {
-            LookAt::Records => false,
-            LookAt::Keys | LookAt::NamedKeys | LookAt::Count => true,
-            LookAt::Compare(compare) => compare.target != CompareTarget::Value as i32,
+        let keys_only = match &self.kind {
+            ReadKind::Records => false,
+            ReadKind::Keys | ReadKind::NamedKeys | ReadKind::Count => true,
+            ReadKind::Compare(compare) => compare.target != CompareTarget::Value as i32,
         };
-        RangeRequest { key, range_end, keys_only, count_only: self.at == LookAt::Count, ..RangeRequest::default() }
+        RangeRequest { key, range_end, keys_only, count_only: self.kind == ReadKind::Count, ..RangeRequest::default() }
     }
 
     /// The request for reading it together with the lock.
     fn read(&self) -> LockRead {
         let KeyRange { start, end } = self.span.clone();
-        let compare = match &self.at {
-            LookAt::Compare(compare) => Some(compare.clone()),
-            LookAt::Records | LookAt::Keys | LookAt::NamedKeys | LookAt::Count => None,
+        let compare = match &self.kind {
+            ReadKind::Compare(compare) => Some(compare.clone()),
+            ReadKind::Records | ReadKind::Keys | ReadKind::NamedKeys | ReadKind::Count => None,
         };
-        let (keys_only, count_only) = (matches!(self.at, LookAt::Keys | LookAt::NamedKeys), self.at == LookAt::Count);
+        let (keys_only, count_only) =
+            (matches!(self.kind, ReadKind::Keys | ReadKind::NamedKeys), self.kind == ReadKind::Count);
         LockRead { start, end, count_only, keys_only, compare, may_be_left: true }
     }
 }
@@ -108,10 +109,10 @@ impl Plan {
         }
         let Planner { accesses, singles, named_keys, records, keys, mut plan } = planner;
         plan.locks = disjoint(accesses);
-        plan.looks.extend(keys.into_iter().map(|span| Look { span, at: LookAt::Keys }));
+        plan.reads.extend(keys.into_iter().map(|span| PlannedRead { span, kind: ReadKind::Keys }));
         let named_keys: KeySet = named_keys.into_iter().filter(|key| !singles.contains_range(key)).collect();
-        plan.looks.extend(named_keys.into_iter().map(|span| Look { span, at: LookAt::NamedKeys }));
-        plan.looks.extend(records.into_iter().chain(singles).map(|span| Look { span, at: LookAt::Records }));
+        plan.reads.extend(named_keys.into_iter().map(|span| PlannedRead { span, kind: ReadKind::NamedKeys }));
+        plan.reads.extend(records.into_iter().chain(singles).map(|span| PlannedRead { span, kind: ReadKind::Records }));
         plan
     }
 
@@ -124,11 +125,11 @@ impl Plan {
 impl Planner {
     fn txn(&mut self, txn: &TxnRequest) {
         for compare in &txn.compare {
-            let at = match compare.range_end.is_empty() {
-                true => LookAt::values_if(compare.target == CompareTarget::Value as i32),
-                false => LookAt::Compare(compare.clone()),
+            let kind = match compare.range_end.is_empty() {
+                true => ReadKind::values_if(compare.target == CompareTarget::Value as i32),
+                false => ReadKind::Compare(compare.clone()),
             };
-            self.touch(&compare.key, &compare.range_end, false, at);
+            self.touch(&compare.key, &compare.range_end, false, kind);
         }
         for op in txn.success.iter().chain(&txn.failure) {
             if let Some(request_op::Request::RequestRange(range)) = &op.request {
@@ -140,7 +141,7 @@ impl Planner {
                     self.plan.apart.extend((!span.is_empty()).then_some(span));
                 }
                 Some(request_op::Request::RequestRange(range)) => {
-                    self.touch(&range.key, b"", false, LookAt::values_if(needs_values(range)));
+                    self.touch(&range.key, b"", false, ReadKind::values_if(needs_values(range)));
                 }
                 Some(request_op::Request::RequestPut(put)) => self.put(put),
                 Some(request_op::Request::RequestDeleteRange(delete)) => {
@@ -153,25 +154,25 @@ impl Planner {
     }
 
     fn delete(&mut self, key: &[u8], range_end: &[u8], prev_kv: bool) {
-        self.touch(key, range_end, true, LookAt::values_if(prev_kv));
+        self.touch(key, range_end, true, ReadKind::values_if(prev_kv));
     }
 
     fn put(&mut self, put: &PutRequest) {
-        self.touch(&put.key, b"", true, LookAt::values_if(put.prev_kv || put.ignore_value));
+        self.touch(&put.key, b"", true, ReadKind::values_if(put.prev_kv || put.ignore_value));
     }
 
-    fn touch(&mut self, key: &[u8], range_end: &[u8], writes: bool, at: LookAt) {
+    fn touch(&mut self, key: &[u8], range_end: &[u8], writes: bool, kind: ReadKind) {
         let span = KeyRange::user(key, range_end);
         if span.is_empty() {
             return;
         }
         self.accesses.push((span.clone(), writes));
-        match at {
-            LookAt::Records if span.is_single() => self.singles.insert(span),
-            LookAt::Records => self.records.insert(span),
-            LookAt::Keys if span.is_single() => self.named_keys.push(span),
-            LookAt::Keys => self.keys.insert(span),
-            at => self.plan.looks.push(Look { span, at }),
+        match kind {
+            ReadKind::Records if span.is_single() => self.singles.insert(span),
+            ReadKind::Records => self.records.insert(span),
+            ReadKind::Keys if span.is_single() => self.named_keys.push(span),
+            ReadKind::Keys => self.keys.insert(span),
+            kind => self.plan.reads.push(PlannedRead { span, kind }),
         }
     }
 }
@@ -207,7 +208,7 @@ pub struct Part {
     /// The ranges to lock, in key order.
     pub ranges: Vec<LockRange>,
     /// What to read there.
-    pub looks: Vec<Look>,
+    pub reads: Vec<PlannedRead>,
     /// Leases that may be put there. All of them are attached to the region.
     pub attaches: Vec<i64>,
     /// Compares with which the region can tell whether the transaction changes anything.
@@ -227,15 +228,18 @@ impl Part {
         self.ranges.iter().all(inside)
     }
 
-    /// The reads that are sent with the lock, in the order of `looks`.
-    pub fn reads(&self) -> Vec<LockRead> {
-        self.looks.iter().map(Look::read).collect()
+    /// The reads that are sent with the lock, in the order of `reads`.
+    pub fn lock_reads(&self) -> Vec<LockRead> {
+        self.reads.iter().map(PlannedRead::read).collect()
     }
 }
 
 /// Groups pieces, which are in key order, by region, and adds the reads of each. `None` if the routes contradict each other because they
 /// were looked up at different times.
-pub fn by_region(pieces: impl IntoIterator<Item = (Arc<Route>, KeyRange, bool)>, looks: &[Look]) -> Option<Vec<Part>> {
+pub fn by_region(
+    pieces: impl IntoIterator<Item = (Arc<Route>, KeyRange, bool)>,
+    reads: &[PlannedRead],
+) -> Option<Vec<Part>> {
     let mut parts: Vec<Part> = Vec::new();
     for (route, piece, exclusive) in pieces {
         let range = LockRange { start: piece.start, end: piece.end, exclusive };
@@ -244,8 +248,8 @@ pub fn by_region(pieces: impl IntoIterator<Item = (Arc<Route>, KeyRange, bool)>,
             Some(part) if part.route.range != route.range => return None,
             Some(part) => part.ranges.push(range),
             None => {
-                let (ranges, looks) = (vec![range], Vec::new());
-                parts.push(Part { route, ranges, looks, attaches: Vec::new(), compares: Vec::new() });
+                let (ranges, reads) = (vec![range], Vec::new());
+                parts.push(Part { route, ranges, reads, attaches: Vec::new(), compares: Vec::new() });
             }
         }
     }
@@ -253,14 +257,14 @@ pub fn by_region(pieces: impl IntoIterator<Item = (Arc<Route>, KeyRange, bool)>,
     if !parts.windows(2).all(follows) {
         return None;
     }
-    for look in looks {
-        let first = parts.partition_point(|part| ends_by(&part.route.range, &look.span.start));
+    for planned in reads {
+        let first = parts.partition_point(|part| ends_by(&part.route.range, &planned.span.start));
         for part in &mut parts[first..] {
-            let span = look.span.intersect(&part.route.range);
+            let span = planned.span.intersect(&part.route.range);
             if span.is_empty() {
                 break;
             }
-            part.looks.push(Look { span, at: look.at.clone() });
+            part.reads.push(PlannedRead { span, kind: planned.kind.clone() });
         }
     }
     Some(parts)
@@ -350,13 +354,13 @@ mod tests {
             Arc::clone(table.find(b"b").expect("just learned"))
         };
         let (before, merged) = (route("g"), route("x"));
-        let looks = [Look { span: range("b", "r"), at: LookAt::Keys }];
+        let reads = [PlannedRead { span: range("b", "r"), kind: ReadKind::Keys }];
         let pieces = |first: &Arc<Route>| {
             [(Arc::clone(first), range("b", "f"), true), (Arc::clone(&merged), range("f", "r"), false)]
         };
-        let parts = by_region(pieces(&merged), &looks).expect("one region");
-        assert_eq!((parts.len(), &parts[0].looks[..]), (1, &looks[..]));
-        assert!(by_region(pieces(&before), &looks).is_none(), "half of the range would not be read");
+        let parts = by_region(pieces(&merged), &reads).expect("one region");
+        assert_eq!((parts.len(), &parts[0].reads[..]), (1, &reads[..]));
+        assert!(by_region(pieces(&before), &reads).is_none(), "half of the range would not be read");
     }
 
     #[test]
@@ -389,15 +393,15 @@ mod tests {
         let locks: Vec<_> = plan.locks.iter().map(|(span, writes)| (shown(span), *writes)).collect();
         let expected = [("a", false), ("b", true), ("c", false), ("m", true), ("r", false)];
         assert_eq!(locks, expected.map(|(key, writes)| (key.to_owned(), writes)));
-        let looks: Vec<_> = plan.looks.iter().map(|look| (shown(&look.span), look.at.clone())).collect();
+        let reads: Vec<_> = plan.reads.iter().map(|planned| (shown(&planned.span), planned.kind.clone())).collect();
         let expected = [
-            ("c", LookAt::Compare(compare)),
-            ("m", LookAt::Keys),
-            ("a", LookAt::NamedKeys),
-            ("b", LookAt::NamedKeys),
-            ("r", LookAt::Records),
+            ("c", ReadKind::Compare(compare)),
+            ("m", ReadKind::Keys),
+            ("a", ReadKind::NamedKeys),
+            ("b", ReadKind::NamedKeys),
+            ("r", ReadKind::Records),
         ];
-        assert_eq!(looks, expected.map(|(key, at)| (key.to_owned(), at)));
+        assert_eq!(reads, expected.map(|(key, at)| (key.to_owned(), at)));
         assert_eq!(plan.apart, [KeyRange::user(b"r", b""), KeyRange::user(b"a", b"z")]);
     }
 }

@@ -19,7 +19,7 @@ use tonic::Status;
 use super::Failed;
 use super::attempt::{self, at_bound, decide, parts};
 use super::locks;
-use super::plan::{Look, LookAt, Plan};
+use super::plan::{Plan, PlannedRead, ReadKind};
 use crate::kv::range::{overtaken, snapshot};
 use crate::shared::Shared;
 use crate::user_range::user_range;
@@ -58,8 +58,8 @@ async fn wipe(
     span: &KeyRange,
     patience: Patience,
 ) -> Result<region_response::Result, Failed> {
-    let looks = vec![Look { span: span.clone(), at: LookAt::Count }];
-    let plan = Plan { locks: vec![(span.clone(), true)], looks, ..Plan::default() };
+    let reads = vec![PlannedRead { span: span.clone(), kind: ReadKind::Count }];
+    let plan = Plan { locks: vec![(span.clone(), true)], reads, ..Plan::default() };
     let parts = parts(shared, &plan, patience).await?;
     let (locks, taken) = locks::take(shared, &parts, false, patience).await?;
     let counts: Vec<i64> = taken.iter().map(|lock| lock.data.iter().map(|data| data.count).sum()).collect();

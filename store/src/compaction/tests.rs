@@ -186,7 +186,7 @@ fn events_below_a_new_boundary_stay_for_watches_that_are_under_way() {
         scene.db.compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
     }
     let all = KeyRange { start: user_key(b""), end: Default::default() };
-    let past = scene.data.look(&|| true).snapshot().expect("readable").past(
+    let past = scene.data.read_view(&|| true).snapshot().expect("readable").past(
         &all,
         (4, u32::MAX),
         i64::MAX,
@@ -207,7 +207,7 @@ fn events_below_a_new_boundary_stay_for_watches_that_are_under_way() {
     scene.compaction.look(ClusterRevisions { compacted: 15, drop_below: 15, newest: 20 });
     scene.passes.recv_timeout(LIMIT).expect("a pass");
     assert_eq!((scene.data.floor(), after_a_start()), (15, (15, 15)));
-    let past = scene.data.look(&|| true).snapshot().expect("readable").past(
+    let past = scene.data.read_view(&|| true).snapshot().expect("readable").past(
         &all,
         (4, u32::MAX),
         i64::MAX,

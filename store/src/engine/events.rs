@@ -60,7 +60,7 @@ pub struct PastEvent {
     pub event: Event,
 }
 
-/// The result of a look into the past.
+/// The result of a read of the past.
 #[derive(Debug, PartialEq)]
 pub enum Page {
     /// The next events.

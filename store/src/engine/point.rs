@@ -1,4 +1,4 @@
-//! Reads of a region's current state: of one key without a snapshot, of ranges with one. Requests come through [`super::look`].
+//! Reads of a region's current state: of one key without a snapshot, of ranges with one. Requests come through [`super::read_view`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

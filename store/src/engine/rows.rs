@@ -2,7 +2,7 @@
 //!
 //! After an error, RocksDB's iterator is at no row, just as at the end; only its status tells the two apart. A walk over two column families
 //! would continue with the other one, and a walk that stops early would never look at the status: both would miss rows in silence. So here
-//! every look at the current row can fail, and there is no other way to learn that the rows have ended.
+//! every access to the current row can fail, and there is no other way to learn that the rows have ended.
 
 use braid_rows::{DiskWaits, RawRows};
 use braid_store_core::view::Damaged;

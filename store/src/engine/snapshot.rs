@@ -12,7 +12,7 @@ use braid_store_core::view::{BaseView, Damaged, Pass, Visit};
 use bytes::Bytes;
 
 use super::boundary::Boundary;
-use super::look::quick_looks;
+use super::read_view::quick_looks;
 use super::region::Published;
 use super::scan::Reader;
 

@@ -149,7 +149,7 @@ fn check(data: &RegionData, history: &History, revision: i64, random: &mut Dice,
             limit: 1 + random.below(6) as i64,
             ..Default::default()
         };
-        let page = data.look(&|| true).range(&request, &range, revision, &[], ALL).expect("readable");
+        let page = data.read_view(&|| true).range(&request, &range, revision, &[], ALL).expect("readable");
         assert_eq!(page.count, expected.len() as i64, "{range:?} @{revision}");
         assert_eq!(page.more, expected.len() as i64 > request.limit);
         let listed: Vec<_> = page.kvs.iter().map(|kv| (kv.key.clone(), kv.mod_revision, kv.value.clone())).collect();

@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cold;
-use crate::engine::{Effort, Look, Unread};
+use crate::engine::{Effort, ReadView, Unread};
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::request_scope::{RequestScope, Unanswered};
 
@@ -38,16 +38,16 @@ static PLACES: Semaphore = Semaphore::const_new(384);
 /// may, or would have to wait for the disk.
 ///
 /// # Errors
-/// See [`RegionPeer::look`]. Also: there is no memory for the answer.
+/// See [`RegionPeer::with_read_view`]. Also: there is no memory for the answer.
 pub async fn at_length<T: Send + 'static>(
     region: &Arc<RegionPeer>,
     asked: RequestScope<'_>,
     waits: Duration,
-    read: impl Fn(&Look<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
+    read: impl Fn(&ReadView<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
     let _wait = trace::wait(Phase::Read);
-    let quick = region.look(asked, |look| {
-        match cold::without_waiting(region, || read(&look.paying(&tab(region)), asked.keys, Effort::Quick)) {
+    let quick = region.with_read_view(asked, |view| {
+        match cold::without_waiting(region, || read(&view.paying(&tab(region)), asked.keys, Effort::Quick)) {
             Ok(found) => found.map(Some),
             Err(Hindrance::Files) => Ok(None),
             Err(Hindrance::Deletes) => Err(Unread::TooMuch),
@@ -69,14 +69,14 @@ async fn elsewhere<T: Send + 'static>(
     asked: RequestScope<'_>,
     mut waits: Duration,
     is_cold: bool,
-    mut read: impl Fn(&Look<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
+    mut read: impl Fn(&ReadView<'_>, &[KeyRange], Effort<'_>) -> Result<T, Unread> + Send + 'static,
 ) -> Result<T, Unanswered> {
     let (region, epoch, keys) = (Arc::clone(region), asked.epoch, asked.keys.to_vec());
     if is_cold {
         let (begun, keys) = (Instant::now(), keys.clone());
         let quickly = move |region: &RegionPeer| {
             let asked = RequestScope { epoch, keys: &keys };
-            (region.look(asked, |look| read(&look.paying(&tab(region)), &keys, Effort::Quick)), read)
+            (region.with_read_view(asked, |view| read(&view.paying(&tab(region)), &keys, Effort::Quick)), read)
         };
         match cold::from_disk(&region, waits, quickly).await? {
             (Err(Unanswered::TooMuch), unfinished) => {
@@ -91,7 +91,7 @@ async fn elsewhere<T: Send + 'static>(
         let (region, keys, waits_on) = (Arc::clone(&region), keys.clone(), asker.waits_on());
         let slowly = move || {
             let (asked, tab) = (RequestScope { epoch, keys: &keys }, tab(&region));
-            let found = region.look(asked, |look| read(&look.paying(&tab), &keys, Effort::While(&waits_on)));
+            let found = region.with_read_view(asked, |view| read(&view.paying(&tab), &keys, Effort::While(&waits_on)));
             (found, tab.lacked(), read)
         };
         let (found, lacked, again) = in_time(deadline.saturating_duration_since(Instant::now()), slowly).await?;

@@ -16,7 +16,7 @@ use braid_store_core::eval::Request;
 
 use super::{at_length, waited};
 use crate::earlier_writes::wait_for_earlier_writes;
-use crate::engine::{Effort, Gone, Look};
+use crate::engine::{Effort, Gone, ReadView};
 use crate::region::{RegionPeer, refusal};
 use crate::request_scope::{RequestScope, Unanswered};
 
@@ -74,8 +74,9 @@ async fn once(
         return Err(region.refuse_not_leader().into());
     };
     let txn = Arc::clone(txn);
-    let read =
-        move |look: &Look<'_>, _: &[KeyRange], effort: Effort<'_>| look.txn(&txn, revision, compacted, &gone, effort);
+    let read = move |view: &ReadView<'_>, _: &[KeyRange], effort: Effort<'_>| {
+        view.txn(&txn, revision, compacted, &gone, effort)
+    };
     let answer = at_length(region, asked, timeout, read).await?;
     waited(timeout, region.judged(term, asked.epoch, answer)).await
 }

@@ -53,7 +53,7 @@ async fn a_read_that_waits_for_a_thread_while_its_region_is_split_is_refused() {
         let whole = [KeyRange::user(b"a", b"z")];
         let asked = RequestScope { epoch: EPOCH, keys: &whole };
         reader.admit(asked).expect("it holds all keys");
-        at_length(&reader, asked, Duration::from_secs(60), move |look, keys, effort| {
+        at_length(&reader, asked, Duration::from_secs(60), move |view, keys, effort| {
             if matches!(effort, Effort::Quick) {
                 return Err(Unread::TooMuch);
             }
@@ -61,7 +61,7 @@ async fn a_read_that_waits_for_a_thread_while_its_region_is_split_is_refused() {
             _ = arrived.send(());
             _ = gone.recv();
             let range = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
-            look.range(&range, &keys[0], i64::MAX, &[], effort)
+            view.range(&range, &keys[0], i64::MAX, &[], effort)
         })
         .await
     });
@@ -77,22 +77,22 @@ async fn a_read_that_waits_for_a_thread_while_its_region_is_split_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_that_changes_during_a_look_gives_nothing() {
+async fn a_region_that_changes_during_a_read_gives_nothing() {
     let (test_store, region) = one_region().await;
     let (runtime, other) = (tokio::runtime::Handle::current(), Arc::clone(&region));
-    let looked = tokio::task::spawn_blocking(move || {
+    let reading = tokio::task::spawn_blocking(move || {
         let key = [KeyRange::single(user_key(b"x"))];
         let asked = RequestScope { epoch: EPOCH, keys: &key };
         let get = RangeRequest { key: "x".into(), ..RangeRequest::default() };
-        let read = |look: &Look<'_>| look.range(&get, &key[0], i64::MAX, &[], Effort::Quick);
-        assert_eq!(other.look(asked, read).ok().map(|answer| answer.count), Some(1));
+        let read = |view: &ReadView<'_>| view.range(&get, &key[0], i64::MAX, &[], Effort::Quick);
+        assert_eq!(other.with_read_view(asked, read).ok().map(|answer| answer.count), Some(1));
         // The data was read before the split or after it: nobody can tell.
-        other.look(asked, |look| {
+        other.with_read_view(asked, |view| {
             runtime.block_on(split(&other));
-            read(look)
+            read(view)
         })
     });
-    assert!(matches!(looked.await, Ok(Err(Unanswered::Refused(_)))));
+    assert!(matches!(reading.await, Ok(Err(Unanswered::Refused(_)))));
     test_store.close().await;
 }
 

@@ -145,16 +145,16 @@ async fn read(world: &World, from: &str, to: &str, at: i64) -> RangeResponse {
 /// How many keys a lease has at the newest revision: all or none.
 async fn count(world: &World, lease: i64) -> usize {
     let at = world.sequencer.bound().await;
-    let first = look(world, lease, at).await;
+    let first = keys_at(world, lease, at).await;
     if !first.is_empty() && first.len() != keys(lease).len() {
-        let again = look(world, lease, at).await;
+        let again = keys_at(world, lease, at).await;
         panic!("lease {lease}, half of the keys at {at}: first {first:?}, then {again:?}");
     }
     first.len()
 }
 
 /// Which keys a lease has at a revision.
-async fn look(world: &World, lease: i64, at: i64) -> Vec<String> {
+async fn keys_at(world: &World, lease: i64, at: i64) -> Vec<String> {
     let mut found = Vec::new();
     for key in keys(lease) {
         let kvs = read(world, &key, "", at).await.kvs;

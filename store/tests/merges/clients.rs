@@ -69,7 +69,7 @@ impl Clients {
             tokio::spawn(puts(run(0), 'a')),
             tokio::spawn(puts(run(1), 'n')),
             tokio::spawn(raises(run(2))),
-            tokio::spawn(looks(run(3))),
+            tokio::spawn(reads(run(3))),
         ];
         Self { tasks, ..clients }
     }
@@ -166,7 +166,7 @@ async fn raises((world, stop, done, log, at): Run) {
     }
 }
 
-async fn looks((world, stop, done, _, at): Run) {
+async fn reads((world, stop, done, _, at): Run) {
     let mut before = 0;
     while !stop.load(Ordering::SeqCst) {
         let bound = world.sequencer.bound().await;

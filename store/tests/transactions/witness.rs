@@ -129,7 +129,7 @@ impl Witness {
         // What was read at a revision does not change.
         let step = snapshots.len().div_ceil(AGAIN);
         for Snapshot { bound, seen, .. } in snapshots.iter().step_by(step) {
-            let again = look(&self.world, &self.name, &self.cells, *bound).await;
+            let again = read_cells(&self.world, &self.name, &self.cells, *bound).await;
             assert_eq!(again, *seen, "{}: the snapshot at {bound} has changed", self.name);
         }
         snapshots.iter().filter(|snapshot| snapshot.stale).count()
@@ -139,7 +139,7 @@ impl Witness {
         let name = Arc::clone(&self.name);
         let (bound, seen, revision) = loop {
             let bound = self.world.sequencer.bound().await;
-            let seen = look(&self.world, &name, &self.cells, bound).await;
+            let seen = read_cells(&self.world, &name, &self.cells, bound).await;
             let revision = seen.iter().find_map(|seen| match seen {
                 Seen::Value(value, revision) if value == "new" => Some(*revision),
                 _ => None,
@@ -198,7 +198,7 @@ impl Witness {
             self.history[at].push((put, seen));
         }
         // A read without a revision sees what was just put. So this waits for no lock either.
-        let newest = look(&self.world, &name, &self.cells, 0).await;
+        let newest = read_cells(&self.world, &name, &self.cells, 0).await;
         let last: Vec<Seen> = self.history.iter().map(|cell| cell[cell.len() - 1].1.clone()).collect();
         assert_eq!(newest, last, "{name}");
     }
@@ -212,7 +212,7 @@ impl Witness {
 
     /// Whether a reader at `revision` sees the changes of the transaction: all of them or none.
     pub async fn sees_it_at(&self, revision: i64) -> bool {
-        let seen = look(&self.world, &self.name, &self.cells, revision).await;
+        let seen = read_cells(&self.world, &self.name, &self.cells, revision).await;
         let new = seen.iter().filter(|seen| matches!(seen, Seen::Value(value, _) if value == "new")).count();
         let keys = seen.iter().filter(|seen| !matches!(seen, Seen::Count(_))).count();
         assert!(new == 0 || new == keys, "{}: half of the transaction at {revision}: {seen:?}", self.name);
@@ -235,7 +235,7 @@ async fn watch_cells(
             let (world, name, cells) = &*eye;
             // While no sequencer runs, the newest revision stays the same.
             let bound = world.sequencer.newest();
-            let seen = look(world, name, cells, bound).await;
+            let seen = read_cells(world, name, cells, bound).await;
             Some(Snapshot { bound, seen, stale: false })
         }
     });
@@ -243,7 +243,7 @@ async fn watch_cells(
         let eye = Arc::clone(&other);
         async move {
             let (world, _, cells) = &*eye;
-            look_stale(world, turn % 3 + 1, cells, world.sequencer.newest()).await
+            read_stale(world, turn % 3 + 1, cells, world.sequencer.newest()).await
         }
     });
     let (mut snapshots, stale) = tokio::join!(leaders, replicas);
@@ -268,7 +268,7 @@ where
 }
 
 /// What the replicas of one store have at `bound` (rule Q4). `None`: one of them is not there, or not that far.
-async fn look_stale(world: &World, store: u64, cells: &[Cell], bound: i64) -> Option<Snapshot> {
+async fn read_stale(world: &World, store: u64, cells: &[Cell], bound: i64) -> Option<Snapshot> {
     // The cells of a part are in one region, and their keys begin with the same letter.
     let parts = cells.chunk_by(|one, next| one.name()[..1] == next.name()[..1]);
     let so_far = parts.map(|cells| async move {
@@ -302,7 +302,7 @@ async fn look_stale(world: &World, store: u64, cells: &[Cell], bound: i64) -> Op
     Some(Snapshot { bound, seen: seen?, stale: true })
 }
 
-async fn look(world: &World, name: &str, cells: &[Cell], bound: i64) -> Vec<Seen> {
+async fn read_cells(world: &World, name: &str, cells: &[Cell], bound: i64) -> Vec<Seen> {
     join_all(cells.iter().map(|cell| async move {
         let range = cell.range();
         let anchor = user_key(&range.key);

@@ -76,7 +76,7 @@ fn what_is_set_outlives_a_leader_and_every_command_answers() {
     assert_eq!(store(&cluster, "s1")["labels"], serde_json::json!({}));
     cluster.admin(&["store", "weight", "s2", "1"]);
 
-    looks(&cluster);
+    lists_and_views(&cluster);
     regions_change(&cluster);
     wrong_uses(&cluster);
     scripts_can_ask_for_more_replicas_than_there_are_stores(&cluster);
@@ -84,7 +84,7 @@ fn what_is_set_outlives_a_leader_and_every_command_answers() {
 }
 
 /// Lists and views, for programs and for people.
-fn looks(cluster: &Cluster) {
+fn lists_and_views(cluster: &Cluster) {
     for (args, list) in [
         (&["store", "list"][..], "stores"),
         (&["region", "list"], "regions"),

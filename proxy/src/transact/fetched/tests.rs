@@ -10,7 +10,7 @@ use braid_store_core::eval::{self, Context, Evaluated, Looks, Request, deciding}
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::View;
 
-use super::super::plan::{LookAt, Plan};
+use super::super::plan::{Plan, ReadKind};
 use super::*;
 
 /// A key and, for a range, its end.
@@ -107,29 +107,29 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
     let mut read = Fetched::default();
     let cuts = cuts.iter().map(|key| user_key(key.as_bytes()));
     let bounds: Vec<Bytes> = [Bytes::new()].into_iter().chain(cuts).chain([Bytes::new()]).collect();
-    for look in &plan.looks {
+    for planned in &plan.reads {
         for bounds in bounds.windows(2) {
-            let here = look.span.intersect(&KeyRange { start: bounds[0].clone(), end: bounds[1].clone() });
+            let here = planned.span.intersect(&KeyRange { start: bounds[0].clone(), end: bounds[1].clone() });
             if here.is_empty() {
                 continue;
             }
             let inside: Vec<_> = kvs.iter().filter(|kv| here.contains(&user_key(&kv.key))).cloned().collect();
-            let found = match &look.at {
-                LookAt::Compare(compare) if late => {
+            let found = match &planned.kind {
+                ReadKind::Compare(compare) if late => {
                     read.judge(compare, &here, judged(compare, inside));
                     continue;
                 }
-                LookAt::Compare(compare) => {
+                ReadKind::Compare(compare) => {
                     let view = View { overlay: &Overlay::default(), base: &Whole::of(kvs) };
                     let found = deciding(&view, compare, &here, &Looks::new(100));
                     found.expect("all is known").expect("there are few keys")
                 }
-                LookAt::Keys | LookAt::NamedKeys => {
+                ReadKind::Keys | ReadKind::NamedKeys => {
                     inside.into_iter().map(|kv| KeyValue { value: Bytes::new(), ..kv }).collect()
                 }
-                LookAt::Records | LookAt::Count => inside,
+                ReadKind::Records | ReadKind::Count => inside,
             };
-            read.add(&Look { span: here, at: look.at.clone() }, found);
+            read.add(&PlannedRead { span: here, kind: planned.kind.clone() }, found);
         }
     }
     read
@@ -171,15 +171,15 @@ fn what_was_not_read_is_no_empty_answer() {
         ..Compare::default()
     };
     let mut read = Fetched::default();
-    let looks = [
-        (range("a", "c"), LookAt::Records),
+    let reads = [
+        (range("a", "c"), ReadKind::Records),
         // As two regions return it.
-        (range("m", "p"), LookAt::Keys),
-        (range("p", "t"), LookAt::Keys),
-        (range("m", "p"), LookAt::Compare(compare("m", "t"))),
+        (range("m", "p"), ReadKind::Keys),
+        (range("p", "t"), ReadKind::Keys),
+        (range("m", "p"), ReadKind::Compare(compare("m", "t"))),
     ];
-    for (span, at) in looks {
-        read.add(&Look { span, at }, Vec::new());
+    for (span, kind) in reads {
+        read.add(&PlannedRead { span, kind }, Vec::new());
     }
     let on = &mut |_: &Bytes, _: &Record| std::ops::ControlFlow::Continue(());
     assert_eq!(read.get(&user_key(b"b")), Ok(None));

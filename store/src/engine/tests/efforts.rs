@@ -31,7 +31,7 @@ fn a_read_that_takes_more_than_it_may_is_given_up() {
     };
     let read = |request: &RangeRequest, effort| {
         let range = KeyRange::user(&request.key, &request.range_end);
-        data.look(&|| true).range(request, &range, 9_999, &[], effort).map(|answer| answer.kvs.len())
+        data.read_view(&|| true).range(request, &range, 9_999, &[], effort).map(|answer| answer.kvs.len())
     };
     let last = RangeRequest { limit: 1, sort_order: 2, ..keys("k", "l") };
     let filtered = RangeRequest { limit: 1, min_mod_revision: 900, ..keys("k", "l") };
@@ -88,7 +88,7 @@ fn a_count_below_many_changes_is_given_up() {
     let request = RangeRequest { key: "k".into(), range_end: "l".into(), count_only: true, ..RangeRequest::default() };
     let range = KeyRange::user(&request.key, &request.range_end);
     let count = |revision, effort| {
-        data.look(&|| true).range(&request, &range, revision, &[], effort).map(|answer| answer.count)
+        data.read_view(&|| true).range(&request, &range, revision, &[], effort).map(|answer| answer.count)
     };
     assert_eq!((count(4, Effort::Quick), count(3, Effort::Quick)), (Ok(9_000), Ok(6_000)));
     assert_eq!((count(2, Effort::Quick), count(2, ALL)), (Err(Unread::TooMuch), Ok(3_000)));
@@ -112,25 +112,25 @@ fn a_read_of_the_past_is_given_up_among_keys_that_were_not_there() {
     let request = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
     let range = KeyRange::user(&request.key, &request.range_end);
     let read = |revision, effort| {
-        data.look(&|| true).range(&request, &range, revision, &[], effort).map(|answer| answer.kvs.len())
+        data.read_view(&|| true).range(&request, &range, revision, &[], effort).map(|answer| answer.kvs.len())
     };
     assert_eq!((read(2, Effort::Quick), read(2, ALL)), (Err(Unread::TooMuch), Ok(1)));
     assert_eq!(read(2, Effort::While(&|| false)), Err(Unread::TooMuch), "nobody waits for it");
     assert_eq!(read(KEYS + 2, Effort::Quick), Ok(1), "one key has changed since");
 }
 
-/// If the region has changed by the end of a look, there is no result.
+/// If the region has changed by the end of a read, there is no result.
 #[test]
-fn a_look_at_what_belongs_to_others_by_now_has_no_answer() {
+fn a_read_of_what_belongs_to_others_by_now_has_no_answer() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let data = RegionData::open(open(&dir), &region(), Arc::default());
     let range = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
     let key = RangeRequest { key: "k".into(), ..RangeRequest::default() };
     for request in [range, key] {
         let span = KeyRange::user(&request.key, &request.range_end);
-        assert_eq!(data.look(&|| false).range(&request, &span, 1, &[], ALL), Err(Unread::Moved));
+        assert_eq!(data.read_view(&|| false).range(&request, &span, 1, &[], ALL), Err(Unread::Moved));
     }
-    assert_eq!(data.look(&|| false).snapshot().err(), Some(Unread::Moved));
+    assert_eq!(data.read_view(&|| false).snapshot().err(), Some(Unread::Moved));
 }
 
 /// The rows that each of several reads looks at, in a region with so many keys.
@@ -147,7 +147,7 @@ fn rows_looked_at(keys: i64) -> Vec<u64> {
     let page = |min_mod_revision| {
         let page =
             RangeRequest { key: "k".into(), range_end: "l".into(), limit: 50, min_mod_revision, ..Default::default() };
-        assert_eq!(data.look(&|| true).range(&page, &all, keys + 1, &[], ALL).expect("readable").count, keys);
+        assert_eq!(data.read_view(&|| true).range(&page, &all, keys + 1, &[], ALL).expect("readable").count, keys);
     };
     let watch = |end: &[u8], events| assert_eq!(events::past(&data, &KeyRange::user(b"k00100", end), 1).len(), events);
     let reads: [&dyn Fn(); 4] = [&|| page(0), &|| page(20), &|| watch(b"", 1), &|| watch(b"k00110", 10)];

@@ -26,8 +26,8 @@ fn what_is_gone_is_read_around() {
             let request = RangeRequest { key, range_end, limit, count_only, ..Default::default() };
             let range = KeyRange::user(&request.key, &request.range_end);
             for revision in [51, 60, 30] {
-                let read = all.look(&|| true).range(&request, &range, revision, &gone, ALL).expect("readable");
-                let expected = rest.look(&|| true).range(&request, &range, revision, &[], ALL).expect("readable");
+                let read = all.read_view(&|| true).range(&request, &range, revision, &gone, ALL).expect("readable");
+                let expected = rest.read_view(&|| true).range(&request, &range, revision, &[], ALL).expect("readable");
                 assert_eq!(read, expected, "{request:?} at @{revision}");
             }
         }

@@ -14,7 +14,8 @@ fn read(
 ) -> Vec<braid_proto::etcd::etcdserverpb::RangeResponse> {
     let op = |range: &RangeRequest| RequestOp { request: Some(request_op::Request::RequestRange(range.clone())) };
     let txn = Request::Txn(TxnRequest { success: ranges.iter().map(op).collect(), ..TxnRequest::default() });
-    let Ok(region_response::Result::Txn(answer)) = data.look(&|| true).txn(&txn, revision, 0, &Gone::default(), ALL)
+    let Ok(region_response::Result::Txn(answer)) =
+        data.read_view(&|| true).txn(&txn, revision, 0, &Gone::default(), ALL)
     else {
         panic!("{txn:?}")
     };
@@ -52,7 +53,7 @@ fn the_ranges_of_a_transaction_see_what_plain_ones_see() {
             let span = KeyRange::user(&range.key, &range.range_end);
             assert_eq!(
                 Ok(answer),
-                data.look(&|| true).range(range, &span, at, &[], ALL),
+                data.read_view(&|| true).range(range, &span, at, &[], ALL),
                 "round {round}: {range:?} @{now}"
             );
         }

@@ -151,6 +151,6 @@ fn the_last_keys_are_found_through_them_at_any_revision() {
         let last =
             RangeRequest { range_end: "any".into(), sort_order: 2, limit, max_mod_revision, ..Default::default() };
         let expected = braid_store_core::eval::read(&data, &last, &range, revision, None).expect("readable");
-        assert_eq!(data.look(&|| true).range(&last, &range, revision, &[], ALL), Ok(expected));
+        assert_eq!(data.read_view(&|| true).range(&last, &range, revision, &[], ALL), Ok(expected));
     }
 }

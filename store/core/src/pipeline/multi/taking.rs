@@ -143,14 +143,14 @@ impl<R, W> Evaluator<'_, R, W> {
             self.reply(to, region_response::Result::Lock(response));
             return Ok(());
         }
-        let data = match self.readable(&mut to, self.look(&request))? {
-            Look::Holds(data) => data,
-            Look::Fails { rests_on } => {
+        let data = match self.readable(&mut to, self.read_locked(&request))? {
+            Found::Holds(data) => data,
+            Found::Fails { rests_on } => {
                 let response = LockResponse { fails: true, ..LockResponse::default() };
                 self.answer_loser(to, region_response::Result::Lock(response), rests_on);
                 return Ok(());
             }
-            Look::TooLarge => {
+            Found::TooLarge => {
                 self.refuse(to, too_large());
                 return Ok(());
             }
@@ -212,7 +212,7 @@ impl<R, W> Evaluator<'_, R, W> {
     }
 
     /// Reads the data under the lock.
-    fn look(&self, request: &LockRequest) -> Result<Look, Damaged> {
+    fn read_locked(&self, request: &LockRequest) -> Result<Found, Damaged> {
         let view = self.view();
         if !request.compares.is_empty() {
             let compares = Request::Txn(TxnRequest { compare: request.compares.clone(), ..TxnRequest::default() });
@@ -223,14 +223,14 @@ impl<R, W> Evaluator<'_, R, W> {
                 eval::evaluate(&compares, &view, &context)?
                 && !judged.succeeded
             {
-                return Ok(Look::Fails { rests_on });
+                return Ok(Found::Fails { rests_on });
             }
         }
         let (mut data, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
         let looks = Looks::new(eval::looks_at_once());
         for read in &request.reads {
             if bytes <= LOCK_READ_BYTES_MAX || read.count_only {
-                let mut found = look_at(&view, read, &looks)?;
+                let mut found = read_span(&view, read, &looks)?;
                 bytes += found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 32).sum::<usize>();
                 let (mut charge, memory) = (Charge::default(), found.kvs.iter().map(kv_bytes).sum());
                 let is_paid = self.lasting.budget.resize(&mut charge, memory);
@@ -241,16 +241,16 @@ impl<R, W> Evaluator<'_, R, W> {
                 }
             }
             if !read.may_be_left {
-                return Ok(Look::TooLarge);
+                return Ok(Found::TooLarge);
             }
             data.push(LockedData { left: true, ..LockedData::default() });
         }
-        Ok(Look::Holds(data))
+        Ok(Found::Holds(data))
     }
 }
 
 /// Reads what `read` asks for, or leaves it to the coordinator if `looks` are not enough.
-fn look_at(view: &View<'_>, read: &LockRead, looks: &Looks) -> Result<LockedData, Damaged> {
+fn read_span(view: &View<'_>, read: &LockRead, looks: &Looks) -> Result<LockedData, Damaged> {
     let range = KeyRange { start: read.start.clone(), end: read.end.clone() };
     if read.count_only {
         return Ok(LockedData { count: view.count(&range)? as i64, ..LockedData::default() });
@@ -287,7 +287,7 @@ fn look_at(view: &View<'_>, read: &LockRead, looks: &Looks) -> Result<LockedData
 const DECIDED_MAX: usize = 64;
 
 /// What a lock request finds.
-enum Look {
+enum Found {
     /// This data.
     Holds(Vec<LockedData>),
     /// One of the compares does not hold.

@@ -1,7 +1,7 @@
 //! What requests can see of a region. This is the only way to its content from outside the engine.
 //!
-//! A look checks three things for its request. One is whether the data still belongs to the requested region: this is checked after taking a
-//! snapshot, because what was true before may not be true in the snapshot. Another is how much work the read may do on the current
+//! A read view checks three things for its request. One is whether the data still belongs to the requested region: this is checked after
+//! taking a snapshot, because what was true before may not be true in the snapshot. Another is how much work the read may do on the current
 //! thread. The last is whether there is memory for what it collects.
 
 use std::cell::Cell;
@@ -48,23 +48,23 @@ pub fn quick_looks() -> usize {
 }
 
 /// See the module's documentation.
-pub struct Look<'a> {
+pub struct ReadView<'a> {
     data: &'a RegionData,
     still: Still<'a>,
     tab: Option<&'a Tab<'a>>,
 }
 
 impl RegionData {
-    /// A look at the content. `still` returns whether that is still the content of the requested region.
-    pub fn look<'a>(&'a self, still: Still<'a>) -> Look<'a> {
-        Look { data: self, still, tab: None }
+    /// A read view of the content. `still` returns whether that is still the content of the requested region.
+    pub fn read_view<'a>(&'a self, still: Still<'a>) -> ReadView<'a> {
+        ReadView { data: self, still, tab: None }
     }
 }
 
-impl Look<'_> {
-    /// The same look, but `tab` pays for the keys of its answer, which then carry the charge. A read that finds no room is too much.
-    pub fn paying<'a>(&'a self, tab: &'a Tab<'a>) -> Look<'a> {
-        Look { data: self.data, still: self.still, tab: Some(tab) }
+impl ReadView<'_> {
+    /// The same view, but `tab` pays for the keys of its answer, which then carry the charge. A read that finds no room is too much.
+    pub fn paying<'a>(&'a self, tab: &'a Tab<'a>) -> ReadView<'a> {
+        ReadView { data: self.data, still: self.still, tab: Some(tab) }
     }
 
     /// A snapshot of this moment, for reads that must agree with each other.
