@@ -69,7 +69,7 @@ pub use merge::merge;
 pub use options::{EngineOptions, buffer, column_families, data_ranges, file_options, use_tiny_levels};
 pub use point::{Gone, Unread};
 pub use pressure::{Debt, LEVEL0_FULL, LEVEL0_SLOW, Pressure};
-pub use read_view::{Effort, QUICK_LOOKS_MAX, ReadView, Still, quick_looks};
+pub use read_view::{Effort, QUICK_RECORDS_MAX, ReadView, Still, quick_records_max};
 pub use region::RegionData;
 pub use size::{Memtables, NoHalf};
 pub use snapshot::Snapshot;

@@ -104,7 +104,7 @@ pub struct RegionMap {
     shares: shares::Shares,
     /// How often a region was looked up. This should grow with the work to do, not with the number of regions.
     #[cfg(test)]
-    pub looked_at: std::sync::atomic::AtomicU64,
+    pub lookups: std::sync::atomic::AtomicU64,
 }
 
 /// Queries.
@@ -112,7 +112,7 @@ impl RegionMap {
     /// A region, if its leader or a replica has reported it.
     pub fn region(&self, id: RegionId) -> Option<&RegionView> {
         #[cfg(test)]
-        self.looked_at.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        self.lookups.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         self.regions.get(&id)
     }
 

@@ -45,7 +45,7 @@ const GUESS_PATIENCE: Duration = Duration::from_millis(50);
 /// Maximum number of keys that are read from one range before anything is locked.
 const UNLOCKED_KEYS_MAX: usize = 1_000;
 /// Maximum number of records that the ranges of an evaluation may read in total, because all of them are in memory.
-const LOOKS_MAX: usize = 4 * CHANGES_MAX;
+const RECORDS_READ_MAX: usize = 4 * CHANGES_MAX;
 /// Maximum number of keys that are evaluated on the thread that serves requests.
 const EVALUATED_HERE_MAX: usize = 1_024;
 /// Reads that regions have left to the coordinator and that run in parallel.
@@ -334,7 +334,7 @@ async fn read_late<'a>(
         let bytes = piece.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         request.limit = if bytes > PIECE_BYTES { (request.limit / 2).max(1) } else { request.limit * 2 };
         kvs.extend(piece);
-        if kvs.len() > LOOKS_MAX {
+        if kvs.len() > RECORDS_READ_MAX {
             return Ok((planned, Late::TooMuch));
         }
     }
@@ -476,7 +476,7 @@ fn evaluate(
         compacted: bound.compacted,
         effect_bytes_max: BYTES_MAX,
         effect_changes_max: CHANGES_MAX,
-        looks_max: LOOKS_MAX,
+        records_read_max: RECORDS_READ_MAX,
         leases,
         leaves_ranges: true,
         tab: Some(&tab),

@@ -7,7 +7,7 @@ use braid_proto::pb::{
     Change, DecideRequest, DecideResponse, LockRequest, LockResponse, LockToken, LockedData, OutcomeResponse, TxnId,
     outcome_response, region_response,
 };
-use braid_store_core::eval::LOOKS_MAX;
+use braid_store_core::eval::RECORDS_READ_MAX;
 use bytes::Bytes;
 
 use super::State;
@@ -51,7 +51,7 @@ impl State {
             let kvs = self.alive(&span);
             let count = kvs.len() as i64;
             let is_listed = !read.count_only && read.compare.is_none();
-            match read.may_be_left && is_listed && kvs.len() > LOOKS_MAX {
+            match read.may_be_left && is_listed && kvs.len() > RECORDS_READ_MAX {
                 true => LockedData { left: true, ..LockedData::default() },
                 false => LockedData { kvs: if read.count_only { Vec::new() } else { kvs }, count, left: false },
             }

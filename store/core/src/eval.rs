@@ -33,10 +33,10 @@ mod delete;
 mod fill;
 mod growth;
 mod lease_check;
-mod looks;
 mod own_revision;
 mod put;
 mod range;
+mod read_budget;
 mod run;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -44,8 +44,8 @@ mod txn;
 
 pub use compare::{deciding, judged};
 pub use fill::{fill, fill_changes};
-pub use looks::Looks;
 pub use range::{is_apart, is_compacted_in_txn, read};
+pub use read_budget::ReadBudget;
 pub use run::{ROW_BYTES_MAX, ROWS_BYTES_MAX, key_value, record};
 
 use run::{Run, Stop};
@@ -57,7 +57,7 @@ pub const EFFECT_CHANGES_MAX: usize = 16_384;
 pub const EFFECT_BYTES_MAX: usize = 32 << 20;
 /// The number of records that one request may read while all others of its region wait. That takes a few milliseconds. Requests that have
 /// to read more also use the protocol for several regions, which reads ranges and large compares outside the region's pipeline.
-pub const LOOKS_MAX: usize = 4_096;
+pub const RECORDS_READ_MAX: usize = 4_096;
 
 /// See [`at_once`].
 static KEYS_AT_ONCE: AtomicUsize = AtomicUsize::new(usize::MAX);
@@ -74,8 +74,8 @@ pub fn changes_at_once() -> usize {
 }
 
 /// How many records one request may read while others wait.
-pub fn looks_at_once() -> usize {
-    world::limit(LOOKS_MAX).min(KEYS_AT_ONCE.load(Ordering::Relaxed))
+pub fn records_at_once() -> usize {
+    world::limit(RECORDS_READ_MAX).min(KEYS_AT_ONCE.load(Ordering::Relaxed))
 }
 
 /// A request that may change data.
@@ -160,8 +160,8 @@ pub struct Context<'a> {
     pub effect_bytes_max: usize,
     /// The maximum number of changes. Beyond it the request is too large.
     pub effect_changes_max: usize,
-    /// The maximum number of records that its ranges, compares and deletes may read ([`Looks`]). Beyond it the request is too large.
-    pub looks_max: usize,
+    /// The maximum number of records that its ranges, compares and deletes may read ([`ReadBudget`]). Beyond it the request is too large.
+    pub records_read_max: usize,
     /// The leases that a put may name.
     pub leases: Leases<'a>,
     /// Ranges that can be read [apart](is_apart) from the transaction are only checked, and get a response that contains just a header. The
@@ -188,7 +188,7 @@ impl Default for Context<'_> {
             compacted: 0,
             effect_bytes_max: EFFECT_BYTES_MAX,
             effect_changes_max: EFFECT_CHANGES_MAX,
-            looks_max: usize::MAX,
+            records_read_max: usize::MAX,
             leases: Leases::default(),
             leaves_ranges: false,
             tab: None,

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 
 use braid_proto::pb::{Peer, Region};
 use braid_rows::memory::Witness;
-pub use braid_rows::memory::looks;
+pub use braid_rows::memory::rows_read;
 use braid_rows::{DB, IteratorMode, Row};
 use parking_lot::Mutex;
 use prost::Message as _;

@@ -20,16 +20,16 @@ pub type Witness = Arc<dyn Fn(bool) + Send + Sync>;
 
 thread_local! {
     /// How many rows were accessed.
-    static LOOKS: Cell<u64> = const { Cell::new(0) };
+    static ROWS_READ: Cell<u64> = const { Cell::new(0) };
 }
 
 /// How many rows in memory this thread has accessed. Unlike the time that this takes, the number is the same on every machine.
-pub fn looks() -> u64 {
-    LOOKS.get()
+pub fn rows_read() -> u64 {
+    ROWS_READ.get()
 }
 
-fn looked(rows: usize) {
-    LOOKS.set(LOOKS.get() + rows as u64);
+fn count_rows_read(rows: usize) {
+    ROWS_READ.set(ROWS_READ.get() + rows as u64);
 }
 
 /// The contents of a disk, which outlive the processes that use it one after the other.
@@ -221,7 +221,7 @@ impl Moment {
     }
 
     pub fn get(&self, family: usize, key: &[u8]) -> Option<Bytes> {
-        looked(1);
+        count_rows_read(1);
         self.0.get(family)?.get(key).cloned()
     }
 
@@ -291,14 +291,14 @@ impl Walk {
     }
 
     fn forward(&mut self, from: Bound<&[u8]>) {
-        looked(1);
+        count_rows_read(1);
         let found = self.table.range::<[u8], _>((from, Bound::Unbounded)).next();
         let found = found.filter(|(key, _)| self.upper.as_deref().is_none_or(|upper| key[..] < *upper));
         self.at = found.map(|(key, value)| (Arc::clone(key), Arc::clone(value)));
     }
 
     fn back(&mut self, until: Bound<&[u8]>) {
-        looked(1);
+        count_rows_read(1);
         let found = self.table.range::<[u8], _>((Bound::Unbounded, until)).next_back();
         let found = found.filter(|(key, _)| self.lower.as_deref().is_none_or(|lower| key[..] >= *lower));
         self.at = found.map(|(key, value)| (Arc::clone(key), Arc::clone(value)));

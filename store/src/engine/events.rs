@@ -45,7 +45,7 @@ const PAGES_AHEAD: usize = 16;
 /// A range with at most so many versions is read from these, however much has happened beside it.
 const FEW_VERSIONS: usize = 512;
 /// Events that one page looks at, wanted or not. Then other watches get their turn.
-const PAGE_LOOKS: usize = 32_768;
+const PAGE_EVENTS_READ_MAX: usize = 32_768;
 
 /// A position in a region's past: revision and sub. Everything up to it, inclusive, is known.
 pub type Cursor = (i64, u32);
@@ -258,17 +258,17 @@ impl Snapshot {
         let mut rows = reader.rows(EVENTS, options);
         rows.seek(start);
         let (mut found, mut bytes, page) = (Vec::new(), 0, page_changes());
-        let (mut last, mut looks) = (cursor, world::limit(PAGE_LOOKS));
+        let (mut last, mut events_left) = (cursor, world::limit(PAGE_EVENTS_READ_MAX));
         while let Some((row, value)) = rows.item()? {
             let change = Change::decode(row, value)?;
             if change.revision > upto {
                 break;
             }
             if (change.revision, change.sub) > cursor {
-                if found.len() >= page || bytes >= PAGE_BYTES || looks == 0 {
+                if found.len() >= page || bytes >= PAGE_BYTES || events_left == 0 {
                     return Ok((found, last));
                 }
-                (last, looks) = ((change.revision, change.sub), looks - 1);
+                (last, events_left) = ((change.revision, change.sub), events_left - 1);
                 if range.contains(change.key) {
                     bytes += change.key.len();
                     found.push(owned(change));

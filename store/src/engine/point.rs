@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use braid_proto::key::KeyRange;
 use braid_proto::key_set::KeySet;
 use braid_rows::Pinned;
-use braid_store_core::eval::{Looks, ROW_BYTES_MAX};
+use braid_store_core::eval::{ROW_BYTES_MAX, ReadBudget};
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, Found, Visit};
 use braid_world::sabotage;
@@ -54,15 +54,15 @@ impl RegionData {
     /// # Errors
     /// A range cannot be read.
     pub fn warm(&self, spans: &[KeyRange], threads: usize) -> Result<(), Damaged> {
-        let (reader, looks) = (Reader::now(&self.db), Looks::new(super::quick_looks()));
+        let (reader, budget) = (Reader::now(&self.db), ReadBudget::new(super::quick_records_max()));
         let keys: Vec<&Bytes> = spans.iter().filter(|span| span.is_single()).map(|span| &span.start).collect();
         let mut done = 0;
         while done < keys.len() {
             done += self.db.warm_cf(reader.family(LATEST), &keys[done..], threads);
         }
-        for span in spans.iter().filter(|span| !span.is_empty() && !span.is_single() && looks.at(0)) {
+        for span in spans.iter().filter(|span| !span.is_empty() && !span.is_single() && budget.take_record(0)) {
             let mut rows = reader.rows_of_latest(span, true);
-            while rows.value()?.is_some_and(|value| looks.at(value.len())) {
+            while rows.value()?.is_some_and(|value| budget.take_record(value.len())) {
                 rows.next();
             }
         }

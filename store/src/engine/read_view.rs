@@ -13,7 +13,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, strip_user};
 use braid_proto::pb::region_response;
 use braid_proto::range::finish;
-use braid_store_core::eval::{self, Context, Evaluated, Looks, Request};
+use braid_store_core::eval::{self, Context, Evaluated, ReadBudget, Request};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::record::Record;
 use braid_store_core::view::{BaseView, Damaged, View, Visit};
@@ -31,20 +31,20 @@ pub type Still<'a> = &'a dyn Fn() -> bool;
 /// How much work a read may do.
 #[derive(Clone, Copy)]
 pub enum Effort<'a> {
-    /// What a thread that also serves others can spare: [`QUICK_LOOKS_MAX`].
+    /// What a thread that also serves others can spare: [`QUICK_RECORDS_MAX`].
     Quick,
     /// As much as it takes, while this returns true because somebody is waiting for the result.
     While(&'a dyn Fn() -> bool),
 }
 
 /// Records that a quick read can look at; fewer if they are large. This takes less time than starting the work on another thread.
-pub const QUICK_LOOKS_MAX: usize = 257;
+pub const QUICK_RECORDS_MAX: usize = 257;
 /// Records between two checks whether anybody is still waiting.
 const RECORDS_BETWEEN_LOOKS: usize = 1_024;
 
 /// How many records a quick read may look at.
-pub fn quick_looks() -> usize {
-    world::limit(QUICK_LOOKS_MAX)
+pub fn quick_records_max() -> usize {
+    world::limit(QUICK_RECORDS_MAX)
 }
 
 /// See the module's documentation.
@@ -200,21 +200,21 @@ struct Within<'a> {
     effort: Effort<'a>,
     /// Whether a count needs no walk over all keys.
     counted: bool,
-    looks: Looks,
+    budget: ReadBudget,
     records: Cell<usize>,
 }
 
 impl<'a> Within<'a> {
     fn new(base: &'a dyn BaseView, effort: Effort<'a>, revision: i64, counted: bool) -> Self {
-        let looks = match effort {
-            Effort::Quick => Looks::new(quick_looks()),
-            Effort::While(_) => Looks::new(usize::MAX),
+        let budget = match effort {
+            Effort::Quick => ReadBudget::new(quick_records_max()),
+            Effort::While(_) => ReadBudget::new(usize::MAX),
         };
-        Self { base, revision, effort, counted, looks, records: Cell::new(0) }
+        Self { base, revision, effort, counted, budget, records: Cell::new(0) }
     }
 
     fn end(&self) -> Result<(), Unread> {
-        if self.looks.are_over() { Err(Unread::TooMuch) } else { Ok(()) }
+        if self.budget.is_exceeded() { Err(Unread::TooMuch) } else { Ok(()) }
     }
 
     /// Counts one more record. Returns false if the walk has to end.
@@ -222,14 +222,14 @@ impl<'a> Within<'a> {
         self.records.set(self.records.get() + 1);
         match self.effort {
             Effort::While(asked) if self.records.get().is_multiple_of(RECORDS_BETWEEN_LOOKS) && !asked() => {
-                self.looks.take(usize::MAX)
+                self.budget.take(usize::MAX)
             }
-            _ => self.looks.at(bytes),
+            _ => self.budget.take_record(bytes),
         }
     }
 
     fn walk(&self, walk: impl FnOnce(Visit<'_>) -> Result<(), Damaged>, visit: Visit<'_>) -> Result<(), Damaged> {
-        if self.looks.are_over() {
+        if self.budget.is_exceeded() {
             return Ok(());
         }
         walk(&mut |key, record| match self.spend(key.len() + record.value.len()) {
@@ -240,9 +240,9 @@ impl<'a> Within<'a> {
 
     fn sum(&self, count: impl FnOnce() -> Result<u64, Damaged>) -> Result<u64, Damaged> {
         if matches!(self.effort, Effort::Quick) && !self.counted {
-            self.looks.take(usize::MAX);
+            self.budget.take(usize::MAX);
         }
-        if self.looks.are_over() { Ok(0) } else { count() }
+        if self.budget.is_exceeded() { Ok(0) } else { count() }
     }
 }
 

@@ -12,7 +12,7 @@ use braid_store_core::view::{BaseView, Damaged, Pass, Visit};
 use bytes::Bytes;
 
 use super::boundary::Boundary;
-use super::read_view::quick_looks;
+use super::read_view::quick_records_max;
 use super::region::Published;
 use super::scan::Reader;
 
@@ -146,7 +146,7 @@ impl BaseView for Snapshot {
         }
         let changed = match self.published.applied <= revision {
             true => Some(BTreeSet::new()),
-            false => self.changed_keys(range, revision, PATCH_KEYS_MAX.min(quick_looks()))?,
+            false => self.changed_keys(range, revision, PATCH_KEYS_MAX.min(quick_records_max()))?,
         };
         match changed {
             Some(changed) => self.reader().scan_patched(range, revision, &changed, pass, visit),

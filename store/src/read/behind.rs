@@ -24,7 +24,7 @@ use braid_world::backoff::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::earlier_writes::wait_for_earlier_writes;
-use crate::engine::QUICK_LOOKS_MAX;
+use crate::engine::QUICK_RECORDS_MAX;
 use crate::frontier::{self, Near};
 use crate::region::{RegionPeer, etcd_error, refusal};
 use crate::request_scope::RequestScope;
@@ -49,7 +49,7 @@ pub async fn at_the_leader(
     // The rest of the time is for the read itself.
     let is_behind = || async { frontier::near(region, floor, waits / 2).await == Near::Behind };
     // The leader quickly returns a few keys. Larger reads give this replica a moment to catch up.
-    let is_small = range.range_end.is_empty() || matches!(fetch(range), Fetch::First(..=QUICK_LOOKS_MAX));
+    let is_small = range.range_end.is_empty() || matches!(fetch(range), Fetch::First(..=QUICK_RECORDS_MAX));
     if !is_small && !is_behind().await {
         return None;
     }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use braid_host::memory::{looks, unmount_all};
+use braid_host::memory::{rows_read, unmount_all};
 use braid_judges::{Random, Request};
 use braid_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use braid_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -157,7 +157,7 @@ impl Cluster {
     }
 
     async fn work(&self, times: usize, mut request: impl AsyncFnMut()) -> Work {
-        let totals = |held| [looks(), held, net::sent().0, net::sent().1, self.counters.entries()];
+        let totals = |held| [rows_read(), held, net::sent().0, net::sent().1, self.counters.entries()];
         let (before, mut held) = (totals(0), 0);
         for _ in 0..times {
             let growth = memory::growth(SERVERS);

@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use braid_host::memory::looks;
+use braid_host::memory::rows_read;
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::id::RegionId;
 use braid_proto::pb::region_request::Op;
 use braid_proto::pb::{ReadRequest, RegionEpoch, RegionRequest, RegionResponse, WatchFeed, WatchOrder};
 use braid_proto::range::ends_early;
 use braid_proto::service::{BoxFuture, RegionService};
-use braid_store::engine::quick_looks;
+use braid_store::engine::quick_records_max;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
 /// Rows that are looked at for each record that a quick read may look at: it may have a history.
-const ROWS_A_LOOK: usize = 20;
+const ROWS_PER_RECORD: usize = 20;
 /// Rows that a read may look at in addition.
 const ROWS_BESIDE: usize = 60;
 /// The same for one that counts its keys, too: those of two buckets are counted one by one.
@@ -43,9 +43,9 @@ pub fn found() -> Vec<String> {
 
 /// Runs one uninterrupted step of a request, which may look at `most` rows.
 fn at_once<T>(most: usize, asked: &dyn Fn() -> String, work: impl FnOnce() -> T) -> T {
-    let before = looks();
+    let before = rows_read();
     let done = work();
-    let rows = looks() - before;
+    let rows = rows_read() - before;
     if rows > most as u64 {
         let text = format!("{rows} rows were looked at in one go, and {most} may be, for {}", asked());
         FOUND.with_borrow_mut(|found| found.push(text));
@@ -56,7 +56,7 @@ fn at_once<T>(most: usize, asked: &dyn Fn() -> String, work: impl FnOnce() -> T)
 /// How many rows may be looked at in one go for a read.
 fn for_range(range: &RangeRequest) -> usize {
     let counted = if ends_early(range) { ROWS_COUNTED } else { 0 };
-    ROWS_A_LOOK * quick_looks() + ROWS_BESIDE + counted
+    ROWS_PER_RECORD * quick_records_max() + ROWS_BESIDE + counted
 }
 
 fn for_request(request: &RegionRequest) -> usize {
@@ -135,20 +135,20 @@ mod tests {
     use super::*;
 
     /// Looks at this many rows before it yields, and at as many afterwards.
-    struct Looks(usize);
+    struct RowReader(usize);
 
-    impl RegionService for Looks {
+    impl RegionService for RowReader {
         fn call(&self, _: RegionRequest) -> BoxFuture<RegionResponse> {
             let rows = self.0;
-            let look = move || {
+            let read_rows = move || {
                 let db = DB::open_memory(&Disk::default(), "rows");
                 let family = db.cf_handle("family").expect("there is each");
                 (0..rows).for_each(|_| _ = db.get_cf(family, "key").expect("readable"));
             };
             Box::pin(async move {
-                look();
+                read_rows();
                 tokio::task::yield_now().await;
-                look();
+                read_rows();
                 RegionResponse::default()
             })
         }
@@ -161,7 +161,7 @@ mod tests {
         let request = RegionRequest { op: Some(Op::Read(read)), ..RegionRequest::default() };
         for (rows, found) in [(most, 0), (most + 1, 2)] {
             begin();
-            Regions(Arc::new(Looks(rows))).call(request.clone()).map(drop).await;
+            Regions(Arc::new(RowReader(rows))).call(request.clone()).map(drop).await;
             assert_eq!(super::found().len(), found, "{rows} rows");
         }
     }

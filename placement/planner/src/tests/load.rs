@@ -214,16 +214,16 @@ fn schedule_works_through_many_wishes_in_parts() {
     let mut sim = few(Config { plans_per_round, operators_max, ..config() }, 6, 5_000, |_| Load::default());
     Kind::ALL.into_iter().filter(|kind| *kind != Kind::Scatter).for_each(|kind| sim.planner.pause(kind));
     let all: Vec<RegionId> = (1..=5_000).map(RegionId).collect();
-    let looked_at = |sim: &Sim| sim.planner.map().looked_at.load(Relaxed);
+    let lookups = |sim: &Sim| sim.planner.map().lookups.load(Relaxed);
     let scattered = sim.planner.scatter(&all).unwrap();
     assert!(scattered.moving > 4_500 && scattered.message.ends_with("; 4000 more are looked at while these move"));
-    let looks = |sim: &mut Sim| {
-        let before = looked_at(sim);
+    let count_lookups = |sim: &mut Sim| {
+        let before = lookups(sim);
         sim.tick();
-        looked_at(sim) - before
+        lookups(sim) - before
     };
-    let rounds: Vec<u64> = (0..10).map(|_| looks(&mut sim)).collect();
-    assert!(rounds.iter().all(|looks| *looks < 3_000), "looks at regions: {rounds:?}");
+    let rounds: Vec<u64> = (0..10).map(|_| count_lookups(&mut sim)).collect();
+    assert!(rounds.iter().all(|count| *count < 3_000), "lookups of regions: {rounds:?}");
     assert!(sim.counts.copies > 20, "{:?}", sim.counts);
 }
 

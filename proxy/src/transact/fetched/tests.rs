@@ -6,7 +6,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::pb::region_response;
 use braid_scripts::dice::Dice;
-use braid_store_core::eval::{self, Context, Evaluated, Looks, Request, deciding};
+use braid_store_core::eval::{self, Context, Evaluated, ReadBudget, Request, deciding};
 use braid_store_core::overlay::Overlay;
 use braid_store_core::view::View;
 
@@ -121,7 +121,7 @@ fn locked(plan: &Plan, kvs: &[KeyValue], cuts: &[&'static str], late: bool) -> F
                 }
                 ReadKind::Compare(compare) => {
                     let view = View { overlay: &Overlay::default(), base: &Whole::of(kvs) };
-                    let found = deciding(&view, compare, &here, &Looks::new(100));
+                    let found = deciding(&view, compare, &here, &ReadBudget::new(100));
                     found.expect("all is known").expect("there are few keys")
                 }
                 ReadKind::Keys | ReadKind::NamedKeys => {

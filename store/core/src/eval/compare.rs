@@ -12,7 +12,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::{KeyRange, user_key};
 
 use super::WaitFor;
-use super::looks::Looks;
+use super::read_budget::ReadBudget;
 use super::run::{ON, Run, Stop, key_value, record};
 use crate::overlay::Overlay;
 use crate::placeholder::{Unknown, compare_unknown, unknown};
@@ -56,7 +56,7 @@ pub fn all_hold(run: &Run<'_>, txn: &TxnRequest) -> Result<bool, Stop> {
 }
 
 /// Returns a few keys of `range` that decide `compare` like all of them would: one for which it fails; or else one for which it holds, and
-/// those for which the result depends on a number that has not arrived. Returns no keys if the range is empty, and `None` if `looks` are
+/// those for which the result depends on a number that has not arrived. Returns no keys if the range is empty, and `None` if `budget` is
 /// not enough to find out.
 ///
 /// # Errors
@@ -65,11 +65,11 @@ pub fn deciding(
     view: &View<'_>,
     compare: &Compare,
     range: &KeyRange,
-    looks: &Looks,
+    budget: &ReadBudget,
 ) -> Result<Option<Vec<KeyValue>>, Damaged> {
     let (mut found, mut holds) = (Vec::new(), false);
     view.scan(range, &mut |key, record| {
-        if !looks.at(key.len() + record.value.len()) {
+        if !budget.take_record(key.len() + record.value.len()) {
             return ControlFlow::Break(());
         }
         match judge_record(view.overlay, compare, record) {
@@ -83,7 +83,7 @@ pub fn deciding(
         found.push(key_value(key, record));
         ON
     })?;
-    Ok((!looks.are_over()).then_some(found))
+    Ok((!budget.is_exceeded()).then_some(found))
 }
 
 /// The result of `compare` over a range. `kvs` are all of its keys, or those returned by [`deciding`]. Their revisions must be known.

@@ -83,7 +83,7 @@ pub fn range(run: &mut Run<'_>, request: &RangeRequest) -> Result<RangeResponse,
 /// Reads at an explicit revision: sees nothing of this transaction, and waits for writes in flight at or below the revision.
 fn at(run: &Run<'_>, request: &RangeRequest) -> Result<RangeResponse, Stop> {
     let range = KeyRange::user(&request.key, &request.range_end);
-    if run.context.looks_max < usize::MAX && !range.is_single() {
+    if run.context.records_read_max < usize::MAX && !range.is_single() {
         // Nobody knows in advance how many newer versions have to be skipped.
         return Err(Stop::TooLarge);
     }

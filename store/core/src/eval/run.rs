@@ -15,7 +15,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::growth::Growth;
-use super::looks::Looks;
+use super::read_budget::ReadBudget;
 use super::{Context, WaitFor};
 use crate::buckets::BUCKET_KEYS_MAX;
 use crate::placeholder::{BEFORE, OWN};
@@ -28,7 +28,7 @@ const REMEMBERED_MAX: usize = 8;
 /// A branch that changes fewer single keys looks them up one by one.
 const TOGETHER_MIN: usize = 3;
 /// The cost of a count: it scans the buckets at both ends of its range ([`crate::buckets`]), without their values.
-const COUNT_LOOKS: usize = BUCKET_KEYS_MAX as usize / 16;
+const COUNT_COST_RECORDS: usize = BUCKET_KEYS_MAX as usize / 16;
 /// The size of a change in the raft log, besides its key and value, in bytes.
 const CHANGE_OVERHEAD: usize = 48;
 /// Larger rows are not sent along with changes: the growth of the log would outweigh the saved reads.
@@ -72,7 +72,7 @@ pub struct Run<'a> {
     /// The keys that it has changed.
     own: BTreeMap<Bytes, Option<Found>>,
     growth: RefCell<Growth>,
-    looks: Looks,
+    budget: ReadBudget,
     change_bytes: usize,
     rows_bytes: usize,
     remembered: RefCell<Remembered>,
@@ -87,7 +87,7 @@ impl<'a> Run<'a> {
             changes: Vec::new(),
             own: BTreeMap::new(),
             growth: RefCell::default(),
-            looks: Looks::new(context.looks_max),
+            budget: ReadBudget::new(context.records_read_max),
             change_bytes: 0,
             rows_bytes: 0,
             remembered: RefCell::default(),
@@ -122,7 +122,7 @@ impl<'a> Run<'a> {
     /// Scans `range` in the state before this evaluation.
     pub fn scan_before(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Stop> {
         self.saw(self.view.overlay.touches(range));
-        self.looking(&mut |visit| self.view.scan(range, visit), visit)
+        self.walk_within_budget(&mut |visit| self.view.scan(range, visit), visit)
     }
 
     /// Looks up the first of these etcd keys together, as many as the applied data likes to.
@@ -173,28 +173,29 @@ impl<'a> Run<'a> {
     /// Merges `before`, a scan of `range` in the state before, with the changes of this evaluation.
     fn under_own(&self, range: &KeyRange, before: Walk<'_>, visit: Visit<'_>) -> Result<(), Stop> {
         self.saw(self.view.overlay.touches(range));
-        let own = within(&self.own, range).take_while(|_| self.looks.at(0));
+        let own = within(&self.own, range).take_while(|_| self.budget.take_record(0));
         let mut own = own.map(|(key, own)| (key, own.as_ref().map(|found| &found.record))).peekable();
         match own.peek() {
-            None => self.looking(before, visit),
-            Some(_) => self.looking(&mut |visit| merge(&mut own, before, visit), visit),
+            None => self.walk_within_budget(before, visit),
+            Some(_) => self.walk_within_budget(&mut |visit| merge(&mut own, before, visit), visit),
         }
     }
 
     /// Runs a scan until it is over or exceeds the budget.
-    fn looking(&self, walk: Walk<'_>, visit: Visit<'_>) -> Result<(), Stop> {
-        walk(&mut |key, record| match self.looks.at(key.len() + record.value.len()) {
+    fn walk_within_budget(&self, walk: Walk<'_>, visit: Visit<'_>) -> Result<(), Stop> {
+        walk(&mut |key, record| match self.budget.take_record(key.len() + record.value.len()) {
             true => visit(key, record),
             false => ControlFlow::Break(()),
         })?;
-        if self.looks.are_over() { Err(Stop::TooLarge) } else { Ok(()) }
+        if self.budget.is_exceeded() { Err(Stop::TooLarge) } else { Ok(()) }
     }
 
     /// The number of live keys in `range` in the current state.
     pub fn count(&self, range: &KeyRange) -> Result<u64, Stop> {
         self.saw(self.view.overlay.touches(range));
         // The count has to look up each key in flight in the applied data.
-        if !self.looks.take(COUNT_LOOKS) || !self.view.overlay.range(range).all(|_| self.looks.at(0)) {
+        if !self.budget.take(COUNT_COST_RECORDS) || !self.view.overlay.range(range).all(|_| self.budget.take_record(0))
+        {
             return Err(Stop::TooLarge);
         }
         let before = self.view.count(range)?;

@@ -93,7 +93,7 @@ impl<R, W> Evaluator<'_, R, W> {
             heard_is_fresh: head.is_bounded,
             compacted: self.lasting.compacted,
             effect_changes_max: eval::changes_at_once(),
-            looks_max: eval::looks_at_once(),
+            records_read_max: eval::records_at_once(),
             ..Context::default()
         };
         let evaluated = eval::evaluate(request, &self.view(), &context);

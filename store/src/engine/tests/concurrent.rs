@@ -71,14 +71,14 @@ fn every_moment_is_whole_while_another_thread_applies() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let data = RegionData::open(open(&dir), &region(), Arc::default());
     data.apply(&[window(2)], &[], &[], WriteBatch::default()).expect("applied");
-    let (done, looks) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (done, reads_done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let readers: Vec<_> = (0..2)
             .map(|_| {
                 scope.spawn(|| {
                     while !done.load(Ordering::Acquire) {
                         check_moment(&data);
-                        looks.fetch_add(1, Ordering::AcqRel);
+                        reads_done.fetch_add(1, Ordering::AcqRel);
                     }
                 })
             })
@@ -86,7 +86,7 @@ fn every_moment_is_whole_while_another_thread_applies() {
         let builder = scope.spawn(|| data.build_counts().expect("counted"));
         let mut revision = 3;
         // At least this many moves, and at least 20 rounds of reads. It also ends when a reader has failed.
-        while (revision < MOVES || looks.load(Ordering::Acquire) < 20)
+        while (revision < MOVES || reads_done.load(Ordering::Acquire) < 20)
             && !readers.iter().any(|reader| reader.is_finished())
         {
             let batch = 1 + revision % 4;

@@ -134,7 +134,7 @@ fn a_read_of_what_belongs_to_others_by_now_has_no_answer() {
 }
 
 /// The rows that each of several reads looks at, in a region with so many keys.
-fn rows_looked_at(keys: i64) -> Vec<u64> {
+fn rows_read_with(keys: i64) -> Vec<u64> {
     let db = Arc::new(DB::open_memory(&braid_rows::memory::Disk::default(), "rows"));
     let data = RegionData::open(db, &region(), Arc::default());
     for n in 0..keys {
@@ -151,17 +151,17 @@ fn rows_looked_at(keys: i64) -> Vec<u64> {
     };
     let watch = |end: &[u8], events| assert_eq!(events::past(&data, &KeyRange::user(b"k00100", end), 1).len(), events);
     let reads: [&dyn Fn(); 4] = [&|| page(0), &|| page(20), &|| watch(b"", 1), &|| watch(b"k00110", 10)];
-    let looks = |read: &dyn Fn()| {
-        let before = braid_rows::memory::looks();
+    let rows_of = |read: &dyn Fn()| {
+        let before = braid_rows::memory::rows_read();
         read();
-        braid_rows::memory::looks() - before
+        braid_rows::memory::rows_read() - before
     };
-    reads.map(looks).into()
+    reads.map(rows_of).into()
 }
 
 #[test]
 fn pages_and_the_past_of_a_few_keys_cost_the_same_among_ten_times_as_many() {
-    let (few, many) = (rows_looked_at(1_024), rows_looked_at(10_240));
+    let (few, many) = (rows_read_with(1_024), rows_read_with(10_240));
     // The buckets at the ends of a count differ in size.
     assert!(few.iter().zip(&many).all(|(few, many)| *many < 2 * few), "{few:?}, {many:?}");
 }

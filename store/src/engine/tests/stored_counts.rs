@@ -1,7 +1,7 @@
 //! Counts that outlast the process: exact or stale, and never wrong.
 
 use braid_proto::etcd::mvccpb::KeyValue;
-use braid_rows::memory::{Disk, looks};
+use braid_rows::memory::{Disk, rows_read};
 
 use super::*;
 
@@ -81,10 +81,10 @@ fn the_first_count_of_a_whole_region_reads_no_keys() {
     round(&data);
     data.boundary.raise(99).expect("written");
     let whole = start(&disk, 2);
-    let (data, before) = (RegionData::open(whole.database(), &left, Arc::clone(&whole.boundary)), looks());
+    let (data, before) = (RegionData::open(whole.database(), &left, Arc::clone(&whole.boundary)), rows_read());
     data.build_counts().expect("counted");
     assert_eq!(data.count(&left.range(), &[]), Ok(2_000));
-    assert!(looks() - before < 10, "{} rows", looks() - before);
+    assert!(rows_read() - before < 10, "{} rows", rows_read() - before);
     assert!(!are_loaded(&whole), "it has another range");
 }
 

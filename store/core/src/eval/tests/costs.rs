@@ -9,17 +9,17 @@ use braid_proto::pb::{Change, region_response};
 use bytes::Bytes;
 
 use super::script::request;
-use crate::eval::{Context, Evaluated, Looks, Request, deciding, evaluate};
+use crate::eval::{Context, Evaluated, ReadBudget, Request, deciding, evaluate};
 use crate::overlay::Overlay;
 use crate::record::Record;
 use crate::view::model::Model;
 use crate::view::{BaseView, Damaged, Found, View, Visit};
 
 /// Counts the records that are read.
-struct Looked<'a>(&'a Model, Cell<usize>);
+struct CountingView<'a>(&'a Model, Cell<usize>);
 
-impl Looked<'_> {
-    fn looking(&self, visit: Visit<'_>, walk: &dyn Fn(Visit<'_>) -> Result<(), Damaged>) -> Result<(), Damaged> {
+impl CountingView<'_> {
+    fn walk_counted(&self, visit: Visit<'_>, walk: &dyn Fn(Visit<'_>) -> Result<(), Damaged>) -> Result<(), Damaged> {
         walk(&mut |key, record| {
             self.1.set(self.1.get() + 1);
             visit(key, record)
@@ -27,7 +27,7 @@ impl Looked<'_> {
     }
 }
 
-impl BaseView for Looked<'_> {
+impl BaseView for CountingView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Record>, Damaged> {
         self.1.set(self.1.get() + 1);
         self.0.get(key)
@@ -40,7 +40,7 @@ impl BaseView for Looked<'_> {
     }
 
     fn scan(&self, range: &KeyRange, visit: Visit<'_>) -> Result<(), Damaged> {
-        self.looking(visit, &|visit| self.0.scan(range, visit))
+        self.walk_counted(visit, &|visit| self.0.scan(range, visit))
     }
 
     fn count(&self, range: &KeyRange, except: &[&[u8]]) -> Result<u64, Damaged> {
@@ -48,7 +48,7 @@ impl BaseView for Looked<'_> {
     }
 
     fn scan_at(&self, range: &KeyRange, revision: i64, visit: Visit<'_>) -> Result<(), Damaged> {
-        self.looking(visit, &|visit| self.0.scan_at(range, revision, visit))
+        self.walk_counted(visit, &|visit| self.0.scan_at(range, revision, visit))
     }
 
     fn count_at(&self, range: &KeyRange, revision: i64) -> Result<u64, Damaged> {
@@ -66,9 +66,9 @@ fn filled(keys: i64) -> Model {
 
 #[test]
 fn limits_and_counts_read_the_same_of_many_keys_as_of_few() {
-    let looked = |text: &str, keys: i64| {
+    let records_read = |text: &str, keys: i64| {
         let model = filled(keys);
-        let base = Looked(&model, Cell::new(0));
+        let base = CountingView(&model, Cell::new(0));
         let context = Context { heard: 2, heard_is_fresh: true, ..Context::default() };
         let done = evaluate(&request(text), &View { overlay: &Overlay::default(), base: &base }, &context);
         assert!(matches!(done, Ok(Evaluated::Read { .. } | Evaluated::Write { .. })), "{text}: {done:?}");
@@ -82,7 +82,7 @@ fn limits_and_counts_read_the_same_of_many_keys_as_of_few() {
         ("txn { then put k 1 ; txn { then get .. limit=5 keys } }", 7),
         ("txn { then del k000000 ; get .. limit=5 }", 8),
     ] {
-        let (few, many) = (looked(text, 50), looked(text, 5_000));
+        let (few, many) = (records_read(text, 50), records_read(text, 5_000));
         assert!(few == many && many <= most, "{text}: {few} records of 50, {many} of 5000");
     }
 }
@@ -94,7 +94,7 @@ fn the_keys_that_a_transaction_changes_are_looked_up_together() {
     let ops: Vec<_> =
         (0..128).map(|n| if n % 2 == 0 { format!("del k{n:06}") } else { format!("put k{n:06} 1") }).collect();
     let txn = request(&format!("txn {{ then del a..b ; {} }}", ops.join(" ; ")));
-    let base = Looked(&model, Cell::new(0));
+    let base = CountingView(&model, Cell::new(0));
     let done = evaluate(&txn, &View { overlay: &overlay, base: &base }, &Context { heard: 2, ..Context::default() });
     let Ok(Evaluated::Write { changes, rests_on, .. }) = done else { panic!("{done:?}") };
     let superseding = changes.iter().filter(|change| change.supersedes == 2).count();
@@ -131,7 +131,7 @@ fn a_few_keys_decide_a_compare_like_all_of_them() {
                 for (start, end) in [(start, end.min(14)), (start.max(14), end)] {
                     let part = KeyRange { start: key(start), end: key(end) };
                     let view = View { overlay: &Overlay::default(), base: &model };
-                    let found = deciding(&view, &compare, &part, &Looks::new(40)).expect("readable").expect("few");
+                    let found = deciding(&view, &compare, &part, &ReadBudget::new(40)).expect("readable").expect("few");
                     assert!(found.len() <= 1, "{found:?}");
                     for kv in found {
                         let key = user_key(&kv.key);
@@ -149,15 +149,16 @@ fn a_few_keys_decide_a_compare_like_all_of_them() {
 
 /// The budget for a transaction that puts `writes` keys and then runs `each` with a range around each of them, rounded up to a power of
 /// two.
-fn looks(writes: usize, each: &str) -> usize {
+fn budget_needed(writes: usize, each: &str) -> usize {
     let puts = (0..writes).map(|n| format!("put w{n:05} 1"));
     let reads = (0..writes).map(|n| format!("{} ; ", each.replace('#', &format!("w{n:05}"))));
     let text =
         format!("txn {{ then {} ; {} put z 1 }}", puts.collect::<Vec<_>>().join(" ; "), reads.collect::<String>());
     let (request, model) = (request(&text), filled(10));
     let view = View { overlay: &Overlay::default(), base: &model };
-    let fits = |looks_max: &usize| {
-        let context = Context { heard: 2, heard_is_fresh: true, looks_max: *looks_max, ..Context::default() };
+    let fits = |records_read_max: &usize| {
+        let context =
+            Context { heard: 2, heard_is_fresh: true, records_read_max: *records_read_max, ..Context::default() };
         matches!(evaluate(&request, &view, &context), Ok(Evaluated::Write { .. }))
     };
     (0..24).map(|power| 1 << power).find(fits).expect("one of them is enough")
@@ -166,19 +167,19 @@ fn looks(writes: usize, each: &str) -> usize {
 #[test]
 fn a_range_of_a_transaction_looks_at_what_was_written_there_and_not_elsewhere() {
     for each in ["get #..#~", "get #..#~ limit=1", "del #..#~"] {
-        let (few, many) = (looks(40, each), looks(640, each));
-        assert!(many <= 16 * few, "{each}: {few} looks for 40 keys, {many} for 640");
+        let (few, many) = (budget_needed(40, each), budget_needed(640, each));
+        assert!(many <= 16 * few, "{each}: {few} records for 40 keys, {many} for 640");
     }
-    let (few, many) = (looks(40, "get w..x"), looks(160, "get w..x"));
+    let (few, many) = (budget_needed(40, "get w..x"), budget_needed(160, "get w..x"));
     assert!(many >= 16 * few, "each range reads all of them: {few}, {many}");
 }
 
 #[test]
 fn what_has_to_look_at_more_than_others_can_wait_for_is_too_large() {
     let model = filled(50);
-    let outcome = |text: &str, looks_max| {
+    let outcome = |text: &str, records_read_max| {
         let view = View { overlay: &Overlay::default(), base: &model };
-        let context = Context { heard: 2, heard_is_fresh: true, looks_max, ..Context::default() };
+        let context = Context { heard: 2, heard_is_fresh: true, records_read_max, ..Context::default() };
         evaluate(&request(text), &view, &context).expect("readable")
     };
     for text in [

@@ -14,7 +14,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{AttachedKeysResponse, Change, DetachLeaseResponse, ListedKeys, region_response};
 use bytes::Bytes;
 
-use crate::eval::{LOOKS_MAX, looks_at_once};
+use crate::eval::{RECORDS_READ_MAX, records_at_once};
 use crate::pipeline::answers::too_large;
 use crate::pipeline::evaluate::Evaluator;
 use crate::pipeline::multi::{Lock, is_wipe_full, wipe_bytes, wiped_at_once};
@@ -98,7 +98,7 @@ impl<R, W> Evaluator<'_, R, W> {
         }
         // A client gets the keys of one moment, unless there are very many.
         let is_shared = listing.found.is_page && (close || listing.found.count > 0);
-        let most = if is_shared { self.reign.turns.share() } else { looks_at_once() };
+        let most = if is_shared { self.reign.turns.share() } else { records_at_once() };
         let listed = self.list_more(id, &mut listing, most);
         let more = !self.readable(&mut head.to, listed)?;
         if more && !listing.found.is_page {
@@ -137,7 +137,7 @@ impl<R, W> Evaluator<'_, R, W> {
             return None;
         }
         let are_named = found.is_page || found.keys.len() as i64 == found.count;
-        let accesses: Vec<_> = match are_named && found.count <= LOOKS_MAX as i64 {
+        let accesses: Vec<_> = match are_named && found.count <= RECORDS_READ_MAX as i64 {
             true => found.keys.iter().map(|key| (KeyRange::single(key.clone()), true)).collect(),
             false => {
                 vec![(KeyRange { start: found.first.clone(), end: KeyRange::single(found.last.clone()).end }, true)]

@@ -24,7 +24,7 @@ use prost::Message as _;
 use super::lock::{Lock, key_range};
 use super::locks::LOCKS_MAX;
 use super::wants::Wants;
-use crate::eval::{self, Context, EFFECT_BYTES_MAX, Evaluated, Looks, Request, key_value};
+use crate::eval::{self, Context, EFFECT_BYTES_MAX, Evaluated, ReadBudget, Request, key_value};
 use crate::pipeline::Work;
 use crate::pipeline::answers::{busy, too_large};
 use crate::pipeline::barrier::Barrier;
@@ -217,7 +217,7 @@ impl<R, W> Evaluator<'_, R, W> {
         if !request.compares.is_empty() {
             let compares = Request::Txn(TxnRequest { compare: request.compares.clone(), ..TxnRequest::default() });
             let (heard, compacted) = (self.heard, self.lasting.compacted);
-            let context = Context { heard, compacted, looks_max: eval::looks_at_once(), ..Context::default() };
+            let context = Context { heard, compacted, records_read_max: eval::records_at_once(), ..Context::default() };
             // If a compare depends on a number that has not arrived, or on too many keys, the coordinator evaluates it under the locks.
             if let Evaluated::Read { response: region_response::Result::Txn(judged), rests_on } =
                 eval::evaluate(&compares, &view, &context)?
@@ -227,10 +227,10 @@ impl<R, W> Evaluator<'_, R, W> {
             }
         }
         let (mut data, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
-        let looks = Looks::new(eval::looks_at_once());
+        let budget = ReadBudget::new(eval::records_at_once());
         for read in &request.reads {
             if bytes <= LOCK_READ_BYTES_MAX || read.count_only {
-                let mut found = read_span(&view, read, &looks)?;
+                let mut found = read_span(&view, read, &budget)?;
                 bytes += found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 32).sum::<usize>();
                 let (mut charge, memory) = (Charge::default(), found.kvs.iter().map(kv_bytes).sum());
                 let is_paid = self.lasting.budget.resize(&mut charge, memory);
@@ -249,17 +249,17 @@ impl<R, W> Evaluator<'_, R, W> {
     }
 }
 
-/// Reads what `read` asks for, or leaves it to the coordinator if `looks` are not enough.
-fn read_span(view: &View<'_>, read: &LockRead, looks: &Looks) -> Result<LockedData, Damaged> {
+/// Reads what `read` asks for, or leaves it to the coordinator if `budget` is not enough.
+fn read_span(view: &View<'_>, read: &LockRead, budget: &ReadBudget) -> Result<LockedData, Damaged> {
     let range = KeyRange { start: read.start.clone(), end: read.end.clone() };
     if read.count_only {
         return Ok(LockedData { count: view.count(&range)? as i64, ..LockedData::default() });
     }
     // Coordinators of version 0.1.0 (508803b) cannot read it in another way.
-    let all = Looks::new(usize::MAX);
-    let looks = if read.may_be_left && !range.is_single() { looks } else { &all };
+    let all = ReadBudget::new(usize::MAX);
+    let budget = if read.may_be_left && !range.is_single() { budget } else { &all };
     let found = match &read.compare {
-        Some(compare) => eval::deciding(view, compare, &range, looks)?,
+        Some(compare) => eval::deciding(view, compare, &range, budget)?,
         None => {
             let (mut kvs, mut bytes) = (Vec::new(), 0);
             view.scan(&range, &mut |key, record| {
@@ -269,12 +269,12 @@ fn read_span(view: &View<'_>, read: &LockRead, looks: &Looks) -> Result<LockedDa
                 }
                 bytes += kv.key.len() + kv.value.len();
                 kvs.push(kv);
-                match looks.at(key.len() + record.value.len()) && bytes <= LOCK_READ_BYTES_MAX {
+                match budget.take_record(key.len() + record.value.len()) && bytes <= LOCK_READ_BYTES_MAX {
                     true => ControlFlow::Continue(()),
                     false => ControlFlow::Break(()),
                 }
             })?;
-            (!looks.are_over()).then_some(kvs)
+            (!budget.is_exceeded()).then_some(kvs)
         }
     };
     Ok(match found {

@@ -7,7 +7,7 @@ use braid_proto::pb::{
 };
 
 use super::*;
-use crate::eval::LOOKS_MAX;
+use crate::eval::RECORDS_READ_MAX;
 use crate::pipeline::leases::{EXPIRING_MAX, Keep, TURN_KEYS, checkpoint_ms, extension_ms, lease_keys_at_once};
 use crate::pipeline::{LeaseWork, Registered, Until};
 
@@ -163,7 +163,8 @@ fn keys_are_named_although_a_later_write_was_taken_back() {
 /// A region in which lease 7 has more keys than are listed in one step. Returns these keys, too.
 fn with_many_keys() -> (Script, Vec<Bytes>) {
     let mut script = Script::with_lease();
-    let keys: Vec<Bytes> = (0..LOOKS_MAX + 2).map(|number| user_key(format!("{number:05}").as_bytes())).collect();
+    let keys: Vec<Bytes> =
+        (0..RECORDS_READ_MAX + 2).map(|number| user_key(format!("{number:05}").as_bytes())).collect();
     for key in &keys {
         let record = Record { create_revision: 5, mod_revision: 5, version: 1, lease: 7, value: Bytes::new() };
         script.applied.0.insert(key.clone(), record);
@@ -237,7 +238,10 @@ fn work_that_has_waited_for_a_lock_waits_for_no_turn() {
 fn a_long_list_of_keys_lets_other_leases_go_first() {
     let (mut script, _) = with_many_keys();
     let record = Record { create_revision: 5, mod_revision: 5, version: 1, lease: 7, value: Bytes::new() };
-    script.applied.0.extend((0..LOOKS_MAX).map(|number| (user_key(format!("x{number}").as_bytes()), record.clone())));
+    script
+        .applied
+        .0
+        .extend((0..RECORDS_READ_MAX).map(|number| (user_key(format!("x{number}").as_bytes()), record.clone())));
     script.work(2, LeaseWork::Keys { id: 7, close: true, after: None }.into());
     script.work(3, LeaseWork::Keys { id: 8, close: true, after: None }.into());
     script.resume();

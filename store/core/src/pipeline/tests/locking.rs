@@ -9,7 +9,7 @@ use braid_proto::pb::{
 use braid_proto::room::{PARKED_MAX, Room};
 
 use super::*;
-use crate::eval::LOOKS_MAX;
+use crate::eval::RECORDS_READ_MAX;
 use crate::pipeline::multi::{OVERDUE_TICKS, WIPE_KEYS};
 use crate::placeholder::OWN;
 
@@ -647,7 +647,7 @@ fn a_lock_answers_no_more_than_it_is_asked() {
 #[test]
 fn a_lock_leaves_to_its_coordinator_what_takes_too_long_to_read() {
     let mut script = Script::leading(10).with_key("a", "one", 5);
-    for n in 0..=LOOKS_MAX {
+    for n in 0..=RECORDS_READ_MAX {
         script = script.with_key(&format!("k{n:06}"), "old", 5);
     }
     let all = LockRange { start: key("a"), end: key("z"), exclusive: true };
@@ -665,7 +665,7 @@ fn a_lock_leaves_to_its_coordinator_what_takes_too_long_to_read() {
         LockRequest { txn: Some(M), primary: key("a"), ranges: vec![all], reads, wait: true, ..Default::default() };
     let (_, data) = script.locked(1, Work::Lock(request));
     let shown: Vec<_> = data.iter().map(|data| (data.left, data.kvs.len())).collect();
-    assert_eq!(shown, [(true, 0), (true, 0), (false, 1), (false, LOOKS_MAX + 1)]);
+    assert_eq!(shown, [(true, 0), (true, 0), (false, 1), (false, RECORDS_READ_MAX + 1)]);
 }
 
 /// Within one region, a transaction may read that much too.
