@@ -29,12 +29,12 @@ const KEY_BYTES_MAX: usize = 64;
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct Heat {
-    recent: VecDeque<Look>,
-    old: VecDeque<Look>,
+    recent: VecDeque<Sample>,
+    old: VecDeque<Sample>,
 }
 
 #[derive(Debug)]
-struct Look {
+struct Sample {
     at_ms: u64,
     /// The total load, as [`weight`] measures it.
     weight: u64,
@@ -43,7 +43,7 @@ struct Look {
 
 impl Heat {
     /// Takes a sample of `map`, if it is time for one.
-    pub fn look(&mut self, map: &RegionMap, now_ms: u64) {
+    pub fn maybe_sample(&mut self, map: &RegionMap, now_ms: u64) {
         if self.recent.back().is_some_and(|last| now_ms < last.at_ms + PAUSE_MS) || map.regions().len() == 0 {
             return;
         }
@@ -53,18 +53,18 @@ impl Heat {
     /// Adds a sample of these regions, which are in key order.
     fn add(&mut self, regions: &[(&Bytes, Load)], at_ms: u64) {
         let weight = all(regions);
-        self.recent.push_back(Look { at_ms, weight, spans: spans(regions, weight) });
+        self.recent.push_back(Sample { at_ms, weight, spans: spans(regions, weight) });
         if self.recent.len() <= RECENT_MAX {
             return;
         }
-        let Some(look) = self.recent.pop_front() else { return };
+        let Some(sample) = self.recent.pop_front() else { return };
         match self.old.back_mut() {
-            Some(last) if last.at_ms / OLD_MS == look.at_ms / OLD_MS => {
-                if look.weight > last.weight {
-                    *last = look;
+            Some(last) if last.at_ms / OLD_MS == sample.at_ms / OLD_MS => {
+                if sample.weight > last.weight {
+                    *last = sample;
                 }
             }
-            _ => self.old.push_back(look),
+            _ => self.old.push_back(sample),
         }
         if self.old.len() > OLD_MAX {
             self.old.pop_front();
@@ -73,15 +73,17 @@ impl Heat {
 
     /// All samples, oldest first, followed by a new one of `map`.
     pub fn samples(&self, map: &RegionMap, now_ms: u64) -> Vec<HeatLook> {
-        let (now, mut looks) = (loads(map), self.kept(now_ms));
-        looks.push(HeatLook { seconds_ago: 0, spans: spans(&now, all(&now)) });
-        looks
+        let (now, mut samples) = (loads(map), self.kept(now_ms));
+        samples.push(HeatLook { seconds_ago: 0, spans: spans(&now, all(&now)) });
+        samples
     }
 
     fn kept(&self, now_ms: u64) -> Vec<HeatLook> {
-        let looks = self.old.iter().chain(&self.recent);
-        let samples = looks
-            .map(|look| HeatLook { seconds_ago: now_ms.saturating_sub(look.at_ms) / 1_000, spans: look.spans.clone() });
+        let samples = self.old.iter().chain(&self.recent);
+        let samples = samples.map(|sample| HeatLook {
+            seconds_ago: now_ms.saturating_sub(sample.at_ms) / 1_000,
+            spans: sample.spans.clone(),
+        });
         samples.collect()
     }
 }
@@ -160,7 +162,7 @@ mod tests {
         assert_eq!(samples.len(), RECENT_MAX + OLD_MAX);
         assert!((23 * 3_600..25 * 3_600).contains(&samples[0].seconds_ago), "{}", samples[0].seconds_ago);
         // One minute in a hundred is busy.
-        let busy = samples.iter().filter(|look| look.spans[0].ops_per_second == 900).count();
+        let busy = samples.iter().filter(|sample| sample.spans[0].ops_per_second == 900).count();
         assert!((13..=15).contains(&busy), "{busy}");
     }
 

@@ -69,7 +69,7 @@ fn schedule(shared: &Shared, term: Term, meters: &Meters) -> Option<RemoveStore>
     let neighbour = super::hand_over::neighbour(shared, memory.dispatch.planner.map());
     memory.dispatch.planner.map_mut().set_beside_leader(neighbour);
     memory.dispatch.tick();
-    memory.heat.look(memory.dispatch.planner().map(), memory.dispatch.now_ms());
+    memory.heat.maybe_sample(memory.dispatch.planner().map(), memory.dispatch.now_ms());
     let now = Instant::now();
     meters.set(&mut memory.dispatch, &memory.presence.backups, now);
     memory.dispatch.dispensable(&memory.presence, now)

@@ -112,7 +112,7 @@ mod tests {
             "nothing is known yet"
         );
         assert_eq!(rate.passed(moment(10, 0), moment(11, 0)), None);
-        (1..=10).for_each(|seconds| rate.look(moment(seconds, 0)));
+        (1..=10).for_each(|seconds| rate.sample(moment(seconds, 0)));
         assert!(!end(&rate).has_come_by(moment(12, 0)));
         assert!(end(&rate).has_come_by(moment(13, 0)) && end(&rate).has_come_by(moment(13, 3)));
         assert_eq!(rate.passed(moment(10, 0), moment(12, 1)), Some(2 * SECOND));

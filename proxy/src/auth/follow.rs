@@ -105,7 +105,7 @@ impl Auth {
     /// Processes the response to a request that was sent at `asked` with `version`.
     pub(super) fn take_in(&self, version: Option<u64>, answer: FollowUsersResponse, asked: Moment) {
         let mut state = self.state.write();
-        state.rate.look(asked);
+        state.rate.sample(asked);
         let is_next = answer.whole || (self.known() == version && version.is_some());
         // Rights that were forgotten are replaced whatever their version.
         let replaces = if self.known().is_none() { Some(state.book.version()) } else { version };

@@ -273,7 +273,7 @@ impl SupportTable {
     /// support counts from `now`.
     pub fn tick(&self, peers: impl Iterator<Item = u64>, now: Now) -> Vec<(u64, pb::Support)> {
         let sent = Moment { at: now, cycles: cycles::now() };
-        self.rate.lock().look(sent);
+        self.rate.lock().sample(sent);
         let others = peers.filter(|&peer| peer != self.host_id);
         let fitness = self.vitals.fitness(now).into();
         let shortage = self.room.allowance().shortage.into();

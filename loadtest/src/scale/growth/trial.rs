@@ -49,7 +49,7 @@ pub(super) struct Trial {
 /// if growth were linear. Gives the row its timeline, what has moved, and notes.
 pub(super) async fn run(cluster: &mut Cluster, plan: &Plan, row: &mut Row) -> anyhow::Result<Trial> {
     let mut admin = cluster.admin().await?;
-    let (old, first, leaders) = (admin.stores_up().await?, Look::at(&mut admin).await?, leaders_seen(cluster).await?);
+    let (old, first, leaders) = (admin.stores_up().await?, Sample::at(&mut admin).await?, leaders_seen(cluster).await?);
     let bar = match plan.traces {
         true => ProgressBar::hidden(),
         false => progress::timing(&row.label(), plan.patience),
@@ -71,9 +71,9 @@ pub(super) async fn run(cluster: &mut Cluster, plan: &Plan, row: &mut Row) -> an
             continue;
         }
         // On a saturated machine, placement may be late.
-        let look = Look::at(&mut admin).await.map_err(|error| unanswered = Some(error)).ok();
-        let is_calm = look.as_ref().is_some_and(|look| look.is_calm_since(&last));
-        last = look.unwrap_or(last);
+        let sample = Sample::at(&mut admin).await.map_err(|error| unanswered = Some(error)).ok();
+        let is_calm = sample.as_ref().is_some_and(|sample| sample.is_calm_since(&last));
+        last = sample.unwrap_or(last);
         if step.len() >= STEP_SECONDS {
             let line = line(&std::mem::take(&mut step), &last, &old);
             match plan.traces {
@@ -128,19 +128,19 @@ impl Trial {
 
 /// What placement knows at one moment.
 #[derive(Clone, Default)]
-struct Look {
+struct Sample {
     balance: BalanceResponse,
     regions: Vec<RegionState>,
 }
 
-impl Look {
+impl Sample {
     async fn at(admin: &mut Admin) -> anyhow::Result<Self> {
         Ok(Self { balance: admin.balance().await?, regions: admin.regions().await? })
     }
 
     /// Whether the cluster is balanced, and nothing has moved.
     fn is_calm_since(&self, earlier: &Self) -> bool {
-        let shape = |look: &Self| (look.balance.operators_done, Replicas::of(&look.regions));
+        let shape = |sample: &Self| (sample.balance.operators_done, Replicas::of(&sample.regions));
         self.balance.balanced && shape(self) == shape(earlier)
     }
 
@@ -168,13 +168,13 @@ fn flood(cluster: &Cluster, plan: &Plan, rate: f64) -> Flood {
 }
 
 /// The puts of some seconds, and the cluster after them.
-fn line(seconds: &[Period], look: &Look, old: &[u64]) -> String {
+fn line(seconds: &[Period], sample: &Sample, old: &[u64]) -> String {
     let rate = |count: fn(&Counts) -> u64| {
         seconds.iter().map(|second| count(&second.counts)).sum::<u64>() as f64 / seconds.len() as f64
     };
     let mut latencies = Latencies::new();
     seconds.iter().for_each(|second| latencies.merge(&second.latencies));
-    let (led, percent) = look.led_beyond(old);
+    let (led, percent) = sample.led_beyond(old);
     format!(
         "{:>5.0} served/s {:>4.0} refused {:>4.0} timed out {:>3.0} failed, p99 {:>4} ms; {:>2} moves under way, {:>2} done; \
          new stores lead {led} of {} regions, {percent:.0} % of the load",
@@ -183,9 +183,9 @@ fn line(seconds: &[Period], look: &Look, old: &[u64]) -> String {
         rate(|counts| counts.timed_out),
         rate(|counts| counts.failed),
         latencies.quantile(0.99).as_millis(),
-        look.balance.operators,
-        look.balance.operators_done,
-        look.regions.len(),
+        sample.balance.operators,
+        sample.balance.operators_done,
+        sample.regions.len(),
     )
 }
 
@@ -210,7 +210,8 @@ mod tests {
             let report = Some(RegionReport { ops_per_second, ..RegionReport::default() });
             RegionState { report, leader_store, operator: None }
         };
-        let led = |all: [(u64, u64); 3]| Look { regions: all.map(region).into(), ..Look::default() }.led_beyond(&[1]);
+        let led =
+            |all: [(u64, u64); 3]| Sample { regions: all.map(region).into(), ..Sample::default() }.led_beyond(&[1]);
         assert_eq!(led([(1, 600), (0, 200), (4, 0)]), (1, 0.0));
         assert_eq!(led([(1, 600), (5, 200), (4, 0)]), (2, 25.0));
     }

@@ -17,9 +17,9 @@ use std::time::Duration;
 use super::Moment;
 
 /// Readings that are used.
-const LOOKS: usize = 9;
+const SAMPLES: usize = 9;
 /// With fewer readings there is no result.
-const LOOKS_MIN: usize = 3;
+const SAMPLES_MIN: usize = 3;
 /// Shortest time between two readings, because reading two clocks takes a moment.
 const APART: Duration = Duration::from_millis(50);
 const SECOND_NANOS: u128 = 1_000_000_000;
@@ -52,7 +52,7 @@ pub struct Rate {
 
 impl Rate {
     /// Takes a reading of both clocks. Call this regularly.
-    pub fn look(&mut self, now: Moment) {
+    pub fn sample(&mut self, now: Moment) {
         let Some(last) = self.last else {
             self.last = Some(now);
             return;
@@ -64,7 +64,7 @@ impl Rate {
         self.last = Some(now);
         // The counter or the clock was set back, so there is nothing to measure.
         let Some(count) = now.cycles.checked_sub(last.cycles).filter(|_| passed >= APART) else { return };
-        if self.found.len() == LOOKS {
+        if self.found.len() == SAMPLES {
             self.found.pop_front();
         }
         let in_a_second = u128::from(count) * SECOND_NANOS / passed.as_nanos();
@@ -75,7 +75,7 @@ impl Rate {
     fn in_a_second(&self) -> Option<u64> {
         let mut found: Vec<u64> = self.found.iter().copied().collect();
         found.sort_unstable();
-        found.get(found.len() / 2).copied().filter(|rate| found.len() >= LOOKS_MIN && *rate > 0)
+        found.get(found.len() / 2).copied().filter(|rate| found.len() >= SAMPLES_MIN && *rate > 0)
     }
 
     /// The time between two moments, by the clock on which it was longer; `None`: the counter's rate is unknown.
@@ -103,29 +103,29 @@ mod tests {
     }
 
     #[test]
-    fn a_second_has_as_many_cycles_as_most_looks_say() {
+    fn a_second_has_as_many_cycles_as_most_samples_say() {
         let mut rate = Rate::default();
         let second = |rate: &Rate| rate.reaches(7, Duration::from_secs(1));
-        for look in 0..3 {
+        for step in 0..3 {
             assert_eq!(second(&rate), u64::MAX);
-            rate.look(moment(1_000 + look * 100, look * 300));
+            rate.sample(moment(1_000 + step * 100, step * 300));
         }
         assert_eq!(second(&rate), u64::MAX, "three readings have two intervals between them");
-        rate.look(moment(1_300, 900));
+        rate.sample(moment(1_300, 900));
         assert_eq!(second(&rate), 3_007);
         // The clock stands still for 50 s, then a reading follows right after another one; later the counter is set back.
-        rate.look(moment(1_400, 151_200));
-        rate.look(moment(1_401, 151_900));
-        rate.look(moment(1_500, 151_500));
-        rate.look(moment(1_600, 100));
-        rate.look(moment(1_700, 400));
+        rate.sample(moment(1_400, 151_200));
+        rate.sample(moment(1_401, 151_900));
+        rate.sample(moment(1_500, 151_500));
+        rate.sample(moment(1_600, 100));
+        rate.sample(moment(1_700, 400));
         assert_eq!(second(&rate), 3_007);
     }
 
     #[test]
     fn without_a_counter_there_is_no_second_clock() {
         let mut rate = Rate::default();
-        (0..9).for_each(|look| rate.look(moment(look * 100, 0)));
+        (0..9).for_each(|step| rate.sample(moment(step * 100, 0)));
         assert_eq!(rate.reaches(0, Duration::from_millis(780)), u64::MAX);
     }
 }

@@ -35,7 +35,7 @@ impl<'a> Taking<'a> {
     /// Starts without any locks.
     pub fn new(regions: &'a Arc<RegionClient>, terms: &'a LockTerms, parts: &'a [Part], patience: Patience) -> Self {
         let locks = Locks::new(regions, parts);
-        terms.look(locks.begun);
+        terms.sample_clocks(locks.begun);
         Self { regions, terms, parts, patience, locks, taken: Vec::new(), happened: terms.last_happened() }
     }
 

@@ -79,8 +79,8 @@ impl LockTerms {
     }
 
     /// Takes a reading of both clocks. Every transaction does that when it begins.
-    pub(super) fn look(&self, now: Moment) {
-        self.rate.lock().look(now);
+    pub(super) fn sample_clocks(&self, now: Moment) {
+        self.rate.lock().sample(now);
     }
 
     /// The time since `moment`, even if this machine stood still; `None`: it cannot be known.

@@ -287,8 +287,10 @@ async fn the_primary_is_asked_about_locks_only_if_they_may_be_gone() {
         let world = World::new([]);
         if has_clocks {
             // The cycle counter is so quick that what it counts during the test takes no time.
-            let look = |second: u64| world.terms.look(Moment { at: Now(second * 1_000_000_000), cycles: second << 50 });
-            (0..9).for_each(look);
+            let sample_clocks = |second: u64| {
+                world.terms.sample_clocks(Moment { at: Now(second * 1_000_000_000), cycles: second << 50 })
+            };
+            (0..9).for_each(sample_clocks);
         }
         let (locks, _) =
             world.take_parts(&[Part { early, ..part(1, "a", &[]) }, part(2, "n", &[])]).await.expect("both are locked");
