@@ -189,11 +189,11 @@ impl Security {
             loop {
                 ticks.tick().await;
                 let security = security.clone();
-                let looked = tokio::task::spawn_blocking(move || {
+                let checked = tokio::task::spawn_blocking(move || {
                     security.all().for_each(|credentials| credentials.reload_changed());
                     security.tell();
                 });
-                if let Err(error) = looked.await {
+                if let Err(error) = checked.await {
                     error!(%error, "no longer watching the certificates for changes: restart the process after replacing them");
                     return;
                 }

@@ -18,7 +18,7 @@ use crate::client::{Address, Channel};
 /// How long one request may take.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 /// Interval between two checks of an operator.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The admin service at one endpoint.
 #[derive(Debug, Clone)]
@@ -99,7 +99,7 @@ impl Admin {
             if Instant::now() >= deadline {
                 return Ok(Ending::Open(progress(&found)));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -40,7 +40,7 @@ use traffic::{Job, Operation, Progress, Tally, Traffic};
 /// Transactions in flight during the load.
 const LOADERS: usize = 32;
 /// How often the heaps are read.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What to run.
 #[derive(Debug, Clone)]
@@ -178,7 +178,7 @@ impl<T: FnMut(&str)> Run<'_, T> {
     async fn watch(&self, clients: &mut Clients, until: Instant) -> anyhow::Result<(bool, u64)> {
         let mut heap = 0;
         loop {
-            let ended = match timeout_at(until.min(Instant::now() + LOOK), &mut *clients).await {
+            let ended = match timeout_at(until.min(Instant::now() + POLL_INTERVAL), &mut *clients).await {
                 Ok(outcome) => outcome?.map(|()| true)?,
                 Err(_) => false,
             };

@@ -31,8 +31,8 @@ pub use caller::lacks;
 /// Size of a read.
 const BUFFER: usize = 64 << 10;
 /// How often to look for the connecting process. It may connect before it is known here.
-const LOOKS: u32 = 20;
-/// Pause between two looks, and after a connection could not be accepted.
+const POLLS_MAX: u32 = 20;
+/// Pause between two checks, and after a connection could not be accepted.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The direction from one server to another, by their numbers.
@@ -112,7 +112,7 @@ impl Map {
     /// The number of the process that has connected.
     async fn caller(&self, stream: &TcpStream) -> Option<usize> {
         let (caller, dialled) = (stream.peer_addr().ok()?, stream.local_addr().ok()?);
-        for _ in 0..LOOKS {
+        for _ in 0..POLLS_MAX {
             let processes = self.processes.get().into_iter().flatten();
             let pids: Vec<u32> = processes.map(|pid| pid.load(Ordering::Relaxed)).collect();
             let found = spawn_blocking(move || caller::find(caller, dialled, &pids)).await.ok()?;

@@ -12,10 +12,10 @@ use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::io::Errno;
 use serde::Serialize;
 
-/// Servers are quiet when they have used less than a fifth of a core in so many looks in a row.
-const QUIET_LOOKS: u32 = 4;
-const LOOK: Duration = Duration::from_millis(300);
-const LOOKS_MAX: u32 = 6_000;
+/// Servers are quiet when they have used less than a fifth of a core in so many checks in a row.
+const QUIET_POLLS: u32 = 4;
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const POLLS_MAX: u32 = 6_000;
 
 /// User and system time that a process has used since its start, in all threads, including those that have ended.
 pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
@@ -72,16 +72,16 @@ impl Usage {
 pub async fn until_quiet(servers: &[u32]) -> anyhow::Result<Usage> {
     let read = || Usage::read(servers);
     let (first, mut last, mut quiet) = (read()?, read()?, 0);
-    for _ in 0..LOOKS_MAX {
+    for _ in 0..POLLS_MAX {
         // The time over which their use of CPU is measured. No event tells that another process has become idle.
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let before = std::mem::replace(&mut last, read()?);
-        quiet = if last.since(&before).servers < Some(LOOK / 5) { quiet + 1 } else { 0 };
-        if quiet == QUIET_LOOKS {
+        quiet = if last.since(&before).servers < Some(POLL_INTERVAL / 5) { quiet + 1 } else { 0 };
+        if quiet == QUIET_POLLS {
             return Ok(last.since(&first));
         }
     }
-    anyhow::bail!("the servers are still busy {:?} after the last request", LOOK * LOOKS_MAX)
+    anyhow::bail!("the servers are still busy {:?} after the last request", POLL_INTERVAL * POLLS_MAX)
 }
 
 /// Id, name and CPU time of every thread of a process. Threads that end meanwhile are skipped.

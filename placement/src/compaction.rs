@@ -36,7 +36,7 @@ use auto::Compactor;
 /// How long a compaction waits for placement's group.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How often the wait for stores checks the time, because a store may have died.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a compaction failed.
 #[derive(Debug, PartialEq, Eq)]
@@ -135,7 +135,7 @@ pub async fn await_dropped(shared: &Shared, term: Term, revision: Revision) -> b
                 return true;
             }
         }
-        _ = tokio::time::timeout(LOOK, news).await;
+        _ = tokio::time::timeout(POLL_INTERVAL, news).await;
     }
 }
 

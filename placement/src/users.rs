@@ -34,7 +34,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// After this time, tokens are signed with a new key. The previous key stays valid for the same time again.
 const KEY_LIFE: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How often the age of the key is checked.
-const KEY_LOOK: Duration = Duration::from_secs(60);
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const SECRET_BYTES: usize = 32;
 
 /// Why a change of users and roles has failed.
@@ -208,7 +208,7 @@ fn news(book: &Book, version: Option<u64>) -> Option<FollowUsersResponse> {
 /// Creates a new key for tokens when the last one is old.
 pub async fn renew_keys(shared: &Shared, term: Term) {
     loop {
-        tokio::time::sleep(KEY_LOOK).await;
+        tokio::time::sleep(KEY_CHECK_INTERVAL).await;
         let is_due = shared.replica.read(|state| {
             let since = state.users().token_keys().last().map_or(0, |key| key.since_ms);
             state.users().is_enabled() && world::unix_ms().saturating_sub(since) > KEY_LIFE.as_millis() as u64

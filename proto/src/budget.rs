@@ -41,8 +41,8 @@ pub const WRITE_COPIES: usize = 4;
 const STEP_BYTES: usize = 16 << 10;
 /// Keys share a charge until they have this size. So a response that is sent gives its memory back part by part.
 const GROUP_BYTES: usize = 64 << 10;
-/// The time between two looks of a request that waits. Waking it would make every release more expensive.
-const LOOK: Duration = Duration::from_millis(10);
+/// The time between two checks of a request that waits. Waking it would make every release more expensive.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How every refusal begins.
 const NO_MEMORY: &str = "braid: not enough memory for this request";
 
@@ -164,7 +164,7 @@ impl Budget {
         let ceiling = self.ceiling(bytes);
         let wanted = bytes.saturating_mul(2).min(ceiling / 16 * 15);
         while self.held() > ceiling - wanted {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -37,7 +37,7 @@ use name::Name;
 
 /// Pause between two checks whether an answer has come. Checks are counted instead of time: if this process itself was suspended, it reads
 /// what has arrived before the next one.
-pub const LOOK: Duration = Duration::from_millis(100);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A peer that owes an answer and sends none for this long is silent.
 const PATIENCE: Duration = Duration::from_millis(400);
 /// A stream that stays silent for this long is broken, even if its peer answers otherwise.
@@ -123,7 +123,7 @@ impl Peer {
         });
         peers.retain(|_, peer| peer.strong_count() > 0);
         peers.insert(key, Arc::downgrade(&shared));
-        tokio::spawn(Self(Arc::clone(&shared)).look_after());
+        tokio::spawn(Self(Arc::clone(&shared)).monitor());
         Self(shared)
     }
 
@@ -201,18 +201,18 @@ impl Peer {
         let mut quiet = Duration::ZERO;
         while quiet < reach(PATIENCE) {
             let heard = self.0.heard.load(Relaxed);
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             match (self.0.heard.load(Relaxed) == heard, self.state()) {
                 (false, _) => quiet = Duration::ZERO,
                 (true, State::Silent) => return,
-                (true, _) => quiet += LOOK,
+                (true, _) => quiet += POLL_INTERVAL,
             }
         }
         self.0.state.send_replace(State::Silent);
     }
 
     /// Probes the peer when it is doubted, and regularly while it is held.
-    async fn look_after(self) {
+    async fn monitor(self) {
         loop {
             if timeout(PROBE_EVERY, self.0.doubted.notified()).await.is_err() {
                 let _peers = PEERS.lock();

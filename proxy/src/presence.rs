@@ -303,11 +303,11 @@ impl Presence {
 
     /// Resolves when several checks in a row have found no leader. Streams of clients that require one then end.
     pub async fn leaderless(&self) {
-        let mut looks = tokio::time::interval(elections::current().timeout());
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(elections::current().timeout());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut misses = 0;
         while misses < LEADER_MISSES_MAX {
-            looks.tick().await;
+            ticks.tick().await;
             misses = if self.status().leader() != 0 { 0 } else { misses + 1 };
         }
     }

@@ -22,8 +22,8 @@ mod support;
 
 const STORES: u64 = 3;
 /// Time between two checks of the heap. It has settled when it is the same, within one per cent, after this many checks.
-const LOOK: Duration = Duration::from_millis(500);
-const LOOKS: u32 = 12;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CHECKS_IN_A_ROW: u32 = 12;
 
 /// The system's allocator, which also counts what is allocated.
 struct Counting {
@@ -72,8 +72,8 @@ impl Held {
     async fn settled() -> Self {
         let mut before = Self::now();
         let mut same = 0;
-        while same < LOOKS {
-            tokio::time::sleep(LOOK).await;
+        while same < CHECKS_IN_A_ROW {
+            tokio::time::sleep(POLL_INTERVAL).await;
             let now = Self::now();
             if now.bytes.abs_diff(before.bytes) > before.bytes / 100 {
                 (before, same) = (now, 0);

@@ -30,8 +30,8 @@ use crate::space::free_bytes;
 const KEPT: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Copies that placement is told of.
 const NAMED_MAX: usize = 64;
-/// Bytes of keys and values between two looks at the free space.
-const LOOK_BYTES: usize = 1 << 20;
+/// Bytes of keys and values between two checks of the free space.
+const BYTES_BETWEEN_CHECKS: usize = 1 << 20;
 
 /// Sets the keys of `region` aside, unless that has been done. Of damaged data it keeps the keys before the damage.
 pub fn keep(db: &DB, region: &Region, own: Peer) -> Result<(), String> {
@@ -61,7 +61,7 @@ fn write(db: &DB, region: &Region, path: &Path) -> io::Result<i64> {
         newest = record.mod_revision.max(newest);
         bytes += key.len() + record.value.len();
         written = line(&mut out, key, record);
-        if bytes >= LOOK_BYTES {
+        if bytes >= BYTES_BETWEEN_CHECKS {
             bytes = 0;
             if free_bytes(db.path()).is_some_and(|free| free < free_space::ASIDE_LEAVES) {
                 written = Err(io::Error::other("there is no room for another copy; move some files from there"));

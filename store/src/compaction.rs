@@ -1,7 +1,7 @@
 //! The thread that follows the compaction boundary, and frees disk space at a pace that clients do not notice.
 //!
 //! ```text
-//!  heartbeat ─► look(compacted, drop_below, newest) ─► thread: 1. raise the boundary
+//!  heartbeat ─► notify(compacted, drop_below, newest) ─► thread: 1. raise the boundary
 //!                                                              2. after a while, or at once up to the revision that
 //!                                                                 somebody waits for: raise the floor, durably (rule C1)
 //!                                                              3. make the next rewrite (`reclaim`), and rest
@@ -32,8 +32,8 @@ use crate::engine::Boundary;
 use crate::reclaim::{Failure, Need, Reclaimer, Want};
 use crate::regions::Regions;
 
-/// Longest time between two looks for work. Heartbeats may fail, and a full disk cannot wait for them.
-const LOOK: Duration = Duration::from_secs(1);
+/// Longest time between two checks for work. Heartbeats may fail, and a full disk cannot wait for them.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Rest after a rewrite, as a multiple of the time that it took.
 const REST: u32 = 4;
 /// The same while somebody waits for it, or space is short. A full store does not rest.
@@ -92,8 +92,8 @@ struct Inner {
 #[derive(Default)]
 struct State {
     heard: ClusterRevisions,
-    /// How often [`Compaction::look`] was called.
-    looks: u64,
+    /// How often [`Compaction::notify`] was called.
+    notifications: u64,
     stopped: bool,
 }
 
@@ -138,7 +138,7 @@ impl Compaction {
     }
 
     /// Takes what the store has heard. Values that are lower than before are ignored. Returns at once.
-    pub fn look(&self, heard: ClusterRevisions) {
+    pub fn notify(&self, heard: ClusterRevisions) {
         let mut state = self.inner.state.lock();
         let known = state.heard;
         state.heard = ClusterRevisions {
@@ -146,7 +146,7 @@ impl Compaction {
             drop_below: known.drop_below.max(heard.drop_below),
             newest: known.newest.max(heard.newest),
         };
-        state.looks += 1;
+        state.notifications += 1;
         self.inner.changed.notify_one();
     }
 
@@ -175,8 +175,8 @@ impl Drop for Compaction {
 
 impl Inner {
     fn run(&self, mut work: Work) {
-        let (mut looks, mut resume) = (0, None);
-        while self.wait(&mut looks, resume) {
+        let (mut notifications, mut resume) = (0, None);
+        while self.wait(&mut notifications, resume) {
             // Also during a rest or after a failure, because that may be what frees space.
             let need = self.raise(&mut work).inspect_err(failed);
             if need.is_err() {
@@ -202,13 +202,16 @@ impl Inner {
         }
     }
 
-    /// Waits for the next call of [`Compaction::look`], or until it is time to `resume` or to look again. False: stopped.
-    fn wait(&self, looks: &mut u64, resume: Option<Instant>) -> bool {
-        let look = Instant::now() + LOOK;
-        let until = resume.map_or(look, |resume| resume.min(look)).into_std();
+    /// Waits for the next call of [`Compaction::notify`], or until it is time to `resume` or to check again. False: stopped.
+    fn wait(&self, notifications: &mut u64, resume: Option<Instant>) -> bool {
+        let next_check = Instant::now() + CHECK_INTERVAL;
+        let until = resume.map_or(next_check, |resume| resume.min(next_check)).into_std();
         let mut state = self.state.lock();
-        while !state.stopped && state.looks == *looks && !self.changed.wait_until(&mut state, until).timed_out() {}
-        *looks = state.looks;
+        while !state.stopped
+            && state.notifications == *notifications
+            && !self.changed.wait_until(&mut state, until).timed_out()
+        {}
+        *notifications = state.notifications;
         !state.stopped
     }
 
@@ -271,7 +274,7 @@ impl Inner {
     /// Looks for work, and makes one rewrite if it is this store's turn. Returns how long to rest after it.
     fn free(&self, work: &mut Work, need: Need) -> Result<Option<Duration>, Failure> {
         let (reclaimer, now) = (&mut work.reclaimer, Instant::now());
-        if reclaimer.look(need, self.regions().as_deref(), now)? {
+        if reclaimer.find_work(need, self.regions().as_deref(), now)? {
             (self.done)();
         }
         if reclaimer.is_idle() {

@@ -85,8 +85,8 @@ mod tests {
         }
         let before = region.data().max_applied();
         store.put(1, "k", 1).await;
-        let look = || (round(&store.regions, &|| true), region.data().remembers(before));
-        assert_eq!([look(), look(), look()], [(false, true), (false, true), (true, false)]);
+        let check = || (round(&store.regions, &|| true), region.data().remembers(before));
+        assert_eq!([check(), check(), check()], [(false, true), (false, true), (true, false)]);
         drop(region);
         store.close().await;
     }

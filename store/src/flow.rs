@@ -25,9 +25,9 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::engine::{Debt, Pressure};
 
 /// Time between two checks of how far compaction is behind.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many checks without a limit, the next limit is logged. Under lasting load, limits come and go.
-const FREE_LOOKS: u32 = 60;
+const FREE_CHECKS: u32 = 60;
 /// Longest wait for a turn.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The part of a put's timeout that is reserved for the write itself. If the timeout is short, that is half of it.
@@ -93,23 +93,23 @@ impl Flow {
 pub async fn run(host: Arc<Host>, flow: Arc<Flow>, mut stop: watch::Receiver<bool>) {
     let mut pressure = Pressure::default();
     let mut brake = Brake::default();
-    let mut ticks = tokio::time::interval(LOOK);
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = Instant::now();
-    let mut free = FREE_LOOKS;
+    let mut free = FREE_CHECKS;
     loop {
         tokio::select! {
             biased;
             _ = stop.changed() => return,
             _ = ticks.tick() => {}
         }
-        let debt = pressure.look(&host.db());
+        let debt = pressure.check(&host.db());
         let seconds = last.elapsed().as_secs_f64().max(f64::MIN_POSITIVE);
         last = Instant::now();
         let rate = flow.proposed.swap(0, Ordering::Relaxed) as f64 / seconds;
         let limit = brake.limit(debt, rate);
         flow.pace.set(limit);
-        if limit > 0 && free >= FREE_LOOKS {
+        if limit > 0 && free >= FREE_CHECKS {
             let Debt { level0_files, pending_bytes, buffer_percent } = debt;
             tracing::warn!(
                 limit,

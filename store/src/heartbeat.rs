@@ -135,15 +135,15 @@ impl Heartbeat {
 
     /// Sends one heartbeat. Returns whether the next one must be full.
     async fn beat(&mut self, full: bool) -> bool {
-        self.look_for_room();
+        self.check_room();
         let leaderless = self.reports.leaderless(&self.regions);
         // If this does not arrive, the next one is full.
         let leaders = self.reports.gather(&self.regions, &self.shared, full);
         self.beats += 1;
         self.shared.busy_percent_max.fetch_max(self.cpu.busy_percent(), Ordering::Relaxed);
-        let looks = self.beats.is_multiple_of(LONELY_BEATS);
-        let lonely = if looks { self.lonely() } else { Vec::new() };
-        let searches = looks || full || self.unled.named.is_some() || self.unled.wants_census;
+        let checks_lonely = self.beats.is_multiple_of(LONELY_BEATS);
+        let lonely = if checks_lonely { self.lonely() } else { Vec::new() };
+        let searches = checks_lonely || full || self.unled.named.is_some() || self.unled.wants_census;
         let unled = if searches { self.unled().await } else { Vec::new() };
         let absorbed = self.host.absorbed(&std::mem::take(&mut self.unled.doubted));
         let beat = StoreHeartbeatRequest {
@@ -185,7 +185,7 @@ impl Heartbeat {
                 Ok(answer) => want_full |= self.take_in(answer),
                 Err(error) => {
                     tracing::warn!(store = %self.store_id, %error, "placement did not accept the heartbeat");
-                    self.look(0, 0);
+                    self.notify_compaction(0, 0);
                     return true;
                 }
             }
@@ -211,7 +211,7 @@ impl Heartbeat {
         self.destroy(&answer.gone);
         force::obey(&self.host, &answer.forced);
         self.unled.leases.begin(answer.check_leases, &self.host, &self.regions);
-        self.look(answer.compacted, answer.drop_below);
+        self.notify_compaction(answer.compacted, answer.drop_below);
         crate::readiness::hear(self.store_id, answer.readiness.as_ref());
         self.times.hear(answer.times, Instant::now());
         if answer.is_forgotten {
@@ -260,13 +260,13 @@ impl Heartbeat {
         }
     }
 
-    /// Free bytes on the disk of the data, whatever the quota is. 0: they cannot be read, which [`Self::look_for_room`] has logged.
+    /// Free bytes on the disk of the data, whatever the quota is. 0: they cannot be read, which [`Self::check_room`] has logged.
     fn disk_free(&self) -> u64 {
         free_bytes(self.host.db().path()).unwrap_or_default()
     }
 
     /// Checks how full the store is.
-    fn look_for_room(&self) {
+    fn check_room(&self) {
         let space = &self.shared.space;
         space.refresh(space.measure(&self.host));
     }
@@ -339,10 +339,10 @@ impl Heartbeat {
     }
 
     /// Passes on the compacted revision. A busy store hears of it first from the sequencer, an idle one only from placement.
-    fn look(&self, compacted: i64, drop_below: i64) {
+    fn notify_compaction(&self, compacted: i64, drop_below: i64) {
         let numbers = &self.shared.numbers;
         let compacted = compacted.max(numbers.compacted());
-        self.compaction.look(ClusterRevisions { compacted, drop_below, newest: numbers.heard().1 });
+        self.compaction.notify(ClusterRevisions { compacted, drop_below, newest: numbers.heard().1 });
     }
 
     /// Learns the addresses of the other stores. Raft needs them, and so do the questions that regions ask each other, which may be the

@@ -17,12 +17,12 @@ use crate::region::refusal;
 /// How long a request continues here after its caller has given up.
 const GRACE: Duration = Duration::from_secs(1);
 /// Time between two checks for such requests.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the module documentation.
 pub struct InProgress {
     requests: FuturesUnordered<Request>,
-    looked: Instant,
+    checked_at: Instant,
 }
 
 struct Request {
@@ -37,7 +37,7 @@ struct Request {
 impl InProgress {
     /// Starts empty.
     pub fn new() -> Self {
-        Self { requests: FuturesUnordered::new(), looked: Instant::now() }
+        Self { requests: FuturesUnordered::new(), checked_at: Instant::now() }
     }
 
     pub fn len(&self) -> usize {
@@ -57,10 +57,10 @@ impl InProgress {
 
     /// Ends the requests whose time is up at `now`. To be called when new ones arrive: until then nobody needs their places.
     pub fn give_up(&mut self, now: Instant) {
-        if now.saturating_duration_since(self.looked) < LOOK {
+        if now.saturating_duration_since(self.checked_at) < CHECK_INTERVAL {
             return;
         }
-        self.looked = now;
+        self.checked_at = now;
         self.end(|request| request.until <= now);
     }
 

@@ -104,7 +104,7 @@ pub struct Reclaimer {
     turn: u32,
     /// Ranges with dead rows that have no job yet, or whose job has found no room.
     dead: Vec<DataRange>,
-    /// The floor at the last look.
+    /// The floor at the last check.
     floor: i64,
     survey: Survey,
     /// When all keys were last found to be due, and the database's count of writes then.
@@ -163,7 +163,7 @@ impl Reclaimer {
     ///
     /// # Errors
     /// Memory cannot be written to files, or the files cannot be listed.
-    pub fn look(&mut self, need: Need, regions: Option<&Regions>, now: Instant) -> Result<bool, Failure> {
+    pub fn find_work(&mut self, need: Need, regions: Option<&Regions>, now: Instant) -> Result<bool, Failure> {
         let floor_rose = std::mem::replace(&mut self.floor, self.boundary.floor()) < self.floor;
         if self.is_idle() {
             self.turn = 0;
@@ -200,7 +200,7 @@ impl Reclaimer {
             self.jobs = ranges::jobs(&self.db, &self.dead, need.want >= Want::WasFull)?;
             self.dead.clear();
         }
-        self.passes.look(&self.db, &self.boundary, need, is_retry)
+        self.passes.find_work(&self.db, &self.boundary, need, is_retry)
     }
 
     /// Whether there is nothing to rewrite now.

@@ -48,7 +48,7 @@ pub struct Reports {
     turns: VecDeque<RegionId>,
     /// Regions that were led here until recently. The next heartbeat checks whether they have another leader.
     lost: BTreeSet<RegionId>,
-    looked: usize,
+    checked: usize,
     /// Whether any replica here has ever been written to.
     used: bool,
 }
@@ -63,18 +63,18 @@ struct LastReport {
 }
 
 impl Reports {
-    /// How many regions the last heartbeat has looked at.
+    /// How many regions the last heartbeat has checked.
     #[cfg(test)]
-    pub fn looked(&self) -> usize {
-        self.looked
+    pub fn checked(&self) -> usize {
+        self.checked
     }
 
-    /// How many regions this store leads, as of the last look.
+    /// How many regions this store leads, as of the last check.
     pub fn led(&self) -> usize {
         self.reported.len()
     }
 
-    /// Whether any replica here has ever been written to, as of the last look.
+    /// Whether any replica here has ever been written to, as of the last check.
     pub fn is_used(&self) -> bool {
         self.used
     }
@@ -88,7 +88,7 @@ impl Reports {
             // Measured sizes are kept: placement may often ask for everything, and they are the expensive part.
             self.reported.retain(|id, _| there.contains(id));
             self.watched.retain(|id| there.contains(id));
-            all.iter().for_each(|region| _ = self.look(region, shared));
+            all.iter().for_each(|region| _ = self.check(region, shared));
             return self.reported.values().map(|last| last.report.clone()).collect();
         }
         let mut due: BTreeSet<RegionId> = shared.busy.news().into_iter().collect();
@@ -98,9 +98,9 @@ impl Reports {
         }
         let turn = self.turns.len().min(TURN_MIN.max(self.reported.len().div_ceil(TURNS)));
         due.extend(self.turns.drain(..turn));
-        self.looked = due.len();
-        metrics::gauge!("braid_store_regions_looked_at").set(self.looked as f64);
-        due.into_iter().filter_map(|id| self.look_at(id, regions.get(id), shared)).collect()
+        self.checked = due.len();
+        metrics::gauge!("braid_store_regions_looked_at").set(self.checked as f64);
+        due.into_iter().filter_map(|id| self.check_by_id(id, regions.get(id), shared)).collect()
     }
 
     /// Regions that were led here last time, and whose peers here know no leader now. An ordinary change of leaders is over by then. To be
@@ -110,9 +110,9 @@ impl Reports {
         std::mem::take(&mut self.lost).into_iter().filter(has_none).map(|id| id.0).collect()
     }
 
-    fn look_at(&mut self, id: RegionId, region: Option<Arc<RegionPeer>>, shared: &Shared) -> Option<RegionReport> {
+    fn check_by_id(&mut self, id: RegionId, region: Option<Arc<RegionPeer>>, shared: &Shared) -> Option<RegionReport> {
         match region {
-            Some(region) => self.look(&region, shared),
+            Some(region) => self.check(&region, shared),
             None => {
                 self.forget(id);
                 None
@@ -121,7 +121,7 @@ impl Reports {
     }
 
     /// The region's report, if it differs from the last one.
-    fn look(&mut self, region: &RegionPeer, shared: &Shared) -> Option<RegionReport> {
+    fn check(&mut self, region: &RegionPeer, shared: &Shared) -> Option<RegionReport> {
         // Before anything is read: what happens from now on is for the next time.
         region.taken();
         self.used = self.used || region.data().max_applied() > Revision::INITIAL.0;

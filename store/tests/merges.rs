@@ -16,7 +16,7 @@ use braid_proto::pb::{
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::transactions::cluster::{Cluster, LOOK, World, anchor};
+use crate::transactions::cluster::{Cluster, POLL_INTERVAL, World, anchor};
 use crate::transactions::faults::{CLIENT, Link, Stop};
 use crate::watch::listener::Listener;
 use clients::{Clients, PATIENCE, get, put, put_with};
@@ -59,7 +59,7 @@ async fn merge(cluster: &Cluster, source: char, target: char) -> Region {
             return merged(&answer);
         }
         assert!(Instant::now() < deadline, "not merged: {answer:?}");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -113,7 +113,7 @@ async fn merge_under_clients(source: char, target: char, ids: (u64, u64)) {
                 other => panic!("{other:?}"),
             }
             assert!(Instant::now() < deadline, "store {store} does not know of the merge");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -292,7 +292,7 @@ async fn strike(point: Point) {
         }
         // On a busy machine a store may be silent for a moment. Placement would repeat the order, too.
         assert!(Instant::now() < deadline, "{name}: the merge does not begin: {answer:?}");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     match point.blow {
         Blow::Kills(store) => cluster.kill(store).await,
@@ -342,7 +342,7 @@ async fn strike(point: Point) {
         ) && !matches!(ask_as_it_was(&world, store, 2, "n").await, Some(refusal::Reason::RegionNotFound(_)))
         {
             assert!(Instant::now() < deadline, "{name}: store {store} still has the region that ended");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     cluster.forgets_all_locks(PATIENCE).await;
@@ -372,7 +372,7 @@ async fn a_merge_that_cannot_happen_freezes_nobody() {
             break answer.held;
         }
         assert!(Instant::now() < deadline, "the lock is not reported");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     };
     assert!(held.contains("r1 answers"), "{held}");
     let before = world.leader(&anchor('u')).await.0.epoch;
@@ -443,7 +443,7 @@ async fn a_frozen_source_tells_only_its_target_that_a_transaction_is_over() {
     let deadline = Instant::now() + PATIENCE;
     while !is_told(1, EPOCH.version).await {
         assert!(Instant::now() < deadline, "the target is not told");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     assert!(!is_told(3, EPOCH.version).await, "another region");
     assert!(!is_told(1, EPOCH.version + 2).await, "the target after the merge");

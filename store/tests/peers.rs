@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::watch::listener::Listener;
-use cluster::{Cluster, DEADLINE, EPOCH, LOOK, read, text};
+use cluster::{Cluster, DEADLINE, EPOCH, POLL_INTERVAL, read, text};
 
 pub mod cluster;
 
@@ -138,7 +138,7 @@ async fn a_region_moves_to_another_store_under_clients_and_a_watch_that_notice_n
             other => panic!("{other:?}"),
         }
         assert!(Instant::now() < deadline, "the removed peer is not destroyed");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     let mut late = Listener::new(cluster.store(leaves).watch());
     let refused = late.follow((1, EPOCH), everything(), first, false);
@@ -160,7 +160,7 @@ async fn a_region_moves_to_another_store_under_clients_and_a_watch_that_notice_n
             break;
         }
         assert!(Instant::now() < deadline, "clients do not continue");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     let acknowledged = clients.stop().await;
     let last = *acknowledged.keys().last().expect("writes");
@@ -204,7 +204,7 @@ async fn split(cluster: &Cluster, by: By, child_id: u64) -> SplitRegionResponse 
             return answer;
         }
         assert!(Instant::now() < deadline, "{answer:?}");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -314,7 +314,7 @@ async fn a_region_of_leases_is_split_between_two_of_them() {
                 break;
             }
             assert!(Instant::now() < deadline, "r{region} has {listed:?}");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

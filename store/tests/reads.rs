@@ -11,7 +11,7 @@ use braid_proto::pb::region_store_server::RegionStore;
 use braid_proto::pb::{ReadRequest, Refusal, RegionEpoch, SplitRegionRequest, region_request, region_response};
 use tokio::time::Instant;
 
-use crate::peers::cluster::{Cluster, DEADLINE, EPOCH, LOOK, text};
+use crate::peers::cluster::{Cluster, DEADLINE, EPOCH, POLL_INTERVAL, text};
 
 /// The epoch of both regions after the split.
 const HALVES: RegionEpoch = RegionEpoch { version: 2, ..EPOCH };
@@ -37,7 +37,7 @@ async fn two_regions() -> Arc<Cluster> {
     for (store, region, key) in (1..=3).flat_map(|store| [(store, 1, "a"), (store, 2, "z")]) {
         while let region_response::Result::Refusal(refusal) = read(&cluster, store, region, key, 0).await {
             assert!(Instant::now() < deadline, "store {store}, region {region}: {refusal:?}");
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     Arc::new(cluster)
@@ -185,7 +185,7 @@ async fn replicas_read_beside_their_leader_and_miss_nothing() {
                     assert!(seen >= before && revision(&answer) >= seen, "store {store}: {seen} after {before}");
                     shown[store as usize - 1].fetch_max(seen, Ordering::SeqCst);
                 }
-                tokio::time::sleep(LOOK / 10).await;
+                tokio::time::sleep(POLL_INTERVAL / 10).await;
             }
         })
     });
@@ -196,7 +196,7 @@ async fn replicas_read_beside_their_leader_and_miss_nothing() {
         let deadline = Instant::now() + DEADLINE;
         while shown.iter().filter(|shown| shown.load(Ordering::SeqCst) >= newest).count() < 2 {
             assert!(Instant::now() < deadline, "the replicas leave all reads to their leader: {shown:?}, {newest}");
-            tokio::time::sleep(LOOK / 10).await;
+            tokio::time::sleep(POLL_INTERVAL / 10).await;
         }
     }
     acknowledged.store(i64::MAX, Ordering::SeqCst);

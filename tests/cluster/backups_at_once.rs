@@ -47,7 +47,7 @@ impl Run {
     }
 
     /// Does what is due before the put `at`.
-    fn look(&mut self, at: u64) {
+    fn step(&mut self, at: u64) {
         if at == self.begins {
             self.process = Some(Process::start(self.spec.clone()).expect("it starts"));
         }
@@ -111,7 +111,7 @@ async fn every_backup_that_is_listed_restores_exactly_whatever_was_killed() {
             let folder = cluster.path("");
             let mut runs: Vec<Run> = (0..count).map(|_| Run::draw(&place, Path::new(&folder), &mut random)).collect();
             for at in 0..PUTS {
-                runs.iter_mut().for_each(|run| run.look(at));
+                runs.iter_mut().for_each(|run| run.step(at));
                 let answer = client.put(key(put.len()), random.bytes(300), None).await.expect("the cluster serves");
                 put.push(answer.header().expect("a header").revision());
             }

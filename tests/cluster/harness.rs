@@ -20,8 +20,8 @@ pub mod levels;
 
 /// How long a cluster may take to become what a test waits for. Debug builds on two busy cores are slow.
 pub const PATIENCE: Duration = Duration::from_secs(90);
-/// Pause between two looks at something that is waited for.
-const LOOK: Duration = Duration::from_millis(50);
+/// Pause between two checks of something that is waited for.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The program under test.
 pub fn braid() -> Command {
@@ -37,15 +37,15 @@ pub fn run(args: &[&str]) -> Output {
     output(braid().args(args), b"")
 }
 
-/// Waits until `look` gives something.
-pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Waits until `poll` gives something.
+pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
         assert!(started.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -81,7 +81,7 @@ fn ends(dest: &str) -> Vec<i64> {
 }
 
 /// What `braid restore MOMENT` restores, served by a command of its own until it goes.
-pub fn branch(moment: &[&str], env: &[(String, String)], look: impl FnOnce(&Etcdctl)) {
+pub fn branch(moment: &[&str], env: &[(String, String)], check: impl FnOnce(&Etcdctl)) {
     let (folder, url) = (tempfile::tempdir().expect("a temporary folder"), free_url());
     let at = format!("--branch={url}");
     let args = [&["restore", &at][..], moment].concat();
@@ -91,7 +91,7 @@ pub fn branch(moment: &[&str], env: &[(String, String)], look: impl FnOnce(&Etcd
         crate::harness::must_run(&mut process);
         process.log_tail(100).contains("until Ctrl-C").then_some(())
     });
-    look(&Etcdctl::at(&url));
+    check(&Etcdctl::at(&url));
 }
 
 /// Everything that was acknowledged up to `revision` is in `found`, nothing that came later, and no half transaction.

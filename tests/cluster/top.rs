@@ -18,7 +18,7 @@ fn once(cluster: &Cluster) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// A terminal in which `braid top` runs, between two looks at the terminal's settings.
+/// A terminal in which `braid top` runs, between two checks of the terminal's settings.
 struct Terminal {
     /// util-linux' `script`, which makes the terminal. What runs there ends with it.
     script: Child,

@@ -1,5 +1,5 @@
-//! One API server. When it starts, it fills a cache of every resource (`reflector`). It reads and changes objects for nodes, controllers and
-//! users, by transactions on their mod_revisions.
+//! One API server. When it starts, it fills a cache of every resource (`reflector`). It reads and changes objects for nodes, controllers
+//! and users, by transactions on their mod_revisions.
 //!
 //! It sends requests to its own endpoint, and to the next one while that fails. A failed request is sent again unchanged, as its client
 //! would. If a write of unknown outcome has happened, the comparison fails the next time, and the transaction reads the write's own value.
@@ -36,7 +36,7 @@ use crate::workload::update::{at_revision, found, revision_after};
 /// An etcd lease lasts so much longer than an event's TTL, because later events share it.
 const LEASE_REUSE: Duration = Duration::from_secs(60);
 /// Interval between two comparisons of a cache with the ledger.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The server.
 pub struct ApiServer {
@@ -110,7 +110,7 @@ impl ApiServer {
                     );
                 }
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

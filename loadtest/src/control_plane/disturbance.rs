@@ -27,7 +27,7 @@ use crate::faults::recovery;
 use crate::resources::written_bytes;
 
 /// Interval between two attempts of a step.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A cluster is balanced if placement has reported so for this long, because schedulers only check from time to time.
 const STEADY: Duration = Duration::from_secs(3);
@@ -174,7 +174,7 @@ async fn until<T>(deadline: Instant, mut step: impl AsyncFnMut() -> anyhow::Resu
             Ok(Err(error)) => last = error,
             Err(_) => break,
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Err(last.context("it has not ended in time"))
 }

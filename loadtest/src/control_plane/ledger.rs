@@ -14,7 +14,7 @@ use super::locked;
 use super::objects::Resource;
 
 /// Interval between two attempts to claim an object. That is rarely needed, and a lock for each object would take much memory.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The state of an object. By default it has not been created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Ledger {
             if let Some(stamp) = self.maybe_claim(resource, number) {
                 return stamp;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -13,7 +13,7 @@ use super::records::Records;
 use crate::client::Address;
 
 /// Interval between two checks whether calls have ended.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The common state.
 pub struct Shared {
@@ -63,7 +63,7 @@ impl Shared {
     pub async fn await_calls(&self, deadline: Instant) {
         let token = std::mem::take(&mut *locked(&self.token));
         while Arc::strong_count(&token) > 1 && Instant::now() < deadline {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

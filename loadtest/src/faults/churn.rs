@@ -165,7 +165,7 @@ impl Churn {
         }
         (0..visitors.into()).for_each(|number| _ = self.watchers.spawn(clients::come(Arc::clone(scene), number)));
         (0..scene.endpoints.len())
-            .for_each(|server| _ = self.watchers.spawn(clients::look_in(Arc::clone(scene), server)));
+            .for_each(|server| _ = self.watchers.spawn(clients::visit(Arc::clone(scene), server)));
     }
 
     /// The judge's numbers so far.

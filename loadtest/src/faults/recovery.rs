@@ -17,9 +17,9 @@ const REPLICAS: usize = 3;
 /// How long it may take until every region has them again, because other operators may have to end first.
 const PATIENCE: Duration = Duration::from_secs(180);
 /// Interval between two checks.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many checks in a row must succeed, because a member that returns needs a moment to find out that it was replaced.
-const LOOKS: u32 = 5;
+const CHECKS_IN_A_ROW: u32 = 5;
 
 /// What does not recover. Nothing more can be judged then, so this is a verdict.
 #[derive(Debug)]
@@ -39,9 +39,9 @@ pub async fn whole(cluster: &Cluster) -> anyhow::Result<()> {
     }
     let deadline = Instant::now() + PATIENCE;
     let mut well = 0;
-    while well < LOOKS {
-        sleep(LOOK).await;
-        match look(cluster).await {
+    while well < CHECKS_IN_A_ROW {
+        sleep(POLL_INTERVAL).await;
+        match check(cluster).await {
             Ok(()) => well += 1,
             Err(why) if Instant::now() > deadline => {
                 return Err(why.context(NoRecovery(format!("the cluster has not recovered after {PATIENCE:?}"))));
@@ -52,7 +52,7 @@ pub async fn whole(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn look(cluster: &Cluster) -> anyhow::Result<()> {
+async fn check(cluster: &Cluster) -> anyhow::Result<()> {
     for member in &cluster.members {
         let page = Page::read(&member.client).await.with_context(|| format!("{} does not answer", member.name))?;
         ensure!(page.sum("braid_placement_takes_part") == 1, "{} is not in placement's group", member.name);

@@ -13,7 +13,7 @@ use super::cluster::Cluster;
 use crate::admin::Admin;
 
 /// Interval between two checks.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A cluster is balanced if placement has reported so for this long, because schedulers only check from time to time.
 const STEADY: Duration = Duration::from_secs(3);
 
@@ -92,7 +92,7 @@ pub async fn wait(
                 bail!("{}\nunder way:\n  {under_way}", too_long(&balance, within));
             }
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     };
     moved(&mut admin, before, counted, &balance, seconds).await
 }

@@ -18,7 +18,7 @@ use crate::process::Process;
 /// How long the processes may take to start.
 const READY: Duration = Duration::from_secs(120);
 /// Interval between two checks.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The initial setup of a cluster.
 #[derive(Debug, Clone)]
@@ -168,7 +168,7 @@ impl Cluster {
             let Member { name, client, .. } = &self.local.members[number];
             while let Err(error) = Page::read(client).await {
                 ensure!(Instant::now() < deadline, "{name} is not ready: {error:#}");
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -184,7 +184,7 @@ impl Cluster {
                 return Ok(());
             }
             ensure!(Instant::now() < deadline, "not all of {} stores are up after {READY:?}: {up:?}", self.stores());
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

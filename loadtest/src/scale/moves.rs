@@ -29,7 +29,7 @@ use crate::progress;
 /// How long puts in a region run before a change, for comparison.
 const CALM: Duration = Duration::from_secs(1);
 /// Interval between two checks of a leader.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long it may take until placement knows all regions with their sizes.
 const KNOWN: Duration = Duration::from_secs(60);
 /// Number of keys in a region that are written to detect interruptions.
@@ -265,7 +265,7 @@ impl Bench<'_> {
                 "placement knows regions with {keys} of {} keys after {KNOWN:?}, all of them with sizes: {sized}",
                 self.plan.data.space.count
             );
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -322,7 +322,7 @@ impl Bench<'_> {
         let deadline = begin + KNOWN;
         while self.admin.region(held.region.id).await?.leader_store != to_store {
             ensure!(Instant::now() < deadline, "r{} is not led by s{to_store} after {KNOWN:?}", held.region.id);
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         let known = Instant::now();
         probe.acked_after(known).await?;

@@ -46,8 +46,8 @@ const BACKOFF: Backoff = Backoff::from_millis(50, 500);
 /// If a leader has not answered for this long, it may have been replaced.
 const DOUBT: Duration = Duration::from_millis(300);
 /// Pause between searches for the new leader. It is ten times as long after some seconds, when an election is no longer likely.
-const LOOK: Duration = Duration::from_millis(100);
-const LOOKS_OFTEN: u32 = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const FAST_POLLS: u32 = 50;
 /// Time limit for a member to say who leads.
 const WORD: Duration = Duration::from_millis(500);
 /// Lists of routes and regions in large clusters exceed gRPC's default limit of 4 MiB.
@@ -473,7 +473,7 @@ impl PlacementClient {
             // If it is only slow, it says who it is. That is needed because the other members may know it by another address.
             self.stranger(silent).await;
         }
-        let mut looks = 0;
+        let mut polls = 0;
         loop {
             let mut asked = JoinSet::new();
             for member in self.endpoints().into_iter().filter(|member| member != silent) {
@@ -489,8 +489,8 @@ impl PlacementClient {
                     return leader.address;
                 }
             }
-            looks = LOOKS_OFTEN.min(looks + 1);
-            tokio::time::sleep(if looks < LOOKS_OFTEN { LOOK } else { LOOK * 10 }).await;
+            polls = FAST_POLLS.min(polls + 1);
+            tokio::time::sleep(if polls < FAST_POLLS { POLL_INTERVAL } else { POLL_INTERVAL * 10 }).await;
         }
     }
 

@@ -11,7 +11,7 @@ use braid_proto::id::{RegionId, StoreId};
 use super::choose;
 use super::map::{RegionView, around};
 use super::plan::Plan;
-use super::scheduler::{Findings, LOOKED_AT_MAX, Pass, Proposal};
+use super::scheduler::{CHECKED_MAX, Findings, Pass, Proposal};
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
     let (map, config) = (pass.map, pass.config);
@@ -21,9 +21,9 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
     let best = best_possible(pass);
     let crowded = map.index().by_crowding.range(best + 1..).rev();
     let seed = pass.seed();
-    let looked_at: Vec<RegionId> = crowded.flat_map(|(_, set)| around(set, seed)).take(LOOKED_AT_MAX).collect();
+    let candidates: Vec<RegionId> = crowded.flat_map(|(_, set)| around(set, seed)).take(CHECKED_MAX).collect();
     let mut found = Findings::default();
-    for id in &looked_at {
+    for id in &candidates {
         let Some(region) = map.region(*id) else { continue };
         let Some((from, to)) = better(pass, region) else { continue };
         if let Some(why) = pass.held(region).or_else(|| region.ailment(map, config.replicas)) {
@@ -39,8 +39,8 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
             break;
         }
     }
-    let proposal = found.proposal("region", || idle(pass, &looked_at));
-    let crowded = looked_at.iter().filter_map(|id| map.region(*id)).any(|region| region.goal.is_none());
+    let proposal = found.proposal("region", || idle(pass, &candidates));
+    let crowded = candidates.iter().filter_map(|id| map.region(*id)).any(|region| region.goal.is_none());
     Proposal { stays: crowded && !proposal.wants(), ..proposal }
 }
 

@@ -262,7 +262,7 @@ impl Planner {
             self.slow = slow::Judge::default();
             self.map.set_slow(&BTreeMap::new());
         } else {
-            let slow = self.slow.look(&self.map, now_ms);
+            let slow = self.slow.check(&self.map, now_ms);
             self.map.set_slow(&slow);
         }
     }

@@ -16,7 +16,7 @@ use braid_proto::id::{RegionId, StoreId};
 use super::map::{Load, RegionMap, RegionView, StoreView, around};
 use super::plan::Plan;
 use super::replicas::{crowds, differ};
-use super::scheduler::{Found, Kind, LOOKED_AT_MAX, Pass, Proposal};
+use super::scheduler::{CHECKED_MAX, Found, Kind, Pass, Proposal};
 use super::{Config, choose, teams};
 
 mod cost;
@@ -125,13 +125,13 @@ pub(super) fn left(pass: &Pass) -> Left {
 /// The cluster's busiest regions, by operations and by bytes written.
 fn busiest(map: &RegionMap) -> impl Iterator<Item = RegionId> {
     let orders = [&map.index().by_ops, &map.index().by_written];
-    orders.into_iter().flat_map(|order| order.iter().rev().take(LOOKED_AT_MAX)).map(|(_, id)| *id)
+    orders.into_iter().flat_map(|order| order.iter().rev().take(CHECKED_MAX)).map(|(_, id)| *id)
 }
 
 /// Some of the regions with a replica on `store` that are placed by their work.
 fn owned_on<'a>(pass: &Pass<'a>, store: &StoreView) -> Vec<&'a RegionView> {
     let map = pass.map;
-    let some = around(&store.replicas, pass.seed()).take(if map.balance.spreads() { LOOKED_AT_MAX } else { 0 });
+    let some = around(&store.replicas, pass.seed()).take(if map.balance.spreads() { CHECKED_MAX } else { 0 });
     let ids: BTreeSet<RegionId> = busiest(map).filter(|id| store.replicas.contains(id)).chain(some).collect();
     ids.into_iter().filter_map(|id| map.region(id)).filter(|region| owns(map, pass.config, region)).collect()
 }

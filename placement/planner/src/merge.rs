@@ -17,7 +17,7 @@ use super::replicas::is_movable;
 use super::scheduler::{Findings, Kind, Pass, Proposal};
 
 /// Small regions checked in one pass.
-const LOOKED_AT_MAX: usize = 256;
+const CHECKED_MAX: usize = 256;
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
     let (map, config) = (pass.map, pass.config);
@@ -70,13 +70,13 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
 /// Some small regions. There may be more than one pass can check, so each round starts at another place.
 fn small(pass: &Pass) -> Vec<RegionId> {
     let small = pass.map.index().by_bytes.range(..=(pass.config.merge_bytes, RegionId(u64::MAX)));
-    let skip = (pass.seed() % 8) as usize * LOOKED_AT_MAX / 2;
-    small.clone().skip(skip).chain(small).take(LOOKED_AT_MAX).map(|(_, id)| *id).collect()
+    let skip = (pass.seed() % 8) as usize * CHECKED_MAX / 2;
+    small.clone().skip(skip).chain(small).take(CHECKED_MAX).map(|(_, id)| *id).collect()
 }
 
 /// Some regions without keys.
 fn empty(pass: &Pass) -> Vec<RegionId> {
-    around(&pass.map.index().empty, pass.seed()).take(LOOKED_AT_MAX).collect()
+    around(&pass.map.index().empty, pass.seed()).take(CHECKED_MAX).collect()
 }
 
 fn is_mergeable(pass: &Pass, region: &RegionView) -> bool {

@@ -95,8 +95,8 @@ pub struct Operator {
     pub(super) sender: StoreId,
     /// How long the leader has worked on a copy during the current step.
     copying_ms: u64,
-    /// When it last looked at the region.
-    looked_ms: u64,
+    /// When it last checked the region.
+    checked_ms: u64,
     /// When its order may be repeated; `None` if it has not been sent yet.
     again_ms: Option<u64>,
     /// Why the last order had no effect.
@@ -130,7 +130,7 @@ impl Operator {
             message: String::new(),
             sender: region.leader_store(),
             copying_ms: 0,
-            looked_ms: now_ms,
+            checked_ms: now_ms,
             again_ms: None,
             refusal: None,
             at_once: AT_ONCE_MAX,
@@ -173,7 +173,7 @@ impl Operator {
     /// Compares the region's last report with the plan, and returns what is needed next.
     pub fn step(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
         self.follow_copy(region, map, now_ms);
-        let progress = self.look(region, map, config, now_ms);
+        let progress = self.check_progress(region, map, config, now_ms);
         match &progress {
             Progress::Wait(why) => self.message.clone_from(why),
             Progress::Order(order) => self.message = format!("ordered {}: {}", order.leader, order.step),
@@ -212,7 +212,7 @@ impl Operator {
 
     /// Notes which store makes the copy that the current step needs, and for how long it has worked on it.
     fn follow_copy(&mut self, region: &RegionView, map: &RegionMap, now_ms: u64) {
-        let passed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.looked_ms, now_ms));
+        let passed_ms = now_ms.saturating_sub(std::mem::replace(&mut self.checked_ms, now_ms));
         let Some(leader) = map.store(region.leader_store()).filter(|leader| leader.is_up()) else { return };
         if self.left().first().is_some_and(Step::copies) {
             self.sender = leader.id;
@@ -220,7 +220,7 @@ impl Operator {
         }
     }
 
-    fn look(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
+    fn check_progress(&mut self, region: &RegionView, map: &RegionMap, config: &Config, now_ms: u64) -> Progress {
         let epoch = region.news.region.region_epoch();
         if (epoch.version, epoch.conf_ver) < (self.epoch.version, self.epoch.conf_ver) {
             return Progress::Wait("the last report is older than the last change".to_owned());

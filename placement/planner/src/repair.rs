@@ -16,7 +16,7 @@ use braid_proto::id::{PeerId, RegionId, StoreId};
 use super::choose;
 use super::map::{RegionView, StoreState, StoreView, around};
 use super::plan::Plan;
-use super::scheduler::{Findings, LOOKED_AT_MAX, Pass, Proposal};
+use super::scheduler::{CHECKED_MAX, Findings, Pass, Proposal};
 
 /// A replica that has lagged for less than this many milliseconds is not removed because of that: after a change of leader, all replicas
 /// seem to lag for a moment, except for one that has just died.
@@ -86,19 +86,19 @@ fn idle(pass: &Pass) -> String {
 
 fn candidates(pass: &Pass) -> BTreeSet<RegionId> {
     let (index, seed) = (pass.map.index(), pass.seed());
-    let mut ids: BTreeSet<RegionId> = around(&index.unwell, seed).take(LOOKED_AT_MAX).collect();
+    let mut ids: BTreeSet<RegionId> = around(&index.unwell, seed).take(CHECKED_MAX).collect();
     for (voters, set) in &index.by_voters {
         if *voters != pass.config.replicas {
-            ids.extend(around(set, seed).take(LOOKED_AT_MAX));
+            ids.extend(around(set, seed).take(CHECKED_MAX));
         }
     }
     let lost = pass.map.stores().filter(|store| pass.config.gives_up(store, pass.now_ms));
     for store in lost {
-        ids.extend(around(&store.replicas, seed).take(LOOKED_AT_MAX));
+        ids.extend(around(&store.replicas, seed).take(CHECKED_MAX));
     }
     if !pass.config.learning.is_empty() {
         let lacking = pass.map.regions().filter(|region| next_learner(pass, region).is_some());
-        ids.extend(lacking.take(LOOKED_AT_MAX).map(RegionView::id));
+        ids.extend(lacking.take(CHECKED_MAX).map(RegionView::id));
     }
     ids
 }

@@ -21,7 +21,7 @@ const SOURCES_MAX: usize = 16;
 /// Empty stores tried for each of them.
 const TARGETS_MAX: usize = 8;
 /// Regions of a store checked in one pass.
-const LOOKED_AT_MAX: usize = 48;
+const CHECKED_MAX: usize = 48;
 
 pub(super) fn propose(pass: &Pass) -> Proposal {
     let (map, config) = (pass.map, pass.config);
@@ -82,7 +82,7 @@ fn plan<'a>(pass: &Pass<'a>, regions: &[&'a RegionView], source: &StoreView, tar
 /// The temporary reason, if there is one, why a region that would make the stores more even does not move now.
 fn passing(pass: &Pass, stores: &[&StoreView], tolerated: f64) -> Option<String> {
     for (source, below) in sources(stores, tolerated) {
-        for region in pass.sample(&source.replicas).take(LOOKED_AT_MAX) {
+        for region in pass.sample(&source.replicas).take(CHECKED_MAX) {
             let held = pass.held(region).or_else(|| region.ailment(pass.map, pass.config.replicas));
             for target in &below {
                 match (bar(pass, region, source, target), &held) {
@@ -99,7 +99,7 @@ fn passing(pass: &Pass, stores: &[&StoreView], tolerated: f64) -> Option<String>
 /// Why no region moves from the fullest store to the emptiest one.
 fn stays(pass: &Pass, full: &StoreView, empty: &StoreView) -> String {
     let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
-    for region in pass.sample(&full.replicas).take(LOOKED_AT_MAX) {
+    for region in pass.sample(&full.replicas).take(CHECKED_MAX) {
         let reason = match bar(pass, region, full, empty) {
             Some(Bar::Held) => format!("with a replica on {} already", empty.id),
             Some(Bar::Large) => "too large to make it less".to_owned(),
@@ -158,7 +158,7 @@ pub(super) fn differ(what: &str, more: StoreId, less: StoreId, apart: f64, mean:
 fn movable<'a>(pass: &Pass<'a>, source: &'a StoreView) -> impl Iterator<Item = &'a RegionView> {
     let pass = *pass;
     let regions = around(&source.replicas, pass.seed()).filter_map(move |id| pass.map.region(id));
-    regions.filter(move |region| is_movable(&pass, region)).take(LOOKED_AT_MAX)
+    regions.filter(move |region| is_movable(&pass, region)).take(CHECKED_MAX)
 }
 
 /// Whether a region is free, needs no repair, and is not placed by its work.

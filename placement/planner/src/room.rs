@@ -26,7 +26,7 @@ const RELIEF_PARTS: u64 = 20;
 /// A region is split only if one part in this many of it fits somewhere.
 const PIECE_PARTS: u64 = 4;
 /// Regions of a store checked in one pass.
-const LOOKED_AT_MAX: usize = 48;
+const CHECKED_MAX: usize = 48;
 /// Targets tried for each of them.
 const TRIED_MAX: usize = 16;
 /// A pass tries this many of the stores that are shortest, and as many others in turn. Each is compared with all stores.
@@ -96,7 +96,7 @@ fn relieve(pass: &Pass, source: &StoreView) -> Proposal {
     }
     let targets = Targets::of(pass, source);
     let regions = around(&source.replicas, pass.seed()).filter_map(|id| pass.map.region(id));
-    let mut regions: Vec<&RegionView> = regions.take(LOOKED_AT_MAX).collect();
+    let mut regions: Vec<&RegionView> = regions.take(CHECKED_MAX).collect();
     // The smallest region that is enough, or else the largest.
     regions.sort_by_key(|region| (region.news.bytes < excess, region.news.bytes.abs_diff(excess)));
     let moves = regions.iter().filter(|region| region.can_send(pass.map, region.news.bytes)).flat_map(|&region| {

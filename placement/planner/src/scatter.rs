@@ -22,7 +22,7 @@ const WORKED_OUT_MAX: usize = 1_000;
 /// With more stores, fewer regions are planned: at most this many pairs of a region and a store are compared in one round.
 const COMPARED_MAX: usize = 30 * WORKED_OUT_MAX;
 /// Goals checked in one pass. A round has several passes.
-const LOOKED_AT_MAX: usize = 256;
+const CHECKED_MAX: usize = 256;
 
 impl Wishes {
     /// Whether there is nothing to scatter.
@@ -41,7 +41,7 @@ impl Wishes {
 
     /// The part of the goals that is checked in this round.
     fn part(&self) -> impl Iterator<Item = (&RegionId, &Goal)> {
-        self.goals.range(self.part..).chain(self.goals.range(..self.part)).take(LOOKED_AT_MAX)
+        self.goals.range(self.part..).chain(self.goals.range(..self.part)).take(CHECKED_MAX)
     }
 
     /// Removes the goals of this part that are reached or have become impossible.
@@ -209,7 +209,7 @@ fn placed(map: &RegionMap, id: RegionId) -> String {
 pub fn tidy(map: &mut RegionMap, config: &Config) {
     let mut wishes = std::mem::take(&mut map.wishes);
     wishes.work_out(map, config);
-    wishes.part = wishes.goals.range(wishes.part..).nth(LOOKED_AT_MAX).map_or(RegionId::INVALID, |(id, _)| *id);
+    wishes.part = wishes.goals.range(wishes.part..).nth(CHECKED_MAX).map_or(RegionId::INVALID, |(id, _)| *id);
     wishes.tidy(map);
     map.wishes = wishes;
 }

@@ -10,7 +10,7 @@ use super::map::{RegionMap, RegionView, around};
 use super::plan::{By, Plan, Priority};
 
 /// Regions of a set that one pass checks, unless its scheduler has a reason for another number.
-pub(super) const LOOKED_AT_MAX: usize = 128;
+pub(super) const CHECKED_MAX: usize = 128;
 
 /// The schedulers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -175,7 +175,7 @@ impl<'a> Pass<'a> {
 
     /// Some of these regions, and others in the next round.
     pub fn sample(self, ids: &'a BTreeSet<RegionId>) -> impl Iterator<Item = &'a RegionView> {
-        around(ids, self.seed()).take(LOOKED_AT_MAX).filter_map(move |id| self.map.region(id))
+        around(ids, self.seed()).take(CHECKED_MAX).filter_map(move |id| self.map.region(id))
     }
 
     /// Whether this scheduler may start an operator on a region.

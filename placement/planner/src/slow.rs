@@ -179,7 +179,7 @@ struct Course {
 
 impl Judge {
     /// Evaluates what the stores report about themselves. Returns those that count as slow.
-    pub fn look(&mut self, map: &RegionMap, now_ms: u64) -> BTreeMap<StoreId, Slowness> {
+    pub fn check(&mut self, map: &RegionMap, now_ms: u64) -> BTreeMap<StoreId, Slowness> {
         let there = || map.stores().filter(|store| store.state != StoreState::Removed);
         self.0.retain(|id, _| map.store(*id).is_some_and(|store| store.state != StoreState::Removed));
         let heard = || there().filter(|store| store.is_fresh());

@@ -10,7 +10,7 @@ use super::scheduler::{Findings, Pass, Proposal};
 use super::step::SplitAt;
 
 /// Regions checked in one pass, for each measure.
-const LOOKED_AT_MAX: usize = 64;
+const CHECKED_MAX: usize = 64;
 /// After its range has changed, a region is split by load only after this many times `load_settle_ms`. If clients write ever higher keys,
 /// all load follows the right half, and splits would chase it.
 const LOAD_SPLIT_REST: u64 = 3;
@@ -25,7 +25,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
         (&map.index().by_ops, config.split_ops, SplitAt::Load, "operations per second"),
     ];
     for (order, limit, at, unit) in measures {
-        for (amount, id) in order.range((limit, RegionId::INVALID)..).rev().take(LOOKED_AT_MAX) {
+        for (amount, id) in order.range((limit, RegionId::INVALID)..).rev().take(CHECKED_MAX) {
             let Some(region) = map.region(*id).filter(|region| is_splittable(pass, region, &at)) else { continue };
             if !seen.insert(*id) {
                 continue;
@@ -44,7 +44,7 @@ fn idle(pass: &Pass) -> String {
     let largest = index.by_bytes.last().map_or(0, |(bytes, _)| *bytes);
     let fullest = index.by_keys.last().map_or(0, |(keys, _)| *keys);
     let busiest = index.by_ops.last().map_or(0, |(ops, _)| *ops);
-    let uncut = index.by_bytes.range((config.split_bytes, RegionId::INVALID)..).rev().take(LOOKED_AT_MAX);
+    let uncut = index.by_bytes.range((config.split_bytes, RegionId::INVALID)..).rev().take(CHECKED_MAX);
     let mut uncut = uncut.filter_map(|(_, id)| pass.map.region(*id));
     if let Some(region) = uncut.find(|region| region.rest_from_cuts.failures() > 0) {
         return format!(

@@ -12,7 +12,7 @@ use super::scheduler::{Pass, Proposal, first_ready};
 use super::{choose, load};
 
 /// Regions checked in one pass.
-const LOOKED_AT_MAX: usize = 64;
+const CHECKED_MAX: usize = 64;
 /// Moves start while the operators in progress are fewer than one part in this many of the stores, and of their limit.
 const OPERATOR_PARTS: usize = 4;
 /// The imbalance that a team is worth beyond the tolerance, in sizes of the region. Moves between teams can leave that much.
@@ -36,7 +36,7 @@ pub(super) fn propose(pass: &Pass) -> Proposal {
         return Proposal::waits(format!("{outside}; they move a few at a time, after other moves"));
     }
     let price = Price::new(pass);
-    let strays = around(teams.strays(), pass.seed()).take(LOOKED_AT_MAX).filter_map(|id| map.region(id));
+    let strays = around(teams.strays(), pass.seed()).take(CHECKED_MAX).filter_map(|id| map.region(id));
     let shifts =
         strays.filter(|region| !load::owns(map, pass.config, region)).filter_map(|region| nearest(pass, region, price));
     let plans = shifts.map(|shift| {

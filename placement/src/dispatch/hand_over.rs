@@ -13,7 +13,7 @@ use braid_proto::pb::{Peer, Store};
 use crate::leader::Shared;
 
 /// Hands over if another member is in a better position. Must be called repeatedly: a failed handover is repeated after a pause.
-pub fn look(shared: &Shared, term: Term) {
+pub fn check(shared: &Shared, term: Term) {
     let Some(handle) = shared.replica.handle() else { return };
     let Some(report) = handle.report() else { return };
     let mut peers = handle.region().peers.clone();
@@ -109,7 +109,7 @@ mod tests {
         map.store_mut(StoreId(1)).pace = StorePace { sync_ms: 300, ..StorePace::default() };
         let mut judge = Judge::default();
         for now_ms in [0, 5_000] {
-            let slow = judge.look(&map, now_ms);
+            let slow = judge.check(&map, now_ms);
             map.set_slow(&slow);
         }
         assert_eq!((heir(&map, 11), heir(&map, 12)), (Some(2), None));

@@ -22,10 +22,10 @@ const ORDERS_MAX: usize = 64;
 
 /// Runs the schedulers for as long as it is polled.
 pub async fn run(shared: &Shared, term: Term) {
-    tokio::join!(look(shared, term), give(shared, term));
+    tokio::join!(run_checks(shared, term), give(shared, term));
 }
 
-async fn look(shared: &Shared, term: Term) {
+async fn run_checks(shared: &Shared, term: Term) {
     let meters = Meters::new();
     let mut ticks = tokio::time::interval(shared.setup.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -46,7 +46,7 @@ async fn look(shared: &Shared, term: Term) {
         if let Err(error) = notes::save(shared, term).await {
             tracing::debug!(%error, "the notes for the next leader are not stored yet");
         }
-        super::hand_over::look(shared, term);
+        super::hand_over::check(shared, term);
         shared.work.notify_one();
         // An operator may have ended just because of the time. Wakes the tasks that are waiting for that.
         shared.news.notify_waiters();

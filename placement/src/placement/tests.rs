@@ -43,11 +43,11 @@ const CLUSTER: ClusterId = ClusterId(77);
 /// How long anything may take before a test fails. Elections take about a second.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Waits until `look` returns something.
-async fn eventually<T>(what: &str, look: impl AsyncFn() -> Option<T>) -> T {
+/// Waits until `poll` returns something.
+async fn eventually<T>(what: &str, poll: impl AsyncFn() -> Option<T>) -> T {
     let seen = tokio::time::timeout(LIMIT, async {
         loop {
-            if let Some(seen) = look().await {
+            if let Some(seen) = poll().await {
                 return seen;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;

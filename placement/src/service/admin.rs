@@ -229,11 +229,11 @@ impl Admin for AdminService {
                 answer.unwrap_or_else(|| HealthResponse { header: Some(header), ..Default::default() }),
             ));
         };
-        let look = || {
+        let check = || {
             shared.resync(term);
             health::findings(shared, term, &members, &guards, failing.as_ref())
         };
-        let found = health::settled(asked, look).await;
+        let found = health::settled(asked, check).await;
         // Another member may lead by now.
         let header = shared.header().0;
         let replica_check = Some(crate::replica_check::summary(shared));

@@ -35,7 +35,7 @@ const ADMIT_PATIENCE: Duration = Duration::from_secs(5);
 /// A store registers with the name of another one. If that one still sends heartbeats after this time, it is alive.
 const STILL_SPEAKS: Duration = Duration::from_millis(1_500);
 /// How often that is checked.
-const NAMESAKE_LOOK: Duration = Duration::from_millis(200);
+const NAMESAKE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Why a store has to register again, with another member.
 const LEADER_CHANGED: &str = "placement's leader has changed";
 /// Why a store has to register again, later.
@@ -266,7 +266,7 @@ impl PlacementService {
                 return Err(RegisterFailure::Again(LEADER_CHANGED.to_owned()));
             }
             // Within seconds it either responds again or counts as silent.
-            _ = tokio::time::timeout(NAMESAKE_LOOK, news).await;
+            _ = tokio::time::timeout(NAMESAKE_POLL_INTERVAL, news).await;
         }
     }
 
@@ -280,7 +280,7 @@ impl PlacementService {
                 None if self.shared.leading() != Some(term) => {
                     return Err(RegisterFailure::Again(LEADER_CHANGED.to_owned()));
                 }
-                None => tokio::time::sleep(NAMESAKE_LOOK).await,
+                None => tokio::time::sleep(NAMESAKE_POLL_INTERVAL).await,
             }
         }
     }

@@ -188,7 +188,7 @@ impl Credentials {
 
     /// Reads the files again. Blocks while it reads from disk.
     pub fn reload_changed(&self) {
-        self.look_at(now());
+        self.check_at(now());
     }
 
     /// Applies `lists` to new connections, as far as the settings have none. They replace those of an earlier call.
@@ -220,7 +220,7 @@ impl Credentials {
         built.in_force.lists.allowed.check(own)
     }
 
-    fn look_at(&self, now: i64) {
+    fn check_at(&self, now: i64) {
         let (since, until) = {
             let built = self.built.load();
             (built.since, built.until)
@@ -230,12 +230,12 @@ impl Credentials {
         let is_in_time = !has_expired && now >= since;
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let (contents, trouble) = &mut *seen;
-        let looked = Contents::read(&self.settings, Some(contents)).and_then(|new| {
+        let loaded_anew = Contents::read(&self.settings, Some(contents)).and_then(|new| {
             let is_same = new == *contents && is_in_time;
             let built = if is_same { None } else { Some(build(&self.settings, &new, now)?) };
             Ok((new, built))
         });
-        match looked {
+        match loaded_anew {
             Ok((new, built)) => {
                 // The machine's own list always has some that expire soon, and its updates replace them.
                 if has_expired && let Some(file) = &self.settings.authorities {
@@ -367,7 +367,7 @@ mod tests {
         let credentials = Credentials::load(settings).unwrap();
         let changes_after = |days: i64| {
             let before = credentials.server().unwrap();
-            credentials.look_at(now() + days * 86_400);
+            credentials.check_at(now() + days * 86_400);
             !Arc::ptr_eq(&before, &credentials.server().unwrap())
         };
         assert_eq!([1, 3, 4].map(changes_after), [false, true, false]);

@@ -28,7 +28,7 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// Identifies a combination of name, password and hash.
 type Tag = [u8; 32];
 /// A check in progress, which others can join.
-type Looking = Shared<BoxFuture<'static, Option<bool>>>;
+type Comparison = Shared<BoxFuture<'static, Option<bool>>>;
 
 /// See the module documentation.
 pub struct Passwords(Arc<Inner>);
@@ -46,7 +46,7 @@ struct Inner {
 #[derive(Default)]
 struct Memory {
     right: HashSet<Tag, BuildHasherDefault<FxHasher>>,
-    looking: HashMap<Tag, Looking, BuildHasherDefault<FxHasher>>,
+    comparisons: HashMap<Tag, Comparison, BuildHasherDefault<FxHasher>>,
 }
 
 impl Passwords {
@@ -86,17 +86,18 @@ impl Passwords {
     /// The password is wrong, or too many hashes are waiting.
     pub async fn check(&self, name: &str, password: String, hash: &[u8]) -> Result<(), Status> {
         let tag = self.0.tag(name, &password, hash);
-        let looking = {
+        let comparison = {
             let mut memory = self.0.memory.lock();
             if memory.right.contains(&tag) {
                 return Ok(());
             }
             // A separate task, so that it completes even if the client disconnects.
-            let looked = |inner, hash| tokio::spawn(look(inner, tag, password, hash)).map(|ended| ended.ok().flatten());
-            let look = || looked(Arc::clone(&self.0), hash.to_vec()).boxed().shared();
-            memory.looking.entry(tag).or_insert_with(look).clone()
+            let spawn =
+                |inner, hash| tokio::spawn(compare(inner, tag, password, hash)).map(|ended| ended.ok().flatten());
+            let begin = || spawn(Arc::clone(&self.0), hash.to_vec()).boxed().shared();
+            memory.comparisons.entry(tag).or_insert_with(begin).clone()
         };
-        match looking.await {
+        match comparison.await {
             Some(true) => Ok(()),
             Some(false) => Err(error::AUTH_FAILED.into()),
             None => Err(overloaded()),
@@ -105,11 +106,11 @@ impl Passwords {
 }
 
 /// Compares a password with its hash; `None` if too many are waiting.
-async fn look(inner: Arc<Inner>, tag: Tag, password: String, hash: Vec<u8>) -> Option<bool> {
+async fn compare(inner: Arc<Inner>, tag: Tag, password: String, hash: Vec<u8>) -> Option<bool> {
     let fits = move || std::str::from_utf8(&hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false));
     let fits = inner.work(fits).await;
     let mut memory = inner.memory.lock();
-    memory.looking.remove(&tag);
+    memory.comparisons.remove(&tag);
     if fits == Some(true) {
         if memory.right.len() >= REMEMBERED_MAX {
             memory.right.clear();
@@ -149,7 +150,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn ten_thousand_who_come_back_at_once_cost_one_look() {
+    async fn ten_thousand_who_come_back_at_once_cost_one_comparison() {
         let passwords = Passwords::new(4);
         let hash = passwords.hash("secret".to_owned()).await.expect("hashed");
         assert!(hash.starts_with("$2a$04$"), "{hash}");
@@ -161,7 +162,7 @@ mod tests {
             assert_eq!(refused.message(), error::AUTH_FAILED.message);
         }
         assert!(passwords.check("ann", "secret".to_owned(), b"").await.is_err(), "she has another one now");
-        assert!(passwords.0.memory.lock().looking.is_empty());
+        assert!(passwords.0.memory.lock().comparisons.is_empty());
     }
 
     #[tokio::test]

@@ -70,13 +70,13 @@ impl Check {
 impl Probe {
     /// Runs all checks except those that `query` excludes.
     pub async fn all(&self, shared: &Shared, query: Option<&str>) -> Response {
-        let (lines, well) = self.look(shared, query).await;
+        let (lines, well) = self.run_checks(shared, query).await;
         page(&lines, well, query)
     }
 
     /// The same, but always reports success, for a probe whose failure leads to a restart.
     pub async fn all_but_well(&self, shared: &Shared, query: Option<&str>) -> Response {
-        let lines = if is_verbose(query) { self.look(shared, query).await.0 } else { String::new() };
+        let lines = if is_verbose(query) { self.run_checks(shared, query).await.0 } else { String::new() };
         page(&lines, true, query)
     }
 
@@ -88,7 +88,7 @@ impl Probe {
     }
 
     /// Runs the checks. Returns a line for each, and whether all have succeeded.
-    async fn look(&self, shared: &Shared, query: Option<&str>) -> (String, bool) {
+    async fn run_checks(&self, shared: &Shared, query: Option<&str>) -> (String, bool) {
         let excluded: Vec<&str> = query_values(query, "exclude").collect();
         let (mut lines, mut all_well) = (String::new(), true);
         for check in self.checks.iter().filter(|check| !excluded.contains(&check.name())) {

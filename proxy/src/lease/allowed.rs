@@ -33,7 +33,7 @@ use crate::shared::Shared;
 /// Logs show this, and filters select by it.
 const LOG_TARGET: &str = "braid_proxy::auth::keep_alive";
 /// Maximum number of parallel checks. Those at lost regions take as long as a request may.
-const LOOKS_MAX: usize = 1_024;
+const CHECKS_MAX: usize = 1_024;
 /// Maximum number of leases with known results. Beyond it, everything is forgotten except checks in progress.
 const KNOWN_MAX: usize = 1 << 16;
 
@@ -45,7 +45,7 @@ pub struct Allowed<R> {
     leases: HashMap<i64, LeaseAccess>,
     /// Leases to check.
     next: VecDeque<i64>,
-    looks: FuturesUnordered<BoxFuture<'static, Looked>>,
+    checks: FuturesUnordered<BoxFuture<'static, CheckResult>>,
     /// Allowed requests, with the number of each.
     ready: VecDeque<(i64, u32)>,
     ended: bool,
@@ -57,13 +57,13 @@ struct LeaseAccess {
     /// The version of the rights that last allowed it.
     allowed: Option<u64>,
     /// Whether a check is in progress or queued.
-    is_looked_at: bool,
+    is_being_checked: bool,
     /// Requests that are waiting for the check.
     waiting: u32,
 }
 
 /// The result of checking a lease.
-struct Looked {
+struct CheckResult {
     id: i64,
     /// The version of the rights when the check started.
     version: u64,
@@ -81,7 +81,7 @@ impl<R> Allowed<R> {
     /// Checks `requests`, which were made with these credentials.
     pub fn new(requests: R, shared: Arc<Shared>, credentials: Credentials) -> Self {
         let (leases, next, ready) = (HashMap::new(), VecDeque::new(), VecDeque::new());
-        Self { requests, shared, credentials, leases, next, looks: FuturesUnordered::new(), ready, ended: false }
+        Self { requests, shared, credentials, leases, next, checks: FuturesUnordered::new(), ready, ended: false }
     }
 
     /// Allows a request, or lets it wait for a check.
@@ -91,7 +91,7 @@ impl<R> Allowed<R> {
         }
         let rights = self.shared.auth.knows(RightsAge::Newest).then(|| self.shared.auth.version());
         if self.leases.len() >= KNOWN_MAX && !self.leases.contains_key(&id) {
-            self.leases.retain(|_, known| known.is_looked_at);
+            self.leases.retain(|_, known| known.is_being_checked);
             if self.leases.len() >= KNOWN_MAX {
                 return given_up(1);
             }
@@ -101,25 +101,25 @@ impl<R> Allowed<R> {
             true => self.ready.push_back((id, 1)),
             false => known.waiting = known.waiting.saturating_add(1),
         }
-        if !std::mem::replace(&mut known.is_looked_at, true) {
+        if !std::mem::replace(&mut known.is_being_checked, true) {
             self.next.push_back(id);
         }
     }
 
-    fn begin_looks(&mut self) {
-        while self.looks.len() < LOOKS_MAX
+    fn begin_checks(&mut self) {
+        while self.checks.len() < CHECKS_MAX
             && let Some(id) = self.next.pop_front()
         {
             let (shared, credentials) = (Arc::clone(&self.shared), self.credentials.clone());
-            self.looks.push(look(shared, credentials, id).boxed());
+            self.checks.push(check_lease(shared, credentials, id).boxed());
         }
     }
 
     /// # Errors
     /// The stream is over.
-    fn take_in(&mut self, Looked { id, version, found }: Looked) -> Result<(), Status> {
+    fn take_in(&mut self, CheckResult { id, version, found }: CheckResult) -> Result<(), Status> {
         let Some(known) = self.leases.get_mut(&id) else { return Ok(()) };
-        known.is_looked_at = false;
+        known.is_being_checked = false;
         let waited = std::mem::take(&mut known.waiting);
         match found {
             Ok(()) => {
@@ -131,7 +131,7 @@ impl<R> Allowed<R> {
             Err(Refusal::Open(why)) => {
                 given_up(waited.into());
                 tracing::debug!(target: LOG_TARGET, lease = id, %why, "cannot check whether a lease may be kept alive");
-                let harms_nobody = self.looks.is_empty() && self.leases.values().all(|known| known.allowed.is_none());
+                let harms_nobody = self.checks.is_empty() && self.leases.values().all(|known| known.allowed.is_none());
                 if harms_nobody { Err(why) } else { Ok(()) }
             }
         }
@@ -148,7 +148,7 @@ impl<R> Allowed<R> {
     }
 }
 
-async fn look(shared: Arc<Shared>, credentials: Credentials, id: i64) -> Looked {
+async fn check_lease(shared: Arc<Shared>, credentials: Credentials, id: i64) -> CheckResult {
     // The time limit is for each page of the lease's keys.
     let patience = Patience::within(shared.config.request_timeout).reading(&MetadataMap::new());
     let version = shared.auth.version();
@@ -159,7 +159,7 @@ async fn look(shared: Arc<Shared>, credentials: Credentials, id: i64) -> Looked 
         }),
         Err(why) => Err(Refusal::Final(why)),
     };
-    Looked { id, version, found }
+    CheckResult { id, version, found }
 }
 
 impl<R> Stream for Allowed<R>
@@ -183,10 +183,10 @@ where
                 }
                 continue;
             }
-            self.begin_looks();
-            match self.looks.poll_next_unpin(context) {
-                Poll::Ready(Some(looked)) => {
-                    if let Err(why) = self.take_in(looked) {
+            self.begin_checks();
+            match self.checks.poll_next_unpin(context) {
+                Poll::Ready(Some(checked)) => {
+                    if let Err(why) = self.take_in(checked) {
                         return Poll::Ready(Some(Err(why)));
                     }
                 }

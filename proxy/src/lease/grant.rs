@@ -34,7 +34,7 @@ const LEFT_AFTER: Duration = Duration::from_millis(50);
 /// Number of ids that are generated to find one in a healthy region.
 const DRAWS_MAX: usize = 256;
 /// Time limit for checking a region that had problems.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum TTL in seconds, as in etcd: one and a half election timeouts, rounded up.
 pub fn ttl_min() -> i64 {
@@ -90,10 +90,10 @@ fn draw(shared: &Arc<Shared>, attempt: u32, patience: Patience) -> (i64, Patienc
         if !route.trouble.any() {
             return (id, if holds_all(&route) { patience } else { elsewhere });
         }
-        if route.trouble.may_look(now) {
+        if route.trouble.may_check(now) {
             // A response shows that it is healthy again.
             let shared = Arc::clone(shared);
-            tokio::spawn(async move { state(&shared, id, true, Patience::within(LOOK)).await });
+            tokio::spawn(async move { state(&shared, id, true, Patience::within(CHECK_TIMEOUT)).await });
         }
     }
     // No region is healthy, so wait for whichever has the id.

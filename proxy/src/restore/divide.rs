@@ -19,7 +19,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Regions that are split in parallel.
 const AT_ONCE: usize = 32;
 /// Interval for checking whether all regions have been moved.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Splits the key space at `cuts`, which are sorted.
 pub async fn divide(placement: &Arc<PlacementClient>, cuts: &[Bytes]) {
@@ -33,7 +33,7 @@ pub async fn divide(placement: &Arc<PlacementClient>, cuts: &[Bytes]) {
         }
         let moving = || placement.operator_list(OperatorListRequest::default(), until);
         while moving().await.is_ok_and(|operators| !operators.operators.is_empty()) {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     _ = timeout_at(until, spread).await;

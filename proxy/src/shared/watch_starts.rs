@@ -11,7 +11,7 @@
 //! 3. Without a sequencer there are no writes, but watches are still created: they begin after the newest revision that this process had
 //!    heard of, or had returned to any client, when the request arrived. Every later write has a higher number. The watch may receive
 //!    events that were acknowledged elsewhere a moment before, but not older ones, because this process asks the sequencer at least once
-//!    per `LOOK`.
+//!    per `CHECK_INTERVAL`.
 //!
 //! If a client writes through *another* server before it has received the confirmation that its watch was created, the watch may miss the
 //! event, because it cannot be told from one that was acknowledged a moment before.
@@ -36,7 +36,7 @@ use crate::shared::seen_revision::SeenRevision;
 /// How long to wait for the sequencer before the last known revision is used.
 const PATIENCE: Duration = Duration::from_millis(250);
 /// Interval for checking whether this process still learns of new revisions.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// See the module documentation.
 pub struct WatchStarts {
@@ -97,7 +97,7 @@ impl WatchStarts {
             }
             // A process that has never heard of a revision has nothing to begin at.
             loop {
-                match bound::take(&starts.numbers, Patience::within(LOOK)).await {
+                match bound::take(&starts.numbers, Patience::within(CHECK_INTERVAL)).await {
                     Ok(bound) => return bound,
                     Err(error) => tracing::warn!(error = error.message, "watches are waiting for the sequencer"),
                 }
@@ -118,18 +118,18 @@ impl WatchStarts {
     pub async fn run(&self, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             biased;
-            () = self.look() => {}
+            () = self.run_checks() => {}
             // An error means that the proxy no longer exists.
             _ = stop.wait_for(|stop| *stop) => {}
         }
     }
 
-    async fn look(&self) {
-        let mut looks = interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn run_checks(&self) {
+        let mut ticks = interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut known = 0;
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             if self.heard().revision == known || self.alone.load(Ordering::Relaxed) {
                 while !self.is_answered().await {
                     // The request may be refused immediately.
@@ -143,7 +143,7 @@ impl WatchStarts {
     /// Sends a request, and waits for the response while the request is pending.
     async fn is_answered(&self) -> bool {
         let mut question = pin!(bound::request(&self.numbers));
-        let answer = match timeout(LOOK, &mut question).await {
+        let answer = match timeout(CHECK_INTERVAL, &mut question).await {
             Ok(answer) => answer,
             Err(_) => {
                 self.alone.store(true, Ordering::Relaxed);

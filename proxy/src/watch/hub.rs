@@ -257,18 +257,18 @@ impl Hub {
     }
 
     /// Checks which regions delay watches. Call this once a second.
-    pub fn look(&self) {
+    pub fn check(&self) {
         let heard = self.newest();
         self.forget_waits();
-        self.with(|merge| merge.look(heard));
+        self.with(|merge| merge.check(heard));
     }
 
     /// Makes sure, for ever, that every followed store owes a response, because only then does its silence mean anything.
     async fn probe(&self) {
-        let mut looks = tokio::time::interval(PROBE);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(PROBE);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             let heard = self.newest();
             self.with(|merge| merge.probe(heard));
         }

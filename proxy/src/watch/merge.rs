@@ -5,7 +5,7 @@
 //!  subscribe, unsubscribe, resume, want ┐      ┌ Place: find out where a piece is followed
 //!  placed, not_placed                   ├ Merge ┤ Follow, Unfollow, Nudge: to a store
 //!  joined, left, events, frontier, lost │      ├ Reached: a wait has ended
-//!  at: the time; look, hand_over        ┘      ├ Broken: a store has broken its promise
+//!  at: the time; check, hand_over       ┘      ├ Broken: a store has broken its promise
 //!                                              └ events, passed to receivers immediately
 //! ```
 //!
@@ -251,9 +251,9 @@ impl Merge {
 
     /// Checks which regions delay watches, and why. Call this about once a second. `heard` is the newest revision that this process has
     /// heard of.
-    pub fn look(&mut self, heard: i64) {
-        self.look_for_leaders();
-        self.look_for_lags(heard);
+    pub fn check(&mut self, heard: i64) {
+        self.check_leaders();
+        self.check_lags(heard);
     }
 
     /// Asks all stores for a frontier that have not sent one since this process heard of `revision`.
@@ -448,7 +448,7 @@ impl Merge {
         group.tiling.change(index, |piece| {
             piece.place = Place::Joined { store, region, since };
             piece.frontier = piece.frontier.max(frontier);
-            piece.silence.looks = 0;
+            piece.silence.checks = 0;
         });
         self.streams.entry(store).or_default().join(region);
         self.note_silence(name);

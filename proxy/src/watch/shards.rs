@@ -22,7 +22,7 @@ use super::merge::Limits;
 use super::{HeldBack, Receiver, Source, SubscriptionId, Wanted};
 
 /// Interval for checking which regions delay watches.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All hubs of a proxy.
 pub struct Shards {
@@ -30,7 +30,7 @@ pub struct Shards {
     hubs: Vec<Arc<Hub>>,
     /// Divided by subscription id, so that no lock is shared by all. Unused with one hub.
     homes: Vec<Homes>,
-    looking: JoinHandle<()>,
+    checking: JoinHandle<()>,
 }
 
 /// The positions of subscriptions' hubs. No hub is called while this is locked.
@@ -53,13 +53,13 @@ impl Shards {
         };
         let start = |_| Hub::start(Arc::clone(regions), Arc::clone(numbers), cluster_id, limits);
         let hubs: Vec<Arc<Hub>> = (0..count).map(start).collect();
-        let looking = tokio::spawn(look(hubs.clone()));
-        Arc::new(Self { hubs, homes: (0..count).map(|_| Homes::default()).collect(), looking })
+        let checking = tokio::spawn(run_checks(hubs.clone()));
+        Arc::new(Self { hubs, homes: (0..count).map(|_| Homes::default()).collect(), checking })
     }
 
     /// Ends all connections and waits. Subscriptions receive nothing more.
     pub fn stop(&self) {
-        self.looking.abort();
+        self.checking.abort();
         self.hubs.iter().for_each(|hub| hub.stop());
     }
 
@@ -156,13 +156,13 @@ impl Drop for Resident {
 }
 
 /// Checks for ever which regions delay watches.
-async fn look(hubs: Vec<Arc<Hub>>) {
+async fn run_checks(hubs: Vec<Arc<Hub>>) {
     let gauge = metrics::gauge!("braid_proxy_watch_held_back_seconds");
-    let mut looks = interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
-        hubs.iter().for_each(|hub| hub.look());
+        ticks.tick().await;
+        hubs.iter().for_each(|hub| hub.check());
         gauge.set(longest_held(&hubs).map_or(0.0, |held_back| held_back.held.as_secs_f64()));
     }
 }

@@ -22,7 +22,7 @@ use braid_proto::id::{ClusterId, StoreId};
 use braid_proto::pb::region_watch_client::RegionWatchClient;
 use braid_proto::pb::watch_order::Order;
 use braid_proto::pb::{Joined, WatchFeed, WatchNews, WatchOrder, watch_news};
-use braid_proto::pool::{LOOK, MUTE, Peer, State, Who};
+use braid_proto::pool::{MUTE, POLL_INTERVAL, Peer, State, Who};
 use braid_proto::service::RegionService;
 use braid_store_client::stores::connection::{self, Down};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -162,8 +162,8 @@ async fn serve(
 async fn silence(peer: Option<&Peer>, is_owed: impl Fn() -> bool) -> Option<()> {
     let (peer, mut quiet) = (peer?, Duration::ZERO);
     while quiet < MUTE {
-        let pause = quiet.clamp(LOOK, MUTE / 5);
-        if quiet > LOOK {
+        let pause = quiet.clamp(POLL_INTERVAL, MUTE / 5);
+        if quiet > POLL_INTERVAL {
             peer.doubt();
             if timeout(pause, peer.becomes(State::Silent)).await.is_ok() {
                 break;
@@ -237,9 +237,9 @@ mod tests {
             say.send(WatchOrder { order, ..WatchOrder::default() }).expect("somebody listens");
         }
         drop(say);
-        let pause = run(&heard, ClusterId(1), StoreId(3), Way::Here(Arc::new(Echo)), orders, |_| LOOK).await;
+        let pause = run(&heard, ClusterId(1), StoreId(3), Way::Here(Arc::new(Echo)), orders, |_| POLL_INTERVAL).await;
         assert_eq!(*heard.0.lock(), ["s3 is at 7", "s3 is at 9"]);
-        assert_eq!(pause, LOOK, "it was not silent");
+        assert_eq!(pause, POLL_INTERVAL, "it was not silent");
     }
 
     #[tokio::test(start_paused = true)]

@@ -28,7 +28,7 @@ const PAGE_KEYS_MAX: i64 = 100_000;
 /// See [`lost_after`].
 const LOST_AFTER: Duration = Duration::from_secs(5);
 /// See [`Patience::cut_off`].
-const LOOKED_FOR: Duration = Duration::from_millis(500);
+const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The header with the time for which a client waits.
 static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -172,7 +172,7 @@ impl Patience {
     /// The same in a process that most likely does not reach the others. Each step of the request looks for a leader only for a moment, so
     /// that its client can soon try another server. Whoever does respond may take as long as before.
     pub fn cut_off(self) -> Self {
-        Self { leader_by: Some(Instant::now() + elections::reach(LOOKED_FOR)), ..self }
+        Self { leader_by: Some(Instant::now() + elections::reach(LEADER_SEARCH_TIMEOUT)), ..self }
     }
 
     /// The same for the next step of the request. The steps before have found their leaders, so this one may look for its own as long as

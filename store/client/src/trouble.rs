@@ -15,7 +15,7 @@ use crate::retry;
 /// Trouble that no request has met for this long may have ended. If there is trouble after that, it counts as new.
 const FORGOTTEN: Duration = Duration::from_secs(3);
 /// Pause between checks whether the region has recovered. They are made by requests that need not wait for it.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Pause between two requests that look for the leader of a region.
 const TRY_EVERY: Duration = Duration::from_millis(20);
@@ -40,7 +40,7 @@ struct Course {
     /// Placement did not answer either, so the problem is in this process.
     cut_off: bool,
     /// When a request last checked whether it is over.
-    looked: Instant,
+    checked_at: Instant,
     /// `None` unless replicas have said that they do not lead.
     search: Option<Search>,
 }
@@ -69,7 +69,7 @@ impl Trouble {
         let mut course = self.course.lock();
         match &mut *course {
             Some(course) if now.saturating_duration_since(course.last) < FORGOTTEN => course.last = now,
-            _ => *course = Some(Course { since: now, last: now, cut_off: false, looked: now, search: None }),
+            _ => *course = Some(Course { since: now, last: now, cut_off: false, checked_at: now, search: None }),
         }
         self.any.store(true, Ordering::Relaxed);
     }
@@ -151,12 +151,14 @@ impl Trouble {
     }
 
     /// Whether it is time to check if the region has recovered. If so, the caller must do it.
-    pub fn may_look(&self, now: Instant) -> bool {
+    pub fn may_check(&self, now: Instant) -> bool {
         let mut course = self.course.lock();
-        let Some(course) = course.as_mut().filter(|course| now.saturating_duration_since(course.looked) >= LOOK) else {
+        let Some(course) =
+            course.as_mut().filter(|course| now.saturating_duration_since(course.checked_at) >= CHECK_INTERVAL)
+        else {
             return false;
         };
-        course.looked = now;
+        course.checked_at = now;
         true
     }
 }
@@ -221,18 +223,18 @@ mod tests {
         trouble.refused(start);
         assert_eq!([trouble.may_try(start), trouble.may_try(start)], [Some(0), None]);
         trouble.refused(start);
-        let later = start + LOOK;
+        let later = start + CHECK_INTERVAL;
         assert_eq!([trouble.may_try(later), trouble.may_try(later)], [Some(1), None]);
-        assert_eq!([trouble.may_try(later + LOOK), trouble.may_try(later + LOOK)], [Some(0); 2]);
+        assert_eq!([trouble.may_try(later + CHECK_INTERVAL), trouble.may_try(later + CHECK_INTERVAL)], [Some(0); 2]);
     }
 
     #[test]
-    fn one_looks_for_all() {
+    fn one_checks_for_all() {
         let (trouble, start) = (Trouble::default(), Instant::now());
-        assert!(!trouble.may_look(start), "there is nothing to look for");
+        assert!(!trouble.may_check(start), "there is nothing to look for");
         trouble.unanswered(start);
-        assert!(!trouble.may_look(start), "the last check was just now");
-        let later = start + LOOK;
-        assert!(trouble.may_look(later) && !trouble.may_look(later));
+        assert!(!trouble.may_check(start), "the last check was just now");
+        let later = start + CHECK_INTERVAL;
+        assert!(trouble.may_check(later) && !trouble.may_check(later));
     }
 }

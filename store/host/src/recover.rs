@@ -96,7 +96,7 @@ struct Engines {
 }
 
 /// What was found in a folder.
-enum Look {
+enum Checked {
     Whole(Engines),
     Lost(Loss),
 }
@@ -112,13 +112,13 @@ pub(crate) fn open(config: &HostConfig, machine: &dyn StateMachine) -> Result<Op
     if accepts && data_loss::is_set_aside(dir) {
         take_back(config, machine)?;
     }
-    let engines = match look(config, machine, fresh, accepts)? {
-        Look::Whole(engines) => engines,
-        Look::Lost(loss) => {
+    let engines = match open_and_check(config, machine, fresh, accepts)? {
+        Checked::Whole(engines) => engines,
+        Checked::Lost(loss) => {
             data_loss::begin(config, machine, &loss)?;
-            match look(config, machine, fresh, false)? {
-                Look::Whole(engines) => engines,
-                Look::Lost(loss) => return Err(OpenError::damaged(dir, loss.what)),
+            match open_and_check(config, machine, fresh, false)? {
+                Checked::Whole(engines) => engines,
+                Checked::Lost(loss) => return Err(OpenError::damaged(dir, loss.what)),
             }
         }
     };
@@ -177,7 +177,12 @@ fn go_on(
 }
 
 /// Opens both engines and decides whether the host can use them. Changes nothing that matters.
-fn look(config: &HostConfig, machine: &dyn StateMachine, fresh: bool, accepts: bool) -> Result<Look, OpenError> {
+fn open_and_check(
+    config: &HostConfig,
+    machine: &dyn StateMachine,
+    fresh: bool,
+    accepts: bool,
+) -> Result<Checked, OpenError> {
     let dir = &config.dir;
     let memory = MemoryDisk::at(dir);
     let open_log = |lenient| match &memory {
@@ -211,7 +216,7 @@ fn look(config: &HostConfig, machine: &dyn StateMachine, fresh: bool, accepts: b
                 Unopened::Failed(error) => error,
             })?;
             let loss = notes::loss(&*log, what).map_err(|what| OpenError::damaged(dir, what))?;
-            return Ok(Look::Lost(loss));
+            return Ok(Checked::Lost(loss));
         }
     };
     if fresh && (!states.is_empty() || log.as_ref().is_ok_and(|log| !log.regions().is_empty())) {
@@ -221,13 +226,13 @@ fn look(config: &HostConfig, machine: &dyn StateMachine, fresh: bool, accepts: b
     let noted =
         if accepts { None } else { data_loss::noted(config, &states).map_err(|error| OpenError::io(dir, error))? };
     let (what, log) = match log {
-        Ok(log) if accepts => return Ok(Look::Whole(Engines { db, log, states })),
+        Ok(log) if accepts => return Ok(Checked::Whole(Engines { db, log, states })),
         Ok(log) => {
             let what = noted.or_else(|| Checks { db: &db, log: &*log }.regions(&states).err());
             let what = what.or_else(|| states.iter().find_map(|(_, state)| lacks_file(&dir.join("snap"), state)));
             let Some(what) = what else {
                 check_strangers(dir, &*log, &states)?;
-                return Ok(Look::Whole(Engines { db, log, states }));
+                return Ok(Checked::Whole(Engines { db, log, states }));
             };
             if damage::has_run_out(&what) {
                 return Err(OpenError::engine(dir, what));
@@ -239,7 +244,7 @@ fn look(config: &HostConfig, machine: &dyn StateMachine, fresh: bool, accepts: b
         Err(Unopened::Failed(error)) => return Err(error),
     };
     let blanks = log.map_or_else(Vec::new, |log| notes::blanks(&*log, &states));
-    Ok(Look::Lost(Loss { what, states, blanks, incarnation }))
+    Ok(Checked::Lost(Loss { what, states, blanks, incarnation }))
 }
 
 /// The database of a folder, the states of its regions, and the last incarnation.

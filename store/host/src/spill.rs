@@ -17,10 +17,10 @@ use crate::low_priority::share_less;
 use crate::meters;
 use crate::support::Now;
 
-/// Time between two looks at a buffer that is not full.
-const LOOK: Duration = Duration::from_millis(500);
-/// After so many looks, it is spilled although writes continue.
-const LOOKS_MAX: u32 = 10;
+/// Time between two checks of a buffer that is not full.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// After so many checks, it is spilled although writes continue.
+const CHECKS_MAX: u32 = 10;
 
 /// Called once all that was written before it was queued is durable, in the order of the queue. If the host stops first, it is dropped.
 pub(crate) type AfterSync = Box<dyn FnOnce() + Send>;
@@ -28,10 +28,10 @@ pub(crate) type AfterSync = Box<dyn FnOnce() + Send>;
 pub(crate) struct Spiller {
     db: Arc<DB>,
     waiting: Receiver<AfterSync>,
-    next_look: Now,
-    /// Looks since the last spill.
-    looks: u32,
-    /// The database's count of writes at the last look.
+    next_check: Now,
+    /// Checks since the last spill.
+    checks: u32,
+    /// The database's count of writes at the last check.
     writes: u64,
 }
 
@@ -40,7 +40,7 @@ impl Spiller {
     pub fn new(db: &Arc<DB>, waiting: Receiver<AfterSync>, bell: &Arc<Bell>) -> Self {
         let bell = Arc::clone(bell);
         db.when_buffer_fills(move || bell.ring());
-        Self { db: Arc::clone(db), waiting, next_look: Now::default(), looks: 0, writes: 0 }
+        Self { db: Arc::clone(db), waiting, next_check: Now::default(), checks: 0, writes: 0 }
     }
 
     /// The thread's body.
@@ -56,14 +56,14 @@ impl Spiller {
         let fill = self.db.buffer_fill();
         let waiting: Vec<AfterSync> = self.waiting.try_iter().collect();
         let mut is_due = fill >= 1.0 || !waiting.is_empty();
-        if now >= self.next_look {
+        if now >= self.next_check {
             let writes = self.db.latest_sequence_number();
-            self.looks += u32::from(fill > 0.0);
-            is_due |= fill > 0.0 && (writes == self.writes || self.looks >= LOOKS_MAX);
-            (self.next_look, self.writes) = (now.plus(LOOK), writes);
+            self.checks += u32::from(fill > 0.0);
+            is_due |= fill > 0.0 && (writes == self.writes || self.checks >= CHECKS_MAX);
+            (self.next_check, self.writes) = (now.plus(CHECK_INTERVAL), writes);
         }
         if is_due {
-            self.looks = 0;
+            self.checks = 0;
             let written = if waiting.is_empty() { self.db.spill() } else { self.db.flush_wal(true) };
             if let Err(error) = written {
                 let kv = self.db.path();
@@ -72,7 +72,7 @@ impl Spiller {
             meters::spilled(Now::monotonic().since(now));
         }
         waiting.into_iter().for_each(|go_on| go_on());
-        self.next_look.since(now)
+        self.next_check.since(now)
     }
 }
 
@@ -88,13 +88,13 @@ mod tests {
         let db = Arc::new(DB::open_memory(&disk, "rows").with_buffer(BufferOptions { bytes: 1_000, kept: None }));
         let put = |bytes| db.put_cf(db.cf_handle("one").unwrap(), "key", vec![0; bytes]).unwrap();
         let mut spiller = Spiller::new(&db, crossbeam_channel::never(), &Arc::default());
-        let mut spills_at = |look| {
-            spiller.turn(Now(0).plus(LOOK * look));
+        let mut spills_at = |check| {
+            spiller.turn(Now(0).plus(CHECK_INTERVAL * check));
             disk.unsynced()
         };
-        for look in 1..=LOOKS_MAX + 1 {
+        for check in 1..=CHECKS_MAX + 1 {
             put(1);
-            assert_eq!(spills_at(look), usize::from(look >= LOOKS_MAX));
+            assert_eq!(spills_at(check), usize::from(check >= CHECKS_MAX));
         }
         assert_eq!([spills_at(20), spills_at(21)], [2, 2]);
         put(1_000);

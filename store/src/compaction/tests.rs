@@ -98,9 +98,9 @@ impl Scene {
 #[test]
 fn a_wait_for_the_disk_makes_a_pass_however_little_there_is() {
     let scene = Scene::new(20, 10);
-    scene.compaction.look(ClusterRevisions { compacted: 15, drop_below: 0, newest: 20 });
+    scene.compaction.notify(ClusterRevisions { compacted: 15, drop_below: 0, newest: 20 });
     scene.wait_for_boundary(15);
-    scene.compaction.look(ClusterRevisions { compacted: 15, drop_below: 15, newest: 20 });
+    scene.compaction.notify(ClusterRevisions { compacted: 15, drop_below: 15, newest: 20 });
     scene.passes.recv_timeout(LIMIT).expect("a pass");
     assert_eq!(scene.compaction.dropped_below(), 15);
     // The versions of 14 to 19: superseded at 15 to 20.
@@ -113,9 +113,9 @@ fn a_wait_for_the_disk_makes_a_pass_however_little_there_is() {
 fn a_pass_is_made_by_itself_once_it_frees_enough() {
     let (newest, bytes) = (600, 128 << 10);
     let scene = Scene::new(newest, bytes);
-    scene.compaction.look(ClusterRevisions { compacted: 100, drop_below: 0, newest });
+    scene.compaction.notify(ClusterRevisions { compacted: 100, drop_below: 0, newest });
     scene.wait_for_boundary(100);
-    scene.compaction.look(ClusterRevisions { compacted: 400, drop_below: 0, newest });
+    scene.compaction.notify(ClusterRevisions { compacted: 400, drop_below: 0, newest });
     scene.passes.recv_timeout(LIMIT).expect("a pass");
     assert_eq!(scene.compaction.dropped_below(), 400);
     assert_eq!(scene.versions(), 201);
@@ -153,7 +153,7 @@ async fn what_is_deleted_is_free_once_that_revision_is_compacted() {
         assert!(begin.elapsed() < LIMIT, "only {} bytes are in files", files());
         tokio::task::yield_now().await;
     }
-    compaction.look(ClusterRevisions { compacted: newest, drop_below: 0, newest });
+    compaction.notify(ClusterRevisions { compacted: newest, drop_below: 0, newest });
     passes.recv_timeout(LIMIT).expect("a pass");
     assert!(files() < MB, "{} bytes are left", files());
     drop(compaction);
@@ -163,19 +163,19 @@ async fn what_is_deleted_is_free_once_that_revision_is_compacted() {
 #[test]
 fn stopping_does_not_wait_for_a_pass_and_nothing_heard_falls() {
     let scene = Scene::new(3, 10);
-    scene.compaction.look(ClusterRevisions { compacted: 3, drop_below: 0, newest: 3 });
+    scene.compaction.notify(ClusterRevisions { compacted: 3, drop_below: 0, newest: 3 });
     scene.wait_for_boundary(3);
-    scene.compaction.look(ClusterRevisions { compacted: 2, drop_below: 0, newest: 2 });
+    scene.compaction.notify(ClusterRevisions { compacted: 2, drop_below: 0, newest: 2 });
     scene.compaction.stop();
     assert_eq!(scene.boundary.get(), 3);
-    scene.compaction.look(ClusterRevisions { compacted: 3, drop_below: 3, newest: 3 });
+    scene.compaction.notify(ClusterRevisions { compacted: 3, drop_below: 3, newest: 3 });
     assert!(scene.passes.try_recv().is_err());
 }
 
 #[test]
 fn events_below_a_new_boundary_stay_for_watches_that_are_under_way() {
     let scene = Scene::patient(20, 10, Duration::from_secs(3600));
-    scene.compaction.look(ClusterRevisions { compacted: 15, drop_below: 0, newest: 20 });
+    scene.compaction.notify(ClusterRevisions { compacted: 15, drop_below: 0, newest: 20 });
     scene.wait_for_boundary(15);
     assert_eq!((scene.data.boundary(), scene.data.floor()), (15, 0));
     assert_eq!(scene.data.get_at(&user_key(b"k"), 14), Err(Unread::Compacted), "reads are refused at once");
@@ -204,7 +204,7 @@ fn events_below_a_new_boundary_stay_for_watches_that_are_under_way() {
     };
     assert_eq!(after_a_start(), (0, 0));
     // If somebody waits for the disk space, they are given up.
-    scene.compaction.look(ClusterRevisions { compacted: 15, drop_below: 15, newest: 20 });
+    scene.compaction.notify(ClusterRevisions { compacted: 15, drop_below: 15, newest: 20 });
     scene.passes.recv_timeout(LIMIT).expect("a pass");
     assert_eq!((scene.data.floor(), after_a_start()), (15, (15, 15)));
     let past = scene.data.read_view(&|| true).snapshot().expect("readable").past(
@@ -221,7 +221,7 @@ fn events_below_a_new_boundary_stay_for_watches_that_are_under_way() {
 fn a_wait_for_the_disk_gives_up_only_what_it_waits_for() {
     let scene = Scene::patient(20, 10, Duration::from_secs(3600));
     // Somebody waits for a compaction at 12, and the next one has already been made.
-    scene.compaction.look(ClusterRevisions { compacted: 15, drop_below: 12, newest: 20 });
+    scene.compaction.notify(ClusterRevisions { compacted: 15, drop_below: 12, newest: 20 });
     scene.passes.recv_timeout(LIMIT).expect("a pass");
     assert_eq!(scene.compaction.dropped_below(), 12);
     assert_eq!((scene.data.boundary(), scene.data.floor()), (15, 12), "watches and backups may need the rest");

@@ -25,7 +25,7 @@ use super::scan::{decode_live, superseded_by};
 use super::snapshot::Snapshot;
 
 /// Rows between two checks whether to continue.
-const ROWS_BETWEEN_LOOKS: usize = 1_024;
+const ROWS_BETWEEN_CHECKS: usize = 1_024;
 
 /// Why there is no hash.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -77,7 +77,7 @@ impl Snapshot {
         let (mut rows, mut read_bytes, mut next_key) = (0, 0, Bytes::new());
         let stopped = self.walk_all(range, &mut |version| {
             rows += 1;
-            if rows % ROWS_BETWEEN_LOOKS == 0 && !go_on() {
+            if rows % ROWS_BETWEEN_CHECKS == 0 && !go_on() {
                 return Ok(ControlFlow::Break(()));
             }
             let Version { key, made, superseded, record, .. } = version;

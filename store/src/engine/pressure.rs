@@ -59,8 +59,8 @@ pub struct Pressure {
 }
 
 impl Pressure {
-    /// Looks again, about once a second. Sets the gauges, and logs when RocksDB begins and stops holding up writes.
-    pub fn look(&mut self, db: &braid_rows::DB) -> Debt {
+    /// Checks again, about once a second. Sets the gauges, and logs when RocksDB begins and stops holding up writes.
+    pub fn check(&mut self, db: &braid_rows::DB) -> Debt {
         let buffer_percent = (db.buffer_fill() * 100.0) as u64;
         let Some(db) = db.disk() else { return Debt::default() };
         let number = |name| db.property_int_value(name).ok().flatten().unwrap_or(0);
@@ -127,7 +127,7 @@ mod tests {
         {
             let limits = [("level0_slowdown_writes_trigger", slows_at), ("level0_stop_writes_trigger", stops_at)];
             db.set_options_cf(latest, &limits).expect("set");
-            pressure.look(&db);
+            pressure.check(&db);
             assert_eq!(pressure.brake, brake, "3 files, {limits:?}");
         }
     }

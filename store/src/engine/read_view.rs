@@ -40,7 +40,7 @@ pub enum Effort<'a> {
 /// Records that a quick read can look at; fewer if they are large. This takes less time than starting the work on another thread.
 pub const QUICK_RECORDS_MAX: usize = 257;
 /// Records between two checks whether anybody is still waiting.
-const RECORDS_BETWEEN_LOOKS: usize = 1_024;
+const RECORDS_BETWEEN_CHECKS: usize = 1_024;
 
 /// How many records a quick read may look at.
 pub fn quick_records_max() -> usize {
@@ -221,7 +221,7 @@ impl<'a> Within<'a> {
     fn spend(&self, bytes: usize) -> bool {
         self.records.set(self.records.get() + 1);
         match self.effort {
-            Effort::While(asked) if self.records.get().is_multiple_of(RECORDS_BETWEEN_LOOKS) && !asked() => {
+            Effort::While(asked) if self.records.get().is_multiple_of(RECORDS_BETWEEN_CHECKS) && !asked() => {
                 self.budget.take(usize::MAX)
             }
             _ => self.budget.take_record(bytes),

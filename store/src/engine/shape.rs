@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use super::key::{EVENTS, HISTORY, LATEST};
 use super::options::write_buffer_size;
 
-/// Time between two looks at the data.
-const LOOK: Duration = Duration::from_secs(2);
+/// Time between two checks of the data.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// RocksDB's default, with which a database is opened.
 const LEVEL0_FILES_MIN: u64 = 4;
 /// Well below the number at which puts are slowed down.
@@ -70,7 +70,7 @@ pub async fn follow(db: Arc<DB>, memory: Memory, free: impl Fn() -> u64, mut sto
         tokio::select! {
             biased;
             _ = stop.changed() => return,
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
         let (db, free) = (Arc::clone(&db), free());
         // An error: the runtime ends.

@@ -72,7 +72,7 @@ impl Passes {
     }
 
     /// Begins a pass if one is due, and lists what is left of it if that is possible (`is_retry`). Returns whether it has ended.
-    pub fn look(&mut self, db: &DB, boundary: &Boundary, need: Need, is_retry: bool) -> Result<bool, Failure> {
+    pub fn find_work(&mut self, db: &DB, boundary: &Boundary, need: Need, is_retry: bool) -> Result<bool, Failure> {
         if self.current.is_none() {
             self.current = self.begin(db, boundary, need)?;
         } else if !is_retry || !self.files.is_empty() {

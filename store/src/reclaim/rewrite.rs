@@ -28,8 +28,8 @@ const READ_BYTES_MAX: u64 = 4 << 30;
 /// What RocksDB says if it compacts a file itself, or has done so since the file was listed.
 const TAKEN: [&str; 3] = ["Operation aborted", "does not exist in column family", "Cannot compact file to up level"];
 
-/// Held from the look at the free space until a rewrite has ended. The stores of a process usually share a disk: two of them could each find
-/// the same room.
+/// Held from the check of the free space until a rewrite has ended. The stores of a process usually share a disk: two of them could each
+/// find the same room.
 static ONE_REWRITE: Mutex<()> = Mutex::new(());
 /// The most that this rewrite writes.
 static REWRITING: AtomicU64 = AtomicU64::new(0);

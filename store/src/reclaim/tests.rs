@@ -59,7 +59,7 @@ fn wanting(want: Want) -> Need {
 /// Does all that is due at `now`, and returns the number of rewrites.
 fn work(reclaimer: &mut Reclaimer, need: Need, regions: Option<&Regions>, now: Instant) -> usize {
     let mut step = || {
-        reclaimer.look(need, regions, now).expect("readable");
+        reclaimer.find_work(need, regions, now).expect("readable");
         (!reclaimer.is_idle()).then(|| reclaimer.step(need.want).expect("rewritten"))
     };
     std::iter::from_fn(&mut step).count()
@@ -101,7 +101,7 @@ fn a_pass_writes_what_it_keeps_once_while_clients_write() {
 
     let mut reclaimer = Reclaimer::new(Arc::clone(&db), Arc::clone(&boundary));
     let (need, mut written) = (Need { is_awaited: true, ..Need::default() }, 0);
-    while !reclaimer.look(need, None, Instant::now()).expect("readable") {
+    while !reclaimer.find_work(need, None, Instant::now()).expect("readable") {
         let before: Vec<String> = files().map(|file| file.name).collect();
         supersede(601);
         reclaimer.step(need.want).expect("rewritten");
@@ -127,7 +127,7 @@ fn a_full_store_begins_with_its_history_and_no_kind_of_rewrite_starves() {
     (0..20).for_each(|key| flush_version(&db, key));
     let order = |want: Want, steps: usize| {
         let mut reclaimer = Reclaimer::new(Arc::clone(&db), Arc::clone(&boundary));
-        reclaimer.look(Need { is_awaited: true, ..wanting(want) }, None, Instant::now()).expect("readable");
+        reclaimer.find_work(Need { is_awaited: true, ..wanting(want) }, None, Instant::now()).expect("readable");
         let job = |name| Job { range: range(name, "z"), dead_bytes: u64::MAX };
         let next = |_| {
             (reclaimer.littered, reclaimer.jobs) = (Some(job("r")), vec![job("j")]);
@@ -150,7 +150,7 @@ fn a_pass_takes_a_newer_file_that_begins_with_a_dead_row() {
     boundary.raise(9).expect("written");
     let mut reclaimer = Reclaimer::new(Arc::clone(&db), Arc::clone(&boundary));
     let need = Need { is_awaited: true, ..Need::default() };
-    assert!(!reclaimer.look(need, None, Instant::now()).expect("readable"));
+    assert!(!reclaimer.find_work(need, None, Instant::now()).expect("readable"));
     flush_version(&db, 2);
     work(&mut reclaimer, need, None, Instant::now());
     let history = db.cf_handle(HISTORY).expect("a family");
@@ -198,7 +198,7 @@ async fn a_full_quota_is_left_by_a_delete_and_a_compaction_of_its_revision() {
     let space = Space::new(dir.path().into(), SpaceLimits { quota_bytes: 4 << 20, free_bytes_min: 0 });
     let boundary = &store.shared.boundary;
     let mut reclaimer = Reclaimer::new(store.host.db(), Arc::clone(boundary));
-    let mut look = || {
+    let mut check = || {
         space.refresh(space.measure(&store.host));
         let want = if space.takes_puts() { Want::Nothing } else { Want::Full };
         work(&mut reclaimer, Need { is_at_quota: space.is_short(), ..wanting(want) }, None, Instant::now());
@@ -217,7 +217,7 @@ async fn a_full_quota_is_left_by_a_delete_and_a_compaction_of_its_revision() {
     }
     for _ in 0..2 {
         let mut puts = 0;
-        while look() {
+        while check() {
             assert!(put(puts).await && puts < 100);
             puts += 1;
         }
@@ -231,8 +231,8 @@ async fn a_full_quota_is_left_by_a_delete_and_a_compaction_of_its_revision() {
             revision = deleted.header.expect("a header").revision;
         }
         assert_eq!(boundary.raise(revision), Ok(true));
-        let looks = (0..10).take_while(|_| !look()).count();
-        assert!(looks < 3, "puts are refused after {looks} looks");
+        let checks = (0..10).take_while(|_| !check()).count();
+        assert!(checks < 3, "puts are refused after {checks} checks");
     }
     drop(reclaimer);
     store.close().await;

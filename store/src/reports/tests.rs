@@ -39,7 +39,7 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     let turn = (REGIONS as usize).div_ceil(TURNS);
     for _ in 0..10 {
         assert_eq!(gather(&mut reports, &scene, false), [], "nothing has happened");
-        assert!(reports.looked() <= turn, "{} of {REGIONS} regions looked at", reports.looked());
+        assert!(reports.checked() <= turn, "{} of {REGIONS} regions looked at", reports.checked());
     }
     assert!(!reports.is_used());
     for turn in 0..200 {
@@ -50,7 +50,7 @@ async fn busy_regions_are_reported_and_idle_ones_are_not_looked_at() {
     assert_eq!(news.iter().map(|report| report.leader_peer).collect::<Vec<_>>(), [1_007]);
     let busy = &news[0];
     assert!(busy.ops_per_second >= OPS_LEAST && busy.written_per_second >= 1_024, "{busy:?}");
-    assert!(reports.is_used() && reports.looked() <= turn + 1);
+    assert!(reports.is_used() && reports.checked() <= turn + 1);
     assert_eq!(gather(&mut reports, &scene, true).len(), REGIONS as usize, "everything is reported if placement asks");
     scene.close().await;
 }

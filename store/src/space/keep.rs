@@ -17,7 +17,7 @@ use super::headroom::let_compact;
 use crate::region::Shared;
 
 /// Time between two checks of the disk.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two listings, for each file. The headroom of a small store follows its size, but that of a large one hardly changes.
 const LISTING_PAUSE: Duration = Duration::from_millis(5);
 
@@ -31,7 +31,7 @@ pub async fn keep(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receive
     let mut compacts = (!shared.boundary.compactions_wait()).then_some(true);
     // Bytes of files at the last listing, and the earliest time for the next one.
     let (mut listed, mut next_listing) = (0, Instant::now());
-    let mut ticks = tokio::time::interval(LOOK);
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {

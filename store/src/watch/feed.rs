@@ -37,7 +37,7 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Follows of one proxy that can read their past at the same time.
 const CATCH_UPS: usize = 4;
 /// Time between two checks whether a follow that is waiting for room is still wanted.
-const ROOM_LOOK: Duration = Duration::from_millis(100);
+const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Messages in the queue above which catching up waits.
 fn past_news_max() -> usize {
@@ -193,7 +193,7 @@ impl Feed {
                     return true;
                 }
             }
-            _ = timeout(ROOM_LOOK, room).await;
+            _ = timeout(ROOM_POLL_INTERVAL, room).await;
         }
         false
     }

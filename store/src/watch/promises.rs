@@ -5,7 +5,7 @@
 //! - *Restless*: rounds look at it, and promise what they find.
 //! - *Calm*: when a round looked at it, nothing was in flight and its lease held. It stirs before it requests a number, so until it stirs,
 //!   all numbers that it may still get are above what was heard. And while the support that its lease rests on is uninterrupted, nobody
-//!   else leads it. So without another look, it is promised everything that was heard before both were checked.
+//!   else leads it. So without another check, it is promised everything that was heard before both were checked.
 //!
 //! The promise to calm regions only increases in [`Promises::begin`], where the set of calm regions is updated first. A region that is in
 //! neither state is promised nothing.
@@ -95,7 +95,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> Promises<R, S> {
 
     /// This round has looked at a region and promised it `frontier`, which is no lower than before. `calm`: it has not stirred since, and
     /// nothing is in flight.
-    pub fn looked_at(&mut self, id: R, frontier: Frontier, calm: bool) {
+    pub fn on_checked(&mut self, id: R, frontier: Frontier, calm: bool) {
         if calm && self.may_rest() {
             self.restless.remove(&id);
             self.calm.insert(id);
@@ -120,7 +120,7 @@ mod tests {
     fn rest(promises: &mut Promises<u8, u8>, id: u8, heard: i64) {
         promises.begin(heard, Some(1), &[id], true);
         assert!(promises.is_restless(id));
-        promises.looked_at(id, Frontier::new(heard), true);
+        promises.on_checked(id, Frontier::new(heard), true);
         assert!(!promises.is_restless(id) && !promises.is_unknown(id));
     }
 
@@ -152,7 +152,7 @@ mod tests {
         }
         let mut promises = Promises::<u8, u8>::default();
         promises.begin(12, None, &[7], false);
-        promises.looked_at(7, Frontier::new(12), true);
+        promises.on_checked(7, Frontier::new(12), true);
         assert!(promises.is_restless(7), "no region is calm without support");
     }
 

@@ -46,8 +46,8 @@ const CHECK_TURNS: u64 = 10;
 /// Rounds are made on the thread that has applied something, if the last one looked at no more regions, and follows that are reading their
 /// past, than this. Otherwise they wait for their turn.
 const PROMPT_WEIGHT_MAX: usize = 64;
-/// Locks that are looked into at the same time. For others, their regions ask, some ticks later.
-const LOOKED_INTO_MAX: usize = 256;
+/// Locks that are checked at the same time. For others, their regions ask, some ticks later.
+const LOCK_CHECKS_MAX: usize = 256;
 
 /// What is kept between rounds.
 #[derive(Default)]
@@ -55,8 +55,8 @@ pub struct Rounds {
     promises: Promises<RegionId, SupportHeld>,
     /// Counts rounds over all feeds.
     turn: u64,
-    /// Locks that are being looked into.
-    looked_into: FxHashSet<LockName>,
+    /// Locks that are being checked.
+    locks_in_check: FxHashSet<LockName>,
     /// How many regions, and follows that are reading their past, the last round looked at.
     weight: usize,
 }
@@ -96,7 +96,7 @@ impl Rounds {
         let mut damaged = Vec::new();
         for (id, found) in found {
             damaged.extend(found.damaged);
-            self.promises.looked_at(id, found.frontier, found.calm);
+            self.promises.on_checked(id, found.frontier, found.calm);
         }
         if all {
             self.promises.forget_unfollowed();
@@ -165,7 +165,7 @@ impl Publisher {
         let epoch = self.numbers.heard().0;
         let compacted = self.numbers.compacted();
         let mut found: FxHashMap<RegionId, Found> = FxHashMap::default();
-        let mut look_into = Vec::new();
+        let mut locks_to_check = Vec::new();
         let (mut newest_due, mut catching) = (0, 0);
         for feed in feeds {
             let due = feed.dues.newest();
@@ -183,7 +183,7 @@ impl Publisher {
             let mut next = FeedFrontier::new(heard);
             for (id, followed) in restless(&follows, &rounds.promises) {
                 let found = found.entry(id).or_insert_with(|| {
-                    look(rounds.promises.of_restless(id), rounds.promises.may_rest(), &followed.region, heard)
+                    check_region(rounds.promises.of_restless(id), rounds.promises.may_rest(), &followed.region, heard)
                 });
                 let holds = next.region(id, &found.frontier, &followed.follows);
                 let Some((region, term)) = &found.led else { continue };
@@ -192,9 +192,9 @@ impl Publisher {
                     holds.into_iter().filter(|held| held.revision < wanted.min(heard))
                 {
                     let name = (id, token.term, token.seq);
-                    if rounds.looked_into.len() < LOOKED_INTO_MAX && rounds.looked_into.insert(name) {
+                    if rounds.locks_in_check.len() < LOCK_CHECKS_MAX && rounds.locks_in_check.insert(name) {
                         let (region, term, range) = (Arc::clone(region), *term, range.clone());
-                        look_into.push(HoldingLock { name, region, term, range, wanted });
+                        locks_to_check.push(HoldingLock { name, region, term, range, wanted });
                     }
                 }
             }
@@ -203,7 +203,7 @@ impl Publisher {
         }
         rounds.weight = found.len() + catching;
         rounds.take_in(found, all);
-        look_into.into_iter().for_each(|lock| self.look_into(lock));
+        locks_to_check.into_iter().for_each(|lock| self.check_lock(lock));
         // The newest event may be part of a transaction over several regions that got its number from another store. Then this process has
         // not heard of that number.
         self.hear_of(newest_due, all);
@@ -239,7 +239,7 @@ impl Publisher {
     }
 
     /// Asks whether a lock that holds frontiers back can be passed.
-    fn look_into(self: &Arc<Self>, lock: HoldingLock) {
+    fn check_lock(self: &Arc<Self>, lock: HoldingLock) {
         let publisher = Arc::clone(self);
         let runtime = lock.region.shared().runtime.clone();
         runtime.spawn(async move {
@@ -247,7 +247,7 @@ impl Publisher {
             // If the peer no longer leads, the region's follows end anyway.
             _ = wait_for_earlier_writes(&region, slice::from_ref(&range), (wanted, term), false).await;
             let reached = region.frontiers(wanted).is_some_and(|(_, frontier)| frontier.of(&range) >= wanted);
-            publisher.rounds.lock().looked_into.remove(&name);
+            publisher.rounds.lock().locks_in_check.remove(&name);
             // Otherwise an entry that is on its way releases the lock, and causes a round by itself. Without a quorum that may take long.
             if reached {
                 publisher.kick();
@@ -290,7 +290,7 @@ fn restless<'a>(follows: &'a Follows, promises: &Promises<RegionId, SupportHeld>
 }
 
 /// How far a region is. Its lease is checked last. `last` is what it was already promised.
-fn look(last: Frontier, can_rest: bool, region: &Weak<RegionPeer>, heard: i64) -> Found {
+fn check_region(last: Frontier, can_rest: bool, region: &Weak<RegionPeer>, heard: i64) -> Found {
     let Some(region) = region.upgrade() else { return Found::only(last) };
     let Some((term, mut frontier)) = region.frontiers(heard) else { return Found::only(last) };
     let calm = can_rest && region.is_calm();
@@ -322,7 +322,7 @@ mod tests {
     async fn a_region_that_is_split_promises_nothing_before_its_follows_have_ended() {
         let store = TestStore::open(1);
         let region = store.regions.get(RegionId(1)).expect("just created");
-        let frontier = |heard| look(Frontier::new(1), false, &region.weak(), heard).frontier.revision;
+        let frontier = |heard| check_region(Frontier::new(1), false, &region.weak(), heard).frontier.revision;
         let begun = Instant::now();
         while frontier(5) < 5 {
             assert!(begun.elapsed() < LIMIT, "it does not lead");

@@ -59,7 +59,7 @@ impl Store {
         if promises.is_restless(REGION) {
             let calm = !*self.in_flight.lock();
             frontier = if calm { frontier } else { promises.of_restless(REGION) };
-            promises.looked_at(REGION, frontier.clone(), calm);
+            promises.on_checked(REGION, frontier.clone(), calm);
         }
         assert!(!promises.is_unknown(REGION), "the region is on no list");
         self.sent.lock().push(News::Frontier(frontier.revision));
@@ -121,17 +121,17 @@ fn a_stir_without_the_regions_lock_is_never_lost() {
         });
         let writer = Arc::clone(&store);
         let writer = loom::thread::spawn(move || writer.put());
-        let look = |promises: &mut Promises<u8, ()>| {
+        let check = |promises: &mut Promises<u8, ()>| {
             promises.begin(store.newest.load(Ordering::SeqCst), Some(()), &store.unrest.take(), true);
             if promises.is_restless(REGION) {
                 let calm = !*store.in_flight.lock() && lease.load(Ordering::Acquire);
-                promises.looked_at(REGION, Frontier::default(), calm);
+                promises.on_checked(REGION, Frontier::default(), calm);
             }
         };
-        look(&mut promises);
+        check(&mut promises);
         host.join().expect("it ends");
         writer.join().expect("it ends");
-        look(&mut promises);
+        check(&mut promises);
         assert!(promises.is_restless(REGION), "a region without a lease counts as calm");
     });
 }

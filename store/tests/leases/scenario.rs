@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::POINTS;
-use crate::transactions::cluster::{Cluster, LOOK, World};
+use crate::transactions::cluster::{Cluster, POLL_INTERVAL, World};
 use crate::transactions::faults::Stop;
 
 /// Time limit for everything: elections, requests that time out, an expiry.
@@ -258,7 +258,7 @@ async fn strike(cluster: &mut Cluster, point: &Point, lease: i64) {
             world.faults.isolate(1);
             let others = async {
                 while world.leader(&lease_key(lease)).await.1 == 1 {
-                    sleep(LOOK).await;
+                    sleep(POLL_INTERVAL).await;
                 }
             };
             timeout(PATIENCE, others).await.expect("another one leads");
@@ -298,7 +298,7 @@ async fn end_at(cluster: &mut Cluster, point: &Point, lease: i64) {
     }
     let gone = async {
         while is_there(&world, lease).await {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     timeout(PATIENCE, gone).await.unwrap_or_else(|_| panic!("{point:?}: the lease does not end"));

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::transactions::cluster::{LOOK, World};
+use crate::transactions::cluster::{POLL_INTERVAL, World};
 
 /// Time limit for whatever must happen: a few elections on a slow machine.
 pub const PATIENCE: Duration = Duration::from_secs(40);
@@ -81,7 +81,7 @@ impl Clients {
         while self.done.iter().zip(&until).any(|(done, until)| done.load(Ordering::SeqCst) < *until) {
             assert!(self.tasks.iter().all(|task| !task.is_finished()), "a client has failed");
             assert!(Instant::now() < deadline, "the clients make no progress: {:?}, wanted {until:?}", self.done);
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -251,7 +251,7 @@ async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i6
     let (locks, taken) = match Locks::take(&world.client, terms, &parts, patience).await {
         Ok(taken) => taken,
         Err(NotLocked::Again(_)) => {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             return None;
         }
         Err(NotLocked::Failed(_)) => return None,

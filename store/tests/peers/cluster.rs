@@ -24,7 +24,7 @@ use crate::support::{Site, UNLIMITED, close_all, create_regions};
 /// Time limit for whatever must happen.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 /// Time between two checks of a condition.
-pub const LOOK: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The first epoch of region 1.
 pub const EPOCH: RegionEpoch = RegionEpoch { conf_ver: 1, version: 1 };
 /// Stores of the cluster.
@@ -168,7 +168,7 @@ impl Cluster {
                     return store;
                 }
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         panic!("nobody leads");
     }
@@ -199,7 +199,7 @@ impl Cluster {
                 break assert_ne!(answer.region.expect("the region").epoch, epoch, "a change of peers has a new epoch");
             }
             assert!(Instant::now() < deadline, "{change:?} is not done: {:?}", answer.refusal);
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         loop {
             let region = self.region(self.leader().await).await;
@@ -207,7 +207,7 @@ impl Cluster {
                 return region.clone();
             }
             assert!(Instant::now() < deadline, "the joint configuration is not left: {region:?}");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -227,7 +227,7 @@ impl Cluster {
             let request = TransferLeaderRequest { region_id: 1, epoch, to_store: store };
             let answer = self.service(leader).transfer_leader(tonic::Request::new(request)).await;
             assert!(Instant::now() < deadline, "store {store} does not take over: {answer:?}");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -31,7 +31,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// How long a store asks for a number before it gives up: long enough for every hiccup, short enough for a test.
 const NUMBER_PATIENCE: Duration = Duration::from_millis(1_500);
 /// Time between two checks of a condition.
-pub const LOOK: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// First letter of a key in each region: region 1 has the keys below "m", region 2 those below "t", region 3 the rest. When a scenario
 /// begins, each is led by the store with its number.
@@ -102,7 +102,7 @@ impl Cluster {
                 // Calls from before it was killed may still hold the folder for a moment.
                 Err(why) => assert!(Instant::now() < deadline, "store {id} does not open: {why}"),
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         };
         self.registry.register(Domain::Store, id, open.store.inbound());
         self.world.faults.serve(id, open.store.local());
@@ -174,7 +174,7 @@ impl Cluster {
             let answer = self.service(from).transfer_leader(tonic::Request::new(request)).await;
             let answer = answer.expect("an answer").into_inner();
             assert!(Instant::now() < deadline, "store {store} does not take over: {answer:?}");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -217,7 +217,7 @@ impl Cluster {
             if !is_early || Instant::now() > deadline {
                 return answer;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -242,7 +242,7 @@ impl Cluster {
         let others = self.stores.iter().zip(1..).filter_map(|(open, other)| open.as_ref().filter(|_| other != id));
         while others.clone().any(|open| open.store.hears(StoreId(id)) != heard) {
             assert!(Instant::now() < deadline, "store {id} should be heard: {heard}");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -255,7 +255,7 @@ impl Cluster {
                 return;
             }
             assert!(Instant::now() < deadline, "{rows} locks are left, counted on every store that runs");
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -337,7 +337,7 @@ impl World {
             };
             assert!(Instant::now() < deadline, "refused for {patience:?}: {result:?}");
             match reason {
-                Some(refusal::Reason::Busy(_)) => sleep(LOOK).await,
+                Some(refusal::Reason::Busy(_)) => sleep(POLL_INTERVAL).await,
                 Some(
                     refusal::Reason::NotLeader(_)
                     | refusal::Reason::EpochMismatch(_)

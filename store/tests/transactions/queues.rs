@@ -15,7 +15,7 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, LETTERS, LOOK, World};
+use super::cluster::{Cluster, LETTERS, POLL_INTERVAL, World};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part as Own, existing, text};
 
 /// How long a client waits. This is enough unless something hangs.
@@ -156,12 +156,12 @@ async fn waiters_that_have_died_are_passed_over() {
     let doomed = Process::new(&world, world.way(DOOMED));
     let waiting: Vec<_> = (0..CLIENTS).map(|_| doomed.keep_raising("dead", 1)).collect();
     while world.faults.locks() < before + CLIENTS {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     let living = Process::new(&world, Arc::clone(&world.client));
     let next = living.keep_raising("dead", 1);
     while world.faults.locks() < before + CLIENTS + 1 {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     world.faults.kill(DOOMED);
     for dead in waiting {

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::POINTS;
-use super::cluster::{Cluster, LOOK, World, anchor};
+use super::cluster::{Cluster, POLL_INTERVAL, World, anchor};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part, TIME_TO_LIVE};
 use super::faults::Carrying;
 use super::sequencer::Losing;
@@ -185,7 +185,7 @@ async fn strike(cluster: &mut Cluster, crash: Crash, runs: &mut [Run]) {
             // A lease that was granted before may still hold, but not for long.
             let anchor = anchor(VICTIMS_REGION);
             while world.leader(&anchor).await.1 == VICTIM {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Crash::Transfer => {
@@ -312,7 +312,7 @@ impl Run {
             Then::WakesUpTooLate => {
                 let given_up = async {
                     while coordinator.outcome().await != outcome_response::Outcome::Over {
-                        tokio::time::sleep(LOOK).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                 };
                 let given_up = tokio::time::timeout(LIMIT, given_up).await;
@@ -323,7 +323,7 @@ impl Run {
             Then::LocksPrimaryTooLate => {
                 let freed = async {
                     while coordinator.is_locked(1).await {
-                        tokio::time::sleep(LOOK).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                 };
                 let freed = tokio::time::timeout(LIMIT, freed).await;
@@ -363,7 +363,7 @@ impl Run {
         // The record of a transaction that is done, or over, is forgotten.
         let forgotten = async {
             while self.coordinator.outcome().await != outcome_response::Outcome::Over {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         let forgotten = tokio::time::timeout(LIMIT, forgotten).await;

@@ -1,4 +1,4 @@
-//! What processes say on `/metrics`, written down as `promtool test rules` reads it, and the rules judged by it. Looks
+//! What processes say on `/metrics`, written down as `promtool test rules` reads it, and the rules judged by it. Samples
 //! follow each other as fast as the test makes them, and are a minute apart to the rules.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -122,13 +122,13 @@ impl<'a> Computers<'a> {
         }
     }
 
-    /// Calls `look` on a computer, with that computer's clock; `None`: it is down or frozen.
-    pub fn see<T>(&self, computer: Address, look: impl FnOnce() -> T) -> Option<T> {
+    /// Calls `read` on a computer, with that computer's clock; `None`: it is down or frozen.
+    pub fn see<T>(&self, computer: Address, read: impl FnOnce() -> T) -> Option<T> {
         let Computer { running, frozen, .. } = &self.computers[computer as usize];
         let running = running.as_ref().filter(|_| !frozen)?;
         HERE.set(Some(running.here));
         let _in = running.runtime.enter();
-        let seen = look();
+        let seen = read();
         HERE.set(None);
         Some(seen)
     }

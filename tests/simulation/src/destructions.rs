@@ -31,7 +31,7 @@ pub struct Destructions {
 
 impl Destructions {
     /// Reads the disks if a region has changed or a replica was destroyed since the last call.
-    pub fn look(&mut self, scene: &Scene) {
+    pub fn check(&mut self, scene: &Scene) {
         if HAS_NEWS.take() {
             self.read(scene);
         }

@@ -22,7 +22,7 @@ pub struct Leases {
 
 impl Leases {
     /// Checks, if a check is due.
-    pub fn look(&mut self, computers: &Computers<'_>, machines: &[Arc<Machine>]) {
+    pub fn check(&mut self, computers: &Computers<'_>, machines: &[Arc<Machine>]) {
         let now = computers.elapsed();
         if now < self.next || self.found.is_some() {
             return;

@@ -60,9 +60,9 @@ fn main() {
     let filter = EnvFilter::builder().with_default_directive(LevelFilter::OFF.into()).from_env_lossy();
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     match option {
-        "" if first == last => end(look_for_trouble(first, last, run_seed)),
-        "" => end(look_for_trouble(first, last, run_apart)),
-        "--programs" => end(look_for_trouble(first, last, |seed| {
+        "" if first == last => end(run_seeds(first, last, run_seed)),
+        "" => end(run_seeds(first, last, run_apart)),
+        "--programs" => end(run_seeds(first, last, |seed| {
             let report = programs::run(&programs::Setup::of(seed, REQUESTS));
             (report.outcome.is_ok(), report)
         })),
@@ -111,7 +111,7 @@ fn run_apart(seed: u64) -> (bool, String) {
 }
 
 /// Runs these seeds and prints what they find. `run` returns whether a seed has passed, and its report. Returns how many have failed.
-fn look_for_trouble<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (bool, R) + Sync) -> u64 {
+fn run_seeds<R: Display>(first: u64, last: u64, run: impl Fn(u64) -> (bool, R) + Sync) -> u64 {
     let (begun, next, failed) = (Instant::now(), AtomicU64::new(first), AtomicU64::new(0));
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get) as u64;
     let work = || {
@@ -162,7 +162,7 @@ fn for_rules(wanted: &[String], show: impl Fn(&Rule) + Sync) {
 /// Prints the log statements of the servers that no seed has reached.
 fn show_unseen(first: u64, last: u64) {
     let seen = Seen::listen();
-    look_for_trouble(first, last, run_seed);
+    run_seeds(first, last, run_seed);
     seen.texts().iter().for_each(|(text, count)| println!("{count} times: {text}"));
     match seen.missing() {
         Ok(missing) => {
@@ -179,7 +179,7 @@ fn show_rare(first: u64, last: u64) -> u64 {
     let count = |text: &str| seen.texts().get(text).copied().unwrap_or(0);
     for (situation, texts) in RARE {
         let before: Vec<u64> = texts.iter().map(|text| count(text)).collect();
-        failed += look_for_trouble(first, last, |seed| {
+        failed += run_seeds(first, last, |seed| {
             let report = run(situation(Setup::of(seed)));
             (report.is_well(), report)
         });

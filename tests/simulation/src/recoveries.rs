@@ -35,7 +35,7 @@ use crate::{Report, Setup, chance, crash, machine, net, panics, work};
 const USER: &str = "added-while-one-was-off";
 /// How long the client waits for an answer.
 const PATIENCE: Duration = Duration::from_millis(700);
-/// Pause between two of its requests, and between two looks of the operator.
+/// Pause between two of its requests, and between two checks of the operator.
 const PAUSE: Duration = Duration::from_millis(100);
 /// A cluster that can serve does so within this time, and a recovery ends.
 const SOON: Duration = Duration::from_secs(40);

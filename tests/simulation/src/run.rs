@@ -141,14 +141,14 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
         + setup.handicap.map_or(Duration::ZERO, |_| Handicap::LENGTH)
         + setup.mishap.map_or(Duration::ZERO, |_| Mishap::LENGTH);
     let mut identities = Identities::default();
-    let look = |computers: &Computers<'_>| {
-        leases.look(computers, &machines);
-        destructions.look(&book.scene);
+    let check = |computers: &Computers<'_>| {
+        leases.check(computers, &machines);
+        destructions.check(&book.scene);
         book.scene.note_leaders(computers.elapsed());
         identities.check(computers.elapsed(), &machines);
     };
     let patience = patience(&setup, &book);
-    let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), patience, look);
+    let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), patience, check);
     let (lasted, dealt) = (computers.elapsed(), faults.dealt);
     let kept = memory::judge(setup.processes());
     drop(computers);
@@ -319,19 +319,19 @@ fn start(computers: &mut Computers<'_>, clients: FuturesUnordered<LocalBoxFuture
     computers.add(move || clients.take().expect("clients are started once").try_collect::<()>());
 }
 
-/// Advances until all clients have finished, and calls `look` after each step. An error says why they do not finish.
+/// Advances until all clients have finished, and calls `check` after each step. An error says why they do not finish.
 fn go_on(
     (computers, turns): (&mut Computers<'_>, &AtomicU64),
     machines: &[Arc<Machine>],
     book: &Book,
     (faults, troubles): (&mut Faults, Duration),
     patience: Duration,
-    mut look: impl FnMut(&Computers<'_>),
+    mut check: impl FnMut(&Computers<'_>),
 ) -> Result<(), String> {
     let (mut began, mut finished) = (None, None);
     while !computers.turn()? {
         turns.fetch_add(1, Ordering::Relaxed);
-        look(computers);
+        check(computers);
         if panics::any() {
             return Err("a server has panicked".to_owned());
         }

@@ -62,7 +62,7 @@ pub const FREE_BYTES_MIN: u64 = 512 << 10;
 const PING_EVERY: Duration = Duration::from_secs(5);
 const PING_WAIT: Duration = Duration::from_secs(10);
 /// How often it is noted whether a member leads.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A third of the time between two heartbeats of a store.
 const STAGGER: Duration = Duration::from_millis(333);
 /// The lowest cost that bcrypt allows.
@@ -413,7 +413,7 @@ impl Machine {
         let Some(member) = member else { return pending().await };
         loop {
             self.leads.store(member.leads(), Ordering::Relaxed);
-            if let Ok(error) = tokio::time::timeout(LOOK, member.left_behind()).await {
+            if let Ok(error) = tokio::time::timeout(POLL_INTERVAL, member.left_behind()).await {
                 return error;
             }
         }

@@ -157,7 +157,7 @@ pub async fn come(scene: Arc<Scene>, number: u64) {
 
 /// Opens a watch at one server, again and again, and ends it almost as soon as it is created. If no other client uses the server, it has no
 /// watch at all in between.
-pub async fn look_in(scene: Arc<Scene>, server: usize) {
+pub async fn visit(scene: Arc<Scene>, server: usize) {
     let mut ways = Ways::new(&scene, 300_000 + server as u64);
     let mut stage = scene.stage.clone();
     let everything = Bytes::from_static(b"\0");

@@ -21,7 +21,7 @@ use crate::workload::Workload;
 const RATE: f64 = 50.0;
 const CLIENTS: usize = 256;
 /// Interval between two checks.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
 enum Ending {
@@ -87,6 +87,6 @@ async fn until_known(cluster: &mut Cluster, simulated: &mut Simulated, within: D
             return Ok(());
         }
         ensure!(began.elapsed() < within, "placement does not schedule after {within:?}; unknown regions: {unknown:?}");
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

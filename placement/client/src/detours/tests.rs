@@ -68,7 +68,7 @@ async fn a_late_answer_ends_a_detour() {
     let doubts = async {
         while detours.via(&store).is_none() {
             detours.doubt(&store);
-            sleep(pool::LOOK).await;
+            sleep(pool::POLL_INTERVAL).await;
         }
     };
     timeout(LONG, doubts).await.expect("a detour");

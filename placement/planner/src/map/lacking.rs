@@ -17,13 +17,13 @@ impl RegionMap {
         let places = self.stores().filter(|store| store.state != StoreState::Removed).count();
         let silent = self.stores().filter(|store| !store.is_up()).flat_map(|store| &store.replicas);
         let few = self.index.by_voters.range(..replicas.min(places)).flat_map(|(_, ids)| ids);
-        let looked_at: BTreeSet<RegionId> = self.index.unwell.iter().chain(silent).chain(few).copied().collect();
+        let candidates: BTreeSet<RegionId> = self.index.unwell.iter().chain(silent).chain(few).copied().collect();
         let lacks = |region: &&RegionView| {
             // A voter on a removed store stays until there is another store for it.
             let wanted = replicas.min(places.max(region.voters().count()));
             let up = region.voters().filter(|peer| self.store(StoreId(peer.store_id)).is_some_and(StoreView::is_up));
             up.filter(|peer| !region.is_behind(peer, LAGS_LONG_MS, now_ms)).count() < wanted
         };
-        looked_at.into_iter().filter_map(|id| self.region(id)).filter(lacks).count()
+        candidates.into_iter().filter_map(|id| self.region(id)).filter(lacks).count()
     }
 }

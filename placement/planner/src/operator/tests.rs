@@ -44,10 +44,10 @@ impl Bench {
 
     fn report(&mut self, news: RegionNews, now_ms: u64) -> Progress {
         self.map.take(news, now_ms);
-        self.look(now_ms)
+        self.check(now_ms)
     }
 
-    fn look(&mut self, now_ms: u64) -> Progress {
+    fn check(&mut self, now_ms: u64) -> Progress {
         self.operator.step(self.map.region(RegionId(7)).unwrap(), &self.map, &self.config, now_ms)
     }
 }
@@ -65,14 +65,14 @@ fn ordered(progress: &Progress) -> String {
 fn schedule_moves_a_leaders_replica_step_by_step() {
     let mut bench = Bench::new();
     let (one, two, three) = (peer(1, false), peer(2, false), peer(3, false));
-    assert_eq!(ordered(&bench.look(0)), "s1: add learner p14 on s4");
-    assert_eq!(ordered(&bench.look(100)), "wait", "an order is not repeated at once");
-    assert_eq!(ordered(&bench.look(6_000)), "s1: add learner p14 on s4");
+    assert_eq!(ordered(&bench.check(0)), "s1: add learner p14 on s4");
+    assert_eq!(ordered(&bench.check(100)), "wait", "an order is not repeated at once");
+    assert_eq!(ordered(&bench.check(6_000)), "s1: add learner p14 on s4");
     bench.operator.not_yet("the store is starting", &bench.config, 6_100);
-    let Progress::Wait(why) = bench.look(6_200) else { panic!("it was refused a moment ago") };
+    let Progress::Wait(why) = bench.check(6_200) else { panic!("it was refused a moment ago") };
     assert!(why.ends_with("add learner p14 on s4: the store is starting"), "{why}");
-    assert_eq!(ordered(&bench.look(7_100)), "s1: add learner p14 on s4", "a refused order is repeated sooner");
-    assert_eq!(ordered(&bench.look(8_200)), "wait");
+    assert_eq!(ordered(&bench.check(7_100)), "s1: add learner p14 on s4", "a refused order is repeated sooner");
+    assert_eq!(ordered(&bench.check(8_200)), "wait");
     let mut added = news(2, &[one, two, three, peer(4, true)], 1);
     added.catching_up = vec![PeerId(14)];
     assert_eq!(ordered(&bench.report(added.clone(), 8_300)), "wait", "the learner has not caught up");
@@ -95,20 +95,20 @@ fn schedule_moves_a_leaders_replica_step_by_step() {
 #[test]
 fn schedule_gives_up_when_somebody_else_changes_the_region_or_time_is_over() {
     let mut bench = Bench::new();
-    bench.look(0);
+    bench.check(0);
     let foreign = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(5, true)], 1);
     assert_eq!(ordered(&bench.report(foreign, 1)), "failed: something else has changed the peers of r7");
 
     let mut bench = Bench::new();
-    bench.look(0);
+    bench.check(0);
     let mut split = news(1, &[peer(1, false), peer(2, false), peer(3, false)], 1);
     split.region.epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
     assert_eq!(ordered(&bench.report(split, 1)), "failed: r7 was split or merged meanwhile");
 
     let mut bench = Bench::new();
-    bench.look(0);
+    bench.check(0);
     let late = bench.config.snapshot_ms_max + 10_000;
-    assert!(ordered(&bench.look(late)).starts_with("failed: not done in 60"), "{:?}", bench.look(late));
+    assert!(ordered(&bench.check(late)).starts_with("failed: not done in 60"), "{:?}", bench.check(late));
     assert!(!bench.operator.only_merges_into(RegionId(9)));
 }
 
@@ -122,16 +122,16 @@ fn a_copy_takes_as_long_as_its_leader_works_on_it() {
     let copying = || {
         let mut bench = Bench::new();
         bench.report(report(true), 0);
-        assert_eq!(ordered(&bench.look(5 * HOUR_MS)), "wait");
+        assert_eq!(ordered(&bench.check(5 * HOUR_MS)), "wait");
         bench
     };
     let late_ms = 5 * HOUR_MS + Config::default().snapshot_ms_max + 10_000;
     let mut stalled = copying();
     assert_eq!(ordered(&stalled.report(report(false), 5 * HOUR_MS + 60_000)), "wait");
-    assert!(ordered(&stalled.look(late_ms)).starts_with("failed: not done in"));
+    assert!(ordered(&stalled.check(late_ms)).starts_with("failed: not done in"));
     let mut silent = copying();
     silent.map.store_mut(StoreId(1)).state = crate::StoreState::Down { since_ms: 5 * HOUR_MS };
-    assert!(ordered(&silent.look(late_ms)).starts_with("failed: not done in"), "its last report proves nothing");
+    assert!(ordered(&silent.check(late_ms)).starts_with("failed: not done in"), "its last report proves nothing");
 }
 
 #[test]
@@ -143,18 +143,18 @@ fn schedule_waits_for_a_frozen_region_to_be_merged() {
         news
     };
     let mut merging = bench();
-    assert_eq!(ordered(&merging.look(0)), "s1: merge into r8");
+    assert_eq!(ordered(&merging.check(0)), "s1: merge into r8");
     assert_eq!(ordered(&merging.report(frozen(2), 10)), "wait", "it is reported as frozen, at the next version");
-    assert_eq!(ordered(&merging.look(20)), "wait");
+    assert_eq!(ordered(&merging.check(20)), "wait");
     assert_eq!([8, 9].map(|id| merging.operator.only_merges_into(RegionId(id))), [true, false]);
 
     let mut thawed = bench();
-    thawed.look(0);
+    thawed.check(0);
     assert_eq!(ordered(&thawed.report(frozen(3), 10)), "failed: r7 was split or merged meanwhile");
     let mut stuck = bench();
-    stuck.look(0);
+    stuck.check(0);
     stuck.report(frozen(2), 10);
-    let late = ordered(&stuck.look(stuck.config.step_ms_max + 1));
+    let late = ordered(&stuck.check(stuck.config.step_ms_max + 1));
     assert_eq!(late, "failed: not done in 60 s: merge into r8 (r7 is frozen, and not merged yet)");
 }
 
@@ -171,7 +171,7 @@ fn schedule_merges_a_region_that_was_thawed_since_it_was_planned() {
     bench.map.take(report(2, Some(true)), 0);
     let region = bench.map.region(RegionId(7)).unwrap();
     bench.operator = Operator::new(OperatorId(2), plan(region, &bench.map), region, 0);
-    assert_eq!(ordered(&bench.look(0)), "s1: merge into r8");
+    assert_eq!(ordered(&bench.check(0)), "s1: merge into r8");
     assert_eq!(ordered(&bench.report(report(3, None), 6_000)), "wait", "stores of older versions do not report this");
     assert_eq!(ordered(&bench.report(report(3, Some(false)), 7_000)), "s1: merge into r8");
     assert_eq!(ordered(&bench.report(report(4, Some(true)), 8_000)), "wait", "now it is frozen for this merge");
@@ -181,7 +181,7 @@ fn schedule_merges_a_region_that_was_thawed_since_it_was_planned() {
 #[test]
 fn schedule_holds_back_a_change_that_would_cost_the_quorum() {
     let mut bench = Bench::new();
-    bench.look(0);
+    bench.check(0);
     let mut added = news(2, &[peer(1, false), peer(2, false), peer(3, false), peer(4, true)], 2);
     added.down = vec![PeerId(13), PeerId(11)];
     assert_eq!(ordered(&bench.report(added, 10)), "wait");
@@ -197,7 +197,7 @@ fn schedule_moves_a_leader_once_and_to_no_store_that_must_not_lead() {
         bench.map.set_full(StoreId(full), &stats);
         let peers = [peer(1, false), peer(2, false), peer(3, false), peer(4, true)];
         bench.report(news(2, &peers, 1), 0);
-        bench.look(6_000);
+        bench.check(6_000);
         bench.operator.message
     };
     assert_eq!(heir(None, 5), "ordered s1: transfer leader to s2");

@@ -48,7 +48,7 @@ impl Watch {
         let mut slow = BTreeMap::new();
         for _ in 0..seconds {
             self.now_ms += 1_000;
-            slow = self.judge.look(&self.map, self.now_ms);
+            slow = self.judge.check(&self.map, self.now_ms);
         }
         slow.into_keys().map(|id| id.0).collect()
     }
@@ -61,7 +61,7 @@ fn a_slow_disk_is_found_within_seconds_and_has_to_be_well_for_a_while() {
     watch.says(2, disk(203));
     assert!(watch.after(2).is_empty());
     assert_eq!(watch.after(1), [2]);
-    let slowness = watch.judge.look(&watch.map, watch.now_ms)[&StoreId(2)];
+    let slowness = watch.judge.check(&watch.map, watch.now_ms)[&StoreId(2)];
     let words = "is much slower than the others: a synced write of its log takes 203 ms, and 2 ms on most stores;";
     assert!(slowness.to_string().starts_with(words), "{slowness}");
     watch.says(2, WELL);
@@ -307,7 +307,7 @@ fn the_wait_for_a_cpu_is_ruled_out_before_a_disk_or_a_network_is_blamed() {
         let suspect = suspects(&watch.map).into_iter().find(|(id, _)| *id == StoreId(2)).map(|(_, slowness)| slowness);
         assert_eq!(suspect.map(|slowness| slowness.cause), cause, "{case}");
         watch.after(3);
-        assert_eq!(watch.judge.look(&watch.map, watch.now_ms).get(&StoreId(2)).copied(), suspect, "{case}");
+        assert_eq!(watch.judge.check(&watch.map, watch.now_ms).get(&StoreId(2)).copied(), suspect, "{case}");
     }
 }
 

@@ -65,7 +65,7 @@ async fn a_difference_counts_the_second_time_and_never_during_a_restore() {
     world.group.stores.answer_next_hashes(odd, other_hashes(100));
     assert_eq!(world.verdict(region, LIMIT).await, (Verdict::Different, vec![odd], String::new()));
     let (verdict, _, why) = world.verdict(region, Duration::from_millis(400)).await;
-    assert!(verdict == Verdict::Incomplete && why.contains("--command-timeout"), "no time for a second look: {why}");
+    assert!(verdict == Verdict::Incomplete && why.contains("--command-timeout"), "no time for a second check: {why}");
 
     world.change_alarm(Change::Raise(UNFINISHED_RESTORE)).await;
     let filled = "a restore or migration is filling it".to_owned();

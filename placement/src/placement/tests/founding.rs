@@ -26,15 +26,15 @@ async fn join(group: &Group, count: u64) -> Vec<u64> {
     ids
 }
 
-/// Lets the stores send heartbeats until `look` returns something. They do not report that they lead regions. A leader that takes over in
+/// Lets the stores send heartbeats until `poll` returns something. They do not report that they lead regions. A leader that takes over in
 /// the meantime has to hear them, too.
-async fn beating<T>(group: &Group, stores: &[u64], what: &str, look: impl AsyncFn() -> Option<T>) -> T {
+async fn beating<T>(group: &Group, stores: &[u64], what: &str, poll: impl AsyncFn() -> Option<T>) -> T {
     let seen = async || {
         for store in stores {
             let beat = StoreHeartbeatRequest { leaders: Vec::new(), ..group.stores.full_beat(*store) };
             group.beat(beat).await;
         }
-        look().await
+        poll().await
     };
     eventually(what, seen).await
 }

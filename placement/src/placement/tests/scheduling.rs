@@ -75,13 +75,13 @@ impl World {
         }
     }
 
-    /// Lets the stores report until `look` returns something.
-    pub async fn until<T>(&self, what: &str, look: impl AsyncFn(&World) -> Option<T>) -> T {
+    /// Lets the stores report until `poll` returns something.
+    pub async fn until<T>(&self, what: &str, poll: impl AsyncFn(&World) -> Option<T>) -> T {
         let last = AtomicUsize::new(0);
         let seen = tokio::time::timeout(LIMIT, async {
             loop {
                 self.beat_all().await;
-                if let Some(seen) = look(self).await {
+                if let Some(seen) = poll(self).await {
                     return seen;
                 }
                 last.fetch_add(1, Ordering::Relaxed);

@@ -1,6 +1,6 @@
 //! The problems of the cluster, for administrators: what is wrong, where, and what to do. The worst come first.
 //!
-//! Each kind of problem has a file with a function that checks the [`Scene`] and adds what it finds to [`Findings`]. [`LOOKS`] lists these
+//! Each kind of problem has a file with a function that checks the [`Scene`] and adds what it finds to [`Findings`]. [`CHECKS`] lists these
 //! functions. Decisions that need judgement are in pure functions beside them, with a table of test cases.
 //!
 //! What is not known is neither bad nor good (rules K2 and K3):
@@ -58,29 +58,29 @@ const REPORTS_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PAUSE: Backoff = Backoff::from_millis(50, 400);
 
 /// Adds the problems that it finds.
-type Look = fn(&Scene<'_>, &mut Findings);
+type Check = fn(&Scene<'_>, &mut Findings);
 
 /// In the order in which problems of the same severity are listed.
-const LOOKS: [Look; 19] = [
-    calls::look,
-    sequencer::look,
-    alarms::look,
-    members::look,
-    stores::look,
-    crashes::look,
-    regions::look,
-    replicas::look,
-    damage::look,
-    differences::look,
-    space::look,
-    zones::look,
-    links::look,
-    processes::look,
-    certificates::look,
-    guards::look,
-    backups::look,
-    schedulers::look,
-    proxies::look,
+const CHECKS: [Check; 19] = [
+    calls::check,
+    sequencer::check,
+    alarms::check,
+    members::check,
+    stores::check,
+    crashes::check,
+    regions::check,
+    replicas::check,
+    damage::check,
+    differences::check,
+    space::check,
+    zones::check,
+    links::check,
+    processes::check,
+    certificates::check,
+    guards::check,
+    backups::check,
+    schedulers::check,
+    proxies::check,
 ];
 
 /// How urgent a problem is, the most urgent first.
@@ -208,11 +208,11 @@ impl Scene<'_> {
     }
 }
 
-/// The answer of `look`, as soon as it awaits no report, or when the call that was `asked` cannot wait any longer.
-pub async fn settled(asked: Instant, look: impl Fn() -> HealthResponse) -> HealthResponse {
+/// The answer of `check`, as soon as it awaits no report, or when the call that was `asked` cannot wait any longer.
+pub async fn settled(asked: Instant, check: impl Fn() -> HealthResponse) -> HealthResponse {
     let (deadline, mut pause) = (asked + elections::reach(REPORTS_TIMEOUT), PAUSE);
     loop {
-        let found = look();
+        let found = check();
         sabotage!(K3, return found);
         if found.findings.iter().all(|finding| finding.kind != Kind::NotKnownYet.name()) || Instant::now() >= deadline {
             return found;
@@ -235,7 +235,7 @@ pub fn findings(
     let memory = shared.memory(term);
     let scene = Scene { shared, memory: &memory, members, guards, failing, waiting_for, records, now: Instant::now() };
     let mut found = Findings::default();
-    LOOKS.iter().for_each(|look| look(&scene, &mut found));
+    CHECKS.iter().for_each(|check| check(&scene, &mut found));
     HealthResponse { failure: failing.map(|failing| failing.most_frequent.clone()), ..found.into_response() }
 }
 
@@ -247,14 +247,14 @@ mod tests {
     async fn an_answer_waits_for_reports_but_not_for_long() {
         let settle = async |reported_after: Duration| {
             let asked = Instant::now();
-            let look = || {
+            let check = || {
                 let mut found = Findings::default();
                 if asked.elapsed() < reported_after {
                     found.error(Kind::NotKnownYet, String::new());
                 }
                 found.into_response()
             };
-            (settled(asked, look).await.findings.len(), asked.elapsed() < REPORTS_TIMEOUT)
+            (settled(asked, check).await.findings.len(), asked.elapsed() < REPORTS_TIMEOUT)
         };
         assert_eq!(settle(Duration::from_secs(1)).await, (0, true));
         assert_eq!(settle(Duration::from_secs(60)).await, (1, false));

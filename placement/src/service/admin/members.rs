@@ -19,7 +19,7 @@ const ELECTION: Duration = Duration::from_secs(2);
 /// In this time, a new leader hears from all healthy members, and knows which ones lag.
 const ANSWERS: Duration = Duration::from_secs(1);
 /// Pause between two checks meanwhile.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state of every member, as this one finds it now. What the group's leader knows is not enough, because it sends nothing while there
 /// is nothing to replicate.
@@ -46,7 +46,7 @@ pub async fn led(shared: &Shared) -> Vec<MemberState> {
         if members.iter().any(|member| member.leads) || Instant::now() >= deadline {
             return members;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -70,7 +70,7 @@ impl Group {
             if group.report.catching_up.is_empty() || Instant::now() >= deadline {
                 return group;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -23,7 +23,7 @@ use crate::recovery::plan::{Choice, Plan, Replica};
 
 /// How long a request waits for the census before it is told to try again: one heartbeat asks for it, and the next one brings it.
 const CENSUS_PATIENCE: Duration = Duration::from_secs(3);
-/// Time between two looks at a recovery that nobody asks about.
+/// Time between two checks of a recovery that nobody asks about.
 const TEND_PAUSE: Duration = Duration::from_secs(1);
 /// How long a store may take to create empty regions before it is asked again.
 const CREATE_PATIENCE: Duration = Duration::from_secs(5);
@@ -106,10 +106,10 @@ async fn create_empty(shared: &Shared, term: Term) -> Result<(), String> {
     if failed.is_empty() { Ok(()) } else { Err(format!("{}: {failed}", StoreId(store_id))) }
 }
 
-/// Commits what [`look`] finds.
+/// Commits what [`check`] finds.
 async fn decide(shared: &Shared, term: Term, request: Option<&RecoverRequest>) -> Result<RecoverResponse, Failed> {
     let mut ids = 0;
-    let (answer, recovery) = look(shared, term, request, &mut ids)?;
+    let (answer, recovery) = check(shared, term, request, &mut ids)?;
     if recovery.is_none() {
         return Ok(answer);
     }
@@ -118,7 +118,7 @@ async fn decide(shared: &Shared, term: Term, request: Option<&RecoverRequest>) -
     let turn = shared.turn().await?;
     // Again, because a store may have come back meanwhile, and another request may have given up stores and chosen replicas.
     let mut next_id = first_id;
-    let (answer, recovery) = look(shared, term, request, &mut next_id)?;
+    let (answer, recovery) = check(shared, term, request, &mut next_id)?;
     let Some(recovery) = recovery else { return Ok(answer) };
     if next_id > first_id + ids {
         return Err("what the stores hold has just changed; try again".to_owned());
@@ -138,7 +138,7 @@ async fn decide(shared: &Shared, term: Term, request: Option<&RecoverRequest>) -
 }
 
 /// Checks the current state. New regions take their ids from `next_id`.
-fn look(shared: &Shared, term: Term, request: Option<&RecoverRequest>, next_id: &mut u64) -> Result<Found, Failed> {
+fn check(shared: &Shared, term: Term, request: Option<&RecoverRequest>, next_id: &mut u64) -> Result<Found, Failed> {
     shared.resync(term);
     let before = shared.replica.read(|state| state.recovery().clone());
     let memory = shared.memory(term);

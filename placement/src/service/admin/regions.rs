@@ -28,7 +28,7 @@ pub use transfer::transfer_leader;
 /// In this time, a new leader of a region hears from all healthy followers, and reports that to placement.
 const ANSWERS: Duration = Duration::from_secs(3);
 /// Pause between two checks meanwhile.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The requested regions in key order, with the operators on them.
 pub fn list(shared: &Shared, term: Term, request: &RegionListRequest) -> Vec<RegionState> {
@@ -94,7 +94,7 @@ async fn caught_up(shared: &Shared, term: Term, regions: &[RegionId]) {
     let deadline = Instant::now() + ANSWERS;
     let lags = |memory: &Memory, id| memory.map().region(id).is_some_and(|known| !known.news.catching_up.is_empty());
     while regions.iter().any(|id| lags(&shared.memory(term), *id)) && Instant::now() < deadline {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

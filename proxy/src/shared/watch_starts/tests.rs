@@ -90,7 +90,7 @@ async fn without_a_sequencer_what_was_heard_stands_for_its_word() {
     assert!(starts.wait_for_bounds().now_or_never().is_some());
     // Until the sequencer responds again.
     let (_stop, stopped) = watch::channel(false);
-    let looking = tokio::spawn({
+    let checking = tokio::spawn({
         let starts = Arc::clone(&starts);
         async move { starts.run(stopped).await }
     });
@@ -102,7 +102,7 @@ async fn without_a_sequencer_what_was_heard_stands_for_its_word() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(timeout(LONG, starts.bound(true)).await.expect("in time").revision, 50);
-    looking.abort();
+    checking.abort();
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use crate::watch::{HeldBack, Why};
 #[derive(Default)]
 pub struct Lags {
     regions: FxHashMap<RegionId, Lag>,
-    looked: Duration,
+    checked_at: Duration,
 }
 
 struct Lag {
@@ -28,7 +28,7 @@ struct Lag {
 
 impl Merge {
     /// Checks which regions lag. `heard` is the newest revision that this process has heard of.
-    pub(super) fn look_for_lags(&mut self, heard: i64) {
+    pub(super) fn check_lags(&mut self, heard: i64) {
         let mut behind: FxHashMap<RegionId, (i64, Why)> = FxHashMap::default();
         let mut note = |region, reached: i64, why| {
             let found = behind.entry(region).or_insert((reached, why));
@@ -65,7 +65,7 @@ impl Merge {
         let held = |(region, lag): (&RegionId, &Lag)| HeldBack {
             region: *region,
             why: lag.why,
-            held: self.lags.looked.saturating_sub(lag.since),
+            held: self.lags.checked_at.saturating_sub(lag.since),
         };
         // What only the last check has found may already be over.
         oldest.map(held).filter(|found| !found.held.is_zero())
@@ -81,6 +81,6 @@ impl Lags {
             (region, Lag { since, goal, why })
         });
         self.regions = lags.collect();
-        self.looked = now;
+        self.checked_at = now;
     }
 }

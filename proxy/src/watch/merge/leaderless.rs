@@ -18,22 +18,22 @@ const LEADERLESS: Duration = Duration::from_secs(5);
 
 impl Merge {
     /// Counts a check of the pieces that no store is reporting on.
-    pub(super) fn look_for_leaders(&mut self) {
+    pub(super) fn check_leaders(&mut self) {
         for name in &self.silent {
             if let Some(group) = self.groups.get_mut(name) {
-                group.tiling.count_look();
+                group.tiling.count_check();
             }
         }
     }
 
     /// The subscriptions among `ids` with keys that have no leader.
     pub fn leaderless(&self, ids: &[SubscriptionId]) -> Vec<SubscriptionId> {
-        let looks_min = elections::outlast(LEADERLESS).as_secs();
+        let checks_min = elections::outlast(LEADERLESS).as_secs();
         let is_so = |id: &&SubscriptionId| match self.homes.get(*id) {
             Some(Home::Group(name)) if self.silent.contains(name) => self.groups.get(name).is_some_and(|group| {
                 // A store that refuses because it has no lease is the leader.
                 let mut silent = group.tiling.silent().map(|piece| piece.silence);
-                silent.any(|silence| u64::from(silence.looks) >= looks_min && silence.why != Why::NoLease)
+                silent.any(|silence| u64::from(silence.checks) >= checks_min && silence.why != Why::NoLease)
             }),
             _ => false,
         };

@@ -37,7 +37,7 @@ pub struct Piece {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silence {
     /// How many checks in a row have found it so.
-    pub looks: u32,
+    pub checks: u32,
     /// The last known region of the piece.
     pub region: RegionId,
     /// The last known reason.
@@ -137,7 +137,7 @@ pub struct Tiling {
 impl Tiling {
     /// A single piece for events above `frontier`, which has no place yet.
     pub fn new(range: KeyRange, frontier: i64, piece: u64) -> Self {
-        let silence = Silence { looks: 0, region: RegionId::INVALID, why: Why::Sought };
+        let silence = Silence { checks: 0, region: RegionId::INVALID, why: Why::Sought };
         let (attempt, place, cut) = (0, Place::Nowhere, i64::MAX);
         let whole = Piece { id: piece, range, frontier, attempt, place, silence, cut };
         Self { pieces: vec![whole], silent: 1, stores: Vec::new(), summary: None, holder: 0 }
@@ -194,9 +194,9 @@ impl Tiling {
     }
 
     /// Counts a check of the pieces that no store is reporting on.
-    pub fn count_look(&mut self) {
+    pub fn count_check(&mut self) {
         let any = if self.silent > 0 { &mut self.pieces[..] } else { &mut [] };
-        any.iter_mut().filter(|piece| piece.place.is_silent()).for_each(|piece| piece.silence.looks += 1);
+        any.iter_mut().filter(|piece| piece.place.is_silent()).for_each(|piece| piece.silence.checks += 1);
     }
 
     /// The stores of its pieces.

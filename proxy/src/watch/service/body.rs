@@ -27,12 +27,12 @@ use crate::watch::wire::{FRAME_BYTES, Frame};
 
 /// Responses are combined into a chunk, or divided into several, of this size.
 const CHUNK_BYTES: usize = 32 << 10;
-/// The time between two looks at the streams while memory is short.
-const LOOK: Duration = Duration::from_secs(1);
-/// The seconds between two looks that report unread streams. They also take place if memory is not short.
+/// The time between two checks of the streams while memory is short.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The seconds between two checks that report unread streams. They also take place if memory is not short.
 const REPORT_SECONDS: u64 = 5;
-/// After so many looks without reading anything, a client loses its stream.
-const LOOKS_MAX: u32 = 4;
+/// After so many checks without reading anything, a client loses its stream.
+const UNREAD_CHECKS_MAX: u32 = 4;
 /// The error for that client.
 const UNREAD: &str = "braid: this watch stream was not read, and the server needs the memory of its events; watch again from \
                       the last revision that you have received";
@@ -54,21 +54,21 @@ struct State {
     /// Why it has ended, until the client is told.
     end: Option<Status>,
     /// Set from the time when the connection takes a chunk until it asks for the next: how many looks have found it so.
-    unread_looks: Option<u32>,
+    unread_checks: Option<u32>,
 }
 
 impl Streams {
-    /// Starts without streams, and looks after them as long as the result exists.
+    /// Starts without streams, and checks them as long as the result exists.
     pub fn start(budget: Budget) -> Arc<Self> {
         let streams = Arc::<Self>::default();
         let weak = Arc::downgrade(&streams);
         tokio::spawn(async move {
             for second in (1..=REPORT_SECONDS).cycle() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
                 let Some(streams) = weak.upgrade() else { return };
                 let reports = second == REPORT_SECONDS;
                 if reports || budget.is_tight() {
-                    streams.look(&budget, reports);
+                    streams.check(&budget, reports);
                 }
             }
         });
@@ -88,20 +88,20 @@ impl Streams {
         Responses(state)
     }
 
-    fn look(&self, budget: &Budget, reports: bool) {
+    fn check(&self, budget: &Budget, reports: bool) {
         let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         for state in all {
             let mut state = state.lock();
-            state.unread_looks = state.unread_looks.map(|looks| looks.saturating_add(1));
-            // The first look also finds streams that are being read.
+            state.unread_checks = state.unread_checks.map(|checks| checks.saturating_add(1));
+            // The first check also finds streams that are being read.
             if reports
-                && state.unread_looks > Some(1)
+                && state.unread_checks > Some(1)
                 && state.bytes() > 0
                 && let Some(stream) = &state.stream
             {
                 stream.count_unread(REPORT_SECONDS, state.bytes());
             }
-            if state.unread_looks >= Some(LOOKS_MAX) && state.bytes() >= UNCOUNTED_BYTES && budget.is_tight() {
+            if state.unread_checks >= Some(UNREAD_CHECKS_MAX) && state.bytes() >= UNCOUNTED_BYTES && budget.is_tight() {
                 limits_reached::reached(ClientBound::Memory);
                 *state = State { end: Some(Status::unavailable(UNREAD)), ..State::default() };
             }
@@ -119,7 +119,7 @@ impl hyper::body::Body for Responses {
     ) -> Poll<Option<Result<hyper::body::Frame<Bytes>, Status>>> {
         let mut state = self.0.lock();
         let chunk = state.next_chunk(context);
-        state.unread_looks = (!chunk.is_empty()).then_some(0);
+        state.unread_checks = (!chunk.is_empty()).then_some(0);
         if !chunk.is_empty() {
             return Poll::Ready(Some(Ok(hyper::body::Frame::data(chunk))));
         }

@@ -24,7 +24,7 @@ const MISSES_MAX: u32 = 3;
 pub struct LeaderWatch {
     source: Arc<dyn Source>,
     outside: Arc<dyn Outside>,
-    looks: Interval,
+    ticks: Interval,
     misses: u32,
 }
 
@@ -32,21 +32,21 @@ impl LeaderWatch {
     /// For a new stream. Must be called inside a tokio runtime.
     pub fn new(source: Arc<dyn Source>, outside: Arc<dyn Outside>) -> Self {
         let pause = elections::current().timeout();
-        let mut looks = interval_at(Instant::now() + pause, pause);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { source, outside, looks, misses: 0 }
+        let mut ticks = interval_at(Instant::now() + pause, pause);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self { source, outside, ticks, misses: 0 }
     }
 
     /// Whether the next check is due.
     pub fn poll_due(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.looks.poll_tick(context).map(drop)
+        self.ticks.poll_tick(context).map(drop)
     }
 
     /// Returns the subscriptions of a stream that have no leader.
     ///
     /// # Errors
     /// None of them has one, or the cluster has none.
-    pub fn look(&mut self, subscriptions: &[SubscriptionId]) -> Result<Vec<SubscriptionId>, Status> {
+    pub fn check(&mut self, subscriptions: &[SubscriptionId]) -> Result<Vec<SubscriptionId>, Status> {
         self.misses = if self.outside.has_leader() { 0 } else { self.misses + 1 };
         let leaderless = self.source.leaderless(subscriptions);
         let none = !subscriptions.is_empty() && leaderless.len() == subscriptions.len();

@@ -292,7 +292,7 @@ impl WatchStream {
         while let Some(leader) = &mut self.leader
             && leader.poll_due(context).is_ready()
         {
-            let leaderless = leader.look(&self.inner.with(|session| session.subscriptions()))?;
+            let leaderless = leader.check(&self.inner.with(|session| session.subscriptions()))?;
             busy |= !leaderless.is_empty();
             self.inner.with(|session| session.leaderless(&leaderless));
         }

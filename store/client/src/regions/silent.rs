@@ -23,7 +23,7 @@ use crate::stores::Word;
 use crate::trace::{self, Phase};
 
 /// Pause between checks whether another store leads.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request to a region.
 #[derive(Clone, Copy)]
@@ -60,7 +60,7 @@ impl RegionClient {
             if from == store {
                 let _wait = trace::wait(Phase::Network);
                 // Another request would only delay its answer to the first one.
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
                 return Ok(silence());
             }
             self.put(route, store, question, &mut second, patience).await

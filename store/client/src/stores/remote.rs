@@ -26,7 +26,7 @@ use braid_proto::pb::region_request::Op;
 use braid_proto::pb::region_store_client::RegionStoreClient;
 use braid_proto::pb::{RegionRequest, RegionResponse, RequestFrame, ResponseFrame, Unknown, refusal};
 use braid_proto::pieces;
-use braid_proto::pool::{LOOK, MUTE, Pause, Peer, Who};
+use braid_proto::pool::{MUTE, POLL_INTERVAL, Pause, Peer, Who};
 use braid_world::backoff::Backoff;
 use braid_world::world;
 use futures::Stream;
@@ -212,7 +212,7 @@ impl Shared {
                         // Answers that have arrived are read first. Only then can the store count as silent.
                         biased;
                         end = self.serve(answers, &peer) => end,
-                        end = self.look_after(&peer) => end,
+                        end = self.monitor(&peer) => end,
                         () = self.leave(via) => Down::Rerouted,
                     };
                     tracing::info!(store = %self.store_id, address = self.address, why = %end, "lost a store's connection");
@@ -248,9 +248,9 @@ impl Shared {
     }
 
     /// Notices when callers leave, and when the store falls silent. Returns when it has been silent for too long.
-    async fn look_after(&self, peer: &Peer) -> Down {
+    async fn monitor(&self, peer: &Peer) -> Down {
         let is_quiet = || async move {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             self.outbox.find_abandoned();
             self.outbox.is_quiet()
         };
@@ -398,7 +398,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_store_that_stays_silent_loses_its_connection() {
         let (shared, _answer) = asked();
-        let end = timeout(Duration::from_secs(60), shared.look_after(&Peer::at("127.0.0.1:1"))).await;
+        let end = timeout(Duration::from_secs(60), shared.monitor(&Peer::at("127.0.0.1:1"))).await;
         assert!(matches!(end, Ok(Down::Mute)));
     }
 }

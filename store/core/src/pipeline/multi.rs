@@ -313,7 +313,7 @@ impl<R, W> Reign<R, W> {
         self.schedule_steps();
     }
 
-    /// Queues the region's look at all locks, unless it is queued already.
+    /// Queues the region's check of all locks, unless it is queued already.
     fn schedule_tidying(&mut self) {
         if !std::mem::replace(&mut self.tidying, true) {
             self.queue.push_own(Work::Tidy);

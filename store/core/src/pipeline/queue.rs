@@ -96,7 +96,7 @@ impl<R> Queue<R> {
         self.line.push_back(queued);
     }
 
-    /// Adds the region's own work. There is little of it: at most one step for each lock, one look at all locks, and a limited number of
+    /// Adds the region's own work. There is little of it: at most one step for each lock, one check of all locks, and a limited number of
     /// leases at once.
     pub fn push_own(&mut self, work: impl Into<Work>) {
         self.line.push_back(Queued::own(work.into()));

@@ -63,7 +63,7 @@ pub struct Reign<R, W> {
     pub until_gone: UntilGone<R, W>,
     /// When the keys of leases may be read.
     pub turns: Turns,
-    /// A look at all locks is queued ([`super::Work::Tidy`]).
+    /// A check of all locks is queued ([`super::Work::Tidy`]).
     pub tidying: bool,
     /// A requested stop of evaluation.
     pub barrier: Option<Barrier>,

@@ -166,7 +166,7 @@ fn a_learner_whose_log_is_gone_catches_up_by_snapshot() {
 struct Leases(u64);
 
 impl Leases {
-    fn look(&mut self, cluster: &Cluster) {
+    fn check(&mut self, cluster: &Cluster) {
         for handle in cluster.nodes.values().filter_map(|node| node.host.handle(RegionId(1))) {
             let term = handle.term();
             if handle.lease(term) {
@@ -195,12 +195,12 @@ fn voters_are_replaced_under_load_and_nothing_is_lost() {
             written
         });
         let watcher = scope.spawn(move || {
-            let (mut leases, mut looks) = (Leases(0), 0_u64);
+            let (mut leases, mut checks) = (Leases(0), 0_u64);
             while !stop.load(Ordering::Acquire) {
-                leases.look(cluster);
-                looks += 1;
+                leases.check(cluster);
+                checks += 1;
             }
-            looks
+            checks
         });
         // Every host leaves and comes back, with a new peer each time.
         for round in 0..6 {

@@ -1,7 +1,7 @@
 //! Which peers are ticked, and what wakes the others.
 //!
 //! All loops cover only peers that are awake. A peer is woken by everything that happens to it (`Worker::touch`), by a change between this
-//! store and another one that it depends on (`look_around`), and by the patrol.
+//! store and another one that it depends on (`check_other_stores`), and by the patrol.
 
 use super::{Effects, Now, Peer, Worker};
 use crate::by_region::{RegionSet, in_order};
@@ -32,7 +32,7 @@ impl Worker {
         self.step_aside(now);
         let env = &self.core.env;
         let elections = self.patience.runs(now, env.support.heard(), &env.timing);
-        self.look_around(now);
+        self.check_other_stores(now);
         self.patrol(now);
         self.prove_disk(now);
         let gc = now >= self.next_gc;
@@ -62,7 +62,7 @@ impl Worker {
     }
 
     /// Wakes peers that depend on something that has changed between this store and others since the last tick.
-    fn look_around(&mut self, now: Now) {
+    fn check_other_stores(&mut self, now: Now) {
         let standings = self.core.env.support.standings(now);
         for standing in &standings {
             let before = self.standings.iter().find(|before| before.host == standing.host);

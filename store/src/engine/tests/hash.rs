@@ -234,12 +234,12 @@ fn a_scan_that_nobody_waits_for_ends() {
         let txn = TxnEffect { revision, changes: vec![change], subs: Vec::new() };
         replica.data.apply(&[txn], &[], &[], WriteBatch::default()).expect("applied");
     }
-    let looks = Cell::new(0);
+    let checks = Cell::new(0);
     let go_on = || {
-        looks.set(looks.get() + 1);
-        looks.get() < 2
+        checks.set(checks.get() + 1);
+        checks.get() < 2
     };
     let snapshot = replica.data.snapshot().expect("readable");
     assert_eq!(snapshot.hash(&user_keys(), 0, 2_999, &go_on), Err(Unhashed::GivenUp));
-    assert_eq!(looks.get(), 2);
+    assert_eq!(checks.get(), 2);
 }

@@ -19,7 +19,7 @@ use super::{Book, PATIENCE};
 use crate::computers::Outcome;
 
 /// How often the administrator looks for servers with faults.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Book {
     /// Gives an order about every `pause`, until the main clients have finished. Regions may be split at `keys`. `hurried`: replicas of
@@ -52,7 +52,7 @@ impl Book {
             if let Some(store) = self.scene.take_troubled() {
                 return store;
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

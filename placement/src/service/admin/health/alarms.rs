@@ -5,7 +5,7 @@ use braid_proto::pb::RaisedAlarm;
 
 use super::{Findings, Kind, Scene};
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     if let Some(text) = scene.shared.replica.read(|state| judge(&state.roll().alarms)) {
         found.outage(Kind::Alarm, text.to_owned());
     }

@@ -5,7 +5,7 @@ use braid_proto::alarm::UNFINISHED_RESTORE;
 
 use super::{Findings, Kind, Scene};
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     if scene.memory.presence.is_restoring(scene.now) {
         found.warning(
             Kind::Restore,

@@ -24,7 +24,7 @@ pub async fn ask(shared: &Arc<Shared>) -> Result<Option<Failing>, Status> {
     insight::ask(shared, term, |answers| answers.failing()).await
 }
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     braid_world::sabotage!(V4, return);
     if let Some(failing) = scene.failing {
         let store = Some(failing.most_frequent.store_id).filter(|id| *id != 0).map(|id| scene.name(StoreId(id)));

@@ -16,7 +16,7 @@ enum Judged {
     Soon(String),
 }
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let now = i64::try_from(world::unix_ms() / 1_000).unwrap_or(i64::MAX);
     for process in processes::all(scene) {
         let Some(certificate) = process.certificate else { continue };

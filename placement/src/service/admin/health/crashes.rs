@@ -8,7 +8,7 @@ use super::{Findings, Kind, Scene};
 /// Fewer recent crashes are only events.
 const CRASHES_MIN: u32 = 3;
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     // The last report of a silent store grows old, and it has a finding of its own.
     let stores = scene.records.keys().copied().filter(|id| !scene.is_silent(*id));
     let of_store = |id: StoreId| (scene.name(id), scene.memory.presence.recent_crashes(id));

@@ -9,7 +9,7 @@ use super::{Findings, Kind, Scene};
 use crate::recovery::decision::revision_of;
 use crate::service::admin::texts::listed;
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     for store in scene.map().stores().filter(|store| store.state != StoreState::Removed) {
         let damaged = scene.memory.presence.stats(store.id).map_or(0, |stats| stats.damaged_replicas);
         let fenced = scene.memory.census.report(store.id).map_or(0, |report| report.fenced);

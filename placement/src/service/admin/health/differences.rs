@@ -7,7 +7,7 @@ use braid_proto::id::{RegionId, StoreId};
 use super::{Findings, Kind, Scene};
 use crate::service::admin::texts::listed;
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let mut by_stores = BTreeMap::<Vec<u64>, Vec<RegionId>>::new();
     for difference in scene.shared.chronicle.check().differences {
         by_stores.entry(difference.stores).or_default().push(RegionId(difference.region_id));

@@ -52,7 +52,7 @@ async fn ask_one(address: String) -> Option<(String, Guards)> {
     Some((address, guards))
 }
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     // One guard of each kind, with the name of a member that has it.
     let mut expected = BTreeMap::new();
     for member in scene.members {

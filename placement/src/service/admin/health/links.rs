@@ -28,7 +28,7 @@ enum Cut {
     Apart(StoreId, Vec<StoreId>),
 }
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let up = scene.map().stores().filter(|store| store.is_up()).map(|store| store.id);
     let links: BTreeMap<StoreId, &[StoreLink]> = up.map(|id| (id, scene.memory.presence.links(id))).collect();
     for cut in judge(cut_ways(&links)) {

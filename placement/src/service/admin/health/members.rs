@@ -9,7 +9,7 @@ use super::{Findings, Kind, Rank, Scene};
 const GIVEN_UP: &str =
     "Its store was given up: remove it with `etcdctl member remove`, or start it with an empty folder";
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let impact = |member: &MemberState| {
         let stores = scene.beside(member);
         if !stores.is_empty() {

@@ -58,7 +58,7 @@ pub fn all(scene: &Scene<'_>) -> Vec<Process> {
     processes
 }
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let held_back_min = elections::outlast(HELD_BACK_MIN);
     for proxy in scene.memory.presence.proxies(scene.now) {
         if let Some((region, waited)) = proxy.held_back.filter(|(_, waited)| *waited >= held_back_min) {

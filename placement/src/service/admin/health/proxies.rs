@@ -18,7 +18,7 @@ const SILENT_SHOWN: Duration = Duration::from_secs(300);
 const STOPPED_SHOWN: Duration = Duration::from_secs(60);
 
 /// Must be the last check: its notice is left out if there is anything else, because notices are shown first.
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let proxies: Vec<ProxyMember> = scene.shared.replica.read(|state| state.proxies().cloned().collect());
     let (events, now_ms) = (scene.shared.chronicle.proxy_events(), world::unix_ms());
     let (mut awaited, mut silent, mut stopped) = (Vec::new(), Vec::new(), Vec::new());

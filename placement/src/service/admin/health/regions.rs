@@ -24,7 +24,7 @@ const HANDOVER: Duration = Duration::from_secs(1);
 /// Advice for keys that have been out of reach for long. A restart takes less time, and a recovery cannot be undone.
 const RECOVER: &str = "; if these are lost for good, `braid admin recover` continues with what is left";
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let (stopped, leaderless) = (without_quorum(scene), leaderless(scene));
     no_quorum(scene, &stopped, found);
     no_leader(scene, &(&leaderless - &stopped), found);
@@ -152,7 +152,7 @@ pub fn awaited(scene: &Scene<'_>) -> Option<Gaps> {
 }
 
 /// The regions that may have a problem, so that not all have to be checked.
-pub fn looked_at(map: &RegionMap) -> impl Iterator<Item = &RegionView> {
+pub fn candidates(map: &RegionMap) -> impl Iterator<Item = &RegionView> {
     let mut ids: BTreeSet<RegionId> = map.index().unwell.clone();
     let silent = map.stores().filter(|store| !store.is_up());
     ids.extend(silent.flat_map(|store| store.replicas.iter().copied()));
@@ -162,7 +162,7 @@ pub fn looked_at(map: &RegionMap) -> impl Iterator<Item = &RegionView> {
 /// Those with too few voters that respond for a quorum. A voter that lags does respond.
 pub fn without_quorum(scene: &Scene<'_>) -> BTreeSet<RegionId> {
     let stopped = |region: &&RegionView| lacks_quorum(region, |peer| scene.responds(region, peer));
-    looked_at(scene.map()).filter(stopped).map(RegionView::id).collect()
+    candidates(scene.map()).filter(stopped).map(RegionView::id).collect()
 }
 
 /// Those whose leader is unknown or silent.

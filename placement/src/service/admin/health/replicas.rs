@@ -7,7 +7,7 @@ use braid_planner::map::LAGS_LONG_MS;
 use braid_proto::id::{RegionId, StoreId};
 
 use super::links::cpu_first;
-use super::regions::{looked_at, without_quorum};
+use super::regions::{candidates, without_quorum};
 use super::{Findings, Kind, Scene};
 use crate::membership::roll;
 use crate::service::admin::texts::regions_named;
@@ -15,12 +15,12 @@ use crate::service::admin::texts::regions_named;
 /// Whether a finding applies to a region.
 type Holds<'a> = dyn Fn(&RegionView) -> bool + 'a;
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let (map, wanted) = (scene.map(), scene.settings().config.replicas);
     let stopped = without_quorum(scene);
     let leads = |region: &&RegionView| map.store(region.leader_store()).is_some_and(|store| store.is_up());
     let off = map.index().by_voters.iter().filter(|(voters, _)| **voters != wanted).flat_map(|(_, ids)| ids);
-    let serving: BTreeMap<RegionId, &RegionView> = looked_at(map)
+    let serving: BTreeMap<RegionId, &RegionView> = candidates(map)
         .chain(off.filter_map(|id| map.region(*id)))
         .filter(leads)
         .filter(|region| !stopped.contains(&region.id()))

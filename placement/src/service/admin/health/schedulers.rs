@@ -9,7 +9,7 @@ use crate::state::StoreRecord;
 /// An empty store that is still drained after this many milliseconds was probably forgotten.
 const FORGOTTEN_MS: u64 = 3_600_000;
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let planner = scene.dispatch().planner();
     let expected = |kind: Scheduler| begins_paused(kind, &scene.shared.setup.paused);
     let paused: Vec<&str> = Scheduler::ALL

@@ -9,7 +9,7 @@ use super::{Findings, Kind, Scene, regions};
 /// A sequencer starts faster than this.
 const STALLED: Duration = Duration::from_secs(5);
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let status = scene.shared.sequencer.status();
     if let Some(why) = status.behind {
         found.outage(Kind::SequencerStopped, format!("the sequencer has stopped: {why}"));

@@ -17,7 +17,7 @@ const NEARLY_FULL: f64 = 0.05;
 /// Deleted keys keep their space until their revision is compacted.
 const DELETE: &str = "delete keys and compact (`etcdctl del PREFIX --prefix -w json`, then `etcdctl compaction` with the revision that it prints)";
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let (reserve, label) = (scene.settings().config.space_reserve, zones::widest(scene));
     let mut full = BTreeSet::new();
     for store in scene.map().stores().filter(|store| store.state != StoreState::Removed) {

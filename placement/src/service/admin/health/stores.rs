@@ -9,7 +9,7 @@ use super::{Findings, Kind, Scene, namesakes};
 /// A store that needs this long to apply an entry is reported. A burst of writes takes less.
 const APPLY_LAG_SECONDS: u32 = 5;
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let (config, map) = (&scene.settings().config, scene.map());
     // For silent stores whose name another store has, there is a finding of its own.
     let replaced = &scene.dispatch().planner().config().namesakes.replaced;

@@ -9,7 +9,7 @@ use braid_proto::id::RegionId;
 use super::{Findings, Kind, Scene};
 use crate::service::admin::texts::regions_named;
 
-pub fn look(scene: &Scene<'_>, found: &mut Findings) {
+pub fn check(scene: &Scene<'_>, found: &mut Findings) {
     let map = scene.map();
     let Some(label) = widest(scene) else { return };
     let mut exposed: BTreeMap<&str, Vec<RegionId>> = BTreeMap::new();

@@ -55,7 +55,7 @@ pub async fn fulfil<W: Wish>(shared: &Shared, term: Term, wish: &W) -> Result<W:
     let mut begun = None;
     loop {
         let news = shared.news.notified();
-        let next = look(&shared.memory(term), begun, wish)?;
+        let next = check(&shared.memory(term), begun, wish)?;
         let waits_for = match next {
             Next::Done(done) => return Ok(done),
             Next::Wait(why) => why,
@@ -78,7 +78,7 @@ pub async fn fulfil<W: Wish>(shared: &Shared, term: Term, wish: &W) -> Result<W:
     }
 }
 
-fn look<W: Wish>(memory: &Memory, begun: Option<OperatorId>, wish: &W) -> Result<Next<W::Done>, Failed> {
+fn check<W: Wish>(memory: &Memory, begun: Option<OperatorId>, wish: &W) -> Result<Next<W::Done>, Failed> {
     let operators = memory.dispatch.planner().operators();
     let Some(id) = begun else { return wish.next(memory, None) };
     if let Some(operator) = operators.under_way(id) {

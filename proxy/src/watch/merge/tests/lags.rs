@@ -7,37 +7,37 @@ use braid_proto::pb::{NotLeader, Refusal, refusal::Reason};
 use super::*;
 use crate::watch::{HeldBack, Why};
 
-fn look(script: &mut Script, second: u64, heard: i64) -> Option<(u64, Why, u64)> {
+fn check_at(script: &mut Script, second: u64, heard: i64) -> Option<(u64, Why, u64)> {
     script.merge.at(Duration::from_secs(second));
-    script.merge.look(heard);
+    script.merge.check(heard);
     script.merge.held_back().map(|HeldBack { region, why, held }| (region.0, why, held.as_secs()))
 }
 
 #[test]
 fn a_region_that_lags_is_named_with_its_reason_until_it_has_come_up() {
     let (mut script, _client, _, two) = two_regions(Limits::default());
-    assert_eq!(look(&mut script, 1, 100), None);
+    assert_eq!(check_at(&mut script, 1, 100), None);
     script.merge.store_frontier(S2, &frontier(110, &[(2, 105)]));
-    assert_eq!(look(&mut script, 2, 110), None, "something is always under way");
+    assert_eq!(check_at(&mut script, 2, 110), None, "something is always under way");
     script.merge.store_frontier(S2, &frontier(120, &[(2, 110)]));
-    assert_eq!(look(&mut script, 3, 120), None, "it has come to where the others were");
-    assert_eq!(look(&mut script, 5, 130), Some((2, Why::Unfinished, 2)));
+    assert_eq!(check_at(&mut script, 3, 120), None, "it has come to where the others were");
+    assert_eq!(check_at(&mut script, 5, 130), Some((2, Why::Unfinished, 2)));
     let nobody = Refusal { reason: Some(Reason::NotLeader(NotLeader { leader: None })) };
     script.merge.left(S2, two, Trouble::Refused(S2, nobody));
-    assert_eq!(look(&mut script, 9, 130), Some((2, Why::NoLeader, 6)), "the same region since the same moment");
+    assert_eq!(check_at(&mut script, 9, 130), Some((2, Why::NoLeader, 6)), "the same region since the same moment");
     let (piece, range, _) = script.place();
     let again = script.put(piece, &range, &[(2, "m", S1)])[0].id;
     script.merge.joined(S1, again, 110);
     script.merge.store_frontier(S1, &frontier(130, &[]));
-    assert_eq!(look(&mut script, 10, 130), None, "what the store before said of it means nothing");
+    assert_eq!(check_at(&mut script, 10, 130), None, "what the store before said of it means nothing");
 }
 
 #[test]
 fn a_region_that_is_gone_holds_nobody_back_while_nothing_happens() {
     let (mut script, _client, _, _) = two_regions(Limits::default());
     script.merge.lost(S1);
-    assert_eq!(look(&mut script, 1, 100), None);
-    assert_eq!(look(&mut script, 60, 100), None);
-    assert_eq!(look(&mut script, 61, 101), None);
-    assert_eq!(look(&mut script, 70, 101), Some((1, Why::NoLeader, 9)));
+    assert_eq!(check_at(&mut script, 1, 100), None);
+    assert_eq!(check_at(&mut script, 60, 100), None);
+    assert_eq!(check_at(&mut script, 61, 101), None);
+    assert_eq!(check_at(&mut script, 70, 101), Some((1, Why::NoLeader, 9)));
 }

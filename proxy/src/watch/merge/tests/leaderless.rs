@@ -9,12 +9,12 @@ fn refused(reason: Reason) -> Trouble {
 }
 
 /// Runs this many checks while the piece at S2 is refused each time. Returns whether the watch then has no leader.
-fn looks(script: &mut Script, follow: &mut u64, looks: u32, trouble: &Trouble) -> bool {
-    for _ in 0..looks {
+fn after_checks(script: &mut Script, follow: &mut u64, checks: u32, trouble: &Trouble) -> bool {
+    for _ in 0..checks {
         script.merge.left(S2, *follow, trouble.clone());
         let (piece, range, _) = script.place();
         *follow = script.put(piece, &range, &[(2, "m", S2)])[0].id;
-        script.merge.look(200);
+        script.merge.check(200);
     }
     script.merge.leaderless(&[SubscriptionId(1), SubscriptionId(7)]) == [SubscriptionId(1)]
 }
@@ -27,13 +27,13 @@ fn a_region_without_a_leader_for_longer_than_an_election_leaves_only_its_own_wat
     let follow = script.put(piece, &range, &[(1, "a", S1)])[0].id;
     script.merge.joined(S1, follow, 100);
     let nobody = refused(Reason::NotLeader(NotLeader { leader: None }));
-    assert!(!looks(&mut script, &mut two, 4, &nobody), "an election");
+    assert!(!after_checks(&mut script, &mut two, 4, &nobody), "an election");
     script.merge.joined(S2, two, 100);
-    assert!(!looks(&mut script, &mut two, 4, &nobody), "another one");
-    assert!(looks(&mut script, &mut two, 1, &nobody));
-    assert!(looks(&mut script, &mut two, 100, &Trouble::Lost(S2)));
+    assert!(!after_checks(&mut script, &mut two, 4, &nobody), "another one");
+    assert!(after_checks(&mut script, &mut two, 1, &nobody));
+    assert!(after_checks(&mut script, &mut two, 100, &Trouble::Lost(S2)));
     script.merge.joined(S2, two, 100);
-    assert!(!looks(&mut script, &mut two, 0, &nobody));
+    assert!(!after_checks(&mut script, &mut two, 0, &nobody));
 }
 
 #[test]
@@ -41,10 +41,10 @@ fn a_watch_that_has_just_begun_is_not_leaderless() {
     let mut script = Script::new(Limits::default());
     let _client = script.subscribe(1, ("a", "z"), 101, usize::MAX);
     for _ in 0..4 {
-        script.merge.look(100);
+        script.merge.check(100);
     }
     assert!(script.merge.leaderless(&[SubscriptionId(1)]).is_empty());
-    script.merge.look(100);
+    script.merge.check(100);
     assert_eq!(script.merge.leaderless(&[SubscriptionId(1)]), [SubscriptionId(1)], "nobody has found its keys");
 }
 
@@ -52,5 +52,5 @@ fn a_watch_that_has_just_begun_is_not_leaderless() {
 fn a_leader_without_a_lease_is_one() {
     let (mut script, _client, _, mut two) = two_regions(Limits::default());
     let busy = refused(Reason::Busy(Busy { what: "no lease".to_owned(), retry_after_ms: 0 }));
-    assert!(!looks(&mut script, &mut two, 100, &busy));
+    assert!(!after_checks(&mut script, &mut two, 100, &busy));
 }

@@ -220,7 +220,7 @@ impl World {
             self.merge.hand_over();
         }
         if self.random.below(25) == 0 {
-            self.merge.look(self.newest);
+            self.merge.check(self.newest);
         }
     }
 

@@ -281,7 +281,7 @@ async fn writes_wait_for_a_former_leader_and_ask_nobody() {
         heir.asked_more_than(0).await;
         heir.leads.store(true, Ordering::SeqCst);
         while regions.router.known(b"k").and_then(|route| route.leader()) != Some(HEIR) {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         // Nothing tells that a write has not given up. Each checks the route twice in this time.
         sleep(OVERDUE / 2).await;

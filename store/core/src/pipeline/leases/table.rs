@@ -43,7 +43,7 @@ const ALARMS_MIN: usize = 1_024;
 /// How many remaining times are stored at one tick.
 const CHECKPOINTS_MAX: usize = 256;
 /// How many leases are checked before a planned change of leader. That happens under the region's lock, and takes half a millisecond.
-const UNRENEWED_LOOKS_MAX: usize = 16_384;
+const UNRENEWED_CHECKS_MAX: usize = 16_384;
 /// How many remaining times are stored then.
 const UNRENEWED_MAX: usize = 1_024;
 
@@ -77,7 +77,7 @@ pub struct LeaseTable {
     /// The number of leases that are due, but not gone.
     expiring: usize,
     /// When to check whether the remaining time of a lease should be stored. Only for long leases.
-    looks: Alarms,
+    rest_checks: Alarms,
     /// When to try again to delete the keys of leases.
     stalled: Alarms,
     /// The number of repeated attempts in progress.
@@ -266,12 +266,12 @@ impl LeaseTable {
     pub fn checkpoints(&mut self, now: u64) -> Vec<i64> {
         let mut rests = Vec::new();
         while rests.len() < CHECKPOINTS_MAX {
-            let Some((at, id)) = self.looks.take(now) else { break };
+            let Some((at, id)) = self.rest_checks.take(now) else { break };
             let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.rest_alarm == Some(at)) else { continue };
             lease.rest_alarm = None;
             if lease.rest(now, checkpoint_ms()).is_some() {
                 rests.push(id);
-                self.looks.set(id, now + checkpoint_ms(), &mut lease.rest_alarm);
+                self.rest_checks.set(id, now + checkpoint_ms(), &mut lease.rest_alarm);
             }
             self.set_alarms(id);
         }
@@ -282,7 +282,7 @@ impl LeaseTable {
     /// are very many, only some are checked.
     pub fn unrenewed(&self, now: u64) -> Vec<(i64, i64)> {
         let rest = |(id, lease): (i64, &Lease)| lease.rest(now, end(0, lease.known()) / 3).map(|rest| (id, rest));
-        self.iter().take(UNRENEWED_LOOKS_MAX).filter_map(rest).take(UNRENEWED_MAX).collect()
+        self.iter().take(UNRENEWED_CHECKS_MAX).filter_map(rest).take(UNRENEWED_MAX).collect()
     }
 
     /// Removes the leases that are not `inside` a region that was split. Nothing is in flight then. Returns their ids.
@@ -303,7 +303,7 @@ impl LeaseTable {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.new && !lease.is_ending()) else { return };
         self.ends.set(id, lease.deadline, &mut lease.end_alarm);
         if end(0, lease.row.ttl) > checkpoint_ms() {
-            self.looks.set(id, lease.since().saturating_add(checkpoint_ms()), &mut lease.rest_alarm);
+            self.rest_checks.set(id, lease.since().saturating_add(checkpoint_ms()), &mut lease.rest_alarm);
         }
     }
 }

@@ -41,7 +41,7 @@ fn ticks_queue_nothing_twice_while_a_barrier_stops_evaluation() {
         script.tick();
         script.pipeline.on_outcome(over, TxnOutcome::Over, 0);
     }
-    assert_eq!(script.pipeline.depth().0, 1, "one look at all locks");
+    assert_eq!(script.pipeline.depth().0, 1, "one check of all locks");
     assert!(script.pipeline.hold(M));
     script.pipeline.end_barrier(barrier);
     script.pump();
