@@ -16,7 +16,7 @@ use tonic::{Code, Response, Status};
 use crate::client::{Address, Channel};
 
 /// How long one request may take.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between two checks of an operator.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -151,9 +151,10 @@ fn progress(operator: &OperatorState) -> String {
     format!("step {} of {} ({step}){said}", operator.at + 1, operator.steps.len())
 }
 
-/// Waits for an answer, up to `PATIENCE`.
+/// Waits for an answer, up to `REQUEST_TIMEOUT`.
 async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> anyhow::Result<T> {
-    let answer = timeout(PATIENCE, call).await.with_context(|| format!("no answer within {PATIENCE:?}"))?;
+    let answer =
+        timeout(REQUEST_TIMEOUT, call).await.with_context(|| format!("no answer within {REQUEST_TIMEOUT:?}"))?;
     answer.map(Response::into_inner).map_err(said)
 }
 

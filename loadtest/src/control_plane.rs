@@ -54,7 +54,7 @@ pub use report::{Disturbed, Report, Seen, Started};
 use shared::Shared;
 
 /// How long a disturbance may take in a small cluster. It gets a millisecond more for each pod.
-const PATIENCE: Duration = Duration::from_secs(120);
+const DISTURBANCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A member's quota for each pod: four times what the objects take, because there is history too.
 const POD_QUOTA_BYTES: u64 = 32 << 10;
@@ -98,7 +98,7 @@ impl Plan {
 
     /// When a disturbance or a start of API servers that begins now is given up.
     fn deadline(&self) -> Instant {
-        Instant::now() + self.rest + PATIENCE + Duration::from_millis(self.nodes * self.pods_per_node)
+        Instant::now() + self.rest + DISTURBANCE_TIMEOUT + Duration::from_millis(self.nodes * self.pods_per_node)
     }
 
     /// The objects at the start.

@@ -156,8 +156,8 @@ pub struct Plan {
     pub servers: Vec<u32>,
 }
 
-/// The default patience: longer than any delay that is not a loss.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+/// The default delivery timeout: longer than any delay that is not a loss.
+pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes at the start of each value that contain the start time of its put.
 const STAMP_BYTES: usize = 8;

@@ -34,7 +34,7 @@ pub use auto::AutoCompaction;
 use auto::Compactor;
 
 /// How long a compaction waits for placement's group.
-const PATIENCE: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the wait for stores checks the time, because a store may have died.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -89,7 +89,7 @@ pub async fn compact(shared: &Shared, term: Term, revision: Revision) -> Result<
             _ = sender.send(result);
         }),
     );
-    match tokio::time::timeout(PATIENCE, receiver).await {
+    match tokio::time::timeout(COMMIT_TIMEOUT, receiver).await {
         Ok(Ok(Ok(Applied::Done))) => {
             metrics::counter!("braid_compactions_total").increment(1);
             tracing::info!(%revision, "compacted");

@@ -51,7 +51,7 @@ pub use needed::Needed;
 /// Time between two runs of the schedulers.
 const TICK: Duration = Duration::from_secs(1);
 /// See [`Setup::stores_patience`]. All servers of a new cluster have met shortly before.
-const STORES_PATIENCE: Duration = Duration::from_secs(30);
+const STORES_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How many lonely peers of one heartbeat are checked.
 const LONELY_MAX: usize = 1_000;
 
@@ -79,7 +79,7 @@ impl Setup {
             defaults,
             paused: vec![Kind::Merge.name().to_owned()],
             tick: TICK,
-            stores_patience: STORES_PATIENCE,
+            stores_patience: STORES_WAIT_MAX,
             replica_check: CheckSchedule::default(),
         }
     }

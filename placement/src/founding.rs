@@ -28,7 +28,7 @@ use crate::leader::{CommitError, Shared};
 use crate::state::StoreRecord;
 
 /// How long a store may take to create its first peers.
-const CREATE_PATIENCE: Duration = Duration::from_secs(5);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a step is repeated if no report says that it is done.
 const RETRY: Duration = Duration::from_secs(1);
 /// The schedulers' setting for the number of replicas.
@@ -196,7 +196,7 @@ fn by_store(regions: &[Region], leads: bool) -> BTreeMap<StoreId, Vec<Region>> {
 async fn create(shared: &Shared, id: StoreId, regions: Vec<Region>) {
     let Some(store) = shared.store(id) else { return };
     let request = CreateRegionsRequest { cluster_id: shared.cluster_id.0, regions };
-    match shared.orders.create_regions(&store, request, CREATE_PATIENCE).await {
+    match shared.orders.create_regions(&store, request, CREATE_TIMEOUT).await {
         Ok(answer) if answer.failed.is_empty() => {}
         Ok(answer) => tracing::warn!(store = %id, why = answer.failed, "a store has not created its first regions"),
         // Usually the store is still starting.

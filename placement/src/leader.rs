@@ -35,7 +35,7 @@ use crate::state::{Applied, State, StoreRecord};
 use crate::user_followers::{Followers, News};
 
 /// How long a change waits for the previous one.
-const TURN_PATIENCE: Duration = Duration::from_secs(5);
+const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Why the replicated state was not changed.
 #[derive(Debug, Error)]
@@ -444,7 +444,7 @@ impl Shared {
     /// # Errors
     /// The previous change takes too long.
     pub async fn turn(&self) -> Result<OwnedMutexGuard<()>, String> {
-        timeout(TURN_PATIENCE, Arc::clone(&self.changing).lock_owned()).await.map_err(|_| {
+        timeout(TURN_WAIT_MAX, Arc::clone(&self.changing).lock_owned()).await.map_err(|_| {
             "placement's group has not committed the previous change yet; is a majority of its members up?".to_owned()
         })
     }

@@ -32,7 +32,7 @@ use crate::state::Applied;
 /// How often a sequencer that is behind repeats this in the log.
 const BEHIND_LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a handover waits until the last revision is recorded. A majority needs milliseconds for that.
-const RECORD_PATIENCE: Duration = Duration::from_secs(1);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two attempts at a transfer that cannot start yet.
 const TRANSFER_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between two offers of leadership, while they fail.
@@ -166,7 +166,7 @@ impl LocalSequencer {
         deadline: Instant,
     ) -> Result<(), String> {
         if let Some(closed) = closed {
-            timeout(RECORD_PATIENCE, self.record(closed))
+            timeout(RECORD_TIMEOUT, self.record(closed))
                 .await
                 .map_err(|_| "placement's group did not commit the last revision in time")?;
         }

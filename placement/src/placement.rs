@@ -58,9 +58,9 @@ mod tests;
 /// How often the leader does what depends on time.
 const TICK: Duration = Duration::from_millis(200);
 /// How long a leader that is stopping tries to record its last revision. That needs a majority.
-const RECORD_PATIENCE: Duration = Duration::from_secs(2);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it tries to transfer leadership to each of the other members.
-const HAND_OVER_PATIENCE: Duration = Duration::from_millis(1_500);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How many regions a cluster can start with: their peers and ranges are one entry of the log.
 const FIRST_REGIONS_MAX: usize = 20_000;
 /// The block cache of a member's database. Small, because its state is small.
@@ -288,7 +288,7 @@ impl Placement {
     pub async fn shutdown(mut self) {
         let role = *self.shared.replica.role().borrow();
         if let Role::Leads(term) = role {
-            match tokio::time::timeout(RECORD_PATIENCE, self.shared.sequencer.hand_over()).await {
+            match tokio::time::timeout(RECORD_TIMEOUT, self.shared.sequencer.hand_over()).await {
                 Ok(()) => self.give_leadership_away(term).await,
                 Err(_) => tracing::warn!(
                     "placement's group did not record the last revision; the next sequencer will skip some"
@@ -326,7 +326,7 @@ impl Placement {
                 LeaderCause::Stopping,
                 Box::new(move |ended| _ = sender.send(ended)),
             );
-            match tokio::time::timeout(HAND_OVER_PATIENCE, receiver).await {
+            match tokio::time::timeout(HAND_OVER_TIMEOUT, receiver).await {
                 Ok(Ok(Ok(()))) => return,
                 ended => tracing::debug!(?ended, peer = other.id, "a member did not take placement's leadership"),
             }

@@ -36,10 +36,10 @@ pub const FORGOTTEN: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many full stores a heartbeat's response contains: one alarm for each server of a small cluster, and enough of a large one.
 const FULL_MAX: usize = 64;
 /// How long a heartbeat waits for placement's group to record something.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(1);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a transfer of leadership that cannot start yet is retried. A new leader may not have heard from every member, and changes of
 /// the group end. Shorter than proxies wait for a response.
-const HANDOVER_PATIENCE: Duration = Duration::from_millis(1_500);
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Takes a proxy's heartbeat in `term`. The caller adds the header to the response, and the information about placement's group.
 pub async fn hear(shared: &Shared, term: Term, beat: ProxyHeartbeatRequest) -> ProxyHeartbeatResponse {
@@ -151,7 +151,7 @@ fn is_news(shared: &Shared, proxy: &ProxyMember) -> bool {
 async fn list(shared: &Shared, term: Term, proxy: ProxyMember, gone: bool) -> bool {
     let listed = ProxyListed { member: Some(proxy), gone };
     let op = Op::FoundCluster(FoundCluster { proxy: Some(listed), ..Default::default() });
-    match tokio::time::timeout(COMMIT_PATIENCE, shared.commit(term, op)).await {
+    match tokio::time::timeout(COMMIT_TIMEOUT, shared.commit(term, op)).await {
         Ok(Ok(_)) => true,
         Ok(Err(error)) => {
             tracing::debug!(%error, "a change of the member list was not committed");
@@ -201,7 +201,7 @@ pub async fn give_way(shared: &Shared, term: Term, member: u64) -> Result<(), Et
     let region = shared.replica.handle().ok_or(error::NO_LEADER)?.region();
     let heir = region.peers.iter().find(|peer| peer.store_id == member && !peer.learner);
     let heir = PeerId(heir.ok_or(error::BAD_LEADER_TRANSFEREE)?.id);
-    let given = shared.sequencer.give_way(term, heir, HANDOVER_PATIENCE).await;
+    let given = shared.sequencer.give_way(term, heir, HANDOVER_TIMEOUT).await;
     match given.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(()) => {
             tracing::info!("another member leads placement, as requested by a client");

@@ -30,7 +30,7 @@ use crate::user_followers::{DECIDES, WAIT};
 /// How long a proxy's request waits for a change. The proxy then sends the next one at once, so its permissions never expire.
 const HOLD: Duration = Duration::from_secs(1);
 /// How long a change waits for placement's group.
-const PATIENCE: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this time, tokens are signed with a new key. The previous key stays valid for the same time again.
 const KEY_LIFE: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// How often the age of the key is checked.
@@ -89,7 +89,7 @@ pub async fn change(shared: &Arc<Shared>, term: Term, change: Change) -> Result<
 /// Returns the version that contains the change.
 async fn commit(shared: &Shared, term: Term, change: Change) -> Result<u64, Failed> {
     let op = Op::ChangeUsers(UserChange { change: Some(change) });
-    let decided = tokio::time::timeout(PATIENCE, shared.replica.propose(term, op)).await;
+    let decided = tokio::time::timeout(COMMIT_TIMEOUT, shared.replica.propose(term, op)).await;
     shared.users.changed.send_replace(());
     match decided {
         Ok(Ok(Applied::Users(result))) => result.map_err(Failed::Judged),

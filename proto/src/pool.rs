@@ -39,7 +39,7 @@ use name::Name;
 /// what has arrived before the next one.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A peer that owes an answer and sends none for this long is silent.
-const PATIENCE: Duration = Duration::from_millis(400);
+const SILENT_AFTER: Duration = Duration::from_millis(400);
 /// A stream that stays silent for this long is broken, even if its peer answers otherwise.
 pub const MUTE: Duration = Duration::from_secs(10);
 /// A connection on which nothing arrives for this long is pinged.
@@ -199,7 +199,7 @@ impl Peer {
     /// answers anybody else in this process is not.
     pub async fn silence(&self) {
         let mut quiet = Duration::ZERO;
-        while quiet < reach(PATIENCE) {
+        while quiet < reach(SILENT_AFTER) {
             let heard = self.0.heard.load(Relaxed);
             sleep(POLL_INTERVAL).await;
             match (self.0.heard.load(Relaxed) == heard, self.state()) {

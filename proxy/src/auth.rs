@@ -47,7 +47,7 @@ use passwords::Passwords;
 use tokens::{Refused, Tokens};
 
 /// How long a token waits if this proxy does not know its key yet.
-const NEW_KEY_PATIENCE: Duration = Duration::from_secs(1);
+const NEW_KEY_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long a call that must work without a leader waits for a proxy that has just started to learn of the users.
 const FIRST_USERS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -251,7 +251,7 @@ impl Auth {
         rights: RightsAge,
         patience: Patience,
     ) -> Result<Option<Arc<str>>, Refused> {
-        let until = patience.deadline.min(Instant::now() + NEW_KEY_PATIENCE);
+        let until = patience.deadline.min(Instant::now() + NEW_KEY_WAIT_MAX);
         let mut heard = self.heard.subscribe();
         loop {
             match self.name(credentials, rights) {

@@ -56,11 +56,11 @@ use spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 pub type Answers = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
 /// See [`patience`].
-const PATIENCE: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval for asking each store to keep history. Several fit into the time for which it does.
 const HOLD_EVERY: Duration = Duration::from_secs(15);
 /// Time limit for the store's response.
-const HOLD_PATIENCE: Duration = Duration::from_secs(5);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Regions that are read in parallel. Fewer are enough to keep the disk under the spool busy.
 const FANOUT: usize = 4;
 /// Pages waiting for the spool, in addition to those being read.
@@ -72,7 +72,7 @@ const ENDED_TTL: i64 = 1;
 
 /// Time limit for a region or placement to process one request of a backup or a restore, also if it has no leader at first.
 pub(crate) fn patience() -> Patience {
-    Patience::within(elections::outlast(PATIENCE))
+    Patience::within(elections::outlast(STEP_TIMEOUT))
 }
 
 /// Makes a backup and sends it. Stops if the client disconnects.
@@ -235,7 +235,7 @@ fn spread<'a>(
 pub(crate) async fn hold(shared: &Shared, revision: i64) -> std::convert::Infallible {
     let op = region_request::Op::Versions(VersionsRequest { revision, hold: true, ..VersionsRequest::default() });
     loop {
-        let patience = Patience::within(HOLD_PATIENCE);
+        let patience = Patience::within(HOLD_TIMEOUT);
         // One region per store is enough, because the request applies to the whole store.
         let mut stores = BTreeMap::new();
         for (route, _) in shared.regions.pieces(&KeyRange::default(), patience).await.unwrap_or_default() {

@@ -31,7 +31,7 @@ pub mod held_back;
 /// Interval of heartbeats.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a heartbeat looks for placement's leader.
-const PATIENCE: Duration = Duration::from_secs(3);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// After this time without a response, placement counts as having no leader.
 const STALE: Duration = Duration::from_secs(5);
 /// How long a server that has just started may wait for the others, because they may be starting as well.
@@ -46,12 +46,12 @@ const UNANSWERED_FOR: Duration = Duration::from_secs(5);
 const BACKUP_REPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// How long a new stream that requires a leader looks for one.
-const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+const LEADER_WAIT_MAX: Duration = Duration::from_millis(500);
 /// After this many checks without a leader, streams that require one end. As in etcd, there is one check in each election timeout.
 const LEADER_MISSES_MAX: u32 = 3;
 
 /// How long a Status waits for placement's current state. A leader that stops hands over in less time.
-const NEWS_PATIENCE: Duration = Duration::from_millis(500);
+const STATUS_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The state of the cluster, by placement's last response.
 #[derive(Clone, Debug)]
@@ -245,7 +245,7 @@ impl Presence {
 
     /// Placement's current state, or the last known one if it does not respond soon.
     pub async fn news(&self) -> Arc<ClusterStatus> {
-        self.ask(Instant::now() + NEWS_PATIENCE).await.unwrap_or_else(|_| self.status())
+        self.ask(Instant::now() + STATUS_WAIT_MAX).await.unwrap_or_else(|_| self.status())
     }
 
     /// Transfers the leadership of the placement group to another member.
@@ -297,7 +297,7 @@ impl Presence {
         if has_leader(&self.status()) {
             return true;
         }
-        let asked = self.ask_unless(has_leader, Instant::now() + LEADER_PATIENCE).await;
+        let asked = self.ask_unless(has_leader, Instant::now() + LEADER_WAIT_MAX).await;
         asked.is_ok_and(|status| has_leader(&status))
     }
 
@@ -323,7 +323,7 @@ impl Presence {
                 _ = ticks.tick() => {}
                 _ = stop.wait_for(|stop| *stop) => return,
             }
-            if let Err(error) = self.send(Instant::now() + PATIENCE).await {
+            if let Err(error) = self.send(Instant::now() + HEARTBEAT_TIMEOUT).await {
                 tracing::warn!(%error, "placement did not accept the proxy's heartbeat");
                 self.status.rcu(|status| status.after_silence());
             }

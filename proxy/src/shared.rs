@@ -35,7 +35,7 @@ use watch_starts::WatchStarts;
 use write_streak::WriteStreak;
 
 /// How long a response that must not depend on the sequencer waits for the current revision.
-const REVISION_PATIENCE: Duration = Duration::from_millis(500);
+const REVISION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What all services of a proxy share.
 pub struct Shared {
@@ -188,7 +188,7 @@ impl Shared {
     /// The current revision or, if the sequencer does not respond, the newest one that this process has returned or heard of. 0 means
     /// unknown: until a sequencer has answered this process, what it knows may be older than what it returned before its restart.
     pub async fn revision(&self) -> i64 {
-        match bound::take(&self.numbers, Patience::within(REVISION_PATIENCE)).await {
+        match bound::take(&self.numbers, Patience::within(REVISION_TIMEOUT)).await {
             Ok(bound) => bound.revision,
             Err(_) if self.numbers.progress().0 == 0 => 0,
             Err(_) => self.watch_starts.heard().revision,

@@ -32,7 +32,7 @@ use tonic::codegen::Service as _;
 use tonic::{Code, Response, Status, Streaming};
 
 /// Time limit for the leading member's response.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The page for a store's health on its own port.
 const STORE_PAGE: &str = "/health/store";
 /// The page for a store's readiness, which also requires its data.
@@ -78,7 +78,7 @@ async fn member(services: Router, ready: bool) -> Result<(), String> {
     // An idle group does not notice that its leader has gone.
     let mut sequencer = SequencerClient::new(Peer::at(&leader).link());
     let asked = refusal(sequencer.number(question(cluster_id)));
-    match tokio::time::timeout(PATIENCE, asked).await {
+    match tokio::time::timeout(LEADER_TIMEOUT, asked).await {
         Ok(Ok(None)) => Ok(()),
         _ => Err(format!("placement's leader at {leader} does not answer")),
     }

@@ -7,7 +7,7 @@
 //! 1. Once a second, [`Debt`] says how far spills or compaction are behind: from 0, where puts are not slowed down yet, to 1, where hardly
 //!    any are let through.
 //! 2. The rest, up to 1, is the share of the usual bytes per second that is let through.
-//! 3. A put waits for its turn, for [`PATIENCE`] at most, and not longer than its timeout leaves time for the write. If that is not enough,
+//! 3. A put waits for its turn, for [`TURN_WAIT_MAX`] at most, and not longer than its timeout leaves time for the write. If that is not enough,
 //!    the store is busy, and the caller tries again. A later turn would be wasted: its caller could have gone by then, and no other put
 //!    would get it.
 //!
@@ -29,7 +29,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many checks without a limit, the next limit is logged. Under lasting load, limits come and go.
 const FREE_CHECKS: u32 = 60;
 /// Longest wait for a turn.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The part of a put's timeout that is reserved for the write itself. If the timeout is short, that is half of it.
 const WRITING: Duration = Duration::from_millis(500);
 /// Bytes per second that are let through however far compaction is behind.
@@ -69,7 +69,7 @@ impl Flow {
         if bytes == 0 {
             return Turn::Now;
         }
-        let patience = PATIENCE.min(timeout.saturating_sub(WRITING.min(timeout / 2)));
+        let patience = TURN_WAIT_MAX.min(timeout.saturating_sub(WRITING.min(timeout / 2)));
         match self.pace.turn(bytes, now, patience) {
             Ok(None) => Turn::Now,
             Ok(Some(at)) => {
@@ -285,7 +285,7 @@ mod tests {
 
         // More than can get through while a put waits.
         let bytes = 1 << 20;
-        let puts = (USUAL_AT_START as usize / bytes) * 2 * PATIENCE.as_secs() as usize;
+        let puts = (USUAL_AT_START as usize / bytes) * 2 * TURN_WAIT_MAX.as_secs() as usize;
         let asked: Vec<_> = (0..puts).map(|n| store.put(1, &format!("large {n}"), bytes)).collect();
         let delete = DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() };
         let deleted = store.call(1, region_request::Op::DeleteRange(delete)).await;

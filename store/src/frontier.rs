@@ -38,7 +38,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::earlier_writes::wait_for_earlier_writes;
 use crate::region::{RegionPeer, refusal};
 use crate::request_scope::RequestScope;
-use chase::{ANSWER_PATIENCE, Chase, LEADER_PATIENCE, Leader};
+use chase::{ANSWER_TIMEOUT, Chase, LEADER_WAIT_MAX, Leader};
 
 pub use chase::Near;
 
@@ -53,7 +53,7 @@ const CONFIRMED_SOON: Duration = Duration::from_millis(10);
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a leader may take to say whether everything is here. It can tell at once.
-const NEWEST_PATIENCE: Duration = Duration::from_millis(100);
+const NEWEST_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What a replica knows of its region's frontier, from the leader or as the leader.
 #[derive(Default)]
@@ -233,22 +233,22 @@ async fn is_led(region: &Arc<RegionPeer>) -> bool {
 /// Returns once no leader answers. A replica without a vote would not notice that otherwise.
 async fn leader_falls_silent(region: &Arc<RegionPeer>) {
     loop {
-        sleep(ANSWER_PATIENCE).await;
+        sleep(ANSWER_TIMEOUT).await;
         if !is_led(region).await {
             return;
         }
     }
 }
 
-/// The leader's confirmation that the frontier covers `wanted`, if that is true within [`ANSWER_PATIENCE`].
+/// The leader's confirmation that the frontier covers `wanted`, if that is true within [`ANSWER_TIMEOUT`].
 async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Word {
     let answer = match (region.with(|pipeline, _| pipeline.leading()), leader(region)) {
         (Some(term), _) => {
-            timeout(ANSWER_PATIENCE, promise_at(region, wanted, term)).await.ok().and_then(|answer| answer.result)
+            timeout(ANSWER_TIMEOUT, promise_at(region, wanted, term)).await.ok().and_then(|answer| answer.result)
         }
         (None, (_, Some(leader))) => ask_once(region, leader, wanted).await,
         // Behind a broken link raft knows no leader, although requests reach one.
-        (None, (_, None)) => ask(region, wanted, Patience::within(LEADER_PATIENCE)).await,
+        (None, (_, None)) => ask(region, wanted, Patience::within(LEADER_WAIT_MAX)).await,
     };
     match answer {
         Some(region_response::Result::Frontier(answer)) => Word::Confirmed(answer),
@@ -258,7 +258,7 @@ async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Word {
 }
 
 async fn ask_once(region: &RegionPeer, leader: StoreId, wanted: i64) -> Option<region_response::Result> {
-    let (cluster, patience) = (&region.shared().cluster, Patience::within(ANSWER_PATIENCE));
+    let (cluster, patience) = (&region.shared().cluster, Patience::within(ANSWER_TIMEOUT));
     if cluster.local(leader).is_none() && cluster.address(leader).is_none() {
         // This process has not needed that store before. This way it learns the address.
         return ask(region, wanted, patience).await;
@@ -286,7 +286,7 @@ fn points_elsewhere(reason: &refused::Reason) -> bool {
 pub async fn has_newest(region: &RegionPeer) -> bool {
     let (_, Some(leader)) = leader(region) else { return false };
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
-    let patience = Patience::within(NEWEST_PATIENCE);
+    let patience = Patience::within(NEWEST_TIMEOUT);
     match region.shared().cluster.ask_store(leader, &region.handle().region(), &op, patience).await {
         Ok(region_response::Result::Frontier(answer)) => {
             let is_applied = answer.index <= region.handle().applied_index();

@@ -38,7 +38,7 @@ pub use times::Times;
 /// Time between two heartbeats.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long one heartbeat looks for a placement leader.
-const PATIENCE: Duration = Duration::from_secs(3);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of lonely peers in one heartbeat. The others follow once placement has answered for these.
 const LONELY_MAX: usize = 64;
@@ -181,7 +181,7 @@ impl Heartbeat {
     async fn send(&mut self, parts: Vec<StoreHeartbeatRequest>) -> bool {
         let mut want_full = false;
         for part in parts {
-            match self.placement.store_heartbeat(part, Instant::now() + PATIENCE).await {
+            match self.placement.store_heartbeat(part, Instant::now() + HEARTBEAT_TIMEOUT).await {
                 Ok(answer) => want_full |= self.take_in(answer),
                 Err(error) => {
                     tracing::warn!(store = %self.store_id, %error, "placement did not accept the heartbeat");

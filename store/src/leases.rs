@@ -24,15 +24,15 @@ use crate::region::{RegionPeer, Requester, Waker, refusal};
 pub mod revoke;
 
 /// How long a lease's region may take to say whether the lease exists. After that, requests that wait for it are told to try again.
-const REGISTER_PATIENCE: Duration = Duration::from_secs(3);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// See [`revoke_patience`].
-const REVOKE_PATIENCE: Duration = Duration::from_secs(10);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Revocations over several regions that one store carries out at the same time. Others wait their turn.
 const REVOCATIONS_MAX: usize = 256;
 
 /// How long a revocation may go without progress. This leaves time for the others after waiting for a region that is lost.
 fn revoke_patience(elections: Elections) -> Duration {
-    elections.outlast(REVOKE_PATIENCE)
+    elections.outlast(REVOKE_TIMEOUT)
 }
 
 /// What a store's revocations share.
@@ -185,7 +185,7 @@ pub async fn register(region: Weak<RegionPeer>, question: u64, id: i64, range: K
     let op = region_request::Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range) });
     let anchor = lease_key(id);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-    let registered = match cluster.ask(ask, Patience::within(elections::outlast(REGISTER_PATIENCE))).await {
+    let registered = match cluster.ask(ask, Patience::within(elections::outlast(REGISTER_TIMEOUT))).await {
         Ok(region_response::Result::RegisterLease(answer)) if answer.found => Registered::Found,
         Ok(region_response::Result::RegisterLease(_)) => Registered::Missing,
         other => {

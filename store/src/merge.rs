@@ -31,7 +31,7 @@ pub use source::{Wheel, is_ready, see_through};
 pub use target::absorb;
 
 /// How long a proposal may take to be applied.
-const PROPOSAL_PATIENCE: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether this replica is frozen, durably. If it is not, and leads, the answer says what would keep its region from absorbing another one.
 pub fn frozen(region: &RegionPeer) -> RegionResponse {

@@ -24,10 +24,10 @@ use crate::request_scope::RequestScope;
 /// Time between two ticks of the locks: see [`braid_store_core::pipeline::SILENT_TICKS_MAX`].
 pub const TICK: Duration = Duration::from_millis(500);
 /// How long one attempt to deliver a share may take.
-const CARRY_PATIENCE: Duration = Duration::from_secs(5);
+const DELIVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a question to a primary may take.
-const ASK_PATIENCE: Duration = Duration::from_secs(1);
-/// Pause after a failed attempt to deliver a share: its region had no leader for [`CARRY_PATIENCE`]. It stays short, because the share's
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause after a failed attempt to deliver a share: its region had no leader for [`DELIVER_TIMEOUT`]. It stays short, because the share's
 /// keys are locked until it is delivered.
 const CARRY_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
 
@@ -55,7 +55,7 @@ pub async fn carry(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revis
         let cluster = Arc::clone(&region.shared().cluster);
         drop(region);
         let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-        let answer = cluster.ask(ask, Patience::within(CARRY_PATIENCE)).await;
+        let answer = cluster.ask(ask, Patience::within(DELIVER_TIMEOUT)).await;
         let Some(region) = record.upgrade() else { return };
         if region.with(|pipeline, _| pipeline.leading()) != Some(term) {
             return;
@@ -88,7 +88,7 @@ pub async fn ask(region: &RegionPeer, question: Question) -> bool {
         region.with(|pipeline, _| (pipeline.region().id, pipeline.region().region_epoch().version));
     let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), read_at, region_id, region_version });
     let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-    let answer = region.shared().cluster.ask(ask, Patience::within(ASK_PATIENCE)).await;
+    let answer = region.shared().cluster.ask(ask, Patience::within(ASK_TIMEOUT)).await;
     let Ok(region_response::Result::Outcome(answer)) = answer else {
         tracing::debug!(region = %region.id(), ?answer, "a primary does not answer");
         return false;

@@ -28,7 +28,7 @@ mod merge;
 mod split;
 
 /// How long it may take until nothing is in flight, or until a change is applied, before the order is abandoned.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A store that stops waits for each successor for one part in this many of its time.
 const HEIR_WAIT_PARTS: u32 = 10;
 
@@ -86,7 +86,7 @@ impl Orders {
         }
         let (sender, receiver) = oneshot::channel();
         region.handle().propose_change(term, epoch, change, Box::new(move |ended| _ = sender.send(ended)));
-        match timeout(PATIENCE, receiver).await {
+        match timeout(STEP_TIMEOUT, receiver).await {
             Ok(Ok(Ok(()))) => {
                 let region = Some((*region.handle().region()).clone());
                 ChangePeersResponse { region, ..Default::default() }
@@ -112,7 +112,7 @@ impl Orders {
             let refusal = Some(busy(&region.awaits_transactions()));
             return TransferLeaderResponse { refusal, ..Default::default() };
         }
-        self.transfer(region, request, LeaderCause::Ordered, Some(PATIENCE)).await
+        self.transfer(region, request, LeaderCause::Ordered, Some(STEP_TIMEOUT)).await
     }
 
     /// `heir_wait`: how long the target may take to apply its log; `None` if it need not.
@@ -143,13 +143,13 @@ impl Orders {
                 return TransferLeaderResponse { failed, ..Default::default() };
             }
         }
-        let (term, barrier) = match region.barrier(request.epoch, Until::Idle, PATIENCE).await {
+        let (term, barrier) = match region.barrier(request.epoch, Until::Idle, STEP_TIMEOUT).await {
             Ok(drained) => drained,
             Err(why) => return TransferLeaderResponse { refusal: Some(why.into_refusal()), ..Default::default() },
         };
         let (sender, receiver) = oneshot::channel();
         region.handle().hand_over(term, to, cause, Box::new(move |ended| _ = sender.send(ended)));
-        let failed = match region.outcome(barrier, receiver, PATIENCE).await {
+        let failed = match region.outcome(barrier, receiver, STEP_TIMEOUT).await {
             Some(Ok(())) => String::new(),
             Some(Err(why)) => why,
             None => "the target did not take over in time; leadership stays where it is".to_owned(),

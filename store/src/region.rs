@@ -53,7 +53,7 @@ use rounds::Round;
 use unrest::Mark;
 
 pub use answers::{etcd_error, refusal};
-pub use barrier::{LOCKS_PATIENCE, Undrained};
+pub use barrier::{LOCKS_BLOCKED_MAX, Undrained};
 pub use effects::Errands;
 pub use ended::Ended;
 pub use requester::Requester;

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::transactions::cluster::{Cluster, POLL_INTERVAL, World, anchor};
 use crate::transactions::faults::{CLIENT, Link, Stop};
 use crate::watch::listener::Listener;
-use clients::{Clients, PATIENCE, get, put, put_with};
+use clients::{Clients, WAIT_TIMEOUT, get, put, put_with};
 
 mod clients;
 
@@ -52,7 +52,7 @@ fn merged(answer: &MergeRegionResponse) -> Region {
 
 /// Repeats placement's order to merge until it is carried out: a leader may be busy with something else.
 async fn merge(cluster: &Cluster, source: char, target: char) -> Region {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let answer = cluster.merge(source, target).await;
         if answer.failed.is_empty() && answer.refusal.is_none() {
@@ -100,7 +100,7 @@ async fn merge_under_clients(source: char, target: char, ids: (u64, u64)) {
 
     // A late request for the ended region is told where its keys are. Every store knows that soon.
     for store in 1..=3 {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             match ask_as_it_was(&world, store, source_id, &source.to_string()).await {
                 Some(refusal::Reason::EpochMismatch(mismatch)) => {
@@ -152,7 +152,7 @@ async fn merge_under_clients(source: char, target: char, ids: (u64, u64)) {
         seen.extend(events(&next, follow));
     }
     log.judge(begun, &cut(seen));
-    cluster.forgets_all_locks(PATIENCE).await;
+    cluster.forgets_all_locks(WAIT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,7 +183,7 @@ async fn a_region_goes_into_what_was_split_off_it_a_moment_ago() {
 async fn leases_live_and_end_in_the_merged_region() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
-    let ask = async |id: i64, op| world.ask(&lease_key(id), op, PATIENCE).await;
+    let ask = async |id: i64, op| world.ask(&lease_key(id), op, WAIT_TIMEOUT).await;
     let (revoked, expires, kept) = (7, 8, 9);
     for (id, ttl) in [(revoked, 3_600), (expires, 6), (kept, 6)] {
         let granted = ask(id, region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() })).await;
@@ -215,7 +215,7 @@ async fn leases_live_and_end_in_the_merged_region() {
         if expired.is_none() && get(&world, &format!("n/{expires}")).await.is_none() {
             expired = Some(begun.elapsed());
         }
-        assert!(begun.elapsed() < PATIENCE, "a lease does not end");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "a lease does not end");
         sleep(Duration::from_millis(100)).await;
     }
     assert!(expired.is_some_and(|after| after >= Duration::from_secs(5)), "full time after the merge: {expired:?}");
@@ -274,7 +274,7 @@ async fn strike(point: Point) {
     clients.go_on(5).await;
     let (into, _) = world.leader(&anchor('a')).await;
     assert_eq!(into.region.0, 1, "{name}");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         world.faults.stop(point.stop);
         // The store that has the order may die, and its answer with it.
@@ -335,7 +335,7 @@ async fn strike(point: Point) {
     log.judge(1, &events(&listener, everything));
     // Every replica applies the merge in the end.
     for store in 1..=3 {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !matches!(
             ask_as_it_was(&world, store, 2, "n").await,
             Some(refusal::Reason::EpochMismatch(mismatch)) if mismatch.current[0].id == 1
@@ -345,7 +345,7 @@ async fn strike(point: Point) {
             sleep(POLL_INTERVAL).await;
         }
     }
-    cluster.forgets_all_locks(PATIENCE).await;
+    cluster.forgets_all_locks(WAIT_TIMEOUT).await;
 }
 
 /// A request that locks a key, for a transaction whose record is, or was, at `primary`.
@@ -362,11 +362,11 @@ async fn a_merge_that_cannot_happen_freezes_nobody() {
     let world = Arc::clone(&cluster.world);
     world.faults.questions(false);
     let lock = region_request::Op::Lock(lock_of("n/locked", anchor('a')));
-    let locked = world.ask(&anchor('n'), lock, PATIENCE).await;
+    let locked = world.ask(&anchor('n'), lock, WAIT_TIMEOUT).await;
     assert!(matches!(locked, region_response::Result::Lock(_)), "{locked:?}");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let held = loop {
-        let answer = world.ask(&anchor('n'), region_request::Op::Frozen(FrozenRequest {}), PATIENCE).await;
+        let answer = world.ask(&anchor('n'), region_request::Op::Frozen(FrozenRequest {}), WAIT_TIMEOUT).await;
         let region_response::Result::Frozen(answer) = answer else { panic!("{answer:?}") };
         if !answer.held.is_empty() {
             break answer.held;
@@ -382,7 +382,7 @@ async fn a_merge_that_cannot_happen_freezes_nobody() {
     // In the other direction, the source reports the lock.
     assert_eq!(cluster.merge('n', 'u').await.failed, held);
     world.faults.questions(true);
-    cluster.forgets_all_locks(PATIENCE).await;
+    cluster.forgets_all_locks(WAIT_TIMEOUT).await;
     assert_eq!(merge(&cluster, 'u', 'n').await.id, 2);
 }
 
@@ -410,9 +410,9 @@ async fn a_target_learns_from_the_frozen_source_what_became_of_a_transaction() {
     let cluster = Cluster::start().await;
     let world = Arc::clone(&cluster.world);
     let op = region_request::Op::Lock(lock_of("u/locked", anchor('n')));
-    assert!(matches!(world.ask(&anchor('u'), op, PATIENCE).await, region_response::Result::Lock(_)));
+    assert!(matches!(world.ask(&anchor('u'), op, WAIT_TIMEOUT).await, region_response::Result::Lock(_)));
     assert_eq!(merged(&cluster.merge('n', 'u').await).id, 3);
-    cluster.forgets_all_locks(PATIENCE).await;
+    cluster.forgets_all_locks(WAIT_TIMEOUT).await;
 }
 
 /// The merge may have happened elsewhere already, and the merged region may have the record of the transaction.
@@ -440,7 +440,7 @@ async fn a_frozen_source_tells_only_its_target_that_a_transaction_is_over() {
         }
         is_told
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !is_told(1, EPOCH.version).await {
         assert!(Instant::now() < deadline, "the target is not told");
         sleep(POLL_INTERVAL).await;

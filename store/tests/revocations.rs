@@ -16,7 +16,7 @@ use crate::transactions::cluster::{Cluster, LETTERS, World};
 use crate::transactions::faults::Carrying;
 
 const LEASE: i64 = 7;
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Puts in one transaction that creates test data.
 const SEED_PUTS: usize = 1_000;
 
@@ -26,7 +26,7 @@ fn text(text: &str) -> Bytes {
 
 async fn grant(world: &World) {
     let op = region_request::Op::GrantLease(GrantLeaseRequest { id: LEASE, ttl: 3_600, ranges: Vec::new() });
-    let answer = world.ask_once(&lease_key(LEASE), op, PATIENCE).await;
+    let answer = world.ask_once(&lease_key(LEASE), op, WAIT_TIMEOUT).await;
     assert!(matches!(answer, region_response::Result::GrantLease(_)), "{answer:?}");
 }
 
@@ -35,7 +35,7 @@ async fn put(world: &World, keys: &[&str], lease: i64) -> i64 {
     let put = |key: &&str| PutRequest { key: text(key), value: text("there"), lease, ..Default::default() };
     let puts = keys.iter().map(|key| RequestOp { request: Some(request_op::Request::RequestPut(put(key))) });
     let txn = TxnRequest { success: puts.collect(), ..Default::default() };
-    match world.ask_once(&user_key(keys[0].as_bytes()), region_request::Op::Txn(txn), PATIENCE).await {
+    match world.ask_once(&user_key(keys[0].as_bytes()), region_request::Op::Txn(txn), WAIT_TIMEOUT).await {
         region_response::Result::Txn(txn) => txn.header.expect("a header").revision,
         other => panic!("{keys:?}: {other:?}"),
     }
@@ -43,7 +43,7 @@ async fn put(world: &World, keys: &[&str], lease: i64) -> i64 {
 
 async fn revoke(world: &World) -> i64 {
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id: LEASE });
-    match world.ask_once(&lease_key(LEASE), op, PATIENCE).await {
+    match world.ask_once(&lease_key(LEASE), op, WAIT_TIMEOUT).await {
         region_response::Result::RevokeLease(revoked) => revoked.revision,
         other => panic!("{other:?}"),
     }
@@ -67,7 +67,7 @@ async fn keys_of(world: &World, letter: &str, revision: i64) -> Vec<String> {
 async fn keys_between(world: &World, from: &str, to: &str, revision: i64) -> Vec<String> {
     let range = RangeRequest { key: text(from), range_end: text(to), keys_only: true, ..Default::default() };
     let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: revision, ..Default::default() });
-    match world.ask(&user_key(from.as_bytes()), op, PATIENCE).await {
+    match world.ask(&user_key(from.as_bytes()), op, WAIT_TIMEOUT).await {
         region_response::Result::Range(range) => {
             range.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect()
         }
@@ -78,7 +78,7 @@ async fn keys_between(world: &World, from: &str, to: &str, revision: i64) -> Vec
 /// Whether the lease exists.
 async fn is_there(world: &World) -> bool {
     let op = region_request::Op::LeaseState(LeaseStateRequest { id: LEASE, at_once: true });
-    match world.ask(&lease_key(LEASE), op, PATIENCE).await {
+    match world.ask(&lease_key(LEASE), op, WAIT_TIMEOUT).await {
         region_response::Result::LeaseState(state) => state.granted_ttl > 0,
         other => panic!("{other:?}"),
     }
@@ -99,7 +99,7 @@ async fn keys_of_three_regions_go_at_one_revision() {
     assert_eq!(keys(world, before).await, ["a/1", "a/2", "n/1", "n/2", "u/1", "u/2"]);
     assert_eq!(keys(world, revision).await, ["n/2", "u/2"]);
     assert!(!is_there(world).await);
-    cluster.forgets_all_locks(PATIENCE).await;
+    cluster.forgets_all_locks(WAIT_TIMEOUT).await;
     // The id can be used again, although the regions had closed the last lease with it.
     grant(world).await;
     put(world, &["a/1"], LEASE).await;
@@ -165,7 +165,7 @@ async fn of_very_many_keys_only_those_of_the_lease_go() {
     assert_eq!(keys_of(world, "n", before).await.len(), 6_000);
     assert_eq!(keys_of(world, "n", revision).await, others);
     assert_eq!(keys_of(world, "u", revision).await, [""; 0]);
-    cluster.forgets_all_locks(PATIENCE).await;
+    cluster.forgets_all_locks(WAIT_TIMEOUT).await;
     assert_eq!(keys(world, revision + 1).await, others);
 }
 
@@ -211,7 +211,7 @@ async fn a_transfer_of_the_records_region_fails_no_revocation() {
     let before = put(world, &["n/1"], LEASE).await;
     let ranges = async || {
         let op = region_request::Op::LeaseState(LeaseStateRequest { id: LEASE, at_once: true });
-        match world.ask(&lease_key(LEASE), op, PATIENCE).await {
+        match world.ask(&lease_key(LEASE), op, WAIT_TIMEOUT).await {
             region_response::Result::LeaseState(state) => state.ranges,
             other => panic!("{other:?}"),
         }
@@ -253,8 +253,8 @@ async fn outlives_whoever_has_begun_it(stage: Stage) {
     }
     let revocation = region_request::Op::RevokeLease(RevokeLeaseRequest { id: LEASE });
     // It is answered when the lease is gone, and not before.
-    let waits = if stage == Stage::Decided { PATIENCE } else { Duration::from_secs(2) };
-    let answer = timeout(waits, world.send(&lease_key(LEASE), revocation, PATIENCE)).await;
+    let waits = if stage == Stage::Decided { WAIT_TIMEOUT } else { Duration::from_secs(2) };
+    let answer = timeout(waits, world.send(&lease_key(LEASE), revocation, WAIT_TIMEOUT)).await;
     let is_decided = matches!(answer, Ok(region_response::Result::RevokeLease(_)));
     assert_eq!(is_decided, stage == Stage::Decided, "{answer:?}");
     cluster.kill(1).await;
@@ -264,7 +264,7 @@ async fn outlives_whoever_has_begun_it(stage: Stage) {
     }
     // The next leader continues by itself. This question about the lease waits until the lease is gone.
     let state = region_request::Op::LeaseState(LeaseStateRequest { id: LEASE, at_once: false });
-    match world.ask(&lease_key(LEASE), state, PATIENCE).await {
+    match world.ask(&lease_key(LEASE), state, WAIT_TIMEOUT).await {
         region_response::Result::LeaseState(state) => assert_eq!(state.granted_ttl, 0),
         other => panic!("{other:?}"),
     }
@@ -282,7 +282,7 @@ async fn outlives_whoever_has_begun_it(stage: Stage) {
     }
     assert!(gone < after, "{stage:?}: the keys are there at {there}, and the lease was gone before {after}");
     cluster.heal().await;
-    cluster.forgets_all_locks(PATIENCE).await;
+    cluster.forgets_all_locks(WAIT_TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

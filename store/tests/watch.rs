@@ -17,11 +17,11 @@ use crate::transactions::cluster::{Cluster, World, anchor};
 use crate::transactions::coordinator::{Coordinator, DecisionResult, Part, text};
 use listener::Listener;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn put(world: &World, key: &str, value: Bytes) -> i64 {
     let put = PutRequest { key: text(key), value, ..Default::default() };
-    match world.ask_once(&user_key(key.as_bytes()), region_request::Op::Put(put), PATIENCE).await {
+    match world.ask_once(&user_key(key.as_bytes()), region_request::Op::Put(put), WAIT_TIMEOUT).await {
         region_response::Result::Put(put) => put.header.expect("a header").revision,
         other => panic!("{key}: {other:?}"),
     }
@@ -29,7 +29,7 @@ async fn put(world: &World, key: &str, value: Bytes) -> i64 {
 
 async fn delete(world: &World, key: &str) -> i64 {
     let delete = DeleteRangeRequest { key: text(key), ..Default::default() };
-    match world.ask_once(&user_key(key.as_bytes()), region_request::Op::DeleteRange(delete), PATIENCE).await {
+    match world.ask_once(&user_key(key.as_bytes()), region_request::Op::DeleteRange(delete), WAIT_TIMEOUT).await {
         region_response::Result::DeleteRange(delete) => delete.header.expect("a header").revision,
         other => panic!("{key}: {other:?}"),
     }
@@ -240,7 +240,7 @@ async fn a_store_whose_question_died_with_the_sequencer_asks_again() {
     listener.nudge(elsewhere);
     // Requests to the sequencer fail in the order in which they were made, so the nudge's has failed before this one.
     let later = PutRequest { key: text("n1"), ..Default::default() };
-    let answer = world.ask_once(&user_key(b"n1"), region_request::Op::Put(later), PATIENCE).await;
+    let answer = world.ask_once(&user_key(b"n1"), region_request::Op::Put(later), WAIT_TIMEOUT).await;
     assert!(matches!(answer, region_response::Result::Refusal(_)), "{answer:?}");
     world.sequencer.restart();
     while listener.follows[&idle].frontier < elsewhere {

@@ -10,7 +10,7 @@ use braid_loadtest::workload::Workload;
 use braid_loadtest::{juicefs, runner};
 use indicatif::ProgressBar;
 
-use crate::harness::{PATIENCE, turn};
+use crate::harness::{WAIT_TIMEOUT, turn};
 
 fn braid() -> Binary {
     Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap()
@@ -44,7 +44,7 @@ fn progress_requests_reach_the_revision_of_a_get_while_regions_are_written() {
     let keys = KeySpace { prefix: "bench/".into(), count: 100, value_bytes: 8 };
     let setup = Setup { flags: keys.split_flags(4), ..Setup::default() };
     let mut cluster = Cluster::start(&braid(), &setup, folder.path()).unwrap();
-    tokio::runtime::Runtime::new().unwrap().block_on(cluster.ready(PATIENCE)).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(cluster.ready(WAIT_TIMEOUT)).unwrap();
     let plan = runner::Plan {
         workload: Workload::Put,
         endpoints: cluster.endpoints(),

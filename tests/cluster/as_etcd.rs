@@ -11,7 +11,7 @@ use tempfile::tempdir;
 
 use crate::clients::output;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{PATIENCE, free_url, must_run, run, spec, stop, texts, turn, wait_for};
+use crate::harness::{WAIT_TIMEOUT, free_url, must_run, run, spec, stop, texts, turn, wait_for};
 
 /// What systemd hears.
 struct Init(UnixDatagram);
@@ -40,7 +40,7 @@ fn lines_of_etcd_start_a_server_that_clients_reach_through_a_file() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (data, socket, notify) = (path("data"), path("etcd.sock"), path("notify"));
     let init = Init(UnixDatagram::bind(&notify).unwrap());
-    init.0.set_read_timeout(Some(PATIENCE)).unwrap();
+    init.0.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let (client, peer, file) = (free_url(), free_url(), format!("unix://{socket}"));
 
     // One dash and two, variables, flags that change nothing.

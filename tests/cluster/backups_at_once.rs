@@ -10,7 +10,7 @@ use braid_loadtest::process::{Process, Spec};
 use etcd_client::Client;
 
 use crate::bucket::Bucket;
-use crate::harness::{Cluster, PATIENCE, spec, texts};
+use crate::harness::{Cluster, WAIT_TIMEOUT, spec, texts};
 use crate::past::{HIDDEN, bucket_at, command, says};
 
 /// Puts in one round. They are its clock: commands begin and die between two of them.
@@ -61,7 +61,7 @@ impl Run {
     /// One that was not killed succeeds, unless it goes on for ever.
     fn end(mut self) {
         if let Some(process) = self.process.as_mut().filter(|_| self.ends && self.dies >= PUTS) {
-            let ended = process.wait(PATIENCE).expect("it ends");
+            let ended = process.wait(WAIT_TIMEOUT).expect("it ends");
             assert!(ended.success(), "{:?}: {}", self.spec.args, process.log_tail(40));
         }
     }

@@ -1,5 +1,5 @@
 //! Programs that talk to a cluster: run to their end, or watched while they run. Each has a process group of its own, so
-//! that one that is killed takes along what it has started, and none is waited for longer than [`PATIENCE`].
+//! that one that is killed takes along what it has started, and none is waited for longer than [`WAIT_TIMEOUT`].
 
 use std::io::{BufRead as _, BufReader, ErrorKind, Read, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -12,7 +12,7 @@ use braid_loadtest::cluster::Binary;
 use braid_loadtest::process::wait_within;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
-use crate::harness::PATIENCE;
+use crate::harness::WAIT_TIMEOUT;
 
 /// Long for a line that should not come, short for a test.
 const QUIET: Duration = Duration::from_millis(300);
@@ -40,14 +40,14 @@ pub fn output(command: &mut Command, input: &[u8]) -> Output {
     let writer = thread::spawn(move || stdin.write_all(&input));
     let stdout = read(child.stdout.take().expect("stdout is piped"));
     let stderr = read(child.stderr.take().expect("stderr is piped"));
-    let ended = wait_within(&mut child, PATIENCE).expect("it can be waited for");
+    let ended = wait_within(&mut child, WAIT_TIMEOUT).expect("it can be waited for");
     if ended.is_none() {
         kill_group(&mut child);
     }
     let [stdout, stderr] = [stdout, stderr].map(|reader| reader.join().expect("the reader does not panic"));
     let Some(status) = ended else {
         let [stdout, stderr] = [&stdout, &stderr].map(|said| String::from_utf8_lossy(said));
-        panic!("{command:?} has not ended within {PATIENCE:?}; it said:\n{stdout}\n{stderr}");
+        panic!("{command:?} has not ended within {WAIT_TIMEOUT:?}; it said:\n{stdout}\n{stderr}");
     };
     writer.join().expect("the writer does not panic").expect("the program reads its input");
     Output { status, stdout, stderr }
@@ -106,12 +106,12 @@ impl Running {
     /// Its next line.
     #[track_caller]
     pub fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("a line")
+        self.lines.recv_timeout(WAIT_TIMEOUT).expect("a line")
     }
 
     #[track_caller]
     pub fn says(&self, expect: &str) {
-        assert_eq!(self.lines.recv_timeout(PATIENCE).as_deref(), Ok(expect));
+        assert_eq!(self.lines.recv_timeout(WAIT_TIMEOUT).as_deref(), Ok(expect));
     }
 
     #[track_caller]
@@ -130,13 +130,13 @@ impl Running {
     pub fn end(mut self) -> (Vec<String>, ExitStatus) {
         let mut rest = Vec::new();
         loop {
-            match self.lines.recv_timeout(PATIENCE) {
+            match self.lines.recv_timeout(WAIT_TIMEOUT) {
                 Ok(line) => rest.push(line),
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => panic!("it does not end, and has said {rest:?}"),
             }
         }
-        let ended = wait_within(&mut self.child, PATIENCE).expect("it can be waited for");
+        let ended = wait_within(&mut self.child, WAIT_TIMEOUT).expect("it can be waited for");
         let status =
             ended.unwrap_or_else(|| panic!("it has closed its output and does not end, and has said {rest:?}"));
         (rest, status)

@@ -7,7 +7,7 @@ use braid_loadtest::process::Process;
 
 use crate::addresses::value_of;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, free_url, http_get, stop, texts, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, free_url, http_get, stop, texts, wait_for};
 use crate::members::{add, wait_copies};
 
 fn on_wildcard(url: &str) -> String {
@@ -58,7 +58,7 @@ fn servers_that_began_together_restart_without_initial_flags_and_begin_no_second
     fs::remove_dir_all(cluster.path("n3")).expect("its folder is removed");
     let third = cluster.process("n3");
     third.restart().expect("it starts again");
-    assert_eq!(third.wait(PATIENCE).expect("it ends").code(), Some(1));
+    assert_eq!(third.wait(WAIT_TIMEOUT).expect("it ends").code(), Some(1));
     assert!(third.log_tail(5).contains("looks for its member n3 here"), "{}", third.log_tail(5));
 }
 

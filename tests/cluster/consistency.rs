@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::etcdctl::{Etcdctl, is_late};
 use crate::harness::levels::{TINY_LEVELS, age, check_replicas, compare_replicas};
-use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, stop, wait_for};
 use crate::kill::wait_whole;
 
 mod background;
@@ -124,7 +124,7 @@ fn drop_history(cluster: &mut Cluster, boundary: i64) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let placement = PlacementClient::new(members.to_vec());
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
         let dropped = placement.await_dropped(AwaitDroppedRequest { revision: boundary }, deadline).await;
         dropped.expect("every store drops its history in time");
     });
@@ -150,7 +150,7 @@ async fn replicas_are_compared_at_one_moment_while_clients_write() {
     let prefixes = KEYS.iter().map(|key| format!("{key}/")).collect();
     let layout = Layout { prefixes, keys: 160, value_bytes: 100 };
     let mut writer = Writer::start(Plan { clients: 8, layout, ..Plan::new(endpoints) }).await.expect("the load starts");
-    writer.acked_more(100, PATIENCE).await.expect("the load runs");
+    writer.acked_more(100, WAIT_TIMEOUT).await.expect("the load runs");
 
     // Also dropped by a failure, which would otherwise wait for the other thread for ever.
     let checking = Arc::new(());

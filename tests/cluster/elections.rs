@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use braid_proto::etcd::etcdserverpb::PutRequest;
 
-use crate::harness::{Cluster, PATIENCE, free_url, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, free_url, wait_for};
 use crate::kill::counted;
 use crate::leases::client::{Client, text};
 
@@ -16,7 +16,7 @@ async fn put(client: &Client) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, putting).await.expect("the cluster takes puts");
+    tokio::time::timeout(WAIT_TIMEOUT, putting).await.expect("the cluster takes puts");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,7 +6,7 @@ use std::fs;
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 use crate::kill::{counted, prefixes, wait_whole};
 use crate::members::{add, wait_copies};
 
@@ -118,7 +118,7 @@ fn a_server_whose_store_is_missing_in_its_folder_does_not_start() {
     fs::rename(&part, &away).expect("it is taken away");
     cluster.process("n3").restart().expect("it is started");
     let process = cluster.process("n3");
-    assert!(!process.wait(PATIENCE).expect("it ends").success());
+    assert!(!process.wait(WAIT_TIMEOUT).expect("it ends").success());
     assert!(process.log_tail(20).contains("nothing is left of its replicas"), "{}", process.log_tail(20));
     fs::rename(&away, &part).expect("it is put back");
     cluster.process("n3").restart().expect("it starts again");

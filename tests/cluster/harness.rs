@@ -19,7 +19,7 @@ use crate::clients::output;
 pub mod levels;
 
 /// How long a cluster may take to become what a test waits for. Debug builds on two busy cores are slow.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause between two checks of something that is waited for.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -44,7 +44,7 @@ pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = poll() {
             return found;
         }
-        assert!(started.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "waited {WAIT_TIMEOUT:?} for {what}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -149,7 +149,7 @@ const QUOTA: u64 = 1 << 30;
 /// Asks a process to stop and waits until it has.
 pub fn stop(process: &mut Process) -> ExitStatus {
     process.terminate().expect("it can be signalled");
-    process.wait(PATIENCE).expect("it stops")
+    process.wait(WAIT_TIMEOUT).expect("it stops")
 }
 
 /// A running cluster. Processes are killed and the folder removed when it goes out of scope.

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::etcdctl::{Etcdctl, is_late};
 use crate::harness::levels::{TINY_LEVELS, age, compare_replicas};
-use crate::harness::{Cluster, PATIENCE, http_get, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, http_get, wait_for};
 
 /// Puts that must be acknowledged between two blows: enough to reach every region from every client.
 const ROUND: u64 = 200;
@@ -67,16 +67,16 @@ async fn stores_placement_leader_and_proxies_are_killed_in_turn_under_load() {
     let mut cluster = Cluster::split(3, 3, 2, &["--initial-regions", "8"], &[]);
     wait_whole(&cluster, 8);
     let mut writer = Writer::start(plan(&cluster, 200)).await.expect("the load starts");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     let leader = cluster.placement_leader();
     for victim in ["store-1", "store-2", "store-3", &leader, "proxy-1"] {
         cluster.process(victim).kill().expect("it can be killed");
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
         cluster.process(victim).restart().expect("it starts again");
         cluster.wait_healthy();
         wait_whole(&cluster, 8);
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("with {victim} back: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {victim} back: {error:#}"));
     }
     assert!(judge(writer).await as u64 >= 11 * ROUND);
 }
@@ -87,12 +87,12 @@ async fn a_store_that_was_away_catches_up_by_log() {
     let metrics = cluster.metrics_of("store-2");
     wait_whole(&cluster, 8);
     let mut writer = Writer::start(plan(&cluster, 200)).await.expect("the load starts");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     cluster.process("store-2").kill().expect("it can be killed");
-    writer.acked_more(ROUND, PATIENCE).await.expect("two of three stores go on");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("two of three stores go on");
     cluster.process("store-2").restart().expect("it starts again");
     wait_whole(&cluster, 8);
-    writer.acked_more(ROUND, PATIENCE).await.expect("three stores go on");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("three stores go on");
     assert_eq!(counted(&metrics, SNAPSHOTS), Some(0.0), "the log was enough");
     judge(writer).await;
 }
@@ -122,21 +122,21 @@ async fn a_store_that_was_away_for_long_catches_up_by_snapshot() {
     wait_whole(&cluster, 8);
     let old = age(&cluster);
     let mut writer = Writer::start(plan(&cluster, 1000)).await.expect("the load starts");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     cluster.process("store-2").kill().expect("it can be killed");
     // Each region has one client, so each put is an entry of its own: two hundred a region, far more than are kept.
-    writer.acked_more(8 * ROUND, PATIENCE).await.expect("two of three stores go on");
+    writer.acked_more(8 * ROUND, WAIT_TIMEOUT).await.expect("two of three stores go on");
     let truncations = || -> f64 { others.iter().filter_map(|url| counted(url, TRUNCATIONS)).sum() };
     let before = truncations();
     wait_for("a log to be truncated past the killed store", || (truncations() > before).then_some(()));
     cluster.process("store-2").restart().expect("it starts again");
     wait_whole(&cluster, 8);
     wait_for("a snapshot", || (counted(&metrics, SNAPSHOTS)? > 0.0).then_some(()));
-    writer.acked_more(ROUND, PATIENCE).await.expect("three stores go on");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("three stores go on");
 
     // Its data counts: with another store gone, the one that caught up is half of the quorum.
     cluster.process("store-1").kill().expect("it can be killed");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the store that caught up carries the load");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the store that caught up carries the load");
     let acked = judge(writer).await as u64;
     cluster.process("store-1").restart().expect("it starts again");
     assert!(compare_replicas(&cluster) >= old + acked);
@@ -147,15 +147,15 @@ async fn paused_processes_wake_up_harmless() {
     let mut cluster = Cluster::split(3, 3, 2, &["--initial-regions", "8"], &[]);
     wait_whole(&cluster, 8);
     let mut writer = Writer::start(plan(&cluster, 200)).await.expect("the load starts");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     for victim in ["store-1".to_owned(), cluster.placement_leader()] {
         cluster.process(&victim).pause().expect("it can be paused");
         // What others do meanwhile is the point, and how long they have for it: this is no wait for a condition.
         tokio::time::sleep(PAUSE).await;
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
         cluster.process(&victim).resume().expect("it can go on");
         cluster.wait_healthy();
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("with {victim} awake: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {victim} awake: {error:#}"));
     }
     judge(writer).await;
 }
@@ -200,7 +200,7 @@ async fn every_server_loses_its_folder_once_and_nothing_acknowledged_is_lost() {
     let mut cluster = Cluster::servers(&["--initial-regions", "8"]);
     wait_whole(&cluster, 8);
     let mut writer = Writer::start(plan(&cluster, 200)).await.expect("the load starts");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     let mut lost = Vec::new();
     for victim in ["n2", "n3", "n1"] {
@@ -225,7 +225,7 @@ async fn every_server_loses_its_folder_once_and_nothing_acknowledged_is_lost() {
         // Its folder will not be back. Until somebody says so, the next server that loses its own would wait for that.
         cluster.admin(&["store", "remove", &format!("s{}", store["id"]), "--yes"]);
         cluster.wait_healthy();
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("with {victim} anew: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {victim} anew: {error:#}"));
     }
     let acked = judge(writer).await;
     assert!(acked >= 4 * ROUND as usize, "{acked} writes");

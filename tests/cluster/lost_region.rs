@@ -20,7 +20,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request, Status};
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 use crate::kill::is_whole;
 use crate::leases::client::{Client, text};
 
@@ -126,7 +126,7 @@ impl Renewals {
             if missing == 0 {
                 return;
             }
-            assert!(started.elapsed() < PATIENCE, "{missing} of {} leases are not answered", leases.len());
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{missing} of {} leases are not answered", leases.len());
             if let Ok(ended) = tokio::time::timeout(REPEAT, &mut self.reading).await {
                 panic!("the stream is over: {:?}", ended.expect("no panic"));
             }

@@ -10,7 +10,7 @@ use braid_loadtest::writer::{Plan, Writer};
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, free_url, stop, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, free_url, stop, wait_for};
 use crate::kill::{is_whole, judge, prefixes};
 
 /// Puts that must be acknowledged between two changes.
@@ -59,12 +59,12 @@ async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load(
     let layout = Layout { prefixes: prefixes(), keys: 80, value_bytes: 100 };
     let mut writer =
         Writer::start(Plan { clients: 4, layout, ..Plan::new(vec![first]) }).await.expect("the load starts");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     for (name, copies) in [("n2", 2), ("n3", 3)] {
         add(&mut cluster, name);
         wait_copies(&cluster, copies);
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("with {name}: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {name}: {error:#}"));
     }
     cluster.admin(&["scheduler", "pause", "repair"]);
     cluster.admin(&["scheduler", "resume", "repair"]);
@@ -76,7 +76,7 @@ async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load(
         // From now on nobody counts on it, and it ends by itself. Its folder does not come back.
         let process = cluster.process(name);
         for comes_again in [true, false] {
-            let ended = process.wait(PATIENCE).expect("it ends");
+            let ended = process.wait(WAIT_TIMEOUT).expect("it ends");
             let log = process.log_tail(20);
             // Not 0: systemd stops starting it again.
             assert!(ended.code() == Some(3) && log.contains("permanently removed from the cluster"), "{ended}: {log}");
@@ -87,7 +87,7 @@ async fn a_cluster_grows_from_one_to_three_servers_and_shrinks_again_under_load(
         cluster.processes.retain(|process| process.spec().name != name);
         cluster.endpoints.truncate(copies);
         wait_copies(&cluster, copies);
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("without {name}: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("without {name}: {error:#}"));
     }
     assert_eq!(etcdctl.lines(&["member", "list"]).len(), 1);
     let last = etcdctl.error(&["member", "remove", &id_of(&etcdctl, "n1")], b"");
@@ -219,7 +219,7 @@ fn a_server_without_its_folder_is_found_when_all_others_in_its_flags_have_gone()
     cluster.endpoints.remove(0);
     let etcdctl = Etcdctl::of(&cluster);
     etcdctl.lines(&["member", "remove", &id_of(&etcdctl, "n1"), "--command-timeout=60s"]);
-    cluster.process("n1").wait(PATIENCE).expect("it ends");
+    cluster.process("n1").wait(WAIT_TIMEOUT).expect("it ends");
     cluster.processes.remove(0);
     wait_copies(&cluster, 3);
     cluster.process("n2").kill().expect("it can be killed");

@@ -14,7 +14,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use tonic::{Code, Request};
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 
 /// No machine serves this many within their deadline.
 const AT_ONCE: usize = 15_000;
@@ -50,7 +50,8 @@ async fn what_a_flood_is_told_is_true_and_its_connection_goes_on() {
         }
     };
     let flood = stream::iter(0..).take_while(|_| ready(refusals.get() < REFUSALS)).map(put).buffer_unordered(AT_ONCE);
-    let told: Vec<_> = tokio::time::timeout(PATIENCE, flood.filter_map(ready).collect()).await.expect("it is refused");
+    let told: Vec<_> =
+        tokio::time::timeout(WAIT_TIMEOUT, flood.filter_map(ready).collect()).await.expect("it is refused");
 
     let all = kv.range(RangeRequest { keys_only: true, ..range("k", "l") }).await.expect("served").into_inner();
     let stored: HashSet<_> = all.kvs.iter().map(|kv| &kv.key[..]).collect();

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::clients::output;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, braid, free_url, must_run, spec, texts, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, braid, free_url, must_run, spec, texts, wait_for};
 
 mod recovery;
 
@@ -395,7 +395,7 @@ fn carry_out(orders: &[Order<'_>; 2]) {
         }
     }
     for order in orders {
-        wait_for(&format!("what {:?} has said to be true, for {PATIENCE:?}", order.deed), || {
+        wait_for(&format!("what {:?} has said to be true, for {WAIT_TIMEOUT:?}", order.deed), || {
             (order.is_true)().then_some(())
         });
     }

@@ -4,14 +4,14 @@ use std::fs;
 use std::path::Path;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, stop, wait_for};
 use crate::recover::restart_with;
 
 /// Starts a stopped process, which must refuse to run. Returns its last line.
 fn refusal(cluster: &mut Cluster, name: &str) -> String {
     let process = cluster.process(name);
     process.restart().expect("the program starts");
-    assert_eq!(process.wait(PATIENCE).expect("it ends").code(), Some(1), "{}", process.log_tail(20));
+    assert_eq!(process.wait(WAIT_TIMEOUT).expect("it ends").code(), Some(1), "{}", process.log_tail(20));
     process.log_tail(1)
 }
 

@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::{
 use bytes::Bytes;
 use tokio_stream::StreamExt as _;
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 use crate::kill::wait_whole;
 
 /// Larger than one message between processes was allowed to be: 80 MiB in few values.
@@ -115,7 +115,7 @@ async fn serializable_gets_see_what_their_server_has_acknowledged() {
     assert!(header >= newest && quiet < newest);
     let told =
         first_event(&cluster.endpoints[0], "a", header + 1, async { put(&mut clients[1], "a", "changed").await });
-    let (revision, put) = tokio::time::timeout(PATIENCE, told).await.expect("in time");
+    let (revision, put) = tokio::time::timeout(WAIT_TIMEOUT, told).await.expect("in time");
     assert_eq!(revision, put);
     // Everything below is gone for serializable reads as well, whether there are keys or not.
     for (key, end) in [("a", ""), ("none", ""), ("b", "a"), ("a", "z")] {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, free_url, http_get, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, free_url, http_get, wait_for};
 use crate::kill::wait_whole;
 
 /// What a server answers on `/readyz`; nothing while it starts.
@@ -85,7 +85,7 @@ fn a_learner_is_promoted_with_its_data_and_carries_the_cluster_when_another_serv
     let etcdctl = Etcdctl::at(&cluster.endpoints[0]);
     let keys = fill(&etcdctl);
     etcdctl.lines(&["member", "remove", &id_of(&etcdctl, "n2"), "--command-timeout=60s"]);
-    cluster.process("n2").wait(PATIENCE).expect("it ends");
+    cluster.process("n2").wait(WAIT_TIMEOUT).expect("it ends");
     cluster.processes.retain(|process| process.spec().name != "n2");
 
     let peer = free_url();

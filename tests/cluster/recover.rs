@@ -7,7 +7,7 @@ use braid_loadtest::process::Process;
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, stop, wait_for};
 use crate::kill::{prefixes, wait_whole};
 use crate::members::{add, wait_copies};
 
@@ -100,7 +100,7 @@ fn one_of_three_servers_brings_everything_back() {
     // Both are back together, with their folders: as many as were a majority once.
     lost.iter_mut().for_each(|process| process.restart().expect("it starts again"));
     for process in &mut lost {
-        process.wait(PATIENCE).expect("it ends");
+        process.wait(WAIT_TIMEOUT).expect("it ends");
         let log = process.log_tail(40);
         assert!(log.contains("removed from the cluster") || log.contains("was given up"), "{log}");
     }
@@ -123,7 +123,7 @@ fn a_server_does_not_continue_alone_while_it_has_a_majority() {
     cluster.process("n3").kill().expect("it can be killed");
     let usual = cluster.process("n1").spec().clone();
     restart_with(&mut cluster, "n1", "--force-new-cluster");
-    let status = cluster.process("n1").wait(PATIENCE).expect("it ends");
+    let status = cluster.process("n1").wait(WAIT_TIMEOUT).expect("it ends");
     let log = cluster.process("n1").log_tail(10);
     assert!(!status.success() && log.contains("--force-new-cluster: the cluster has its majority"), "{log}");
 
@@ -213,7 +213,7 @@ fn placement_has_regions_go_on_without_two_of_three_stores() {
     }
     for name in ["store-2", "store-3"] {
         let process = cluster.process(name);
-        assert!(!process.wait(PATIENCE).expect("it ends").success());
+        assert!(!process.wait(WAIT_TIMEOUT).expect("it ends").success());
         assert!(process.log_tail(20).contains("was given up"), "{}", process.log_tail(20));
         // With an empty folder it is another store.
         fs::remove_dir_all(cluster.path(name)).expect("its folder is of no use");

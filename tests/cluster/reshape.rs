@@ -11,7 +11,7 @@ use braid_loadtest::writer::{self, Writer};
 use serde_json::Value;
 
 use crate::harness::levels::{LEVELS, Past, TINY_LEVELS, age, compare_replicas};
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 use crate::kill::{is_whole, prefixes, wait_whole};
 use crate::watch::tells_everything;
 use crate::watch::told::{Watching, everything};
@@ -62,7 +62,7 @@ async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merge
         ..serializability::Plan::new(addresses(&cluster), keys)
     };
     let mut run = Run::start(plan).await.expect("the clients start");
-    run.answered_more(ROUND, PATIENCE).await.expect("the cluster answers");
+    run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers");
 
     for (round, key) in [":c/02", "Qe/02", "ig/02"].into_iter().enumerate() {
         wait_for("the region to be cut", || {
@@ -70,19 +70,19 @@ async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merge
             (split.status.success() || id_of(&at_key(&cluster, key)) != id_of(&at_key(&cluster, &key[..3])))
                 .then_some(())
         });
-        run.answered_more(ROUND, PATIENCE).await.expect("the cluster answers after a split");
+        run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers after a split");
         let (left, right) = (at_key(&cluster, &key[..3]), at_key(&cluster, key));
         let from = stores_of(&right)[0];
         let to = store_without(&cluster, &right);
         let (from, to, right) = (from.to_string(), to.to_string(), id_of(&right));
         cluster.admin(&["region", "move-peer", &right, "--from", &from, "--to", &to, "--wait"]);
-        run.answered_more(ROUND, PATIENCE).await.expect("the cluster answers after a move");
+        run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers after a move");
         let merge = ["region", "merge", &right, "--into", &id_of(&left)];
         if round == 1 {
             // Refused as long as a peer that has just come is not known to have caught up.
             wait_for("the merge to begin", || cluster.admin_output(&merge).status.success().then_some(()));
             cluster.process("store-2").kill().expect("it can be killed");
-            run.answered_more(ROUND, PATIENCE).await.expect("the cluster answers without a store");
+            run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers without a store");
             cluster.process("store-2").restart().expect("it starts again");
             // How many there are meanwhile is open: the merge goes on.
             wait_for("every region to have a leader and all its peers", || {
@@ -98,7 +98,7 @@ async fn answers_are_strictly_serializable_while_regions_are_cut_moved_and_merge
             }
             gone.then_some(())
         });
-        run.answered_more(ROUND, PATIENCE).await.expect("the cluster answers after a merge");
+        run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers after a merge");
     }
     cluster.wait_healthy();
 
@@ -121,14 +121,14 @@ async fn regions_split_and_merge_by_themselves_and_a_watch_tells_everything() {
     let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes: 4_000 };
     let plan = writer::Plan { clients: 8, layout, ..writer::Plan::new(addresses(&cluster)) };
     let mut writer = Writer::start(plan).await.expect("the load starts");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     wait_for("regions to be split by their size", || (count(&cluster) >= 5).then_some(()));
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     let small = ["split-bytes=4GiB", "merge-bytes=1GiB", "merge-rest-seconds=1", "regions-per-store-min=1"];
     cluster.admin(&[&["scheduler", "set"], &small[..]].concat());
     cluster.admin(&["scheduler", "resume", "merge"]);
     wait_for("regions to be merged", || (count(&cluster) <= 4).then_some(()));
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
     let (history, _) = writer.stop().await.expect("the cluster can be read");
     tells_everything(&cluster, watching, &history).await;
     assert!(compare_replicas(&cluster) >= old + history.acked().count() as u64);

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, stop, wait_for};
 
 #[test]
 fn a_graceful_stop_loses_nothing_and_leaves_no_hole() {
@@ -60,5 +60,5 @@ fn a_second_signal_ends_at_once() {
     // Two signals that have not been seen yet are one.
     wait_for("the stop to begin", || TcpStream::connect(&address).is_err().then_some(()));
     dev.terminate().unwrap();
-    assert_eq!(dev.wait(PATIENCE).unwrap().code(), Some(130));
+    assert_eq!(dev.wait(WAIT_TIMEOUT).unwrap().code(), Some(130));
 }

@@ -8,7 +8,7 @@ use braid_loadtest::judges::Request;
 use braid_loadtest::judges::serializability::{Keys, Outcome, Place, check};
 use braid_loadtest::serializability::{Plan, Run};
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 use crate::kill::{prefixes, wait_whole};
 
 /// Requests that must be answered between two blows.
@@ -24,14 +24,14 @@ async fn answers_are_strictly_serializable_while_processes_are_killed() {
     let keys = Keys::new(&prefixes(), 4).expect("good prefixes");
     let plan = Plan { clients: CLIENTS, attempt: Duration::from_secs(3), ..Plan::new(endpoints, keys) };
     let mut run = Run::start(plan).await.expect("the clients start");
-    run.answered_more(ROUND, PATIENCE).await.expect("the cluster answers");
+    run.answered_more(ROUND, WAIT_TIMEOUT).await.expect("the cluster answers");
 
     let leader = cluster.placement_leader();
     for victim in ["proxy-2", "store-1", &leader] {
         cluster.process(victim).kill().expect("it can be killed");
-        run.answered_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
+        run.answered_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
         cluster.process(victim).restart().expect("it starts again");
-        run.answered_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("with {victim} back: {error:#}"));
+        run.answered_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {victim} back: {error:#}"));
     }
     cluster.wait_healthy();
 

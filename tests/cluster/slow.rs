@@ -10,7 +10,7 @@ use braid_proto::etcd::etcdserverpb::PutRequest;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 use crate::kill::{counted, prefixes, wait_whole};
 use crate::leases::client::{Client, text};
 
@@ -43,7 +43,7 @@ async fn all_go_on(writers: &[Arc<Wrote>]) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, going_on).await.expect("every region takes writes");
+    tokio::time::timeout(WAIT_TIMEOUT, going_on).await.expect("every region takes writes");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

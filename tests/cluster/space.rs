@@ -6,7 +6,7 @@ use braid_loadtest::process::{Process, Spec};
 use braid_scripts::dice::Dice;
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, free_url, http_get, must_run, spec, stop, texts, turn, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, free_url, http_get, must_run, spec, stop, texts, turn, wait_for};
 use crate::kill::{prefixes, wait_whole};
 
 mod life;
@@ -71,7 +71,7 @@ fn a_quota_is_filled_emptied_and_filled_again() {
         let revision = deleted["header"]["revision"].to_string();
         etcdctl.lines(&["compaction", &revision]);
         // Scripts for etcd write right after this.
-        etcdctl.lines(&[&format!("--command-timeout={PATIENCE:?}"), "defrag"]);
+        etcdctl.lines(&[&format!("--command-timeout={WAIT_TIMEOUT:?}"), "defrag"]);
         etcdctl.put("a", "1");
         wait_for("the space to come back", || {
             (status()["dbSize"].as_u64()? < QUOTA.parse::<u64>().ok()? / 2).then_some(())

@@ -12,7 +12,7 @@ use braid_loadtest::faults::{self, Check, Fault, Plan, leaders};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::harness::{PATIENCE, texts, turn};
+use crate::harness::{WAIT_TIMEOUT, texts, turn};
 
 /// A cluster with two regions, and the faults that this machine allows: only root with loop devices can make a disk hang.
 async fn start(setup: Setup, folder: &TempDir) -> (Cluster, Vec<Fault>) {
@@ -20,7 +20,7 @@ async fn start(setup: Setup, folder: &TempDir) -> (Cluster, Vec<Fault>) {
     let setup = Setup { relays: true, disks, placement_flags: texts(&["--initial-regions=2"]), ..setup };
     let binary = Binary::new(System::Braid, env!("CARGO_BIN_EXE_braid")).unwrap();
     let mut cluster = Cluster::start(&binary, &setup, folder.path()).unwrap();
-    cluster.ready(PATIENCE).await.unwrap();
+    cluster.ready(WAIT_TIMEOUT).await.unwrap();
     (cluster, [Fault::BrokenLink, Fault::NoPlacement].into_iter().chain(disks.map(|_| Fault::HungDisk)).collect())
 }
 

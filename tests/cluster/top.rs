@@ -7,7 +7,7 @@ use std::thread;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, PATIENCE, braid, run, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, braid, run, wait_for};
 
 /// Leaves the screen that is only for programs.
 const LEFT: &str = "\x1b[?1049l";
@@ -63,7 +63,7 @@ impl Terminal {
                 self.said = after;
                 return before;
             }
-            let more = self.says.recv_timeout(PATIENCE);
+            let more = self.says.recv_timeout(WAIT_TIMEOUT);
             let more = more.unwrap_or_else(|why| panic!("{text:?} does not come: {why}; {:?}", self.said));
             self.said.push_str(&String::from_utf8_lossy(&more));
         }

@@ -12,7 +12,7 @@ use braid_loadtest::judges::durability::{History, Layout};
 use braid_loadtest::writer::{Plan, Writer};
 
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 use crate::kill::{SNAPSHOTS, TRUNCATIONS, counted, prefixes, wait_whole};
 use told::{Told, Watching, everything};
 
@@ -31,19 +31,19 @@ async fn a_watch_tells_everything_once_and_in_order_while_regions_fail_and_move(
     let endpoints = cluster.endpoints.iter().map(|url| url.parse().expect("a URL of ours")).collect();
     let layout = Layout { prefixes: prefixes(), keys: 160, value_bytes: 100 };
     let mut writer = Writer::start(Plan { clients: 8, layout, ..Plan::new(endpoints) }).await.expect("the load starts");
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     for (number, victim) in [(1, "store-1"), (2, "store-2"), (3, "store-3")] {
         cluster.process(victim).kill().expect("it can be killed");
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("without {victim}: {error:#}"));
         let by_snapshot = number == 2;
         if by_snapshot {
-            writer.acked_more(3 * ROUND, PATIENCE).await.expect("the load runs");
+            writer.acked_more(3 * ROUND, WAIT_TIMEOUT).await.expect("the load runs");
             let others = [cluster.metrics_of("store-1"), cluster.metrics_of("store-3")];
             let truncations = || -> f64 { others.iter().filter_map(|url| counted(url, TRUNCATIONS)).sum() };
             let before = truncations();
             while truncations() == before {
-                writer.acked_more(ROUND, PATIENCE).await.expect("the load runs until a log is cut");
+                writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs until a log is cut");
             }
         }
         cluster.process(victim).restart().expect("it starts again");
@@ -54,14 +54,14 @@ async fn a_watch_tells_everything_once_and_in_order_while_regions_fail_and_move(
         }
         // What it knows by log or snapshot it must tell now.
         lead(&cluster, number);
-        writer.acked_more(ROUND, PATIENCE).await.unwrap_or_else(|error| panic!("with {victim} back: {error:#}"));
+        writer.acked_more(ROUND, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("with {victim} back: {error:#}"));
     }
     cluster.admin(&["region", "split", "--key", "/b/0005"]);
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs after a split");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs after a split");
     cluster.process("proxy-1").kill().expect("it can be killed");
     cluster.process("proxy-1").restart().expect("it starts again");
     cluster.wait_healthy();
-    writer.acked_more(ROUND, PATIENCE).await.expect("the load runs with the proxy back");
+    writer.acked_more(ROUND, WAIT_TIMEOUT).await.expect("the load runs with the proxy back");
     let (history, _) = writer.stop().await.expect("the cluster can be read");
 
     tells_everything(&cluster, watching, &history).await;

@@ -4,7 +4,7 @@
 use braid_loadtest::faults::churn::{Churn, Plan};
 use braid_loadtest::faults::weather::Weather;
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 use crate::kill::{prefixes, wait_whole};
 
 /// Writes between two blows.
@@ -18,18 +18,18 @@ async fn every_watch_is_told_what_it_asked_for_while_others_come_and_go() {
     let plan = Plan { endpoints, prefixes: prefixes(), writers: 6, visitors: 8, seed: 1 };
     let weather = Weather::new(3);
     let mut churn = Churn::start(plan, weather.clone()).await.expect("the load starts");
-    churn.wrote_more(3 * ROUND, PATIENCE).await.expect("the load runs");
+    churn.wrote_more(3 * ROUND, WAIT_TIMEOUT).await.expect("the load runs");
 
     weather.strikes(1);
     cluster.process("n2").kill().expect("it can be killed");
-    churn.wrote_more(ROUND, PATIENCE).await.expect("two of three servers go on");
+    churn.wrote_more(ROUND, WAIT_TIMEOUT).await.expect("two of three servers go on");
     cluster.process("n2").restart().expect("it starts again");
     cluster.wait_healthy();
     wait_whole(&cluster, 8);
     weather.clears(1);
-    churn.wrote_more(ROUND, PATIENCE).await.expect("three servers go on");
+    churn.wrote_more(ROUND, WAIT_TIMEOUT).await.expect("three servers go on");
 
-    let judged = tokio::time::timeout(3 * PATIENCE, churn.stop()).await.expect("a verdict in time");
+    let judged = tokio::time::timeout(3 * WAIT_TIMEOUT, churn.stop()).await.expect("a verdict in time");
     let judged = judged.expect("everything that was written is known");
     let texts: Vec<String> = judged.violations.iter().take(5).map(ToString::to_string).collect();
     assert!(texts.is_empty(), "{} violations, such as\n{}", judged.counts.violations, texts.join("\n"));

@@ -18,6 +18,6 @@ mod requests;
 mod truth;
 
 pub use case::{Around, Asked, Case, End, Known, says_no_leader};
-pub use court::{Counts, Court, PATIENCE};
+pub use court::{Counts, Court, STUCK_MAX};
 pub use requests::draw;
 pub use truth::{Announced, Happened, Truth, key};

@@ -10,7 +10,7 @@ use crate::histogram::Latencies;
 use crate::report::Report;
 
 /// How long a member may take.
-const PATIENCE: Duration = Duration::from_secs(300);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Kills the first `members` members and starts them again at once. An operation in the report is a member that answered a linearizable
 /// get. Its latency is the time from the start of the processes until then.
@@ -24,7 +24,7 @@ pub async fn measure(cluster: &mut Cluster, members: usize, keys: u64) -> anyhow
         member.process.restart()?;
     }
     let ready = cluster.members[..members].iter_mut().map(|member| async move {
-        member.ready(tokio::time::Instant::now() + PATIENCE).await?;
+        member.ready(tokio::time::Instant::now() + RESTART_TIMEOUT).await?;
         anyhow::Ok(start.elapsed())
     });
     let times = try_join_all(ready).await.with_context(|| format!("a restart of {members} of {all} members"))?;

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::attempts::{Attempts, PATIENCE, unanswered, within};
+use super::attempts::{ATTEMPT_TIMEOUT, Attempts, unanswered, within};
 use super::cache::Cache;
 use super::ledger::Stamp;
 use super::line::{Line, Unanswered};
@@ -101,7 +101,7 @@ impl ApiServer {
                 if cache.revision != revision {
                     (revision, moved) = (cache.revision, Instant::now());
                 }
-                if moved.elapsed() > PATIENCE {
+                if moved.elapsed() > ATTEMPT_TIMEOUT {
                     let (key, cached) = (self.shared.objects.key(resource, number), cache.stamps.get(number));
                     ensure!(revision > 0, "an API server cannot list {} at the end", resource.name());
                     bail!(
@@ -211,7 +211,7 @@ impl ApiServer {
         let _in_progress = self.shared.begin_call();
         let (mut attempts, mut repeated) = (self.attempts(), false);
         loop {
-            let attempt = timeout(PATIENCE, lines[attempts.endpoint()].call(request)).await;
+            let attempt = timeout(ATTEMPT_TIMEOUT, lines[attempts.endpoint()].call(request)).await;
             match attempt.unwrap_or_else(|_| Err(Unanswered::Failed(unanswered()))) {
                 Ok(answer) => return Some(Answered { answer, repeated }),
                 Err(Unanswered::NotSent) => {}

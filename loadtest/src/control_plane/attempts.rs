@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 /// Longest time for one attempt.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// At most as long as a kubelet waits before it renews its lease again.
 const BACKOFF: Backoff = Backoff::from_millis(10, 200);
@@ -46,12 +46,12 @@ impl Attempts {
     }
 }
 
-/// Waits for an attempt, up to `PATIENCE`.
+/// Waits for an attempt, up to `ATTEMPT_TIMEOUT`.
 pub async fn within<T>(attempt: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    timeout(PATIENCE, attempt).await.unwrap_or_else(|_| Err(unanswered()))
+    timeout(ATTEMPT_TIMEOUT, attempt).await.unwrap_or_else(|_| Err(unanswered()))
 }
 
-/// The error of an attempt that took longer than `PATIENCE`.
+/// The error of an attempt that took longer than `ATTEMPT_TIMEOUT`.
 pub fn unanswered() -> Status {
-    Status::deadline_exceeded(format!("no answer within {PATIENCE:?}"))
+    Status::deadline_exceeded(format!("no answer within {ATTEMPT_TIMEOUT:?}"))
 }

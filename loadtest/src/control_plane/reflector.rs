@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::attempts::{Attempts, PATIENCE, within};
+use super::attempts::{ATTEMPT_TIMEOUT, Attempts, within};
 use super::cache::Cache;
 use super::ledger::{Stamp, Stamps};
 use super::locked;
@@ -165,7 +165,7 @@ impl Reflector {
         let as_api_servers_do =
             |create: WatchCreateRequest| WatchCreateRequest { prev_kv: true, progress_notify: true, ..create };
         let channel = self.channels[self.attempts.endpoint()].clone();
-        timeout(PATIENCE, WatchStream::open_as(channel, vec![target], as_api_servers_do)).await?
+        timeout(ATTEMPT_TIMEOUT, WatchStream::open_as(channel, vec![target], as_api_servers_do)).await?
     }
 
     /// Receives events until the watch ends, and returns its error; none if an event lacks its `prev_kv`.

@@ -14,7 +14,7 @@ use super::split::Splitter;
 use crate::client::{Address, Channel, Kv, send};
 
 /// A request without an answer fails after this time.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than any run: etcd's largest lease is 285 years.
 const LEASE_SECONDS: i64 = 30 * 24 * 3600;
 
@@ -72,16 +72,16 @@ impl Target for Server {
         if let Some(splitter) = &mut self.splitter {
             splitter.step();
         }
-        match timeout(PATIENCE, self.send(request.clone())).await {
+        match timeout(REQUEST_TIMEOUT, self.send(request.clone())).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(status)) => Answer::refused(&status),
-            Err(_) => Answer::refused(&Status::deadline_exceeded(format!("no answer within {PATIENCE:?}"))),
+            Err(_) => Answer::refused(&Status::deadline_exceeded(format!("no answer within {REQUEST_TIMEOUT:?}"))),
         }
     }
 
     async fn grant(&mut self, lease: i64) -> anyhow::Result<bool> {
         let request = LeaseGrantRequest { id: lease, ttl: LEASE_SECONDS };
-        match timeout(PATIENCE, self.leases.lease_grant(request)).await.context("a lease grant")? {
+        match timeout(REQUEST_TIMEOUT, self.leases.lease_grant(request)).await.context("a lease grant")? {
             Ok(_) => Ok(true),
             // From an earlier run.
             Err(status) if status.code() == Code::FailedPrecondition => Ok(true),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::targets::READY;
-use crate::admin::{Admin, PATIENCE};
+use crate::admin::{Admin, REQUEST_TIMEOUT};
 use crate::cluster::{Cluster, Role, System};
 use crate::metrics::Page;
 
@@ -58,7 +58,7 @@ pub async fn give_region(cluster: &Cluster, stores: &[String]) -> anyhow::Result
             let from = region.peers.iter().find(|peer| !ids.contains(&peer.store_id)).context("too few replicas")?;
             let step = MovePeer { region_id: region.id, from_store: from.store_id, to_store: *to };
             let operator = admin.plan(Plan::MovePeer(step)).await?;
-            admin.follow(&operator, PATIENCE).await?;
+            admin.follow(&operator, REQUEST_TIMEOUT).await?;
         } else if *leader != ids[0] {
             admin.transfer_leader(region.id, ids[0]).await?;
         } else {

@@ -15,7 +15,7 @@ use crate::metrics::Page;
 /// Copies of each region in a cluster of at least three members.
 const REPLICAS: usize = 3;
 /// How long it may take until every region has them again, because other operators may have to end first.
-const PATIENCE: Duration = Duration::from_secs(180);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(180);
 /// Interval between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many checks in a row must succeed, because a member that returns needs a moment to find out that it was replaced.
@@ -37,14 +37,14 @@ pub async fn whole(cluster: &Cluster) -> anyhow::Result<()> {
     if cluster.system == System::Etcd {
         return Ok(());
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + REPAIR_TIMEOUT;
     let mut well = 0;
     while well < CHECKS_IN_A_ROW {
         sleep(POLL_INTERVAL).await;
         match check(cluster).await {
             Ok(()) => well += 1,
             Err(why) if Instant::now() > deadline => {
-                return Err(why.context(NoRecovery(format!("the cluster has not recovered after {PATIENCE:?}"))));
+                return Err(why.context(NoRecovery(format!("the cluster has not recovered after {REPAIR_TIMEOUT:?}"))));
             }
             Err(_) => well = 0,
         }

@@ -24,7 +24,7 @@ const SILENCE: Duration = Duration::from_secs(3);
 /// Pause before the next stream.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long the last events may take to arrive.
-const PATIENCE: Duration = Duration::from_secs(60);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Follows all keys. Ends when it is dropped.
 #[derive(Debug)]
@@ -48,9 +48,10 @@ impl Follower {
     /// Waits for a revision, and returns all events.
     pub async fn finish(mut self, revision: i64) -> anyhow::Result<Events> {
         self.until.send_replace(Some(revision));
-        let ended = timeout(PATIENCE, &mut self.task).await;
-        ended
-            .with_context(|| format!("a watch on all keys did not reach revision {revision} within {PATIENCE:?}"))??
+        let ended = timeout(DELIVERY_TIMEOUT, &mut self.task).await;
+        ended.with_context(|| {
+            format!("a watch on all keys did not reach revision {revision} within {DELIVERY_TIMEOUT:?}")
+        })??
     }
 }
 

@@ -35,7 +35,7 @@ const FIRST_TTL: u64 = 6;
 const TXN_PUTS: usize = 128;
 
 /// How late a lease may end. etcd looks for expired leases twice a second.
-const PATIENCE: Duration = Duration::from_secs(15);
+const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// Runs both and reports the puts with the leases; `put-without` are the others. Blocks the calling thread, which must not belong to a
 /// runtime.
@@ -68,7 +68,7 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
         });
         let report = runner::run(plan, bar)?;
         let ledger = runtime.block_on(async {
-            let all = timeout(Duration::from_secs(FIRST_TTL) + PATIENCE, watching).await;
+            let all = timeout(Duration::from_secs(FIRST_TTL) + EXPIRY_DELAY_MAX, watching).await;
             all.context("OUTLIVED: keys still exist long after their leases expired")?.context("the watch panicked")?
         })?;
         runtime.block_on(none_left(&channel, &ledger))?;
@@ -131,7 +131,7 @@ fn place(keys: &KeySpace, lease: u64, key: u64) -> Bytes {
 async fn none_left(channel: &Channel, ledger: &Ledger) -> anyhow::Result<()> {
     let mut client = LeaseClient::new(channel.clone());
     for id in ledger.ids() {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + EXPIRY_DELAY_MAX;
         loop {
             let request = LeaseTimeToLiveRequest { id, keys: true };
             let left = client.lease_time_to_live(request).await?.into_inner();

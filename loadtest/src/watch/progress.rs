@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::PATIENCE;
+use super::DELIVERY_TIMEOUT;
 use crate::client::{Address, header_revision, prefix_end, range, unlimited};
 use crate::clock::Clock;
 use crate::histogram::Latencies;
@@ -41,7 +41,7 @@ pub fn run(plan: &Plan, name: &str, bar: &ProgressBar) -> anyhow::Result<Report>
     let clients = plan.endpoints.iter().map(|endpoint| client(endpoint.clone(), prefix.clone(), clock));
     let clients = runtime.spawn(try_join_all(clients));
     let mut report = runner::run(plan, bar)?;
-    let clients = runtime.block_on(async { timeout(PATIENCE, clients).await });
+    let clients = runtime.block_on(async { timeout(DELIVERY_TIMEOUT, clients).await });
     let (mut alone, mut with_get) = (Latencies::new(), Latencies::new());
     for latencies in clients.context("a get or a progress request was never answered")??? {
         alone.merge(&latencies.0);

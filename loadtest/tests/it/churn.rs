@@ -9,7 +9,7 @@ use braid_loadtest::faults::weather::Weather;
 use crate::memory::{Memory, WatchFault};
 
 /// How long a step may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of writes between two checks.
 const ROUND: u64 = 200;
 
@@ -29,9 +29,9 @@ async fn start(planted: WatchFault) -> (Memory, Churn) {
 async fn a_server_that_tells_everything_is_not_blamed() {
     let (_server, mut churn) = start(WatchFault::None).await;
     while churn.counts().watches < 200 || churn.counts().reports < 20 {
-        churn.wrote_more(ROUND, PATIENCE).await.expect("the load goes on");
+        churn.wrote_more(ROUND, WAIT_TIMEOUT).await.expect("the load goes on");
     }
-    let judged = tokio::time::timeout(PATIENCE, churn.stop()).await.expect("a verdict in time").expect("a verdict");
+    let judged = tokio::time::timeout(WAIT_TIMEOUT, churn.stop()).await.expect("a verdict in time").expect("a verdict");
     let texts: Vec<String> = judged.violations.iter().take(5).map(ToString::to_string).collect();
     assert!(texts.is_empty(), "{} violations, such as\n{}", judged.counts.violations, texts.join("\n"));
     assert!(judged.counts.events > judged.counts.writes, "{}", judged.counts);
@@ -52,8 +52,8 @@ async fn every_planted_fault_is_found() {
         let begin = std::time::Instant::now();
         let is_found = |violations: &[Violation]| violations.iter().any(|violation| violation.property == property);
         while !is_found(&churn.violations()) {
-            assert!(begin.elapsed() < PATIENCE, "{planted:?} is not found: {}", churn.counts());
-            churn.wrote_more(ROUND, PATIENCE).await.expect("the load goes on");
+            assert!(begin.elapsed() < WAIT_TIMEOUT, "{planted:?} is not found: {}", churn.counts());
+            churn.wrote_more(ROUND, WAIT_TIMEOUT).await.expect("the load goes on");
         }
     }
 }

@@ -9,7 +9,7 @@ use braid_proto::generation::Generations;
 use crate::{Numbers, PlacementClient};
 
 /// After a recovery, a placement that can be reached answers within this time.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl PlacementClient {
     /// The newest generation of placement that this process has heard of. Answers of older ones are ignored.
@@ -23,7 +23,7 @@ impl PlacementClient {
         loop {
             known = self.generations().after(known).await;
             let answers = self.answers();
-            tokio::time::sleep(outlast(PATIENCE)).await;
+            tokio::time::sleep(outlast(ANSWER_TIMEOUT)).await;
             if self.answers() == answers {
                 return;
             }

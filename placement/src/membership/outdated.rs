@@ -32,7 +32,7 @@ const LEFT_BEHIND: &str = "placement's group was recovered without this member, 
 const GIVEN_UP: &str = "this server was given up by a placement that still runs, so its own recovery does not count: export what \
     you need with `braid admin recover --export`, and add it with an empty folder";
 /// How long it looks for the leader of the recovered placement.
-const PATIENCE: Duration = Duration::from_secs(20);
+const FIND_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between two rounds of questions. It grows while the same ones stay silent.
 const BACKOFF: Backoff = Backoff::from_millis(1_000, 4_000);
 
@@ -126,7 +126,7 @@ pub(super) async fn give_way(shared: &Shared, host: &Host, gate: &Gate) {
                 Some(answer) if has_leapt(epoch.conf_ver, answer.conf_ver) => {
                     host.destroy_peer(REGION, PeerId(handle.peer().id), epoch);
                 }
-                _ if knows_nobody || answered.elapsed() > outlast(PATIENCE) => {
+                _ if knows_nobody || answered.elapsed() > outlast(FIND_LEADER_TIMEOUT) => {
                     shared.left_behind.send_replace(Some(LEFT_BEHIND));
                 }
                 _ => {}

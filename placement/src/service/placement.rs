@@ -30,7 +30,7 @@ use crate::state::{Applied, StoreRecord};
 /// How many routes one response contains at most.
 const ROUTES_MAX: usize = 1_024;
 /// How long a registration waits for placement's group. Then the store tries again.
-const ADMIT_PATIENCE: Duration = Duration::from_secs(5);
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A store registers with the name of another one. If that one still sends heartbeats after this time, it is alive.
 const STILL_SPEAKS: Duration = Duration::from_millis(1_500);
@@ -70,7 +70,7 @@ impl PlacementService {
             return self.take_back(term, &removed, request).map(|id| self.joined(term, id));
         }
         if self.is_member(id) {
-            let bound = tokio::time::timeout(ADMIT_PATIENCE, self.shared.bind_id(term, id)).await;
+            let bound = tokio::time::timeout(ADMIT_TIMEOUT, self.shared.bind_id(term, id)).await;
             let bound = bound.map_err(|_| RegisterFailure::Again(NO_MAJORITY.to_owned()))?;
             bound.map_err(|error| RegisterFailure::Again(error.to_string()))?;
         }
@@ -136,7 +136,7 @@ impl PlacementService {
         // store of this name must find this one.
         let decided = move |result| _ = sender.send((result, turn));
         self.shared.replica.propose_then(term, op, Box::new(decided));
-        let Ok(received) = tokio::time::timeout(ADMIT_PATIENCE, receiver).await else {
+        let Ok(received) = tokio::time::timeout(ADMIT_TIMEOUT, receiver).await else {
             return Err(RegisterFailure::Again(NO_MAJORITY.to_owned()));
         };
         let (decided, _turn) = received.unwrap_or((Err(ProposeError::Unknown), None));

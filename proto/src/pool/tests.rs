@@ -180,7 +180,7 @@ async fn a_peer_that_answers_anybody_is_not_silent() {
     let (_net, peer) = (Net::begin(), Peer::at("db:1"));
     let busy = async {
         for _ in 0..100 {
-            sleep(PATIENCE - POLL_INTERVAL / 2).await;
+            sleep(SILENT_AFTER - POLL_INTERVAL / 2).await;
             peer.heard();
         }
     };
@@ -189,7 +189,7 @@ async fn a_peer_that_answers_anybody_is_not_silent() {
         () = peer.silence() => panic!("it is only busy"),
         () = busy => {}
     }
-    timeout(PATIENCE + POLL_INTERVAL, peer.silence()).await.expect("now it is silent");
+    timeout(SILENT_AFTER + POLL_INTERVAL, peer.silence()).await.expect("now it is silent");
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,7 +21,7 @@ use tonic::Status;
 use super::{Auth, OFF, ON, State, UNHEARD};
 
 /// Time limit for a response. Placement delays it for up to a second.
-const PATIENCE: Duration = Duration::from_millis(2_000);
+const POLL_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// How long to wait for writes that earlier rights have allowed. Together with the next request, this is shorter than the time for which
 /// this proxy may make decisions.
 const WRITES_END: Duration = Duration::from_millis(700);
@@ -50,7 +50,7 @@ impl Auth {
     async fn poll(&self, placement: &PlacementClient, who: FollowUsersRequest, version: &mut Option<u64>) {
         let asked = Moment::now();
         let request = FollowUsersRequest { version: *version, ..who };
-        match placement.follow_users(request, Instant::now() + PATIENCE).await {
+        match placement.follow_users(request, Instant::now() + POLL_TIMEOUT).await {
             Ok(answer) => {
                 self.take_in(request.version, answer, asked);
                 *version = self.older_end().await;

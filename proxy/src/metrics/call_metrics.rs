@@ -78,7 +78,7 @@ const WATCHED: [Code; 8] = [
     Code::DataLoss,
 ];
 /// A client that gives up sooner, or allows less time, cannot expect an answer.
-const PATIENCE_MIN: Duration = Duration::from_millis(100);
+const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// Services that clients commonly call; of all others, only these methods.
 const USUAL: [&str; 5] =
     ["etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease", "v3lockpb.Lock", "v3electionpb.Election"];
@@ -179,7 +179,7 @@ pub struct Call {
     all: Arc<CallMetrics>,
     method: usize,
     begun: Instant,
-    /// Its deadline is below [`PATIENCE_MIN`].
+    /// Its deadline is below [`CLIENT_TIMEOUT_MIN`].
     is_hasty: bool,
     ended: bool,
 }
@@ -245,7 +245,7 @@ impl CallMetrics {
         if method.kind != Kind::BothStream {
             method.received().increment(1);
         }
-        let is_hasty = timeout_of(headers).is_some_and(|timeout| timeout < PATIENCE_MIN);
+        let is_hasty = timeout_of(headers).is_some_and(|timeout| timeout < CLIENT_TIMEOUT_MIN);
         Call { all: Arc::clone(self), method: index, begun: Instant::now(), is_hasty, ended: false }
     }
 
@@ -294,7 +294,7 @@ impl Call {
         let method = &self.all.methods[self.method];
         let Some(series) = method.series.filter(|_| !method.is_served(code)) else { return };
         let reason = reason(code, message).to_owned();
-        let is_impatient = self.is_hasty || (code == Code::Cancelled && self.took() < PATIENCE_MIN);
+        let is_impatient = self.is_hasty || (code == Code::Cancelled && self.took() < CLIENT_TIMEOUT_MIN);
         let is_mistake = is_mistake(code, message, is_impatient);
         let failure = Failure { code: code_name(code).to_owned(), reason, is_mistake, calls: 1, ..names() };
         self.all.recent.explain(series, failure);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// Maximum number of splits. Larger regions are split when they have grown.
 const CUTS_MAX: usize = 1_024;
 /// Time limit for all of it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DIVIDE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Regions that are split in parallel.
 const AT_ONCE: usize = 32;
 /// Interval for checking whether all regions have been moved.
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Splits the key space at `cuts`, which are sorted.
 pub async fn divide(placement: &Arc<PlacementClient>, cuts: &[Bytes]) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + DIVIDE_TIMEOUT;
     let (cuts, places) = (&cuts[..cuts.len().min(CUTS_MAX)], Semaphore::new(AT_ONCE));
     let spread = async {
         halve(placement, cuts, &places, until).await;

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// Maximum age of the sequencer's last response.
 const FRESH: Duration = Duration::from_millis(20);
 /// How long reads wait for a new one.
-const PATIENCE: Duration = Duration::from_millis(100);
+const REFRESH_WAIT_MAX: Duration = Duration::from_millis(100);
 /// How long reads wait that name a newer revision than is known here. Older data would be wrong for them, so they wait out an election.
 const NAMED_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -136,7 +136,7 @@ impl SeenRevision {
             numbers.request(0, Box::new(move |answer| seen.take_in(asked, answer)));
         }
         let failed = self.question.lock().failed.is_some();
-        (!failed && !self.is_fresh()).then(|| asked + PATIENCE)
+        (!failed && !self.is_fresh()).then(|| asked + REFRESH_WAIT_MAX)
     }
 
     fn take_in(&self, asked: Instant, answer: Result<Block, NumberError>) {
@@ -227,7 +227,7 @@ mod tests {
         for _ in 0..1_000 {
             assert_eq!(seen.floor(&numbers).await, 7);
         }
-        assert!(begun.elapsed() < PATIENCE * 500, "a thousand reads that wait take longer");
+        assert!(begun.elapsed() < REFRESH_WAIT_MAX * 500, "a thousand reads that wait take longer");
     }
 
     #[tokio::test(start_paused = true)]
@@ -258,7 +258,7 @@ mod tests {
         for _ in 0..20 {
             let begun = Instant::now();
             assert_eq!(seen.floor_naming(&numbers, 8, usual()).await, 7);
-            assert!(begun.elapsed() < PATIENCE);
+            assert!(begun.elapsed() < REFRESH_WAIT_MAX);
             tokio::time::sleep(NAMED_TIMEOUT / 4).await;
         }
     }

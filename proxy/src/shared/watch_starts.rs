@@ -34,7 +34,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::shared::seen_revision::SeenRevision;
 
 /// How long to wait for the sequencer before the last known revision is used.
-const PATIENCE: Duration = Duration::from_millis(250);
+const SEQUENCER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Interval for checking whether this process still learns of new revisions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -88,7 +88,7 @@ impl WatchStarts {
         let (starts, question) = (Arc::clone(self), bound::request(&self.numbers));
         Box::pin(async move {
             let _until_answered = beginning;
-            if let Ok(Ok(bound)) = timeout(PATIENCE, question).await {
+            if let Ok(Ok(bound)) = timeout(SEQUENCER_TIMEOUT, question).await {
                 return bound;
             }
             if heard.revision > 0 {
@@ -110,7 +110,7 @@ impl WatchStarts {
         if self.beginning.load(Ordering::SeqCst) > 0 {
             let _wait = trace::wait(Phase::Number);
             // Without a response, the write gets no number either, or the watches begin after the last known revision.
-            _ = timeout(PATIENCE, bound::request(&self.numbers)).await;
+            _ = timeout(SEQUENCER_TIMEOUT, bound::request(&self.numbers)).await;
         }
     }
 
@@ -133,7 +133,7 @@ impl WatchStarts {
             if self.heard().revision == known || self.alone.load(Ordering::Relaxed) {
                 while !self.is_answered().await {
                     // The request may be refused immediately.
-                    tokio::time::sleep(PATIENCE).await;
+                    tokio::time::sleep(SEQUENCER_TIMEOUT).await;
                 }
             }
             known = self.heard().revision;

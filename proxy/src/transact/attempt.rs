@@ -41,7 +41,7 @@ use crate::store_response::unexpected;
 use crate::user_range::user_range;
 
 /// How long a guess waits for replicas. Without a response, the transaction is treated as if it did not write.
-const GUESS_PATIENCE: Duration = Duration::from_millis(50);
+const GUESS_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum number of keys that are read from one range before anything is locked.
 const UNLOCKED_KEYS_MAX: usize = 1_000;
 /// Maximum number of records that the ranges of an evaluation may read in total, because all of them are in memory.
@@ -233,7 +233,7 @@ fn is_judged_in_turn(shared: &Shared, parts: &[Part]) -> bool {
 /// Guesses whether the transaction will change anything, from the data of the nearest replicas, without a bound or a common revision. A
 /// wrong guess only costs time: if it predicts a write, the transaction is evaluated under its locks, otherwise at a bound.
 async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
-    let patience = Patience::within(GUESS_PATIENCE);
+    let patience = Patience::within(GUESS_TIMEOUT);
     let reads = plan.reads.iter().map(|planned| async move {
         let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
         replicas::nearest(shared, request, &planned.span, patience).await

@@ -20,7 +20,7 @@ use crate::client::{fails, fails_as, keys, range, revision};
 use crate::cluster::Cluster;
 use crate::world::Script;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asks for a lock, on a connection of its own.
 async fn locking(cluster: &Cluster, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
@@ -39,7 +39,7 @@ async fn campaigning(
 }
 
 async fn done<T>(work: JoinHandle<T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.expect("in time").expect("no panic")
+    tokio::time::timeout(WAIT_TIMEOUT, work).await.expect("in time").expect("no panic")
 }
 
 /// Waits until the keys of a prefix are these.
@@ -55,7 +55,7 @@ async fn settled(cluster: &Cluster, prefix: &str, end: &str, expected: &str) {
             happened.changed().await.expect("the world stands");
         }
     };
-    tokio::time::timeout(PATIENCE, all).await.unwrap_or_else(|_| panic!("never {expected:?}"));
+    tokio::time::timeout(WAIT_TIMEOUT, all).await.unwrap_or_else(|_| panic!("never {expected:?}"));
 }
 
 async fn leased(leases: &[i64]) -> Cluster {
@@ -181,7 +181,7 @@ async fn put_times(cluster: &Cluster, key: &str, times: i64) {
             happened.changed().await.expect("the world stands");
         }
     };
-    tokio::time::timeout(PATIENCE, all).await.unwrap_or_else(|_| panic!("{key} is not put {times} times"));
+    tokio::time::timeout(WAIT_TIMEOUT, all).await.unwrap_or_else(|_| panic!("{key} is not put {times} times"));
 }
 
 /// The client has stopped waiting at one server, and has got the lock through another one before the first one noticed.
@@ -282,7 +282,7 @@ async fn a_candidate_that_goes_away_resigns() {
 }
 
 async fn observed(leaders: &mut Streaming<LeaderResponse>) -> (String, String) {
-    let next = tokio::time::timeout(PATIENCE, leaders.message()).await.expect("in time");
+    let next = tokio::time::timeout(WAIT_TIMEOUT, leaders.message()).await.expect("in time");
     let response = next.expect("no error").expect("a leader");
     let KeyValue { key, value, mod_revision, .. } = response.kv.expect("a key");
     assert!(revision(&response.header) >= mod_revision);

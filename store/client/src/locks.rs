@@ -49,7 +49,7 @@ const HOLD_INTERVAL: Duration = Duration::from_millis(500);
 /// A lock surely exists for this long after it was requested. Without signs of life, the primary waits for three seconds.
 const LASTS_MIN: Duration = Duration::from_secs(2);
 /// How long releasing is tried. After that, the locks end by themselves.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What is locked in one region.
 #[derive(Clone, Debug)]
@@ -268,7 +268,7 @@ impl Locks {
         if asked.is_empty() {
             return;
         }
-        send(release(Arc::clone(&self.regions), txn, asked, Patience::within(RELEASE_PATIENCE))).await;
+        send(release(Arc::clone(&self.regions), txn, asked, Patience::within(RELEASE_TIMEOUT))).await;
     }
 
     /// Releases only these locks, in the same way. It tries for as long as the transaction may want them again, because it would then wait
@@ -348,12 +348,12 @@ impl Drop for Locks {
         }
         if let Some(token) = self.in_doubt {
             let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
-            let patience = Patience::within(RELEASE_PATIENCE);
+            let patience = Patience::within(RELEASE_TIMEOUT);
             tokio::spawn(async move { tell(&regions, txn, Some(token), &primary, patience).await });
         }
         if !self.asked.is_empty() {
             let (regions, txn, asked) = (Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.asked));
-            tokio::spawn(release(regions, txn, asked, Patience::within(RELEASE_PATIENCE)));
+            tokio::spawn(release(regions, txn, asked, Patience::within(RELEASE_TIMEOUT)));
         }
     }
 }

@@ -55,7 +55,7 @@ use admit::{StoreAdmissions, Work};
 use silent::{InHand, Question};
 
 /// Time limit for placement to say where a region is.
-const REFRESH_PATIENCE: Duration = Duration::from_millis(500);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a request waits for that if it already has a route, even a doubtful one.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
 /// How many requests may wait for regions that do not answer: a third of what a proxy can have in progress. Further ones are refused as too
@@ -519,7 +519,7 @@ impl RegionClient {
         let (me, route, key) = (Weak::clone(&self.me), Arc::clone(route), Bytes::copy_from_slice(key));
         let asked = tokio::spawn(async move {
             let Some(regions) = me.upgrade() else { return };
-            let refreshed = regions.router.refresh(&key, Instant::now() + reach(REFRESH_PATIENCE)).await;
+            let refreshed = regions.router.refresh(&key, Instant::now() + reach(REFRESH_TIMEOUT)).await;
             if let Err(why) = &refreshed {
                 tracing::debug!(%why, "no newer route");
             }

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 /// Rounds that may be under way at once.
 const UNDER_WAY_MAX: usize = 2;
 /// How many milliseconds a round keeps others waiting at most, unless CPU is short. Its regions may be far away, or have lost their quorum.
-pub const PATIENCE_MS: u64 = 20;
+pub const ROUND_WAIT_MS_MAX: u64 = 20;
 /// The most that a lack of CPU adds to that.
 const CPU_WAIT_MS_MAX: u64 = 300;
 
@@ -123,7 +123,7 @@ impl<R> Rounds<R> {
         self.patient = 0;
         self.last_requests = std::mem::take(&mut self.requests);
         let id = RoundId(self.begun);
-        let until_ms = now_ms + PATIENCE_MS + self.cpu_wait_ms;
+        let until_ms = now_ms + ROUND_WAIT_MS_MAX + self.cpu_wait_ms;
         self.under_way.push_back(UnderWay { id, requests: self.last_requests, begun_ms: now_ms, until_ms });
         Some((id, std::mem::take(&mut self.waiting)))
     }
@@ -153,7 +153,7 @@ mod tests {
         rounds.join(None, 1);
         assert_eq!(rounds.begin(1).unwrap().1, ['b', 'c']);
         rounds.join(Some('d'), 100);
-        assert_eq!(rounds.due(), Some(PATIENCE_MS));
+        assert_eq!(rounds.due(), Some(ROUND_WAIT_MS_MAX));
         rounds.end(first, 2);
         assert_eq!(rounds.begin(2).unwrap().1, ['d']);
     }
@@ -165,7 +165,7 @@ mod tests {
         rounds.join(Some('a'), 2);
         rounds.begin(0).unwrap();
         rounds.join(Some('b'), 1);
-        assert_eq!(rounds.due(), Some(PATIENCE_MS + 200));
+        assert_eq!(rounds.due(), Some(ROUND_WAIT_MS_MAX + 200));
     }
 
     #[test]
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(patient(&mut rounds, 'c', 1, 1_000), Some(1_000 + LINGER_MS_MAX));
         assert_eq!(patient(&mut rounds, 'd', 1, 1_001), Some(1_000 + LINGER_MS_MAX), "later ones prolong nothing");
         rounds.begin(1_100).unwrap();
-        assert_eq!(patient(&mut rounds, 'e', 1, 1_100), Some(1_100 + PATIENCE_MS), "a round is under way");
+        assert_eq!(patient(&mut rounds, 'e', 1, 1_100), Some(1_100 + ROUND_WAIT_MS_MAX), "a round is under way");
         assert_eq!(patient(&mut rounds, 'f', PATIENT_MAX, 1_100), Some(0));
     }
 
@@ -196,9 +196,9 @@ mod tests {
             rounds.begin(5).unwrap();
         }
         rounds.join(Some('c'), 1);
-        assert!(rounds.begin(4 + PATIENCE_MS).is_none());
-        let (round, _) = rounds.begin(5 + PATIENCE_MS).unwrap();
-        rounds.end(round, 6 + PATIENCE_MS);
+        assert!(rounds.begin(4 + ROUND_WAIT_MS_MAX).is_none());
+        let (round, _) = rounds.begin(5 + ROUND_WAIT_MS_MAX).unwrap();
+        rounds.end(round, 6 + ROUND_WAIT_MS_MAX);
         assert!(rounds.is_quiet());
     }
 }

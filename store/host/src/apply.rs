@@ -185,7 +185,7 @@ impl Host<'_> {
     fn note_wait(&self, core: &Core, round: &[Committed], sent: Now, now: Now) {
         // These entries have not woken the thread.
         let is_patient = round.iter().all(|committed| committed.can_wait);
-        let allowed = if is_patient { later::PATIENCE } else { Duration::ZERO };
+        let allowed = if is_patient { later::DELAY_MAX } else { Duration::ZERO };
         core.waits.note(Queue::Apply(self.thread), now.since(sent).saturating_sub(allowed), now);
         if round.iter().any(|committed| committed.can_wait) {
             core.waits.note_work(now);

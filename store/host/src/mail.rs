@@ -24,7 +24,7 @@ use crate::tasks::Install;
 use crate::{Done, Outcome, RegionMachine};
 
 /// How long a worker waits for the end of a burst of proposals.
-const BURST_PATIENCE: Duration = Duration::from_millis(2);
+const BURST_WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The bounded mailbox of one worker.
 ///
@@ -89,7 +89,7 @@ impl MailBox {
         let mut until = None;
         while self.bursts.load(Ordering::SeqCst) > 0 && !self.sender.is_empty() && !world::is_simulated() {
             let now = Now::monotonic();
-            match until.get_or_insert(now.plus(BURST_PATIENCE)).since(now) {
+            match until.get_or_insert(now.plus(BURST_WAIT_MAX)).since(now) {
                 Duration::ZERO => return,
                 left => self.bell.wait(Some(left)),
             }

@@ -38,7 +38,7 @@ const PAGE: usize = 1_024;
 /// Leases that are checked at the same time.
 const AT_ONCE: usize = 32;
 /// How long one request to the region of a lease may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed attempt. It gets long, because the region of the lease may be waiting for a person.
 const BACKOFF: Backoff = Backoff::from_millis(200, 10_000);
 
@@ -139,5 +139,5 @@ async fn check(cluster: &RegionClient, id: i64, range: KeyRange) {
 
 async fn ask(cluster: &RegionClient, anchor: &[u8], op: &Op) -> Option<region_response::Result> {
     let ask = Ask { anchor, within: |_: &_| true, op };
-    Box::pin(cluster.ask(ask, Patience::within(elections::outlast(PATIENCE)))).await.ok()
+    Box::pin(cluster.ask(ask, Patience::within(elections::outlast(REQUEST_TIMEOUT)))).await.ok()
 }

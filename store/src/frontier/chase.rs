@@ -20,11 +20,11 @@ use tokio::time::Instant;
 
 /// How long a leader that seems to be up may take to answer. This is long because the machine may be busy, and a read that waits no longer
 /// may miss what its client knows.
-pub const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a read waits for a leader to be elected. A planned transfer takes less, even on a busy machine.
-pub const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+pub const LEADER_WAIT_MAX: Duration = Duration::from_millis(500);
 /// How long a replica may take to apply the index in its leader's answer. After that, the leader is asked to read.
-const APPLY_PATIENCE: Duration = Duration::from_millis(20);
+const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 /// A leader that did not answer is tried again after this time.
 const MUTE_FOR: Duration = Duration::from_secs(1);
 
@@ -100,11 +100,11 @@ impl Chase {
         }
         let (until, otherwise) = match self.stage {
             Stage::Known => (now, Near::Reached),
-            Stage::Asked { since } => (since + ANSWER_PATIENCE, Near::Alone),
-            Stage::Mute { since, .. } => (since + LEADER_PATIENCE, Near::Alone),
+            Stage::Asked { since } => (since + ANSWER_TIMEOUT, Near::Alone),
+            Stage::Mute { since, .. } => (since + LEADER_WAIT_MAX, Near::Alone),
             // The index may have been lost with the leader that named it.
-            Stage::Behind { alone: Some(since), .. } if now >= since + LEADER_PATIENCE => (now, Near::Alone),
-            Stage::Behind { since, .. } => (since + APPLY_PATIENCE, Near::Behind),
+            Stage::Behind { alone: Some(since), .. } if now >= since + LEADER_WAIT_MAX => (now, Near::Alone),
+            Stage::Behind { since, .. } => (since + APPLY_TIMEOUT, Near::Behind),
         };
         Wait { ask: !std::mem::replace(&mut self.runs, true), until, otherwise }
     }
@@ -159,7 +159,7 @@ mod tests {
     fn one_question_serves_all_who_came_before_and_another_one_the_rest() {
         let (mut chase, begun) = (Chase::default(), Instant::now());
         let first = chase.join(10, LEADER, begun);
-        assert_eq!(first, Wait { ask: true, until: begun + ANSWER_PATIENCE, otherwise: Near::Alone });
+        assert_eq!(first, Wait { ask: true, until: begun + ANSWER_TIMEOUT, otherwise: Near::Alone });
         assert!(!chase.join(12, LEADER, at(1, begun)).ask);
         assert_eq!(chase.wanted(), 12);
         chase.answered(at(2, begun));
@@ -175,7 +175,7 @@ mod tests {
         chase.join(10, LEADER, begun);
         chase.answered(begun);
         let wait = chase.join(11, LEADER, at(500, begun));
-        assert_eq!(wait, Wait { ask: false, until: begun + APPLY_PATIENCE, otherwise: Near::Behind });
+        assert_eq!(wait, Wait { ask: false, until: begun + APPLY_TIMEOUT, otherwise: Near::Behind });
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
             Near::Behind,
             "it asks the next leader, if there is one soon"
         );
-        let later = lost + LEADER_PATIENCE;
+        let later = lost + LEADER_WAIT_MAX;
         let wait = Wait { ask: false, until: later, otherwise: Near::Alone };
         assert_eq!(chase.join(11, NOBODY, later), wait, "it gets what is here, at once");
         assert_eq!(chase.join(11, LEADER, at(60_100, begun)).otherwise, Near::Behind);
@@ -202,10 +202,10 @@ mod tests {
         chase.unanswered(NOBODY, at(1, begun), false);
         chase.unanswered(NOBODY, at(300, begun), true);
         let wait = chase.join(10, NOBODY, at(60_000, begun));
-        assert_eq!(wait, Wait { ask: true, until: begun + LEADER_PATIENCE, otherwise: Near::Alone });
+        assert_eq!(wait, Wait { ask: true, until: begun + LEADER_WAIT_MAX, otherwise: Near::Alone });
         // There is a leader again, so it makes sense to wait.
         let elected = at(60_100, begun);
-        assert_eq!(chase.join(10, LEADER, elected).until, elected + ANSWER_PATIENCE);
+        assert_eq!(chase.join(10, LEADER, elected).until, elected + ANSWER_TIMEOUT);
     }
 
     #[test]
@@ -217,7 +217,7 @@ mod tests {
         assert!(!chase.join(10, LEADER, ended).ask, "it goes on");
         chase.unanswered(LEADER, ended, true);
         let elected = (Term(8), Some(StoreId(3)));
-        let wait = Wait { ask: true, until: ended + ANSWER_PATIENCE, otherwise: Near::Alone };
+        let wait = Wait { ask: true, until: ended + ANSWER_TIMEOUT, otherwise: Near::Alone };
         assert_eq!(chase.join(10, elected, ended), wait);
     }
 
@@ -226,8 +226,8 @@ mod tests {
         let (mut chase, begun) = (Chase::default(), Instant::now());
         chase.join(10, LEADER, begun);
         chase.unanswered(LEADER, at(1_000, begun), false);
-        assert_eq!(chase.join(10, LEADER, at(1_500, begun)).until, begun + LEADER_PATIENCE);
+        assert_eq!(chase.join(10, LEADER, at(1_500, begun)).until, begun + LEADER_WAIT_MAX);
         let later = at(2_000, begun);
-        assert_eq!(chase.join(10, LEADER, later).until, later + ANSWER_PATIENCE);
+        assert_eq!(chase.join(10, LEADER, later).until, later + ANSWER_TIMEOUT);
     }
 }

@@ -17,19 +17,19 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::PROPOSAL_PATIENCE;
+use super::PROPOSAL_TIMEOUT;
 use crate::region::{RegionPeer, Undrained};
 use crate::regions::Regions;
 
 /// How long one attempt to have a region absorbed may take.
-const ABSORB_PATIENCE: Duration = Duration::from_secs(10);
+const ABSORB_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an absorbed source waits until its own store has applied the merge.
-const END_PATIENCE: Duration = Duration::from_secs(1);
+const DESTROY_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this many attempts, the pauses do not get longer.
 const LONG_PAUSES: u32 = 8;
 
 /// How long the target's leader may take to say whether it is ready.
-const READY_PATIENCE: Duration = Duration::from_secs(1);
+const READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks the leader of `target`, which has a peer here, whether it could absorb a region. This happens before that region is frozen: from
 /// then on nobody serves its keys until the target has given up.
@@ -43,7 +43,7 @@ pub async fn is_ready(regions: &Regions, target: &Region) -> Result<(), Undraine
     let Some(leader) = peer.handle().leader() else { return unanswered("has no leader") };
     let op = region_request::Op::Frozen(FrozenRequest {});
     let cluster = &peer.shared().cluster;
-    let asked = cluster.ask_store(StoreId(leader.store_id), target, &op, Patience::within(READY_PATIENCE));
+    let asked = cluster.ask_store(StoreId(leader.store_id), target, &op, Patience::within(READY_TIMEOUT));
     match asked.await {
         Ok(region_response::Result::Frozen(response)) if response.held.is_empty() => Ok(()),
         Ok(region_response::Result::Frozen(response)) => Err((response.held, response.lasts).into()),
@@ -102,7 +102,7 @@ async fn step(
     region: Region,
     local: Option<Region>,
 ) {
-    let patience = Patience::within(ABSORB_PATIENCE);
+    let patience = Patience::within(ABSORB_TIMEOUT);
     let (id, into) = (region.region_id(), frozen.target);
     match anchor(cluster, &region, &frozen, local.as_ref(), patience).await {
         Some(anchor) => {
@@ -115,7 +115,7 @@ async fn step(
             match cluster.ask(ask, patience).await {
                 Ok(region_response::Result::Absorb(AbsorbResponse { absorbed: true, .. })) => {
                     if let Some(peer) = source.upgrade()
-                        && timeout(END_PATIENCE, peer.destroyed()).await.is_err()
+                        && timeout(DESTROY_TIMEOUT, peer.destroyed()).await.is_err()
                     {
                         step_aside(&peer, term);
                     }
@@ -132,7 +132,7 @@ async fn step(
     let (sender, receiver) = oneshot::channel();
     peer.handle().propose_thaw(term, Box::new(move |ended| _ = sender.send(ended)));
     drop(peer);
-    match timeout(PROPOSAL_PATIENCE, receiver).await {
+    match timeout(PROPOSAL_TIMEOUT, receiver).await {
         Ok(Ok(Ok(()))) => {
             tracing::info!(source = %id, target = %into, "the merge is cancelled: the region continues as before");
             metrics::counter!("braid_merges_total", "outcome" => "thawed").increment(1);

@@ -16,14 +16,14 @@ use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::{PROPOSAL_PATIENCE, check, has_taken, is_past};
+use super::{PROPOSAL_TIMEOUT, check, has_taken, is_past};
 use crate::region::{RegionPeer, Undrained, refusal};
 
 /// How long the target's leader waits until the source's replicas are frozen and its own writes have drained. Nobody serves the source's
 /// keys meanwhile.
-const TARGET_PATIENCE: Duration = Duration::from_secs(3);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long one replica may take to say whether it is frozen.
-const FROZEN_PATIENCE: Duration = Duration::from_millis(500);
+const FROZEN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Absorbs a frozen neighbour, or makes sure that this never happens.
 pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionResponse {
@@ -56,7 +56,7 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
     if let Err(why) = ready_to_absorb(&region, &source, &current).await {
         return give_up(&region, &source, (term, epoch), &why, answer).await;
     }
-    let (term, barrier) = match region.barrier(Some(epoch), Until::Empty, TARGET_PATIENCE).await {
+    let (term, barrier) = match region.barrier(Some(epoch), Until::Empty, PREPARE_TIMEOUT).await {
         Ok(drained) => drained,
         Err(Undrained::Held(why)) => return give_up(&region, &source, (term, epoch), &why, answer).await,
         Err(Undrained::Refused(refused)) if refused.reason.as_ref().is_some_and(is_slow) => {
@@ -69,7 +69,7 @@ pub async fn absorb(region: Arc<RegionPeer>, request: AbsorbRequest) -> RegionRe
     };
     let (sender, receiver) = oneshot::channel();
     region.handle().propose_merge(term, source.clone(), Box::new(move |ended| _ = sender.send(ended)));
-    match region.outcome(barrier, receiver, PROPOSAL_PATIENCE).await {
+    match region.outcome(barrier, receiver, PROPOSAL_TIMEOUT).await {
         Some(Ok(())) => {
             metrics::counter!("braid_merges_total", "outcome" => "merged").increment(1);
             answer()
@@ -108,7 +108,7 @@ async fn give_up(
     tracing::warn!(source = %source.region_id(), target = %region.id(), why, "a merge is cancelled");
     let (sender, receiver) = oneshot::channel();
     region.handle().propose_bump(term, epoch, Box::new(move |ended| _ = sender.send(ended)));
-    match timeout(PROPOSAL_PATIENCE, receiver).await {
+    match timeout(PROPOSAL_TIMEOUT, receiver).await {
         Ok(Ok(Ok(()) | Err(ChangeRefused::Epoch))) => answer(),
         Ok(Ok(Err(ChangeRefused::NotLeader))) => region.refuse_not_leader(),
         Ok(Ok(Err(ChangeRefused::NotNow(why) | ChangeRefused::Invalid(why)))) => refusal(busy(&why)),
@@ -120,7 +120,7 @@ async fn give_up(
 
 /// Whether the source's replica on `store` confirms in time that it is frozen for `wanted`.
 async fn frozen_on(target: &RegionPeer, source: &Region, store: StoreId, wanted: (RegionId, RegionEpoch)) -> bool {
-    let deadline = Instant::now() + TARGET_PATIENCE;
+    let deadline = Instant::now() + PREPARE_TIMEOUT;
     let op = region_request::Op::Frozen(FrozenRequest {});
     let mut attempt = 0;
     loop {
@@ -128,7 +128,7 @@ async fn frozen_on(target: &RegionPeer, source: &Region, store: StoreId, wanted:
         if left.is_zero() {
             return false;
         }
-        let patience = Patience::within(left.min(FROZEN_PATIENCE));
+        let patience = Patience::within(left.min(FROZEN_TIMEOUT));
         let cluster = &target.shared().cluster;
         match cluster.ask_store(store, source, &op, patience).await {
             Ok(region_response::Result::Frozen(response)) if response.frozen => {

@@ -10,12 +10,12 @@ use braid_store_core::pipeline::{Until, busy, unknown};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{Orders, PATIENCE};
+use super::{Orders, STEP_TIMEOUT};
 use crate::merge;
-use crate::region::{LOCKS_PATIENCE, RegionPeer, Undrained};
+use crate::region::{LOCKS_BLOCKED_MAX, RegionPeer, Undrained};
 
 /// How long an order to merge waits until the frozen region ends or continues.
-const MERGE_PATIENCE: Duration = Duration::from_secs(20);
+const MERGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Orders {
     /// Merges `region` into its neighbour: freezes it, and waits for the outcome. Once it is frozen, its leader completes the merge by
@@ -67,7 +67,7 @@ impl Orders {
         if let Err(why) = merge::is_ready(&self.regions, &target).await {
             return undrained(why);
         }
-        let (term, barrier) = match region.barrier(request.epoch, Until::Empty, LOCKS_PATIENCE).await {
+        let (term, barrier) = match region.barrier(request.epoch, Until::Empty, LOCKS_BLOCKED_MAX).await {
             Ok(drained) => drained,
             Err(why) => return undrained(why),
         };
@@ -77,7 +77,7 @@ impl Orders {
         }
         let (sender, receiver) = oneshot::channel();
         region.handle().propose_freeze(term, target.clone(), Box::new(move |ended| _ = sender.send(ended)));
-        match region.outcome(barrier, receiver, PATIENCE).await {
+        match region.outcome(barrier, receiver, STEP_TIMEOUT).await {
             // Freezing has ended the barrier.
             Some(Ok(())) => self.merged(&region, &target).await,
             Some(Err(ChangeRefused::NotLeader)) => refused(region.not_leader()),
@@ -99,7 +99,7 @@ impl Orders {
     /// Waits for the outcome for a region that is frozen to be merged into `target`.
     async fn merged(&self, source: &RegionPeer, target: &Region) -> MergeRegionResponse {
         let into = target.region_id();
-        if timeout(MERGE_PATIENCE, source.settled()).await.is_err() {
+        if timeout(MERGE_TIMEOUT, source.settled()).await.is_err() {
             let refusal = Some(unknown("the region is frozen: it will be merged, or continue as before"));
             return MergeRegionResponse { refusal, ..Default::default() };
         }

@@ -12,9 +12,9 @@ use braid_store_core::pipeline::{Until, busy, timed_out};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::{Orders, PATIENCE};
+use super::{Orders, STEP_TIMEOUT};
 use crate::engine::NoHalf;
-use crate::region::{LOCKS_PATIENCE, RegionPeer, Undrained};
+use crate::region::{LOCKS_BLOCKED_MAX, RegionPeer, Undrained};
 use braid_world::world;
 
 /// The reason if no key halves the region.
@@ -35,7 +35,7 @@ impl Orders {
             return SplitRegionResponse { invalid, ..Default::default() };
         }
         let until = Until::Uncut(request.split_key.clone());
-        let (term, barrier) = match region.barrier(request.epoch, until, LOCKS_PATIENCE).await {
+        let (term, barrier) = match region.barrier(request.epoch, until, LOCKS_BLOCKED_MAX).await {
             Ok(drained) => drained,
             Err(Undrained::Refused(refusal)) => {
                 return SplitRegionResponse { refusal: Some(refusal), ..Default::default() };
@@ -47,7 +47,7 @@ impl Orders {
         let child_id = RegionId(request.child_id);
         let spec = SplitSpec { key: request.split_key, child_id, child_peer_ids: request.child_peer_ids };
         region.handle().propose_split(term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
-        match region.outcome(barrier, receiver, PATIENCE).await {
+        match region.outcome(barrier, receiver, STEP_TIMEOUT).await {
             Some(Outcome::Applied) => {
                 let left = Some((*region.handle().region()).clone());
                 let right = self.regions.get(child_id).map(|child| (*child.handle().region()).clone());

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::RegionPeer;
 
 /// How long a barrier may keep locks from being taken: as long as the locks of a dead coordinator last if all regions respond.
-pub const LOCKS_PATIENCE: Duration = Duration::from_secs(5);
+pub const LOCKS_BLOCKED_MAX: Duration = Duration::from_secs(5);
 
 /// Why a region is not drained.
 #[derive(Clone, Debug, PartialEq)]

@@ -46,7 +46,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Time between two attempts to give leadership away. It stays short, because nobody serves the region until another voter takes over.
 const HAND_OVER_BACKOFF: Backoff = Backoff::from_millis(100, 2_000);
 /// How long a leader may take for a change, and a voter to take over leadership. This is longer than they take to give up themselves.
-const PATIENCE: Duration = Duration::from_secs(12);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The data of the peer behind `me` is damaged. Gives its leadership in `term` away, and then replaces the store's database. Returns early
 /// if another call is already doing that, or if the process may not restart itself.
@@ -114,7 +114,7 @@ async fn offer(handle: &PeerHandle, term: Term, turn: u32) -> bool {
         }
         let (sender, receiver) = oneshot::channel();
         handle.hand_over(term, PeerId(other.id), LeaderCause::Damaged, Box::new(move |ended| _ = sender.send(ended)));
-        match timeout(PATIENCE, receiver).await {
+        match timeout(CHANGE_TIMEOUT, receiver).await {
             Ok(Ok(Ok(()))) => return true,
             ended => tracing::debug!(region = current.id, to = other.id, ?ended, "leadership was not taken over"),
         }
@@ -200,7 +200,7 @@ async fn remove(cluster: &RegionClient, unfit: &Unfit) -> bool {
     let _turn = TURNS.acquire().await;
     let (region, peer) = (unfit.region(), unfit.peer);
     for attempt in 0..QUESTIONS {
-        let patience = Patience::within(PATIENCE);
+        let patience = Patience::within(CHANGE_TIMEOUT);
         let route = match route_of(cluster, &unfit.known, patience).await {
             Ok(route) => route,
             Err(why) => {
@@ -281,8 +281,8 @@ async fn route_of(cluster: &RegionClient, known: &Region, patience: Patience) ->
 
 async fn ask(address: Option<String>, request: ChangePeersRequest) -> Result<ChangePeersResponse, String> {
     let address = address.ok_or("its address is not known")?;
-    let link = pool::Peer::at(&address).link().until(Instant::now() + PATIENCE);
-    let answer = timeout(PATIENCE, RegionStoreClient::new(link).change_peers(request)).await;
+    let link = pool::Peer::at(&address).link().until(Instant::now() + CHANGE_TIMEOUT);
+    let answer = timeout(CHANGE_TIMEOUT, RegionStoreClient::new(link).change_peers(request)).await;
     let answer = answer.map_err(|_| "no answer in time".to_owned())?;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
 }

@@ -15,7 +15,7 @@ use crate::regions::Regions;
 
 /// How long regions after the first may take. The caller notices only for the first that it is lost or has another leader (rule V2). So it
 /// has to ask a slow one by itself.
-const OTHERS_PATIENCE: Duration = Duration::from_millis(250);
+const OTHER_REGIONS_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Serves `parts` at `read_at`.
 pub async fn read(regions: Arc<Regions>, parts: Vec<RegionRequest>, read_at: i64, timeout: Duration) -> RegionResponse {
@@ -24,7 +24,7 @@ pub async fn read(regions: Arc<Regions>, parts: Vec<RegionRequest>, read_at: i64
         async move {
             match at {
                 0 => read.await,
-                _ => tokio::time::timeout(OTHERS_PATIENCE, read)
+                _ => tokio::time::timeout(OTHER_REGIONS_TIMEOUT, read)
                     .await
                     .unwrap_or_else(|_| refusal(busy("the region is slow"))),
             }

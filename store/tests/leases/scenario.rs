@@ -21,7 +21,7 @@ use crate::transactions::cluster::{Cluster, POLL_INTERVAL, World};
 use crate::transactions::faults::Stop;
 
 /// Time limit for everything: elections, requests that time out, an expiry.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The lease that is kept alive all the time, its time to live in seconds, and the time between two keep-alives.
 const KEPT: i64 = 1;
 const KEPT_TTL: i64 = 6;
@@ -115,14 +115,14 @@ fn keys(lease: i64) -> [String; 4] {
 
 async fn grant(world: &World, id: i64, ttl: i64) {
     let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() });
-    let answer = world.ask_once(&lease_key(id), op, PATIENCE).await;
+    let answer = world.ask_once(&lease_key(id), op, WAIT_TIMEOUT).await;
     assert!(matches!(answer, region_response::Result::GrantLease(_)), "{answer:?}");
 }
 
 /// Puts a key with a lease; returns whether that was done. `None`: the outcome is unknown.
 async fn put(world: &World, key: &str, lease: i64) -> Option<bool> {
     let put = PutRequest { key: text(key), value: text("there"), lease, ..PutRequest::default() };
-    match world.ask_once(&user_key(key.as_bytes()), region_request::Op::Put(put), PATIENCE).await {
+    match world.ask_once(&user_key(key.as_bytes()), region_request::Op::Put(put), WAIT_TIMEOUT).await {
         region_response::Result::Put(_) => Some(true),
         region_response::Result::Error(error) => {
             assert_eq!(error.message, "etcdserver: requested lease not found");
@@ -136,7 +136,7 @@ async fn put(world: &World, key: &str, lease: i64) -> Option<bool> {
 async fn read(world: &World, from: &str, to: &str, at: i64) -> RangeResponse {
     let range = RangeRequest { key: text(from), range_end: text(to), ..RangeRequest::default() };
     let op = region_request::Op::Read(ReadRequest { range: Some(range), read_at: at, ..Default::default() });
-    match world.ask(&user_key(from.as_bytes()), op, PATIENCE).await {
+    match world.ask(&user_key(from.as_bytes()), op, WAIT_TIMEOUT).await {
         region_response::Result::Range(range) => range,
         other => panic!("{from} at {at}: {other:?}"),
     }
@@ -167,7 +167,7 @@ async fn keys_at(world: &World, lease: i64, at: i64) -> Vec<String> {
 /// Whether the lease exists. If it is being revoked, this waits until it is gone.
 async fn is_there(world: &World, id: i64) -> bool {
     let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once: false });
-    match world.ask(&lease_key(id), op, PATIENCE).await {
+    match world.ask(&lease_key(id), op, WAIT_TIMEOUT).await {
         region_response::Result::LeaseState(state) => state.granted_ttl > 0,
         other => panic!("{other:?}"),
     }
@@ -175,7 +175,7 @@ async fn is_there(world: &World, id: i64) -> bool {
 
 /// Repeats the revocation until the lease is gone.
 async fn revoke(world: Arc<World>, id: i64) {
-    let (anchor, patience) = (lease_key(id), Patience::within(PATIENCE));
+    let (anchor, patience) = (lease_key(id), Patience::within(WAIT_TIMEOUT));
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
     loop {
         match world.client.ask(Ask { anchor: &anchor, within: |_: &_| true, op: &op }, patience).await {
@@ -197,7 +197,7 @@ fn keep(world: &Arc<World>, stop: &Arc<AtomicBool>) -> JoinHandle<()> {
     tokio::spawn(async move {
         while !stop.load(Ordering::Relaxed) {
             let op = region_request::Op::KeepLease(KeepLeaseRequest { id: KEPT, ids: Vec::new() });
-            match world.ask(&lease_key(KEPT), op, PATIENCE).await {
+            match world.ask(&lease_key(KEPT), op, WAIT_TIMEOUT).await {
                 region_response::Result::KeepLease(kept) => assert_eq!(kept.ttl, KEPT_TTL, "it is kept alive"),
                 other => panic!("{other:?}"),
             }
@@ -237,7 +237,7 @@ pub async fn run(blow: Blow) {
         for gone in 100..=lease {
             assert_eq!(count(&world, gone).await, 0, "{point:?}: keys of lease {gone} are there");
         }
-        cluster.forgets_all_locks(PATIENCE).await;
+        cluster.forgets_all_locks(WAIT_TIMEOUT).await;
         assert_eq!(count(&world, KEPT).await, keys(KEPT).len(), "{point:?}: what is kept alive has its keys");
         if blow != Blow::Splits {
             cluster.arrange().await;
@@ -261,7 +261,7 @@ async fn strike(cluster: &mut Cluster, point: &Point, lease: i64) {
                     sleep(POLL_INTERVAL).await;
                 }
             };
-            timeout(PATIENCE, others).await.expect("another one leads");
+            timeout(WAIT_TIMEOUT, others).await.expect("another one leads");
         }
         Blow::MovesRecord => cluster.lead('a', 3).await,
         Blow::MovesAttached => cluster.lead('n', 3).await,
@@ -288,7 +288,7 @@ async fn end_at(cluster: &mut Cluster, point: &Point, lease: i64) {
     let watching = watch(&world, lease, format!("{point:?}"));
     world.faults.stop(point.stop());
     let revoking = (point.ending == Ending::Revoked).then(|| tokio::spawn(revoke(Arc::clone(&world), lease)));
-    let stopped = timeout(PATIENCE, world.faults.stopped()).await;
+    let stopped = timeout(WAIT_TIMEOUT, world.faults.stopped()).await;
     stopped.unwrap_or_else(|_| panic!("{point:?}: the message never came"));
     strike(cluster, point, lease).await;
     world.faults.go_on();
@@ -301,8 +301,8 @@ async fn end_at(cluster: &mut Cluster, point: &Point, lease: i64) {
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(PATIENCE, gone).await.unwrap_or_else(|_| panic!("{point:?}: the lease does not end"));
-    timeout(PATIENCE, watching).await.unwrap_or_else(|_| panic!("{point:?}: keys are left")).expect("all or none");
+    timeout(WAIT_TIMEOUT, gone).await.unwrap_or_else(|_| panic!("{point:?}: the lease does not end"));
+    timeout(WAIT_TIMEOUT, watching).await.unwrap_or_else(|_| panic!("{point:?}: keys are left")).expect("all or none");
 }
 
 /// The first put with a lease in region 2 waits for an answer from the record's region, and a message of that exchange is held back. If
@@ -319,7 +319,7 @@ async fn attach_at(cluster: &mut Cluster, point: &Point, lease: i64) {
         let world = Arc::clone(&world);
         async move { put(&world, &second, lease).await }
     });
-    let stopped = timeout(PATIENCE, world.faults.stopped()).await;
+    let stopped = timeout(WAIT_TIMEOUT, world.faults.stopped()).await;
     stopped.unwrap_or_else(|_| panic!("{point:?}: the message never came"));
     if point.blow == Blow::Nothing {
         revoke(Arc::clone(&world), lease).await;
@@ -337,7 +337,7 @@ async fn attach_at(cluster: &mut Cluster, point: &Point, lease: i64) {
     assert_eq!(put(&world, &keys(lease)[1], lease).await, Some(true), "{point:?}");
     let watching = watch(&world, lease, format!("{point:?}"));
     revoke(Arc::clone(&world), lease).await;
-    timeout(PATIENCE, watching).await.unwrap_or_else(|_| panic!("{point:?}: keys are left")).expect("all or none");
+    timeout(WAIT_TIMEOUT, watching).await.unwrap_or_else(|_| panic!("{point:?}: keys are left")).expect("all or none");
     assert!(!is_there(&world, lease).await);
     // A request that was repeated must not bring it back.
     assert_eq!(put(&world, &third, lease).await, Some(false), "{point:?}");

@@ -21,12 +21,12 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::transactions::cluster::{POLL_INTERVAL, World};
 
 /// Time limit for whatever must happen: a few elections on a slow machine.
-pub const PATIENCE: Duration = Duration::from_secs(40);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a client waits for an answer to a write: a leader that is cut off never gives one.
-const WRITE_PATIENCE: Duration = Duration::from_secs(6);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long one attempt to read may take. After a split, nobody knows the route of the second half for a moment, and a read waits for
 /// placement, which does not exist here.
-const READ_PATIENCE: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// One in each region.
 pub const COUNTERS: [&str; 2] = ["a/counter", "n/counter"];
 
@@ -77,7 +77,7 @@ impl Clients {
     /// Waits until each client has completed this much more of its work.
     pub async fn go_on(&self, times: u64) {
         let until: Vec<u64> = self.done.iter().map(|done| done.load(Ordering::SeqCst) + times).collect();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.done.iter().zip(&until).any(|(done, until)| done.load(Ordering::SeqCst) < *until) {
             assert!(self.tasks.iter().all(|task| !task.is_finished()), "a client has failed");
             assert!(Instant::now() < deadline, "the clients make no progress: {:?}, wanted {until:?}", self.done);
@@ -193,8 +193,8 @@ pub async fn put(world: &World, key: &str, value: &str) -> Option<i64> {
 pub async fn put_with(world: &World, key: &str, value: &str, lease: i64) -> Option<i64> {
     let put = PutRequest { key: text(key), value: text(value), lease, ..Default::default() };
     let anchor = user_key(key.as_bytes());
-    let asked = world.ask_once(&anchor, region_request::Op::Put(put), PATIENCE);
-    match timeout(WRITE_PATIENCE, asked).await {
+    let asked = world.ask_once(&anchor, region_request::Op::Put(put), WAIT_TIMEOUT);
+    match timeout(WRITE_TIMEOUT, asked).await {
         Ok(region_response::Result::Put(put)) => Some(world.sequencer.uses(put.header.expect("a header").revision)),
         Ok(region_response::Result::Refusal(_)) | Err(_) => None,
         Ok(other) => panic!("{key}: {other:?}"),
@@ -209,9 +209,9 @@ pub async fn get(world: &World, key: &str) -> Option<KeyValue> {
 async fn get_at(world: &World, key: &str, read_at: i64) -> Option<KeyValue> {
     let range = Some(RangeRequest { key: text(key), ..Default::default() });
     let op = region_request::Op::Read(ReadRequest { range, read_at, ..Default::default() });
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        match timeout(READ_PATIENCE, world.ask(&user_key(key.as_bytes()), op.clone(), PATIENCE)).await {
+        match timeout(READ_TIMEOUT, world.ask(&user_key(key.as_bytes()), op.clone(), WAIT_TIMEOUT)).await {
             Ok(region_response::Result::Range(range)) => return range.kvs.into_iter().next(),
             Ok(other) => panic!("{key}: {other:?}"),
             Err(_) => assert!(Instant::now() < deadline, "{key} cannot be read"),
@@ -221,7 +221,7 @@ async fn get_at(world: &World, key: &str, read_at: i64) -> Option<KeyValue> {
 
 /// Raises both counters in one transaction, wherever they are. `None`: another transaction was in the way, or the outcome is unknown.
 async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i64, String)> {
-    let patience = Patience::within(WRITE_PATIENCE);
+    let patience = Patience::within(WRITE_TIMEOUT);
     let mut parts: Vec<Part> = Vec::new();
     for key in COUNTERS.map(|key| user_key(key.as_bytes())) {
         let region: RegionId = world.client.find(&key, patience).await.ok()?.region;

@@ -29,7 +29,7 @@ use crate::support::{CLUSTER, UNLIMITED, close_all, config, create_regions, nobo
 /// How long the cluster may take to reach the state that a test needs at its start.
 const DEADLINE: Duration = Duration::from_secs(20);
 /// How long a store asks for a number before it gives up: long enough for every hiccup, short enough for a test.
-const NUMBER_PATIENCE: Duration = Duration::from_millis(1_500);
+const NUMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time between two checks of a condition.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -116,7 +116,7 @@ impl Cluster {
         let transport = Arc::new(Wire { inner, faults: Arc::clone(&faults) });
         let placement = nobody();
         let numbers = Numbers::start(
-            NumbersConfig { patience: NUMBER_PATIENCE, ..NumbersConfig::new(self.opened, CLUSTER.0) },
+            NumbersConfig { patience: NUMBER_TIMEOUT, ..NumbersConfig::new(self.opened, CLUSTER.0) },
             Arc::clone(&placement),
             Some(Arc::clone(&self.world.sequencer) as Arc<dyn NumberService>),
         );

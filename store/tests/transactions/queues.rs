@@ -19,7 +19,7 @@ use super::cluster::{Cluster, LETTERS, POLL_INTERVAL, World};
 use super::coordinator::{Coordinator, DecisionResult, LIMIT, Part as Own, existing, text};
 
 /// How long a client waits. This is enough unless something hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Clients that want the same keys.
 const CLIENTS: u64 = 16;
 /// How often each client gets them.
@@ -58,7 +58,7 @@ impl Process {
             }
         };
         let parts: Vec<Part> = LETTERS.into_iter().zip(1..).map(part).collect();
-        Locks::take(&self.way, &self.terms, &parts, Patience::within(PATIENCE)).await
+        Locks::take(&self.way, &self.terms, &parts, Patience::within(WAIT_TIMEOUT)).await
     }
 
     /// Raises the value of every key. `None`: that certainly did not happen, or the outcome is unknown.
@@ -86,7 +86,7 @@ impl Process {
             wipes: Vec::new(),
         };
         let shares = (0..).zip(taken.iter().zip(&found)).map(share).collect();
-        match locks.decide(shares, Patience::within(PATIENCE)).await {
+        match locks.decide(shares, Patience::within(WAIT_TIMEOUT)).await {
             Ok(revision) => Some(self.world.sequencer.uses(revision)),
             Err(NotDecided::Over | NotDecided::Unknown(_)) => None,
             Err(other) => panic!("{other:?}"),
@@ -108,7 +108,7 @@ impl Process {
     /// The value of the keys.
     async fn value(&self, name: &str) -> u64 {
         let (locks, taken) = self.lock(name).await.expect("nothing goes wrong any more");
-        locks.release(Patience::within(PATIENCE)).await;
+        locks.release(Patience::within(WAIT_TIMEOUT)).await;
         count(&taken[0].data[0].kvs[0])
     }
 }

@@ -19,7 +19,7 @@ use super::coordinator::{Coordinator, DecisionResult, LIMIT, absent, after, exis
 /// Time between two snapshots: what two cores can do beside everything else.
 const PACE: Duration = Duration::from_millis(100);
 /// How long a replica may take to catch up with its leader.
-const STALE_PATIENCE: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of snapshots that are taken again at the end, at the same revisions.
 const AGAIN: usize = 8;
 
@@ -274,7 +274,7 @@ async fn read_stale(world: &World, store: u64, cells: &[Cell], bound: i64) -> Op
     let so_far = parts.map(|cells| async move {
         let so_far = region_request::Op::Frontier(FrontierRequest { at_least: bound, ..Default::default() });
         let anchor = user_key(cells[0].name().as_bytes());
-        match world.send_to(store, &anchor, so_far, STALE_PATIENCE).await {
+        match world.send_to(store, &anchor, so_far, CATCH_UP_TIMEOUT).await {
             region_response::Result::Frontier(answer) => {
                 assert!(answer.revision >= bound, "asked for {bound} and told {answer:?}");
                 true
@@ -292,7 +292,7 @@ async fn read_stale(world: &World, store: u64, cells: &[Cell], bound: i64) -> Op
             let range = RangeRequest { serializable, ..cell.range() };
             let read =
                 region_request::Op::Read(ReadRequest { range: Some(range), read_at: bound, ..Default::default() });
-            if let region_response::Result::Range(range) = world.send_to(store, &anchor, read, STALE_PATIENCE).await {
+            if let region_response::Result::Range(range) = world.send_to(store, &anchor, read, CATCH_UP_TIMEOUT).await {
                 return Some(cell.seen(&range));
             }
         }

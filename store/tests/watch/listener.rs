@@ -11,7 +11,7 @@ use braid_store::Following;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause before a busy leader is asked again.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -114,7 +114,7 @@ impl Listener {
 
     /// Receives the next message, and checks it.
     pub async fn listen(&mut self) {
-        let feed = timeout(PATIENCE, self.following.next()).await.expect("news in time").expect("an open feed");
+        let feed = timeout(WAIT_TIMEOUT, self.following.next()).await.expect("news in time").expect("an open feed");
         let mut newest = HashMap::new();
         for WatchNews { news } in feed.news {
             match news.expect("news") {

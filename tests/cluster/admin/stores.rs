@@ -2,7 +2,7 @@
 
 use super::{region, regions, scheduled_regions, stores_of};
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 
 fn replicas_on(cluster: &Cluster, store: u64) -> usize {
     regions(cluster).iter().filter(|region| stores_of(region).contains(&store)).count()
@@ -104,7 +104,7 @@ fn a_store_is_drained_and_a_killed_one_is_rebuilt_elsewhere() {
     assert!(again.contains("has been removed"), "{again}");
     // Its folder is refused from now on.
     cluster.process(&process).restart().expect("it starts again");
-    let ended = cluster.process(&process).wait(PATIENCE).expect("it ends by itself");
+    let ended = cluster.process(&process).wait(WAIT_TIMEOUT).expect("it ends by itself");
     assert_eq!(ended.code(), Some(1), "{}", cluster.process(&process).log_tail(5));
 }
 

@@ -16,7 +16,7 @@ use crate::clients;
 use crate::harness::wait_for;
 
 /// Longer than any page takes, also on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The variable that names a folder for pictures, such as those of the manual.
 const PICTURES: &str = "BRAID_TEST_PICTURES";
 /// The key under which WebDriver names an element.
@@ -121,7 +121,7 @@ impl Browser {
     fn call(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
         let said = |error: std::io::Error| error.to_string();
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).map_err(said)?;
-        stream.set_read_timeout(Some(PATIENCE)).map_err(said)?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).map_err(said)?;
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let length = body.len();
         write!(

@@ -24,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::calls;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 
 /// A key that only root may use, and the id of a lease that is attached to it, as etcdctl and gRPC write it.
 const KEY: &str = "secret";
@@ -100,8 +100,8 @@ fn message(method: &str) -> Vec<u8> {
 
 /// The error of a call, or its first response as text.
 async fn ask(channel: &Channel, path: &str, message: &[u8], token: Option<&str>) -> String {
-    let response = timeout(PATIENCE, response(channel, path, message, token)).await;
-    response.unwrap_or_else(|_| panic!("no response to {path} within {PATIENCE:?}"))
+    let response = timeout(WAIT_TIMEOUT, response(channel, path, message, token)).await;
+    response.unwrap_or_else(|_| panic!("no response to {path} within {WAIT_TIMEOUT:?}"))
 }
 
 async fn response(channel: &Channel, path: &str, message: &[u8], token: Option<&str>) -> String {

@@ -13,7 +13,7 @@ use tokio_tungstenite::{WebSocketStream, client_async};
 use crate::harness::Cluster;
 
 /// Nothing here takes longer.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A websocket on a path below `/v3/`.
 struct Socket(WebSocketStream<TcpStream>);
@@ -33,7 +33,7 @@ impl Socket {
 
     /// What is said next; empty when the socket is closed.
     async fn hear(&mut self) -> String {
-        let next = timeout(PATIENCE, self.0.next()).await.expect("in time");
+        let next = timeout(WAIT_TIMEOUT, self.0.next()).await.expect("in time");
         match next {
             Some(Ok(Message::Text(text))) => text.to_string(),
             Some(Ok(Message::Close(_))) | None => String::new(),

@@ -26,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
-use crate::harness::PATIENCE;
+use crate::harness::WAIT_TIMEOUT;
 
 /// Between two keep-alives; a lease of three seconds outlives the loss of several.
 const KEEP: Duration = Duration::from_millis(400);
@@ -156,7 +156,7 @@ async fn insist<T, F: Future<Output = Result<T, Status>>>(what: &str, mut ask: i
             Err(_) => Status::unavailable("no answer"),
         };
         assert_eq!(status.code(), Code::Unavailable, "{what}: {status}");
-        assert!(started.elapsed() < PATIENCE, "{what}: {status}");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{what}: {status}");
         tokio::time::sleep(AGAIN).await;
     }
 }
@@ -205,7 +205,7 @@ impl Keeper {
         let (started, before) = (Instant::now(), self.kept.lock().answered);
         while self.kept.lock().answered < before + count {
             self.must_be_kept();
-            assert!(started.elapsed() < PATIENCE, "the lease is not kept alive");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "the lease is not kept alive");
             tokio::time::sleep(AGAIN).await;
         }
     }
@@ -292,7 +292,7 @@ impl Events {
                 assert!(response.deletes.iter().all(|(at, _)| *at == revision), "at one revision: {response:?}");
                 return (response.at, revision);
             }
-            assert!(started.elapsed() < PATIENCE, "{expected:?} are not deleted");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{expected:?} are not deleted");
             tokio::time::sleep(AGAIN).await;
         }
     }

@@ -7,7 +7,7 @@ use super::SPREAD;
 use super::client::{Client, Events};
 use crate::clients::Running;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 
 /// Processes that want the lock at once.
 const RIVALS: usize = 4;
@@ -102,7 +102,7 @@ pub async fn a_lock_excludes_and_outlives_its_dead_holder(cluster: &Cluster) {
         (0..RIVALS).map(|_| run(cluster, &["lock", "Qlock", "--", "sh", "-c", &alone])).collect();
     let started = Instant::now();
     while client.under("Qlock/").await.len() < 1 + RIVALS {
-        assert!(started.elapsed() < PATIENCE, "{RIVALS} wait");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{RIVALS} wait");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     rivals[0].is_silent();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::SPREAD;
 use super::client::{Client, Events, Keeper};
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 use crate::kill::wait_whole;
 
 const TTL: i64 = 3;
@@ -159,7 +159,7 @@ async fn leases_and_their_keys_agree_after_everything_was_killed() {
             if (state.granted_ttl, state.keys.len(), count) == (0, 0, 0) || (state.granted_ttl, count) == (600, 4) {
                 break;
             }
-            assert!(started.elapsed() < PATIENCE, "{lease}: {state:?}, and {count} keys");
+            assert!(started.elapsed() < WAIT_TIMEOUT, "{lease}: {state:?}, and {count} keys");
         }
     }
     // The others are revoked as ever.

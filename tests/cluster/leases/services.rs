@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::client::{Client, Events, Keeper, text};
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 
 /// Long for an answer that should not come, short for a test.
 const QUIET: Duration = Duration::from_millis(300);
@@ -61,7 +61,7 @@ pub async fn a_lock_has_one_holder(cluster: &Cluster) {
     assert!(rivals.iter().all(|rival| !rival.is_finished()), "the lock is held");
     unlock(&clients[1], first).await;
     for rival in rivals {
-        timeout(PATIENCE, rival).await.expect("its turn comes").expect("nobody else holds it");
+        timeout(WAIT_TIMEOUT, rival).await.expect("its turn comes").expect("nobody else holds it");
     }
     assert_eq!(clients[0].under("Flock/").await, []);
 
@@ -80,7 +80,7 @@ pub async fn a_lock_has_one_holder(cluster: &Cluster) {
     wait_for_keys(&clients[0], "Flock/", 2).await;
     clients[0].end(0x101).await;
     clients[0].end(kvs[0].lease).await;
-    let expired = timeout(PATIENCE, waiting).await.expect("an answer").expect("no panic").expect_err("no lease");
+    let expired = timeout(WAIT_TIMEOUT, waiting).await.expect("an answer").expect("no panic").expect_err("no lease");
     unknown(&expired, "mutex: session is expired");
     let held = lock(&clients[0], name, 0x102).await.expect("nobody holds it");
     assert!(timeout(QUIET, lock(&clients[1], name, 0x103)).await.is_err(), "the lock is held");
@@ -102,7 +102,7 @@ pub async fn a_lock_has_one_holder(cluster: &Cluster) {
     keeper.answered_more(2).await;
     let events = Events::start(&clients[0]).await;
     let last = keeper.stop();
-    let (next, at) = timeout(PATIENCE, waiting).await.expect("its turn comes").expect("no panic");
+    let (next, at) = timeout(WAIT_TIMEOUT, waiting).await.expect("its turn comes").expect("no panic");
     let after = at.duration_since(last);
     assert!(after >= Duration::from_secs(2), "the lock changed hands {after:?} after a keep-alive");
     events.all_gone(&[String::from_utf8_lossy(&dead).into_owned()]).await;
@@ -113,7 +113,7 @@ pub async fn a_lock_has_one_holder(cluster: &Cluster) {
 async fn wait_for_keys(client: &Client, prefix: &str, count: usize) {
     let started = std::time::Instant::now();
     while client.under(prefix).await.len() != count {
-        assert!(started.elapsed() < PATIENCE, "{count} keys under {prefix}");
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{count} keys under {prefix}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -162,17 +162,17 @@ pub async fn an_election_has_one_leader(cluster: &Cluster) {
     assert!(!second.is_finished() && !third.is_finished());
 
     clients[1].election.clone().resign(ResignRequest { leader: Some(first.clone()) }).await.expect("it leads");
-    let second = timeout(PATIENCE, second).await.expect("its turn").expect("no panic").expect("it leads");
+    let second = timeout(WAIT_TIMEOUT, second).await.expect("its turn").expect("no panic").expect("it leads");
     let late = clients[0].election.clone().proclaim(proclaim(&first, "late")).await.expect_err("it has resigned");
     unknown(&late, "election: not leader");
     assert!(!third.is_finished());
     // With its lease goes the leader.
     clients[0].end(second.lease).await;
-    let third = timeout(PATIENCE, third).await.expect("its turn").expect("no panic").expect("it leads");
+    let third = timeout(WAIT_TIMEOUT, third).await.expect("its turn").expect("no panic").expect("it leads");
     assert_eq!(third.key, text("Relect/302"));
 
     for value in ["one", "one more", "two", "three"] {
-        let leader = timeout(PATIENCE, seen.message()).await.expect("an event").expect("a stream").expect("more");
+        let leader = timeout(WAIT_TIMEOUT, seen.message()).await.expect("an event").expect("a stream").expect("more");
         assert_eq!(leader.kv.expect("a leader").value, value);
     }
     clients[0].end(0x302).await;

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use super::SPREAD;
 use super::client::{Client, Events, text};
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 
 const RACED: i64 = 0x11;
 const REVOKED: i64 = 0x12;
@@ -105,7 +105,7 @@ pub async fn a_put_that_races_a_revocation_is_refused_or_goes_with_it(cluster: &
         })
         .collect();
     let enough = acked.acquire_many(BEFORE as u32);
-    _ = tokio::time::timeout(PATIENCE, enough).await.expect("puts are acknowledged").expect("it is never closed");
+    _ = tokio::time::timeout(WAIT_TIMEOUT, enough).await.expect("puts are acknowledged").expect("it is never closed");
     let revision = client.revoke(RACED).await.expect("it is there");
 
     let mut put = BTreeSet::new();

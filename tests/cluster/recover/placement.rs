@@ -6,7 +6,7 @@ use braid_loadtest::process::Process;
 
 use super::{recover, restart_with};
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, stop, wait_for};
 use crate::partial_folders::copy;
 
 const FLAG: &str = "--force-new-cluster";
@@ -96,7 +96,7 @@ fn a_member_is_not_recovered_beside_one_with_a_newer_log() {
     });
 
     restart_with(&mut cluster, "n1", FLAG);
-    let status = cluster.process("n1").wait(PATIENCE).expect("it ends");
+    let status = cluster.process("n1").wait(WAIT_TIMEOUT).expect("it ends");
     let log = cluster.process("n1").log_tail(10);
     assert!(!status.success() && log.contains("start n2 with the flag"), "{log}");
     *cluster.process("n1") = Process::start(usual).expect("it starts");
@@ -116,7 +116,7 @@ fn of_two_recoveries_the_later_one_counts() {
     force(&mut cluster, "n2");
 
     cluster.process("n1").restart().expect("it starts again");
-    let status = cluster.process("n1").wait(PATIENCE).expect("it ends");
+    let status = cluster.process("n1").wait(WAIT_TIMEOUT).expect("it ends");
     let log = cluster.process("n1").log_tail(10);
     assert!(!status.success() && log.contains("was recovered without this member, which cannot rejoin"), "{log}");
     assert!(members(&cluster.endpoints[1], 1).contains("n2"));
@@ -185,7 +185,7 @@ fn a_server_that_was_given_up_ends_although_its_recovery_is_the_later_one() {
     cluster.process("n1").pause().expect("it can be paused");
     force(&mut cluster, "n2");
     cluster.process("n1").resume().expect("it can be resumed");
-    let status = cluster.process("n2").wait(PATIENCE).expect("it ends");
+    let status = cluster.process("n2").wait(WAIT_TIMEOUT).expect("it ends");
     let log = cluster.process("n2").log_tail(10);
     assert!(!status.success() && log.contains("was given up by a placement that still runs"), "{log}");
     assert!(put_at(&cluster.endpoints[0]) > before);

@@ -9,7 +9,7 @@ use super::copies::{kill, run, says, start, succeeds, value};
 use super::recover;
 use crate::clients::Running;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, stop, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, stop, wait_for};
 use crate::kill::wait_whole;
 use crate::members::wait_copies;
 
@@ -103,7 +103,7 @@ fn ranges_without_a_copy_are_filled_from_a_backup_and_the_others_keep_their_newe
     run(&cluster, &format!("braid backup create BACKUP --full --endpoints {}", cluster.endpoints[0]));
 
     start(&mut cluster, &["store-2"]);
-    assert!(!cluster.process("store-2").wait(PATIENCE).expect("it ends").success());
+    assert!(!cluster.process("store-2").wait(WAIT_TIMEOUT).expect("it ends").success());
     assert_eq!(etcdctl.lines(&["get", "", "--prefix"]), all);
     let exported = run(&cluster, "braid admin recover --export store-2");
     assert!(exported.contains(r#""value":"bmV3ZXI=""#), "the newer value of q: {exported}");

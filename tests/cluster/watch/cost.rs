@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, WatchRequest};
 use tokio::time::timeout;
 
 use super::told::everything;
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 use crate::kill::{counted, wait_whole};
 
 const PUTS: u32 = 50;
@@ -24,8 +24,9 @@ async fn a_watched_put_takes_at_most_two_requests_to_the_sequencer() {
     let mut watches = WatchClient::connect(cluster.endpoints[0].clone()).await.expect("a connection");
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(everything(0))) };
     let mut responses = watches.watch(tokio_stream::once(create)).await.expect("a stream").into_inner();
-    let mut next =
-        async || timeout(PATIENCE, responses.message()).await.expect("in time").expect("no error").expect("a response");
+    let mut next = async || {
+        timeout(WAIT_TIMEOUT, responses.message()).await.expect("in time").expect("no error").expect("a response")
+    };
     assert!(next().await.created);
 
     let sequencer = cluster.metrics_of("placement-1");

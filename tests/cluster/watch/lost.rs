@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::told::Watching;
 use crate::etcdctl::Etcdctl;
-use crate::harness::{Cluster, PATIENCE, wait_for};
+use crate::harness::{Cluster, WAIT_TIMEOUT, wait_for};
 use crate::kill::wait_whole;
 
 /// Longer than it takes until a watch without a leader is ended.
@@ -47,7 +47,7 @@ async fn a_lost_region_ends_only_the_watches_of_its_own_keys() {
     cluster.process("store-2").kill().expect("it can be killed");
     let young = Watching::strict(&cluster.endpoints[0], on(kept)).await;
     let killed = Instant::now();
-    let status = tokio::time::timeout(PATIENCE, gone.end()).await.expect("an end in time");
+    let status = tokio::time::timeout(WAIT_TIMEOUT, gone.end()).await.expect("an end in time");
     assert_eq!((status.code(), status.message()), (tonic::Code::Unavailable, "etcdserver: no leader"));
     wait_for("some time to pass", || (killed.elapsed() > WHILE).then_some(()));
     ctl.put(kept, "1");

@@ -14,7 +14,7 @@ use tokio_stream::Stream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::{Cluster, WAIT_TIMEOUT};
 use crate::kill::wait_whole;
 
 /// Watches that each server is asked for.
@@ -59,7 +59,7 @@ impl Client {
         let watching = WatchClient::new(channel.clone()).watch(outgoing).await;
         let responses = watching.expect("a stream").into_inner();
         // Nothing is said yet, and that was noted.
-        _ = timeout(PATIENCE, sent.notified()).await;
+        _ = timeout(WAIT_TIMEOUT, sent.notified()).await;
         Self { kv: KvClient::new(channel), requests, sent, responses }
     }
 
@@ -73,11 +73,11 @@ impl Client {
         let create = WatchCreateRequest { key: key.to_owned().into(), start_revision, ..WatchCreateRequest::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         self.requests.send(request).expect("the stream stands");
-        timeout(PATIENCE, self.sent.notified()).await.expect("it is sent in time");
+        timeout(WAIT_TIMEOUT, self.sent.notified()).await.expect("it is sent in time");
     }
 
     async fn next(&mut self) -> WatchResponse {
-        let response = timeout(PATIENCE, self.responses.message()).await.expect("a response in time");
+        let response = timeout(WAIT_TIMEOUT, self.responses.message()).await.expect("a response in time");
         response.expect("the stream stands").expect("more to come")
     }
 }

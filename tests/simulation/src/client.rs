@@ -52,7 +52,7 @@ pub(super) use channel::{Channel, connect_to};
 pub use flooder::Flood;
 
 /// How long a client waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after an error.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -168,7 +168,7 @@ impl Book {
         };
         let steady = self.scene.steady(computers::elapsed());
         let asked = self.record.borrow_mut().asks(client, now(), request.clone());
-        let answer = match timeout(PATIENCE, call(channel.clone(), request.clone())).await {
+        let answer = match timeout(ANSWER_TIMEOUT, call(channel.clone(), request.clone())).await {
             Ok(answer) => answer,
             Err(_) => Answer::refused(&Status::deadline_exceeded("no answer in time")),
         };

@@ -38,7 +38,7 @@ const CUTS: [&[&[u8]]; 3] = [
 /// Mean time between two changes of the regions.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long a request may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than a run lasts in simulated time.
 const LEASE_SECONDS: i64 = 1_000_000;
 /// Far more real time than a run takes.
@@ -224,9 +224,9 @@ impl Target for Cluster {
     async fn answer(&mut self, request: &Request) -> Answer {
         let server = self.servers[self.next % self.servers.len()].clone();
         self.next += 1;
-        match timeout(PATIENCE, call(server, request.clone())).await {
+        match timeout(REQUEST_TIMEOUT, call(server, request.clone())).await {
             Ok(answer) => answer,
-            Err(_) => Answer::refused(&Status::deadline_exceeded(format!("no answer within {PATIENCE:?}"))),
+            Err(_) => Answer::refused(&Status::deadline_exceeded(format!("no answer within {REQUEST_TIMEOUT:?}"))),
         }
     }
 

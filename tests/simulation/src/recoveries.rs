@@ -34,7 +34,7 @@ use crate::{Report, Setup, chance, crash, machine, net, panics, work};
 /// The user that is added while one member is off.
 const USER: &str = "added-while-one-was-off";
 /// How long the client waits for an answer.
-const PATIENCE: Duration = Duration::from_millis(700);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
 /// Pause between two of its requests, and between two checks of the operator.
 const PAUSE: Duration = Duration::from_millis(100);
 /// A cluster that can serve does so within this time, and a recovery ends.
@@ -171,11 +171,11 @@ impl Site {
         while self.known_by(other).len() < self.guarded.borrow().len() {
             let options = Some(UserAddOptions { no_password: true });
             let user = AuthUserAddRequest { name: USER.into(), options, ..Default::default() };
-            _ = timeout(PATIENCE, AuthClient::new(connect_to(&name(other))).user_add(user)).await;
+            _ = timeout(ANSWER_TIMEOUT, AuthClient::new(connect_to(&name(other))).user_add(user)).await;
             if closes {
                 let (member_id, alarm) = (UNFINISHED_MOVE.member_id, UNFINISHED_MOVE.kind);
                 let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm };
-                _ = timeout(PATIENCE, MaintenanceClient::new(connect_to(&name(other))).alarm(raise)).await;
+                _ = timeout(ANSWER_TIMEOUT, MaintenanceClient::new(connect_to(&name(other))).alarm(raise)).await;
             }
             if computers::elapsed() > began + SOON {
                 return Err("the user or the alarm is never added".to_owned());
@@ -291,7 +291,7 @@ impl Site {
             sleep(PAUSE).await;
             let (channel, newest) = (any(), self.newest.get());
             let (at, put) = (channel.server, PutRequest { key: count.to_string().into(), ..Default::default() });
-            if let Ok(Ok(answer)) = timeout(PATIENCE, KvClient::new(channel).put(put)).await {
+            if let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, KvClient::new(channel).put(put)).await {
                 let revision = answer.into_inner().header.unwrap_or_default().revision;
                 if revision <= newest {
                     self.violated("repeated revision", format!("a put at n{at} has got @{revision} after @{newest}"));
@@ -303,7 +303,7 @@ impl Site {
             let (channel, key) = (any(), self.puts.get().to_string());
             let at = channel.server;
             let get = RangeRequest { key: key.clone().into(), range_end: "\0".into(), limit: 1, ..Default::default() };
-            if let Ok(Ok(answer)) = timeout(PATIENCE, KvClient::new(channel).range(get)).await
+            if let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, KvClient::new(channel).range(get)).await
                 && self.puts.get() > 0
                 && answer.get_ref().kvs.first().is_none_or(|found| found.key != key)
             {

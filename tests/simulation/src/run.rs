@@ -32,11 +32,11 @@ use crate::setup::{MINUTE, Setup};
 use crate::{chance, crash, holes, machine, memory, net, panics, work};
 
 /// A cluster without faults has finished all requests by then. The final checks have as long again.
-const PATIENCE: Duration = Duration::from_secs(60);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same if messages to a server are late, or disks or threads are slow. A transaction over several regions then takes a second.
-const PATIENCE_LATE: Duration = Duration::from_secs(120);
+const FINISH_TIMEOUT_LATE: Duration = Duration::from_secs(120);
 /// The same if the cluster [crawls](Book::crawls), or its disks are filled.
-const PATIENCE_CRAWLING: Duration = Duration::from_secs(360);
+const FINISH_TIMEOUT_CRAWLING: Duration = Duration::from_secs(360);
 /// Far more real time than one step of a simulation takes, even on a busy machine.
 const ENDLESS: Duration = Duration::from_secs(60);
 /// Faults end after this time, even if clients have not finished.
@@ -184,10 +184,10 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
 
 fn patience(setup: &Setup, book: &Book) -> Duration {
     if book.crawls || !setup.disks.is_empty() {
-        return PATIENCE_CRAWLING;
+        return FINISH_TIMEOUT_CRAWLING;
     }
     let is_slow = setup.late.is_some() || !setup.slow_disks.is_empty() || book.applies_late;
-    if is_slow { PATIENCE_LATE } else { PATIENCE }
+    if is_slow { FINISH_TIMEOUT_LATE } else { FINISH_TIMEOUT }
 }
 
 fn start_servers(computers: &mut Computers<'_>, setup: &Setup, dir: &Path) -> Vec<Arc<Machine>> {

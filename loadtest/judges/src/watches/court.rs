@@ -16,7 +16,7 @@ use crate::ranges::prefix_end;
 use crate::{Moment, Violation};
 
 /// How long a watch may be stuck while every server runs. Elections, splits and moves take seconds, also on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const STUCK_MAX: Duration = Duration::from_secs(60);
 /// Violations that are kept with their text; further ones are only counted.
 const TOLD: usize = 200;
 /// etcd ends a stream if three checks in a row, a second apart, find no leader. So there was none for two seconds. If a write succeeded
@@ -230,7 +230,7 @@ impl Court {
                 _ => (revision, self.fine),
             });
             if let Some((revision, since)) = open.waits
-                && self.fine - since > PATIENCE
+                && self.fine - since > STUCK_MAX
             {
                 let when = format!("for {:?} in which every server ran", self.fine - since);
                 open.case.give_up(revision, &self.truth, &when);

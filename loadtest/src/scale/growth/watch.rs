@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Streaming;
 
 use super::{Bench, Measured, Part, Plan, Row};
-use crate::admin::PATIENCE;
+use crate::admin::REQUEST_TIMEOUT;
 use crate::client::{Address, Kv, prefix_end};
 use crate::histogram::Latencies;
 use crate::keys::{Distribution, Picker};
@@ -23,7 +23,7 @@ pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> 
     let (_folder, mut cluster, mut row) = bench.start_balanced(Part::Watch, stores, None).await?;
     let endpoint = cluster.endpoints().remove(0);
     let mut client =
-        timeout(PATIENCE, Client::open(&endpoint, bench.plan)).await.context("the watch was not created")??;
+        timeout(REQUEST_TIMEOUT, Client::open(&endpoint, bench.plan)).await.context("the watch was not created")??;
     client.put_for(bench.plan.warmup).await?;
     let meter = Meter::start(&cluster).await?;
     let latency = client.put_for(bench.plan.duration / 3).await?.summary();
@@ -65,7 +65,7 @@ impl Client {
         let (began, mut latencies) = (Instant::now(), Latencies::new());
         while latencies.count() == 0 || began.elapsed() < time {
             let sent = Instant::now();
-            timeout(PATIENCE, self.put()).await.context("the event of a put has not arrived")??;
+            timeout(REQUEST_TIMEOUT, self.put()).await.context("the event of a put has not arrived")??;
             latencies.record(sent.elapsed());
         }
         Ok(latencies)

@@ -22,7 +22,7 @@ use crate::watch::stream::{Target, WatchStream};
 use crate::watch::wire::WatchMessage;
 
 /// How long events may take to arrive at the end.
-const PATIENCE: Duration = Duration::from_secs(8);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// What the watches have received.
 pub struct Watcher {
@@ -148,7 +148,7 @@ pub async fn complete(watcher: &RefCell<Watcher>) -> Result<(), Trouble> {
             heard.await;
         }
     };
-    match timeout(PATIENCE, all_seen).await {
+    match timeout(DELIVERY_TIMEOUT, all_seen).await {
         Ok(result) => result,
         Err(_) => {
             let watcher = watcher.borrow();

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use super::*;
 
 /// Time limit for everything here. A test that exceeds it has failed.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A sequencer's answer; `None`: it does not answer.
 type Script = Arc<dyn Fn(&NumberRequest) -> Option<NumberAnswer> + Send + Sync>;
@@ -119,13 +119,13 @@ fn ask(numbers: &Numbers, count: u32) -> oneshot::Receiver<Result<Block, NumberE
 }
 
 async fn answer_to(answer: oneshot::Receiver<Result<Block, NumberError>>) -> Result<Block, NumberError> {
-    tokio::time::timeout(PATIENCE, answer).await.expect("an answer in time").expect("an answer")
+    tokio::time::timeout(WAIT_TIMEOUT, answer).await.expect("an answer in time").expect("an answer")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_sequencer_answers_before_request_returns() {
     let counter = Counter::new(3, 100);
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), PATIENCE);
+    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
     let mut first = ask(&numbers, 2);
     assert_eq!(
         first.try_recv().unwrap().unwrap(),
@@ -146,17 +146,17 @@ async fn a_callback_may_ask_again_for_ever_and_does_not_grow_the_stack() {
         numbers.request(1, Box::new(done));
     }
     let counter = Counter::new(1, 0);
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), PATIENCE);
+    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
     let (end, ended) = oneshot::channel();
     chain(numbers, 100_000, end);
-    assert_eq!(tokio::time::timeout(PATIENCE, ended).await.unwrap().unwrap(), 100_000);
+    assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, ended).await.unwrap().unwrap(), 100_000);
 }
 
 /// Many threads use a local sequencer: every number is assigned once, and callbacks run in the order of the numbers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn callbacks_run_in_the_order_of_the_numbers() {
     let counter = Counter::new(1, 0);
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), PATIENCE);
+    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(move |request| Some(counter.answer(request)))), WAIT_TIMEOUT);
     order_holds(numbers).await;
 }
 
@@ -170,7 +170,7 @@ async fn callbacks_run_in_the_order_of_the_numbers_over_the_network() {
         Some(counter.answer(request))
     })
     .await;
-    order_holds(client(&[&member.address], None, PATIENCE)).await;
+    order_holds(client(&[&member.address], None, WAIT_TIMEOUT)).await;
     assert!(requests.load(Ordering::Relaxed) < 8000, "waiting requests were merged");
 }
 
@@ -199,7 +199,7 @@ async fn order_holds(numbers: Arc<Numbers>) {
         thread.join().unwrap();
     }
     for _ in 0..THREADS * EACH {
-        tokio::time::timeout(PATIENCE, ended.recv()).await.expect("all answers in time").unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, ended.recv()).await.expect("all answers in time").unwrap();
     }
     let log = log.lock();
     let mut next = 0;
@@ -235,7 +235,7 @@ async fn a_leader_switch_in_the_middle_loses_and_repeats_nothing() {
     .await;
     new_address.lock().clone_from(&new_member.address);
     // Only the old leader knows the new one's address.
-    let numbers = client(&[&old_member.address], None, PATIENCE);
+    let numbers = client(&[&old_member.address], None, WAIT_TIMEOUT);
     let (mut given, mut last, mut epochs) = (HashSet::new(), 0, HashSet::new());
     for _ in 0..100 {
         let block = answer_to(ask(&numbers, 2)).await.unwrap();
@@ -260,7 +260,7 @@ async fn a_lost_answer_is_repeated_and_gets_the_same_block() {
         lost.swap(true, Ordering::Relaxed).then_some(answer)
     })
     .await;
-    let numbers = client(&[&member.address], None, PATIENCE);
+    let numbers = client(&[&member.address], None, WAIT_TIMEOUT);
     let first = ask(&numbers, 3);
     let second = ask(&numbers, 1);
     assert_eq!(answer_to(first).await.unwrap().base, 0);
@@ -274,7 +274,7 @@ async fn a_dead_leader_is_left_for_another_member() {
     let (old, new) = (Counter::new(1, 0), Counter::new(2, 500));
     let old_member = Member::start(move |request| Some(old.answer(request))).await;
     let new_member = Member::start(move |request| Some(new.answer(request))).await;
-    let numbers = client(&[&old_member.address, &new_member.address], None, PATIENCE);
+    let numbers = client(&[&old_member.address, &new_member.address], None, WAIT_TIMEOUT);
     assert_eq!(answer_to(ask(&numbers, 1)).await.unwrap().base, 0);
     drop(old_member);
     let block = answer_to(ask(&numbers, 1)).await.unwrap();
@@ -317,7 +317,7 @@ async fn nobody_there_is_an_error_in_time() {
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_with_a_reason_reach_the_caller() {
     let stale = |request: &NumberRequest| Some(refusal(request, Refusal::Stale("for another cluster".into())));
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(stale)), PATIENCE);
+    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(stale)), WAIT_TIMEOUT);
     let why = answer_to(ask(&numbers, 1)).await.unwrap_err();
     assert_eq!(why.to_string(), "no sequencer answered in time: for another cluster");
 
@@ -336,11 +336,11 @@ async fn a_busy_local_sequencer_is_asked_again_and_the_network_is_not() {
         Some(if busy { refusal(request, Refusal::Busy(String::new())) } else { counter.answer(request) })
     };
     let member = Member::start(|_| panic!("the network was used")).await;
-    let numbers = client(&[&member.address], Some(Arc::new(local)), PATIENCE);
+    let numbers = client(&[&member.address], Some(Arc::new(local)), WAIT_TIMEOUT);
     assert_eq!(answer_to(ask(&numbers, 1)).await.unwrap().base, 0);
     let mut at_once = ask(&numbers, 1);
     // The task stops driving when the queue is empty, which may be a moment after its last callback.
-    let block = tokio::time::timeout(PATIENCE, &mut at_once).await.unwrap().unwrap().unwrap();
+    let block = tokio::time::timeout(WAIT_TIMEOUT, &mut at_once).await.unwrap().unwrap().unwrap();
     assert_eq!(block.base, 1);
     drop(member);
 }
@@ -364,7 +364,7 @@ async fn leadership_moves_between_this_process_and_another() {
         _ => Some(again.answer(request)),
     };
     // The only endpoint is useless: the client learns from the local member who leads.
-    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(local)), PATIENCE);
+    let numbers = client(&["127.0.0.1:1"], Some(Arc::new(local)), WAIT_TIMEOUT);
     assert_eq!(answer_to(ask(&numbers, 5)).await.unwrap().base, 0);
     leader_number.store(2, Ordering::SeqCst);
     for turn in 0..10 {
@@ -380,7 +380,7 @@ async fn leadership_moves_between_this_process_and_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_tells_everybody_and_refuses_whoever_comes_later() {
     let member = Member::start(|_| None).await;
-    let numbers = client(&[&member.address], None, PATIENCE);
+    let numbers = client(&[&member.address], None, WAIT_TIMEOUT);
     let (first, second) = (ask(&numbers, 1), ask(&numbers, 0));
     numbers.stop();
     assert_eq!(answer_to(first).await, Err(NumberError::Stopped));
@@ -400,7 +400,7 @@ async fn numbers_that_are_on_their_way_at_a_stop_count_as_holes() {
     })
     .await;
     // An attempt that timed out would be counted too.
-    let config = NumbersConfig { patience: PATIENCE, answer_timeout: PATIENCE, ..NumbersConfig::new(77, 9) };
+    let config = NumbersConfig { patience: WAIT_TIMEOUT, answer_timeout: WAIT_TIMEOUT, ..NumbersConfig::new(77, 9) };
     let numbers = Numbers::start(config, Arc::new(PlacementClient::new(vec![member.address.clone()])), None);
     let sent = ask(&numbers, 3);
     asked.recv().await.expect("the sequencer has the request");
@@ -419,7 +419,7 @@ async fn a_callback_that_panics_harms_only_itself() {
     let counter = Counter::new(1, 0);
     let local = move |request: &NumberRequest| Some(counter.answer(request));
     for numbers in
-        [client(&[&member.address], None, PATIENCE), client(&["127.0.0.1:1"], Some(Arc::new(local)), PATIENCE)]
+        [client(&[&member.address], None, WAIT_TIMEOUT), client(&["127.0.0.1:1"], Some(Arc::new(local)), WAIT_TIMEOUT)]
     {
         numbers.request(1, Box::new(|_| panic!("intended by the test")));
         assert_eq!(answer_to(ask(&numbers, 1)).await.unwrap().base, 1);

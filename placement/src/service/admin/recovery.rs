@@ -22,11 +22,11 @@ use crate::recovery::decision::{self, Stage};
 use crate::recovery::plan::{Choice, Plan, Replica};
 
 /// How long a request waits for the census before it is told to try again: one heartbeat asks for it, and the next one brings it.
-const CENSUS_PATIENCE: Duration = Duration::from_secs(3);
+const CENSUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two checks of a recovery that nobody asks about.
 const TEND_PAUSE: Duration = Duration::from_secs(1);
 /// How long a store may take to create empty regions before it is asked again.
-const CREATE_PATIENCE: Duration = Duration::from_secs(5);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response, and the entry for placement's log if there is something new.
 type Found = (RecoverResponse, Option<Recovery>);
@@ -34,7 +34,7 @@ type Found = (RecoverResponse, Option<Recovery>);
 /// What would be done, or what has been done and how far it is.
 pub async fn recover(shared: &Shared, term: Term, request: &RecoverRequest) -> Result<RecoverResponse, Failed> {
     shared.memory(term).census.want(Instant::now());
-    let deadline = Instant::now() + CENSUS_PATIENCE;
+    let deadline = Instant::now() + CENSUS_TIMEOUT;
     loop {
         let news = shared.news.notified();
         let is_taken = {
@@ -101,7 +101,7 @@ async fn create_empty(shared: &Shared, term: Term) -> Result<(), String> {
     let Some(ChosenCopy { store_id, pieces, .. }) = empty.filter(is_due) else { return Ok(()) };
     let Some(store) = shared.store(StoreId(store_id)) else { return Ok(()) };
     let request = CreateRegionsRequest { cluster_id: shared.cluster_id.0, regions: pieces };
-    let answer = shared.orders.create_regions(&store, request, CREATE_PATIENCE).await;
+    let answer = shared.orders.create_regions(&store, request, CREATE_TIMEOUT).await;
     let failed = answer.map_or_else(|error| error.to_string(), |answer| answer.failed);
     if failed.is_empty() { Ok(()) } else { Err(format!("{}: {failed}", StoreId(store_id))) }
 }

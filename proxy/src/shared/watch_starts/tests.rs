@@ -110,7 +110,7 @@ async fn a_process_that_has_heard_nothing_waits_for_the_first_word() {
     let (starts, sequencer) = world(false);
     let bound = tokio::spawn(starts.bound(true));
     // Longer than the time after which the last known revision would be used, if there were one.
-    tokio::time::sleep(PATIENCE + PATIENCE).await;
+    tokio::time::sleep(SEQUENCER_TIMEOUT + SEQUENCER_TIMEOUT).await;
     assert!(!bound.is_finished());
     sequencer.answers.store(true, Ordering::SeqCst);
     assert_eq!(timeout(LONG, bound).await.expect("in time").expect("an answer").revision, 41);

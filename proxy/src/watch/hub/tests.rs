@@ -28,7 +28,7 @@ use crate::watch::shards::Shards;
 use crate::watch::{Receiver, Source, SubscriptionId, Wanted};
 
 const CLUSTER: ClusterId = ClusterId(7);
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Two regions: everything that has happened in them, and the stores that lead them.
 #[derive(Default)]
@@ -257,7 +257,7 @@ impl Cluster {
 
     async fn reach(&self, id: u64) {
         let newest = self.truth.lock().newest;
-        let reached = timeout(PATIENCE, self.shards.reach(SubscriptionId(id), newest)).await;
+        let reached = timeout(WAIT_TIMEOUT, self.shards.reach(SubscriptionId(id), newest)).await;
         assert!(reached.is_ok(), "at {:?} of {newest}", self.shards.frontier(SubscriptionId(id)));
     }
 

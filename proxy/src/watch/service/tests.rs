@@ -20,7 +20,7 @@ use super::*;
 use fake::{FakeCluster, FakeSource};
 
 /// Time limit for every wait in a test.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct World {
     source: Arc<FakeSource>,
@@ -87,7 +87,7 @@ impl Talk {
     }
 
     async fn result(&mut self) -> Result<Option<WatchResponse>, Status> {
-        tokio::time::timeout(PATIENCE, self.responses.message()).await.expect("in time")
+        tokio::time::timeout(WAIT_TIMEOUT, self.responses.message()).await.expect("in time")
     }
 
     async fn next(&mut self) -> WatchResponse {
@@ -187,7 +187,7 @@ async fn a_client_that_goes_away_leaves_nothing_behind() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.expect("in time");
+    tokio::time::timeout(WAIT_TIMEOUT, gone).await.expect("in time");
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ use super::{error_of, lost, refusal_of};
 use crate::trouble::Trouble;
 
 /// How long requests wait for an attempt to connect.
-const PATIENCE: Duration = Duration::from_millis(500);
+const CONNECT_WAIT_MAX: Duration = Duration::from_millis(500);
 /// How long new requests are held back, so that those under way are answered before the connection takes another way.
 const DRAIN: Duration = Duration::from_millis(200);
 /// Pause between two attempts to leave a way that works.
@@ -194,7 +194,7 @@ impl Shared {
         loop {
             let mut is_needed =
                 timeout(idle, std::future::poll_fn(|context| self.outbox.poll_waiting(context))).await.is_ok();
-            idle = if idle < IDLE_PAUSE_MAX { (idle * 2).max(PATIENCE) } else { Duration::MAX };
+            idle = if idle < IDLE_PAUSE_MAX { (idle * 2).max(CONNECT_WAIT_MAX) } else { Duration::MAX };
             let mut stood = Duration::ZERO;
             let via = self.detours.via(&self.address);
             let via = via.as_deref();
@@ -216,7 +216,7 @@ impl Shared {
                         () = self.leave(via) => Down::Rerouted,
                     };
                     tracing::info!(store = %self.store_id, address = self.address, why = %end, "lost a store's connection");
-                    (stood, idle, is_needed) = (begun.elapsed(), PATIENCE, true);
+                    (stood, idle, is_needed) = (begun.elapsed(), CONNECT_WAIT_MAX, true);
                 }
                 Err(why) => {
                     self.detours.doubt(&self.address);
@@ -237,7 +237,7 @@ impl Shared {
     /// Connects. If this takes long, requests stop waiting, because the machine of a frozen process still accepts connections.
     async fn connect_soon(self: &Arc<Self>, peer: &Peer) -> Result<Streaming<ResponseFrame>, Down> {
         let mut connecting = pin!(self.connect(peer));
-        match timeout(reach(PATIENCE), &mut connecting).await {
+        match timeout(reach(CONNECT_WAIT_MAX), &mut connecting).await {
             Ok(connected) => connected,
             Err(_) => {
                 self.outbox.refuse();

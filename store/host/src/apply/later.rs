@@ -8,7 +8,7 @@ use crate::support::Now;
 use crate::tasks::Committed;
 
 /// The longest time for which an entry is delayed.
-pub(super) const PATIENCE: Duration = Duration::from_millis(50);
+pub(super) const DELAY_MAX: Duration = Duration::from_millis(50);
 /// When a region has this many bytes waiting, they are applied at once.
 const BYTES_MAX: usize = 1 << 20;
 
@@ -60,7 +60,7 @@ impl Later {
     /// Takes the entries of a region that have been delayed for long enough.
     pub fn take_due(&mut self, now: Now) -> Option<Committed> {
         loop {
-            let (since, region) = *self.order.front().filter(|(since, _)| since.plus(PATIENCE) <= now)?;
+            let (since, region) = *self.order.front().filter(|(since, _)| since.plus(DELAY_MAX) <= now)?;
             self.order.pop_front();
             if self.regions.get(&region).is_some_and(|(first, _)| *first == since) {
                 return self.take(region);
@@ -70,7 +70,7 @@ impl Later {
 
     /// How long [`Self::take_due`] will return nothing; `None` if that only changes when entries are added.
     pub fn rest(&self, now: Now) -> Option<Duration> {
-        self.order.front().map(|(since, _)| since.plus(PATIENCE).since(now))
+        self.order.front().map(|(since, _)| since.plus(DELAY_MAX).since(now))
     }
 }
 

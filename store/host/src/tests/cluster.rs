@@ -18,7 +18,7 @@ use crate::support::SupportConfig;
 use crate::{Host, OpenError, Outcome, PeerHandle};
 
 /// Longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct Node {
     pub host: Host,
@@ -68,7 +68,7 @@ pub fn region(id: u64, start: &str, end: &str, hosts: &[u64]) -> Region {
 
 /// Waits until `condition` returns a value.
 pub fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = condition() {
             return value;

@@ -38,7 +38,7 @@ use crate::{Host, Inbound, Outcome, PeerChange, PeerHandle, SplitSpec, Transport
 /// The host that crashes.
 const STRUCK: u64 = 3;
 /// The longest that a run may take, in simulated time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for an answer. A process that has ended gives none.
 const ANSWER: Duration = Duration::from_millis(500);
 /// How long it takes to deliver a raft snapshot.
@@ -444,7 +444,7 @@ fn run(end: End, last: u64) -> (u64, usize) {
     let done = runtime.block_on(async {
         world::simulate(Some(Rc::new(World { begun: Instant::now(), dice: RefCell::new(Dice::new(11)) })));
         let mut run = Run::new(end, last);
-        let lived = timeout(PATIENCE, async {
+        let lived = timeout(RUN_TIMEOUT, async {
             run.live().await;
             run.check().await;
         });

@@ -25,7 +25,7 @@ use crate::{Claim, Inbound, Transport};
 
 const CLUSTER: ClusterId = ClusterId(0xC1);
 /// Nothing here takes longer. A test that does has failed.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Passes everything that arrives to the test.
 struct Mirror {
@@ -58,11 +58,11 @@ impl Received {
     }
 
     async fn frame(&mut self) -> RaftFrame {
-        tokio::time::timeout(PATIENCE, self.frames.recv()).await.expect("a frame in time").unwrap()
+        tokio::time::timeout(WAIT_TIMEOUT, self.frames.recv()).await.expect("a frame in time").unwrap()
     }
 
     async fn snapshot(&mut self) -> (RaftFrame, PathBuf) {
-        tokio::time::timeout(PATIENCE, self.snapshots.recv()).await.expect("a snapshot in time").unwrap()
+        tokio::time::timeout(WAIT_TIMEOUT, self.snapshots.recv()).await.expect("a snapshot in time").unwrap()
     }
 
     /// Folders in the snapshot folder.
@@ -140,7 +140,7 @@ impl Process {
     async fn stop(self) {
         self.service.stop();
         self.stop.send(()).unwrap();
-        tokio::time::timeout(PATIENCE, self.server).await.expect("the server stops").unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, self.server).await.expect("the server stops").unwrap();
     }
 
     async fn client(&self) -> RaftClient<Channel> {
@@ -177,7 +177,7 @@ fn frame(to: u64, number: u64) -> RaftFrame {
 async fn until(what: &str, mut happened: impl FnMut() -> bool) {
     let start = Instant::now();
     while !happened() {
-        assert!(start.elapsed() < PATIENCE, "{what} in time");
+        assert!(start.elapsed() < WAIT_TIMEOUT, "{what} in time");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -186,7 +186,7 @@ async fn until(what: &str, mut happened: impl FnMut() -> bool) {
 async fn until_arrived(transport: &GrpcTransport, to: u64, received: &mut Received) -> RaftFrame {
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < PATIENCE, "a frame arrives in time");
+        assert!(start.elapsed() < WAIT_TIMEOUT, "a frame arrives in time");
         transport.send(frame(to, 0));
         if let Ok(frame) = tokio::time::timeout(Duration::from_millis(5), received.frames.recv()).await {
             return frame.unwrap();

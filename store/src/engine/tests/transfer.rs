@@ -20,7 +20,7 @@ use super::*;
 
 const CLUSTER: ClusterId = ClusterId(77);
 /// Longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const KEPT_ENTRIES: u64 = 20;
 
 /// The engine as a state machine that applies what is proposed.
@@ -84,7 +84,7 @@ impl RegionMachine for Replica {
 }
 
 fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = condition() {
             return value;

@@ -13,7 +13,7 @@ use super::*;
 use world::{LEASE, State, World, other_txn};
 
 /// How long a revocation that must succeed may take.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn unknown() -> region_response::Result {
     let why = "the leader is gone".to_owned();
@@ -45,7 +45,7 @@ impl World {
     }
 
     async fn revoke(&self, ranges: &[(&str, &str)]) -> i64 {
-        self.revoke_within(ranges, PATIENCE).await.expect("it is carried out")
+        self.revoke_within(ranges, WAIT_TIMEOUT).await.expect("it is carried out")
     }
 }
 
@@ -81,7 +81,7 @@ async fn nothing_is_deleted_unless_the_revocation_is_confirmed_under_the_locks()
     let denied = || -> BoxFuture<bool> { Box::pin(ready(world.locked() < 2)) };
     let unanswered = || -> BoxFuture<bool> { Box::pin(pending()) };
     for is_revoking in [&denied as IsRevoking<'_>, &unanswered] {
-        let patience = Patience::within(PATIENCE);
+        let patience = Patience::within(WAIT_TIMEOUT);
         let ended = carry_out(&world.cluster, &world.terms, &large, LEASE, &all, is_revoking, patience).await;
         ended.expect_err("it is not confirmed");
         assert_eq!((world.decisions(), world.locked()), (0, 0));
@@ -114,14 +114,14 @@ async fn keys_of_several_regions_go_at_one_revision() {
 async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
     let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
     let revoke =
-        || carry_out(&world.cluster, &world.terms, &large, LEASE, &all, &is_revoking, Patience::within(PATIENCE));
+        || carry_out(&world.cluster, &world.terms, &large, LEASE, &all, &is_revoking, Patience::within(WAIT_TIMEOUT));
     revoke().await.expect("two keys need no turn");
     for number in 0..=SMALL_KEYS_MAX {
         world.put(&format!("k{number}"), LEASE);
     }
     world.clear_log();
     let mut many = Box::pin(revoke());
-    assert!(tokio::time::timeout(2 * PATIENCE, &mut many).await.is_err());
+    assert!(tokio::time::timeout(2 * WAIT_TIMEOUT, &mut many).await.is_err());
     assert_eq!(world.log(), ["r1 keys", "r2 keys"], "nothing is locked");
     large.add_permits(1);
     many.await.expect("it has its turn");
@@ -399,7 +399,7 @@ async fn a_region_that_is_lost_keeps_its_keys_and_holds_up_no_others() {
     let world = World::new(&["m", "t"], &[("a", LEASE), ("n", LEASE), ("o", 0), ("z", LEASE)]);
     world.state().lost.insert(2);
     let begun = Instant::now();
-    world.revoke_within(&[("", "")], PATIENCE).await.expect_err("r2 does not answer");
+    world.revoke_within(&[("", "")], WAIT_TIMEOUT).await.expect_err("r2 does not answer");
     assert!(begun.elapsed() >= lost_after(), "an election takes less");
     assert_eq!(world.keys(), ["n", "o"]);
     assert_eq!(world.deleted(), ["a@101", "z@101"]);
@@ -432,7 +432,7 @@ async fn a_long_list_is_not_made_again_while_its_range_is_locked() {
     world.state().page_keys = Some(1_000);
     world.state().hold("k0007", other_txn());
     let mut revocation = pin!(world.revoke(&[("", "")]));
-    assert!(timeout(3 * PATIENCE, &mut revocation).await.is_err());
+    assert!(timeout(3 * WAIT_TIMEOUT, &mut revocation).await.is_err());
     world.state().locks.clear();
     revocation.await;
     assert_eq!(world.keys(), [""; 0]);
@@ -456,7 +456,7 @@ async fn a_leader_that_knows_no_pages_replaces_those_before() {
 async fn an_error_of_a_region_ends_it() {
     let world = two_regions();
     world.on("keys", |_, _| Some(region_response::Result::Error(error::CORRUPT.into())));
-    let why = world.revoke_within(&[("", "")], PATIENCE).await.expect_err("damaged");
+    let why = world.revoke_within(&[("", "")], WAIT_TIMEOUT).await.expect_err("damaged");
     assert_eq!(why.why.message(), error::CORRUPT.message);
     assert_eq!(world.keys(), ["a", "n", "o"]);
 }
@@ -466,7 +466,7 @@ async fn a_region_that_counts_keys_and_names_none_is_not_believed() {
     let world = two_regions();
     let nonsense = AttachedKeysResponse { count: 3, ..AttachedKeysResponse::default() };
     world.on("keys", |_, _| Some(region_response::Result::AttachedKeys(nonsense)));
-    let why = world.revoke_within(&[("", "")], PATIENCE).await.expect_err("nonsense");
+    let why = world.revoke_within(&[("", "")], WAIT_TIMEOUT).await.expect_err("nonsense");
     assert_eq!(why.why.code(), tonic::Code::Internal);
     assert_eq!(world.locks_asked(), [""; 0]);
 }

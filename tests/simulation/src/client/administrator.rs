@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::channel::Channel;
-use super::{Book, PATIENCE};
+use super::{ANSWER_TIMEOUT, Book};
 use crate::computers::Outcome;
 
 /// How often the administrator looks for servers with faults.
@@ -38,8 +38,8 @@ impl Book {
             let troubled = timeout(rest, self.trouble()).await.ok().or_else(behind);
             let admin = AdminClient::new(self.connect(&mut random));
             let ordered = match troubled {
-                Some(store) => timeout(PATIENCE, relieve(admin, store, &mut random, &keys)).await,
-                None => timeout(PATIENCE, order(admin, &mut random, &keys)).await,
+                Some(store) => timeout(ANSWER_TIMEOUT, relieve(admin, store, &mut random, &keys)).await,
+                None => timeout(ANSWER_TIMEOUT, order(admin, &mut random, &keys)).await,
             };
             tracing::debug!(?ordered, ?troubled, "an order");
         }

@@ -12,7 +12,7 @@ use futures::future::join;
 use tokio::time::{sleep, timeout};
 
 use super::channel::Channel;
-use super::{Book, PATIENCE, PAUSE};
+use super::{ANSWER_TIMEOUT, Book, PAUSE};
 use crate::computers::{self, Outcome};
 use crate::health::CALLS_FAIL;
 use crate::planted::Words as _;
@@ -78,7 +78,7 @@ impl Book {
         let put = Request::put(OWN, format!("{CLIENT}.{}.{}", random.below(1_000_000), asked.as_millis()));
         let Some(written) = self.one(&mut channel, random, CLIENT, put).await.revision() else { return };
         let range = RangeRequest { key: OWN.into(), serializable: true, ..RangeRequest::default() };
-        let Ok(Ok(read)) = timeout(PATIENCE, KvClient::new(channel).range(range)).await else { return };
+        let Ok(Ok(read)) = timeout(ANSWER_TIMEOUT, KvClient::new(channel).range(range)).await else { return };
         let read = read.into_inner();
         let header = read.header.as_ref().map_or(0, |header| header.revision);
         let found = read.kvs.first().map_or(0, |kv| kv.mod_revision);
@@ -98,7 +98,7 @@ impl Book {
     async fn read_future_revision(&self, channel: Channel, serializable: bool) {
         let revision = self.record.borrow().newest() + FAR;
         let range = RangeRequest { key: OWN.into(), revision, serializable, ..RangeRequest::default() };
-        if let Ok(Ok(read)) = timeout(PATIENCE, KvClient::new(channel).range(range)).await {
+        if let Ok(Ok(read)) = timeout(ANSWER_TIMEOUT, KvClient::new(channel).range(range)).await {
             let header = read.into_inner().header;
             self.violated("untrue words", format!("a read at @{revision}, which nobody has reached, got {header:?}"));
         }
@@ -179,7 +179,7 @@ impl Book {
         // What has just changed may be on its way to placement.
         sleep(REPORTED).await;
         let asked = computers::elapsed();
-        let balance = timeout(PATIENCE, { AdminClient::new(channel) }.balance(BalanceRequest::default())).await;
+        let balance = timeout(ANSWER_TIMEOUT, { AdminClient::new(channel) }.balance(BalanceRequest::default())).await;
         let (Ok(Ok(balance)), now) = (balance, self.scene.truth()) else { return };
         if !balance.into_inner().falsified(self.bug).balanced {
             return;

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::channel::Channel;
-use super::{Book, PATIENCE, PAUSE, now};
+use super::{ANSWER_TIMEOUT, Book, PAUSE, now};
 use crate::computers::{self, Outcome};
 
 /// Its client id in the record.
@@ -50,7 +50,8 @@ impl Book {
     /// Whether a request for `keys` that ends now may have waited for this client's keys to be removed.
     pub(super) fn meets_bulk_work(&self, keys: &[KeyRange]) -> bool {
         self.bulk_work.borrow().as_ref().is_some_and(|(range, until)| {
-            computers::elapsed().saturating_sub(PATIENCE) <= *until && keys.iter().any(|keys| keys.overlaps(range))
+            computers::elapsed().saturating_sub(ANSWER_TIMEOUT) <= *until
+                && keys.iter().any(|keys| keys.overlaps(range))
         })
     }
 

@@ -11,7 +11,7 @@ use braid_proto::pb::{StoreListRequest, StoreSetRequest};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::{Book, PATIENCE, call};
+use super::{ANSWER_TIMEOUT, Book, call};
 use crate::computers::Outcome;
 use crate::server::FREE_BYTES_MIN;
 use crate::{Setup, machine};
@@ -63,7 +63,7 @@ impl Book {
         let (mut stored, mut refusals, mut channel) = (0, 0, self.connect(random));
         for (number, prefix) in Setup::prefixes().iter().cycle().enumerate() {
             let put = Request::put(format!("{prefix}{number:05}"), vec![b'v'; VALUE_BYTES]);
-            match timeout(PATIENCE, call(channel.clone(), put)).await {
+            match timeout(ANSWER_TIMEOUT, call(channel.clone(), put)).await {
                 Ok(answer) if answer.revision().is_some() => (stored, refusals) = (stored + VALUE_BYTES as u64, 0),
                 Ok(answer) if answer == Answer::refused(&Status::from(error::NO_SPACE)) => {
                     refusals += u32::from(*self.healed.borrow());
@@ -81,7 +81,7 @@ impl Book {
     /// Repeats a request until it succeeds, and returns its revision.
     pub(super) async fn insist(&self, random: &mut Random, request: Request) -> i64 {
         loop {
-            let answer = timeout(PATIENCE, call(self.connect(random), request.clone())).await;
+            let answer = timeout(ANSWER_TIMEOUT, call(self.connect(random), request.clone())).await;
             if let Some(revision) = answer.ok().and_then(|answer| answer.revision()) {
                 return revision;
             }

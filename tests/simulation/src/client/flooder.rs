@@ -52,7 +52,7 @@ impl Book {
         let (light, prefixes) = ([self.connect(&mut random)], Setup::prefixes());
         let flooding =
             offer(&channels, flood.rate * flood.times, flood.timeout, |n| format!("{}flood{n}", prefixes[0]));
-        let beside = offer(&light, LIGHT_RATE, super::PATIENCE, |n| format!("{}light{n}", prefixes[n % 2]));
+        let beside = offer(&light, LIGHT_RATE, super::ANSWER_TIMEOUT, |n| format!("{}light{n}", prefixes[n % 2]));
         let (heavy, light) = join(flooding, beside).await;
 
         let is_judged = |put: &&Put| (LENGTH / 2..LENGTH).contains(&(put.sent + put.took));

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::channel::Channel;
-use super::{Book, PATIENCE};
+use super::{ANSWER_TIMEOUT, Book};
 use crate::computers::{self, Outcome};
 use crate::faults::REMINDER;
 use crate::health::{self, AFTERMATH, Facts};
@@ -35,7 +35,7 @@ impl Book {
     /// Asks once, and judges the answer.
     pub(super) async fn ask_health(&self, channel: Channel) -> Result<HealthResponse, Status> {
         let (asked, server) = (computers::elapsed(), channel.server);
-        let answer = timeout(PATIENCE, { AdminClient::new(channel) }.health(HealthRequest::default())).await;
+        let answer = timeout(ANSWER_TIMEOUT, { AdminClient::new(channel) }.health(HealthRequest::default())).await;
         let answer = answer.map_err(|_| Status::deadline_exceeded("no answer in time"))??;
         let (answer, facts) = (answer.into_inner().falsified(self.bug), self.facts(asked));
         tracing::debug!(?asked, server, ?facts, ?answer.notices, ?answer.findings, "`health` has answered");

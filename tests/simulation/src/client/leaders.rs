@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::channel::Channel;
-use super::{Book, PATIENCE};
+use super::{ANSWER_TIMEOUT, Book};
 use crate::computers::Outcome;
 use crate::machine::Cpu;
 
@@ -23,12 +23,12 @@ impl Book {
         self.begins().await;
         if cpu.saturated_from.is_some() {
             let mut admin = AdminClient::new(self.connect(&mut random));
-            let set = timeout(PATIENCE, admin.scheduler_set(low_thresholds())).await;
+            let set = timeout(ANSWER_TIMEOUT, admin.scheduler_set(low_thresholds())).await;
             tracing::debug!(?set, "a few requests count as load");
         }
         while *self.busy.borrow() > 0 {
             sleep(POLL_INTERVAL).await;
-            let logged = timeout(PATIENCE, log_moves(AdminClient::new(self.connect(&mut random)))).await;
+            let logged = timeout(ANSWER_TIMEOUT, log_moves(AdminClient::new(self.connect(&mut random)))).await;
             tracing::debug!(?logged, "leaders were listed");
         }
         Ok(())

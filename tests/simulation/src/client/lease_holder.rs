@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::channel::Channel;
-use super::{Book, PATIENCE, PAUSE, now};
+use super::{ANSWER_TIMEOUT, Book, PAUSE, now};
 use crate::computers::Outcome;
 
 /// Keys under each prefix. Only this client uses the last one.
@@ -48,7 +48,7 @@ impl Book {
             if random.below(2) == 0 {
                 self.record.borrow_mut().revokes(id, now());
                 let revoked = LeaseClient::new(channel.clone());
-                let revoked = timeout(PATIENCE, { revoked }.lease_revoke(LeaseRevokeRequest { id })).await;
+                let revoked = timeout(ANSWER_TIMEOUT, { revoked }.lease_revoke(LeaseRevokeRequest { id })).await;
                 tracing::debug!(?revoked, id, "revoked");
                 if random.below(2) == 0 {
                     // A put with a revoked lease must fail.
@@ -99,7 +99,7 @@ impl Book {
         let sent = now();
         let request = futures::stream::once(std::future::ready(LeaseKeepAliveRequest { id }));
         let mut answers = in_time(LeaseClient::new(channel).lease_keep_alive(request)).await?;
-        let answer = timeout(PATIENCE, answers.message()).await.map_err(|_| late())??;
+        let answer = timeout(ANSWER_TIMEOUT, answers.message()).await.map_err(|_| late())??;
         // A TTL of zero means that the lease has ended.
         if let Some(answer) = answer.filter(|answer| answer.ttl > 0) {
             let ttl = Duration::from_secs(answer.ttl.unsigned_abs());
@@ -110,7 +110,7 @@ impl Book {
 }
 
 async fn in_time<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
-    timeout(PATIENCE, call).await.map_err(|_| late())?.map(tonic::Response::into_inner)
+    timeout(ANSWER_TIMEOUT, call).await.map_err(|_| late())?.map(tonic::Response::into_inner)
 }
 
 fn late() -> Status {

@@ -13,7 +13,7 @@ use braid_proto::etcd::etcdserverpb::{
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
-use super::{Book, PATIENCE};
+use super::{ANSWER_TIMEOUT, Book};
 use crate::computers::Outcome;
 
 /// Its client id in the record.
@@ -61,7 +61,7 @@ impl Book {
             }
             let from = random.below(KEYS.into()) as u32 / 2;
             let range = draw(&mut random, from, before, self.record.borrow().newest());
-            match timeout(PATIENCE, KvClient::new(channel.clone()).range(range.clone())).await {
+            match timeout(ANSWER_TIMEOUT, KvClient::new(channel.clone()).range(range.clone())).await {
                 Ok(Ok(answer)) if are_there && !is_right(&range, from, before, answer.get_ref()) => {
                     let RangeResponse { count, more, kvs, .. } = answer.into_inner();
                     let keys: Vec<Bytes> = kvs.into_iter().map(|kv| kv.key).collect();

@@ -8,7 +8,7 @@ use futures::future::join;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::victim::{KEY, Step};
-use super::{Book, PATIENCE, call};
+use super::{ANSWER_TIMEOUT, Book, call};
 use crate::computers;
 use crate::faults::Blow;
 use crate::health::{Calls, FAILING};
@@ -72,7 +72,7 @@ impl Book {
         let channel = self.connect_at(server);
         loop {
             let put = Request::put(format!("{KEY}{}", computers::elapsed().as_millis()), "value");
-            let answer = timeout(PATIENCE, call(channel.clone(), put)).await;
+            let answer = timeout(ANSWER_TIMEOUT, call(channel.clone(), put)).await;
             let is_served = answer.is_ok_and(|answer| answer.revision().is_some());
             self.scene.history.borrow_mut().end_call(computers::elapsed(), is_served);
             sleep(PAUSE).await;

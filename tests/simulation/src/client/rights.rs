@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Status};
 
 use super::channel::Channel;
-use super::{Book, PATIENCE, PAUSE};
+use super::{ANSWER_TIMEOUT, Book, PAUSE};
 use crate::computers::Outcome;
 
 /// The user that changes the rights.
@@ -78,7 +78,7 @@ impl Book {
     /// Repeats a call until it succeeds, or turns out to have succeeded before.
     async fn until_done(&self, random: &mut Random, call: impl AsyncFn(AuthClient<Channel>) -> Result<(), Status>) {
         loop {
-            match timeout(PATIENCE, call(AuthClient::new(self.connect(random)))).await {
+            match timeout(ANSWER_TIMEOUT, call(AuthClient::new(self.connect(random)))).await {
                 Ok(Ok(())) => return,
                 // If a call needs a user, authentication is on already.
                 Ok(Err(status)) if status.message().contains("already exists") || lacks_user(&status) => return,
@@ -115,7 +115,7 @@ impl Book {
                 }
             }
         };
-        match timeout(PATIENCE, changed).await {
+        match timeout(ANSWER_TIMEOUT, changed).await {
             Ok(Ok(())) => *right.borrow_mut() = Right { may: Some(gives), changes },
             failed => tracing::debug!(?failed, gives, "nobody knows what the user may"),
         }
@@ -129,7 +129,7 @@ impl Book {
             let before = *right.borrow();
             let put = PutRequest { key: "a/hers".into(), value: "1".into(), ..Default::default() };
             let mut kv = KvClient::new(self.connect(&mut random));
-            let answer = timeout(PATIENCE, kv.put(signed(put, &token))).await;
+            let answer = timeout(ANSWER_TIMEOUT, kv.put(signed(put, &token))).await;
             let done = match answer {
                 Ok(Ok(_)) => Some(true),
                 Ok(Err(status)) if status.message() == error::PERMISSION_DENIED.message => Some(false),

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::channel::Channel;
-use super::{Book, PATIENCE};
+use super::{ANSWER_TIMEOUT, Book};
 use crate::computers::Outcome;
 
 /// Its id in the record.
@@ -36,7 +36,7 @@ impl Book {
                 sleep(delay).await;
                 self.one(&mut channel, &mut random, CLIENT, puts(round)).await
             };
-            let (ordered, _) = join(timeout(PATIENCE, split_or_merge(admin)), writing).await;
+            let (ordered, _) = join(timeout(ANSWER_TIMEOUT, split_or_merge(admin)), writing).await;
             tracing::debug!(?ordered, "an order");
         }
         *self.beside.borrow_mut() -= 1;

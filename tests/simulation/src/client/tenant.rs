@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::channel::Channel;
 use super::victim::{KEY, SETTLED, Step};
-use super::{Book, PATIENCE, PAUSE};
+use super::{ANSWER_TIMEOUT, Book, PAUSE};
 use crate::Setup;
 use crate::computers::Outcome;
 use crate::faults::Blow;
@@ -98,13 +98,13 @@ impl Book {
 
 /// Revokes a lease, once. Returns whether that was acknowledged.
 async fn revoke(channel: Channel, id: i64) -> bool {
-    let revoked = timeout(PATIENCE, LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id })).await;
+    let revoked = timeout(ANSWER_TIMEOUT, LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id })).await;
     matches!(revoked, Ok(Ok(_)))
 }
 
 async fn until_done<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
     loop {
-        if let Ok(Ok(answer)) = timeout(PATIENCE, call()).await {
+        if let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, call()).await {
             return answer;
         }
         sleep(PAUSE).await;

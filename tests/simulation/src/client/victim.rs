@@ -12,7 +12,7 @@ use braid_proto::pb::{AdminTransferLeaderRequest, RegionListRequest, SchedulerSe
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Request, Status};
 
-use super::{Book, PATIENCE, PAUSE};
+use super::{ANSWER_TIMEOUT, Book, PAUSE};
 use crate::computers::Outcome;
 use crate::faults::{Blow, Mishap};
 use crate::net::Address;
@@ -179,7 +179,7 @@ fn done(failed: String) -> Result<(), Status> {
 async fn soon<T>(what: &str, call: impl AsyncFn() -> Result<T, Status>) -> Step<T> {
     let until = Instant::now() + REACHED;
     loop {
-        let why = match timeout(PATIENCE, call()).await {
+        let why = match timeout(ANSWER_TIMEOUT, call()).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(status)) => status.message().to_owned(),
             Err(_) => "no answer in time".to_owned(),

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::channel::Channel;
-use super::{Book, PATIENCE, PAUSE, now};
+use super::{ANSWER_TIMEOUT, Book, PAUSE, now};
 use crate::computers::Outcome;
 
 /// Its client id in the record.
@@ -22,7 +22,7 @@ const CLIENT: u32 = 100;
 /// Leases without keep-alives have ended by then.
 const LEASES_END: Duration = Duration::from_secs(20);
 /// A check waits for replicas that lag or are missing, and names them only afterwards.
-const CHECK_PATIENCE: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Replicas that were being moved or rebuilt when the faults ended are complete by then.
 const REPLICAS_END: Duration = Duration::from_secs(30);
 
@@ -56,7 +56,7 @@ impl Book {
     /// Checks that each region accepts a put.
     async fn put_everywhere(&self, channel: &mut Channel, random: &mut Random) {
         let starts = loop {
-            match timeout(PATIENCE, starts(channel.clone())).await {
+            match timeout(ANSWER_TIMEOUT, starts(channel.clone())).await {
                 Ok(Ok(starts)) if !starts.is_empty() => break starts,
                 failed => tracing::debug!(?failed, "the regions are not known yet"),
             }
@@ -79,7 +79,7 @@ impl Book {
         let begun = now();
         let checked = loop {
             let request = RegionCheckRequest::default();
-            match timeout(CHECK_PATIENCE, InspectClient::new(self.connect(random)).region_check(request)).await {
+            match timeout(CHECK_TIMEOUT, InspectClient::new(self.connect(random)).region_check(request)).await {
                 Ok(Ok(checked)) if is_final(checked.get_ref(), now().after(begun)) => break checked.into_inner(),
                 failed => tracing::debug!(?failed, "replicas are not compared yet"),
             }
@@ -115,7 +115,7 @@ impl Book {
     pub(super) async fn read(&self, channel: &mut Channel, random: &mut Random, revision: i64) {
         let Request::Range(all) = Request::everything(revision) else { unreachable!("it reads") };
         loop {
-            match timeout(PATIENCE, KvClient::new(channel.clone()).range(all.clone())).await {
+            match timeout(ANSWER_TIMEOUT, KvClient::new(channel.clone()).range(all.clone())).await {
                 Ok(Ok(answer)) => return self.record.borrow_mut().read(revision, answer.into_inner().kvs),
                 failed => tracing::debug!(?failed, revision, "an old revision is not read yet"),
             }

@@ -42,7 +42,7 @@ struct AtKey(Bytes);
 
 impl Wish for AtKey {
     type Done = Halves;
-    const PATIENCE: Duration = Duration::from_secs(15);
+    const TIMEOUT: Duration = Duration::from_secs(15);
 
     fn next(&self, memory: &Memory, last: Option<&Ended>) -> Result<Next<Halves>, Failed> {
         let (map, Self(key)) = (memory.map(), self);
@@ -60,7 +60,7 @@ impl Wish for AtKey {
     }
 
     fn late(&self, waits_for: &str) -> Failed {
-        format!("the region was not split within {} s ({waits_for}); try again", Self::PATIENCE.as_secs())
+        format!("the region was not split within {} s ({waits_for}); try again", Self::TIMEOUT.as_secs())
     }
 }
 
@@ -72,7 +72,7 @@ struct InHalf {
 
 impl Wish for InHalf {
     type Done = Halves;
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn next(&self, memory: &Memory, last: Option<&Ended>) -> Result<Next<Halves>, Failed> {
         let Some(last) = last else {
@@ -87,7 +87,7 @@ impl Wish for InHalf {
     }
 
     fn late(&self, waits_for: &str) -> Failed {
-        format!("{} was not split within {} s ({waits_for}); try again", self.region, Self::PATIENCE.as_secs())
+        format!("{} was not split within {} s ({waits_for}); try again", self.region, Self::TIMEOUT.as_secs())
     }
 }
 

@@ -34,7 +34,7 @@ struct LedBy {
 
 impl Wish for LedBy {
     type Done = ();
-    const PATIENCE: Duration = Duration::from_secs(15);
+    const TIMEOUT: Duration = Duration::from_secs(15);
 
     fn next(&self, memory: &Memory, last: Option<&Ended>) -> Result<Next<()>, Failed> {
         if last.is_some_and(|last| last.outcome == OperatorOutcome::Done) {
@@ -56,7 +56,7 @@ impl Wish for LedBy {
     }
 
     fn late(&self, waits_for: &str) -> Failed {
-        format!("leadership was not transferred within {} s ({waits_for}); try again", Self::PATIENCE.as_secs())
+        format!("leadership was not transferred within {} s ({waits_for}); try again", Self::TIMEOUT.as_secs())
     }
 }
 

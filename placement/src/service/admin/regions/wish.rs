@@ -24,7 +24,7 @@ pub trait Wish {
     /// The result.
     type Done;
     /// How long the administrator waits.
-    const PATIENCE: Duration;
+    const TIMEOUT: Duration;
 
     /// The next step. `last`: the last operator that was started for this request, and how it ended.
     ///
@@ -51,7 +51,7 @@ pub enum Next<T> {
 /// # Errors
 /// It was not fulfilled. The text says what to do.
 pub async fn fulfil<W: Wish>(shared: &Shared, term: Term, wish: &W) -> Result<W::Done, Failed> {
-    let deadline = Instant::now() + W::PATIENCE;
+    let deadline = Instant::now() + W::TIMEOUT;
     let mut begun = None;
     loop {
         let news = shared.news.notified();

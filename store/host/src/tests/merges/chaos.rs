@@ -34,7 +34,7 @@ fn soon(step: impl FnOnce(crate::Changed)) -> Answer {
     let (sender, receiver) = mpsc::channel();
     step(Box::new(move |ended| _ = sender.send(ended)));
     // A leader that cannot commit answers later, or not in this round at all.
-    receiver.recv_timeout(PATIENCE).unwrap_or(Err(ChangeRefused::Unknown))
+    receiver.recv_timeout(STEP_TIMEOUT).unwrap_or(Err(ChangeRefused::Unknown))
 }
 
 /// What the leader of a frozen source does, once for each such region: it goes as far as it can.
@@ -98,7 +98,7 @@ fn bury_the_lonely(cluster: &Cluster) {
 }
 
 /// How long a round waits for a step that may be impossible at the moment.
-const PATIENCE: Duration = Duration::from_millis(300);
+const STEP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Moves the voters of a region one step closer to `stores`. Returns whether a step was made.
 fn step_towards(handle: &PeerHandle, term: Term, stores: &[u64], new_peer: u64) -> bool {
@@ -182,7 +182,7 @@ fn run(seed: u64) -> Counts {
                     let spec = SplitSpec { key: at.into(), child_id: RegionId(next_id), child_peer_ids };
                     let (sender, receiver) = mpsc::channel();
                     handle.propose_split(*term, spec, Box::new(move |outcome| _ = sender.send(outcome)));
-                    let split = receiver.recv_timeout(PATIENCE) == Ok(Outcome::Applied);
+                    let split = receiver.recv_timeout(STEP_TIMEOUT) == Ok(Outcome::Applied);
                     counts.splits += usize::from(split);
                 }
                 2 => {
@@ -209,7 +209,7 @@ fn run(seed: u64) -> Counts {
                                     cluster.handle(peer.store_id, id).is_some_and(|replica| replica.frozen().is_some())
                                 })
                             };
-                            let deadline = std::time::Instant::now() + PATIENCE;
+                            let deadline = std::time::Instant::now() + STEP_TIMEOUT;
                             while !all() && std::time::Instant::now() < deadline {
                                 std::thread::park_timeout(Duration::from_millis(2));
                             }
@@ -315,7 +315,7 @@ fn settle(cluster: &Cluster, counts: &mut Counts) {
                 .iter()
                 .all(|(region, ..)| region.peers.iter().all(|peer| cluster.handle(peer.store_id, region.id).is_some()));
             // Followers learn a little later what is committed, and the next attempt would propose more.
-            let deadline = std::time::Instant::now() + PATIENCE;
+            let deadline = std::time::Instant::now() + STEP_TIMEOUT;
             while everywhere && std::time::Instant::now() < deadline {
                 if (1..=4).all(agrees) {
                     return Some(());

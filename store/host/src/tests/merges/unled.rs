@@ -8,7 +8,7 @@ use braid_proto::pb::{AbsorbedRegion, UnledReplica};
 use super::*;
 
 /// Long enough for an election in these tests, where there is a majority.
-const PATIENCE: Duration = Duration::from_millis(600);
+const ELECTION_WAIT: Duration = Duration::from_millis(600);
 
 fn named(unled: &[UnledReplica]) -> Vec<u64> {
     unled.iter().map(|replica| replica.region.as_ref().map_or(0, |region| region.id)).collect()
@@ -27,15 +27,15 @@ fn replicas_without_a_leader_are_named_with_their_logs_and_ended_regions_by_who_
     all.iter().for_each(|host| cluster.await_merged(2, 1, *host));
     let ended = AbsorbedRegion { region_id: 2, into: 1 };
     assert!(all.iter().all(|host| cluster.nodes[host].host.absorbed(&[3, 2, 99]) == [ended]));
-    assert!(all.iter().all(|host| cluster.nodes[host].host.unled(PATIENCE, RegionId::INVALID, 9).is_empty()));
+    assert!(all.iter().all(|host| cluster.nodes[host].host.unled(ELECTION_WAIT, RegionId::INVALID, 9).is_empty()));
 
     (1..=2).for_each(|host| cluster.stop(host));
     let host = &cluster.nodes[&3].host;
-    let both = |after| Some(host.unled(PATIENCE, after, 9)).filter(|unled| unled.len() == 2);
+    let both = |after| Some(host.unled(ELECTION_WAIT, after, 9)).filter(|unled| unled.len() == 2);
     let unled = eventually("no region has a leader", || both(RegionId::INVALID));
     assert_eq!(named(&unled), [1, 3]);
-    assert_eq!(named(&host.unled(PATIENCE, RegionId(1), 9)), [3, 1], "it continues after the last one named");
-    assert_eq!(named(&host.unled(PATIENCE, RegionId(3), 1)), [1]);
+    assert_eq!(named(&host.unled(ELECTION_WAIT, RegionId(1), 9)), [3, 1], "it continues after the last one named");
+    assert_eq!(named(&host.unled(ELECTION_WAIT, RegionId(3), 1)), [1]);
     for replica in unled {
         let region = replica.region.expect("named");
         let log = host.log().entries(region.id, replica.last_index, replica.last_index + 1, 1).unwrap();
@@ -46,5 +46,5 @@ fn replicas_without_a_leader_are_named_with_their_logs_and_ended_regions_by_who_
     }
     cluster.start(1);
     let host = &cluster.nodes[&3].host;
-    eventually("they are led again", || host.unled(PATIENCE, RegionId::INVALID, 9).is_empty().then_some(()));
+    eventually("they are led again", || host.unled(ELECTION_WAIT, RegionId::INVALID, 9).is_empty().then_some(()));
 }

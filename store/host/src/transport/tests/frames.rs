@@ -231,5 +231,5 @@ async fn dropping_the_transport_ends_its_calls() {
     drop(transport);
     // The server stops without ending its calls. It waits for them, and they are ended by the other side.
     process.stop.send(()).unwrap();
-    tokio::time::timeout(PATIENCE, process.server).await.expect("no call is left").unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, process.server).await.expect("no call is left").unwrap();
 }

@@ -58,7 +58,7 @@ fn snapshot_frame(to: u64, manifest: &SnapshotManifest) -> RaftFrame {
 async fn send(transport: &GrpcTransport, frame: RaftFrame, files: Vec<PathBuf>) -> Result<(), String> {
     let (done, ended) = oneshot::channel();
     transport.send_snapshot(frame, files, Box::new(move |result| done.send(result).unwrap()));
-    tokio::time::timeout(PATIENCE, ended).await.expect("a verdict in time").expect("a verdict")
+    tokio::time::timeout(WAIT_TIMEOUT, ended).await.expect("a verdict in time").expect("a verdict")
 }
 
 fn assert_intact(files: &Files, folder: &Path) {
@@ -253,7 +253,7 @@ async fn a_fifth_snapshot_waits_for_a_place() {
     drop(chunks);
     call.await.unwrap().unwrap();
     assert_intact(&files, &received.snapshot().await.1);
-    assert_eq!(tokio::time::timeout(PATIENCE, ended).await.unwrap().unwrap(), Ok(()));
+    assert_eq!(tokio::time::timeout(WAIT_TIMEOUT, ended).await.unwrap().unwrap(), Ok(()));
     assert_intact(&files, &received.snapshot().await.1);
 }
 
@@ -267,5 +267,5 @@ fn a_verdict_comes_even_if_the_runtime_goes_first() {
     let (done, ended) = std::sync::mpsc::channel();
     let frame = snapshot_frame(2, &SnapshotManifest::default());
     transport.send_snapshot(frame, Vec::new(), Box::new(move |result| done.send(result).unwrap()));
-    assert_eq!(ended.recv_timeout(PATIENCE).unwrap(), Err("the process is stopping".into()));
+    assert_eq!(ended.recv_timeout(WAIT_TIMEOUT).unwrap(), Err("the process is stopping".into()));
 }
