@@ -127,7 +127,7 @@ impl Measure {
                     warmup: plan.warmup,
                     duration: plan.duration,
                     rate: plan.rate,
-                    patience: watch::DELIVERY_TIMEOUT,
+                    delivery_timeout: watch::DELIVERY_TIMEOUT,
                     keys: plan.keys.clone(),
                     seed: plan.seed,
                     servers: plan.servers.clone(),

@@ -147,7 +147,7 @@ pub struct Plan {
     /// Puts per second of all writers together; none for a closed loop.
     pub rate: Option<f64>,
     /// How long watches may take to receive the missing events after the writers are done.
-    pub patience: Duration,
+    pub delivery_timeout: Duration,
     /// Keys and value size.
     pub keys: KeySpace,
     /// Makes keys and values repeatable.
@@ -242,7 +242,7 @@ mod tests {
                 warmup: Duration::ZERO,
                 duration: Duration::from_secs(1),
                 rate: None,
-                patience: Duration::ZERO,
+                delivery_timeout: Duration::ZERO,
                 keys: KeySpace { prefix: "bench/".into(), count: 320, value_bytes: 8 },
                 seed: 1,
                 servers: Vec::new(),

@@ -50,7 +50,7 @@ pub use needed::Needed;
 
 /// Time between two runs of the schedulers.
 const TICK: Duration = Duration::from_secs(1);
-/// See [`Setup::stores_patience`]. All servers of a new cluster have met shortly before.
+/// See [`Setup::stores_wait_max`]. All servers of a new cluster have met shortly before.
 const STORES_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How many lonely peers of one heartbeat are checked.
 const LONELY_MAX: usize = 1_000;
@@ -65,7 +65,7 @@ pub struct Setup {
     /// Time between two runs of the schedulers.
     pub tick: Duration,
     /// How long a new cluster waits for stores that it needs only because it starts with more replicas than the default.
-    pub stores_patience: Duration,
+    pub stores_wait_max: Duration,
     /// When replicas are compared.
     pub replica_check: CheckSchedule,
 }
@@ -79,7 +79,7 @@ impl Setup {
             defaults,
             paused: vec![Kind::Merge.name().to_owned()],
             tick: TICK,
-            stores_patience: STORES_WAIT_MAX,
+            stores_wait_max: STORES_WAIT_MAX,
             replica_check: CheckSchedule::default(),
         }
     }

@@ -113,7 +113,7 @@ async fn begin_regions(shared: &Shared, term: Term, waited: Duration) -> Result<
 /// is enough, or more if there are stores for them.
 fn plan_after(shared: &Shared, stores: usize, waited: Duration) -> Plan {
     let (plan, setup) = (&shared.plan, &shared.setup);
-    let replicas = match waited < setup.stores_patience {
+    let replicas = match waited < setup.stores_wait_max {
         true => plan.replicas,
         false => plan.replicas.min(stores.max(setup.defaults.config.replicas)),
     };

@@ -127,15 +127,15 @@ impl LocalSequencer {
     }
 
     /// Transfers leadership from this member, which leads in `term`, to `heir`, and hands the sequencer over before. If the transfer cannot
-    /// start yet, it is retried for `patience`. The work continues if the caller drops the result: otherwise the sequencer could stay
+    /// start yet, it is retried for `wait_max`. The work continues if the caller drops the result: otherwise the sequencer could stay
     /// stopped without a successor.
-    pub fn give_way(&self, term: Term, heir: PeerId, patience: Duration) -> JoinHandle<Result<(), String>> {
+    pub fn give_way(&self, term: Term, heir: PeerId, wait_max: Duration) -> JoinHandle<Result<(), String>> {
         let this = self.me.upgrade();
         tokio::spawn(async move {
             let this = this.ok_or("this member is stopping")?;
             let _one_at_a_time = this.giving.lock().await;
             let handle = this.replica.handle().ok_or("placement's group has not begun")?;
-            let deadline = Instant::now() + patience;
+            let deadline = Instant::now() + wait_max;
             // No revisions are assigned while the sequencer is stopped. So it runs on if the other member cannot take over now.
             while lags(&handle, heir) {
                 if Instant::now() >= deadline {

@@ -305,8 +305,8 @@ impl WaitLog {
         if self.what != what {
             *self = Self { what, ..Self::default() };
         }
-        let (from, patience) = self.logged_at.map_or((self.since, LOG_AFTER), |at| (at, REPEAT));
-        if from.elapsed() >= patience {
+        let (from, log_after) = self.logged_at.map_or((self.since, LOG_AFTER), |at| (at, REPEAT));
+        if from.elapsed() >= log_after {
             tracing::info!("{}", self.what);
             self.logged_at = Some(Instant::now());
         }

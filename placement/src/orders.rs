@@ -60,7 +60,7 @@ pub trait StoreOrders: Send + Sync + 'static {
         &self,
         store: &Store,
         request: CreateRegionsRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Answer<CreateRegionsResponse>;
 
     /// Split a region that the store leads.
@@ -68,7 +68,7 @@ pub trait StoreOrders: Send + Sync + 'static {
         &self,
         store: &Store,
         request: SplitRegionRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Answer<SplitRegionResponse>;
 
     /// Hand over leadership of a region that the store leads.
@@ -76,7 +76,7 @@ pub trait StoreOrders: Send + Sync + 'static {
         &self,
         store: &Store,
         request: TransferLeaderRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Answer<TransferLeaderResponse>;
 
     /// Change the peers of a region that the store leads.
@@ -84,7 +84,7 @@ pub trait StoreOrders: Send + Sync + 'static {
         &self,
         store: &Store,
         request: ChangePeersRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Answer<ChangePeersResponse>;
 
     /// Merge a region that the store leads into its neighbour.
@@ -92,7 +92,7 @@ pub trait StoreOrders: Send + Sync + 'static {
         &self,
         store: &Store,
         request: MergeRegionRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Answer<MergeRegionResponse>;
 
     /// Serve one request at the store's replica, within the request's own time.
@@ -100,7 +100,7 @@ pub trait StoreOrders: Send + Sync + 'static {
 
     /// Calls a store without an order. If it follows a newer placement, this process hears of that (rule G3). Returns what
     /// the member in the store's process says, if there is one.
-    fn greet(&self, _: &Store, _patience: Duration) -> BoxFuture<Option<MemberResponse>> {
+    fn greet(&self, _: &Store, _timeout: Duration) -> BoxFuture<Option<MemberResponse>> {
         Box::pin(async { None })
     }
 }
@@ -115,20 +115,19 @@ pub struct GrpcOrders {
 }
 
 impl GrpcOrders {
-    fn client(&self, store: &Store, patience: Duration) -> RegionStoreClient<Signed> {
+    fn client(&self, store: &Store, timeout: Duration) -> RegionStoreClient<Signed> {
         let link = Peer::at(&store.peer_addr).link().to(Who::Store(self.cluster_id, StoreId(store.id)));
         let generation = self.replica.read(State::generation);
-        let client =
-            RegionStoreClient::new(self.generations.sign_as(generation, link.until(Instant::now() + patience)));
+        let client = RegionStoreClient::new(self.generations.sign_as(generation, link.until(Instant::now() + timeout)));
         client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
 
 macro_rules! orders {
     ($($name:ident($request:ty) -> $response:ty;)*) => {
-        $(fn $name(&self, store: &Store, request: $request, patience: Duration) -> Answer<$response> {
-            let (id, mut client) = (StoreId(store.id), self.client(store, patience));
-            Box::pin(async move { in_time(id, patience, client.$name(request)).await })
+        $(fn $name(&self, store: &Store, request: $request, timeout: Duration) -> Answer<$response> {
+            let (id, mut client) = (StoreId(store.id), self.client(store, timeout));
+            Box::pin(async move { in_time(id, timeout, client.$name(request)).await })
         })*
     };
 }
@@ -143,19 +142,19 @@ impl StoreOrders for GrpcOrders {
     }
 
     fn ask_replica(&self, store: &Store, cluster: ClusterId, request: RegionRequest) -> Answer<RegionResponse> {
-        let patience = Duration::from_millis(request.timeout_ms.into());
-        let (id, client) = (StoreId(store.id), self.client(store, patience));
+        let timeout = Duration::from_millis(request.timeout_ms.into());
+        let (id, client) = (StoreId(store.id), self.client(store, timeout));
         let requests = vec![TaggedRequest { id: 1, request: Some(request) }];
         let frame = RequestFrame { cluster_id: cluster.0, to_store: id.0, requests, ..Default::default() };
-        Box::pin(async move { in_time(id, patience, serve_one(client, frame)).await })
+        Box::pin(async move { in_time(id, timeout, serve_one(client, frame)).await })
     }
 
-    fn greet(&self, store: &Store, patience: Duration) -> BoxFuture<Option<MemberResponse>> {
-        let request = RegionRequest { timeout_ms: patience.as_millis() as u32, ..RegionRequest::default() };
+    fn greet(&self, store: &Store, timeout: Duration) -> BoxFuture<Option<MemberResponse>> {
+        let request = RegionRequest { timeout_ms: timeout.as_millis() as u32, ..RegionRequest::default() };
         let answer = self.ask_replica(store, self.cluster_id, request);
         let mut member = MembersClient::new(Peer::at(&store.peer_addr).link());
         let (id, request) = (StoreId(store.id), MemberRequest { cluster_id: self.cluster_id.0 });
-        Box::pin(async move { tokio::join!(answer, in_time(id, patience, member.get_member(request))).1.ok() })
+        Box::pin(async move { tokio::join!(answer, in_time(id, timeout, member.get_member(request))).1.ok() })
     }
 }
 
@@ -174,15 +173,15 @@ async fn serve_one(
 
 async fn in_time<T>(
     store: StoreId,
-    patience: Duration,
+    timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, NoAnswer> {
-    match tokio::time::timeout(patience, call).await {
+    match tokio::time::timeout(timeout, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => {
             let unknown_order = status.code() == Code::Unimplemented;
             Err(NoAnswer { unknown_order, ..NoAnswer::new(store, status.message()) })
         }
-        Err(_) => Err(NoAnswer::new(store, format!("no answer within {} s", patience.as_secs()))),
+        Err(_) => Err(NoAnswer::new(store, format!("no answer within {} s", timeout.as_secs()))),
     }
 }

@@ -69,8 +69,8 @@ impl Flow {
         if bytes == 0 {
             return Turn::Now;
         }
-        let patience = TURN_WAIT_MAX.min(timeout.saturating_sub(WRITING.min(timeout / 2)));
-        match self.pace.turn(bytes, now, patience) {
+        let wait_max = TURN_WAIT_MAX.min(timeout.saturating_sub(WRITING.min(timeout / 2)));
+        match self.pace.turn(bytes, now, wait_max) {
             Ok(None) => Turn::Now,
             Ok(Some(at)) => {
                 metrics::counter!("braid_store_puts_slowed_down_total").increment(1);
@@ -78,7 +78,7 @@ impl Flow {
             }
             Err(wait) => {
                 metrics::counter!("braid_store_puts_refused_as_busy_total").increment(1);
-                Turn::Later(wait - patience)
+                Turn::Later(wait - wait_max)
             }
         }
     }

@@ -12,9 +12,9 @@ mod leases;
 
 pub use leases::LeaseCheck;
 
-/// All replicas of this store. They count as unled after `patience`. Reads the ends of their logs.
-pub fn census(host: &Host, regions: &Regions, patience: Duration) -> CensusPart {
-    let mut replicas = host.held(patience);
+/// All replicas of this store. They count as unled after `unled_after`. Reads the ends of their logs.
+pub fn census(host: &Host, regions: &Regions, unled_after: Duration) -> CensusPart {
+    let mut replicas = host.held(unled_after);
     for held in &mut replicas {
         let Some(peer) = held.region.as_ref().and_then(|region| regions.get(region.region_id())) else { continue };
         held.revision = peer.data().ceiling();

@@ -25,13 +25,13 @@ pub mod revoke;
 
 /// How long a lease's region may take to say whether the lease exists. After that, requests that wait for it are told to try again.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
-/// See [`revoke_patience`].
+/// See [`revoke_timeout`].
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Revocations over several regions that one store carries out at the same time. Others wait their turn.
 const REVOCATIONS_MAX: usize = 256;
 
 /// How long a revocation may go without progress. This leaves time for the others after waiting for a region that is lost.
-fn revoke_patience(elections: Elections) -> Duration {
+fn revoke_timeout(elections: Elections) -> Duration {
     elections.outlast(REVOKE_TIMEOUT)
 }
 
@@ -248,7 +248,7 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     let ranges: Vec<KeyRange> = ranges.into_iter().map(range).collect();
     let carried_out = async {
         let _turn = shared.turns.acquire().await;
-        let patience = Patience::within(revoke_patience(elections::current())).naming_lost();
+        let patience = Patience::within(revoke_timeout(elections::current())).naming_lost();
         let confirm = || is_revoking(Weak::clone(&region), id).boxed();
         revoke::carry_out(&cluster, &shared.terms, &shared.large, id, &ranges, &confirm, patience).await
     };

@@ -157,15 +157,15 @@ impl Orders {
         TransferLeaderResponse { failed, ..Default::default() }
     }
 
-    /// Hands over the leadership of every region led here, as far as possible within `patience`, so that a planned stop costs clients
+    /// Hands over the leadership of every region led here, as far as possible within `wait_max`, so that a planned stop costs clients
     /// nothing.
-    pub async fn hand_over_all(&self, patience: Duration) {
+    pub async fn hand_over_all(&self, wait_max: Duration) {
         let mut led = self.regions.all();
         led.retain(|region| region.handle().report().is_some());
         led.sort_unstable_by_key(|region| region.id());
-        let handed = led.into_iter().map(|region| self.hand_over(region, patience / HEIR_WAIT_PARTS));
+        let handed = led.into_iter().map(|region| self.hand_over(region, wait_max / HEIR_WAIT_PARTS));
         let handed = handed.collect::<FuturesUnordered<_>>().collect::<Vec<()>>();
-        if timeout(patience, handed).await.is_err() {
+        if timeout(wait_max, handed).await.is_err() {
             tracing::warn!("some regions were not handed over before the stop; their next leaders are elected");
         }
     }

@@ -24,7 +24,7 @@ fn measure(parts: &[Part], stores: usize) -> Vec<Row> {
         threads: 1,
         warmup: Duration::ZERO,
         duration: Duration::from_millis(500),
-        patience: Duration::from_secs(120),
+        balance_timeout: Duration::from_secs(120),
         settled: Duration::ZERO,
         store_flags: Vec::new(),
         seed: 1,

@@ -104,7 +104,7 @@ pub struct Plan {
     /// Length of each measurement.
     pub duration: Duration,
     /// How long a rebalance may take.
-    pub patience: Duration,
+    pub balance_timeout: Duration,
     /// How long a cluster under load must be balanced and unchanged to count as settled.
     pub settled: Duration,
     /// Additional flags of each store.
@@ -450,8 +450,9 @@ impl Bench<'_> {
         let mut admin = cluster.admin().await?;
         admin.set(&QUICK_MOVES).await?;
         let (before, counted) = (Replicas::read(&mut admin).await?, admin.balance().await?);
-        let bar = progress::timing(&format!("balancing {stores} stores"), plan.patience);
-        let rebalanced = balance::wait(&mut cluster, &before, &counted, Instant::now(), plan.patience, &bar).await;
+        let bar = progress::timing(&format!("balancing {stores} stores"), plan.balance_timeout);
+        let rebalanced =
+            balance::wait(&mut cluster, &before, &counted, Instant::now(), plan.balance_timeout, &bar).await;
         bar.finish_and_clear();
         cluster.check()?;
         let mut row = Row::new(part, stores, Rebalanced::default());
@@ -459,7 +460,7 @@ impl Bench<'_> {
             Ok(rebalanced) => row.rebalanced = rebalanced,
             Err(error) => {
                 row.notes.push(format!("{error:#}"));
-                row.add_absolute("measured although not balanced after, s", plan.patience.as_secs_f64());
+                row.add_absolute("measured although not balanced after, s", plan.balance_timeout.as_secs_f64());
             }
         }
         admin.pause_schedulers(true).await?;

@@ -57,7 +57,7 @@ pub struct Plan {
     /// Duration of the measurement before the rebalance.
     pub before: Duration,
     /// How long a move or the rebalance may take.
-    pub patience: Duration,
+    pub balance_timeout: Duration,
     /// Additional flags of each store.
     pub store_flags: Vec<String>,
     /// Makes keys and values repeatable.
@@ -346,13 +346,13 @@ impl Bench<'_> {
         let begin = Instant::now();
         let plan = Operator::MovePeer(MovePeer { region_id: held.region.id, from_store, to_store });
         let operator = self.admin.plan(plan).await?;
-        match self.admin.follow(&operator, self.plan.patience).await? {
+        match self.admin.follow(&operator, self.plan.balance_timeout).await? {
             Ending::Done => {}
             Ending::Otherwise(how) => bail!("r{} from s{from_store} to s{to_store}: {how}", held.region.id),
             Ending::Open(how) => bail!(
                 "r{} from s{from_store} to s{to_store}: not done after {:?}: {how}",
                 held.region.id,
-                self.plan.patience
+                self.plan.balance_timeout
             ),
         }
         let done = Instant::now();
@@ -371,8 +371,8 @@ impl Bench<'_> {
         let (before, counted) = (Replicas::read(&mut self.admin).await?, self.admin.balance().await?);
         let begin = Instant::now();
         self.admin.pause_schedulers(false).await.context("resuming the schedulers")?;
-        let bar = progress::timing("rebalancing", self.plan.patience);
-        let done = balance::wait(&mut self.cluster, &before, &counted, begin, self.plan.patience, &bar).await?;
+        let bar = progress::timing("rebalancing", self.plan.balance_timeout);
+        let done = balance::wait(&mut self.cluster, &before, &counted, begin, self.plan.balance_timeout, &bar).await?;
         bar.finish_and_clear();
         let end = begin + Duration::from_secs_f64(done.seconds);
         Ok((done, steady.window(begin, end).await?))
@@ -414,7 +414,7 @@ mod tests {
             rate: 1.0,
             repeat: 2,
             before: CALM,
-            patience: CALM,
+            balance_timeout: CALM,
             store_flags: Vec::new(),
             seed: 1,
         };

@@ -168,7 +168,7 @@ impl Share<'_> {
                     keys: watches.iter().map(|&watch| self.plan.own_key(watch)).collect(),
                     watches,
                     open_loop: self.plan.rate.is_some(),
-                    patience: self.plan.patience,
+                    delivery_timeout: self.plan.delivery_timeout,
                     common: Arc::clone(self.common),
                 });
             }
@@ -206,7 +206,7 @@ struct Reader {
     /// The one key of each watch, if it has one.
     keys: Vec<Option<u64>>,
     open_loop: bool,
-    patience: Duration,
+    delivery_timeout: Duration,
     common: Arc<Common>,
 }
 
@@ -244,7 +244,7 @@ impl Reader {
         // If the sender was dropped, the run was aborted elsewhere, and the reason is reported there.
         let Some(told) = told else { return Ok(progress.latencies) };
         let want: u64 = self.keys.iter().map(|&key| told.of(key).events).sum();
-        let deadline = tokio::time::Instant::now() + self.patience;
+        let deadline = tokio::time::Instant::now() + self.delivery_timeout;
         while progress.events < want {
             let Ok(message) = timeout_at(deadline, self.stream.next()).await else { break };
             let (watch, message) = message?;

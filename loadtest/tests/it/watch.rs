@@ -45,7 +45,7 @@ fn watch_plan(scenario: Scenario) -> Plan {
         warmup: Duration::ZERO,
         duration: Duration::from_millis(300),
         rate: None,
-        patience: Duration::from_secs(10),
+        delivery_timeout: Duration::from_secs(10),
         keys: KeySpace { prefix: "bench/".into(), count: 10, value_bytes: 8 },
         seed: 1,
         servers: Vec::new(),
@@ -82,12 +82,12 @@ async fn an_open_loop_times_each_event_of_each_watch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_that_is_lost_or_repeated_fails_the_run() {
-    let verdict = async |scenario, patience: u64, faults| {
+    let verdict = async |scenario, delivery_timeout: u64, faults| {
         let server = Memory::start(faults).await;
         let plan = Plan {
             endpoints: vec![server.address.clone()],
             rate: Some(300.0),
-            patience: Duration::from_millis(patience),
+            delivery_timeout: Duration::from_millis(delivery_timeout),
             ..watch_plan(scenario)
         };
         let run = move || watch::run(&plan, "watch", &ProgressBar::hidden());

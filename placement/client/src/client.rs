@@ -231,8 +231,8 @@ impl PlacementClient {
     ) -> Result<ChangeMembersResponse, ClientError> {
         let send = move |channel| {
             let left = deadline.saturating_duration_since(Instant::now()) * 19 / 20;
-            let patience_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
-            let request = self.signed(ChangeMembersRequest { patience_ms, ..request.clone() });
+            let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+            let request = self.signed(ChangeMembersRequest { patience_ms: timeout_ms, ..request.clone() });
             async move { MembersClient::new(channel).change_members(request).await }
         };
         Box::pin(self.call(Repeat::IfNotDone, deadline, send, |response| response.header.as_ref())).await

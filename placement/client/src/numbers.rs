@@ -50,7 +50,7 @@ pub struct NumbersConfig {
     /// The cluster of the sequencer.
     pub cluster_id: u64,
     /// How long a request is repeated before its callers get an error.
-    pub patience: Duration,
+    pub request_timeout: Duration,
     /// Time limit for one sequencer's answer, before another one is tried.
     pub answer_timeout: Duration,
 }
@@ -58,9 +58,9 @@ pub struct NumbersConfig {
 impl NumbersConfig {
     /// The usual time limits: five seconds in total, and two for each attempt. An election takes one or two, or longer if it is set so.
     pub fn new(client_id: u64, cluster_id: u64) -> Self {
-        let patience = elections::outlast(Duration::from_secs(5));
+        let request_timeout = elections::outlast(Duration::from_secs(5));
         let answer_timeout = elections::reach(Duration::from_secs(2));
-        Self { client_id, cluster_id, patience, answer_timeout }
+        Self { client_id, cluster_id, request_timeout, answer_timeout }
     }
 }
 
@@ -118,7 +118,7 @@ impl Numbers {
         placement: Arc<PlacementClient>,
         local: Option<Arc<dyn NumberService>>,
     ) -> Arc<Self> {
-        let core = Core::new(config.client_id, config.cluster_id, config.patience);
+        let core = Core::new(config.client_id, config.cluster_id, config.request_timeout);
         let numbers = Arc::new(Self {
             state: Mutex::new(State { core, driver: Driver::Nobody, stopped: false, answers: 0, hint: String::new() }),
             local_leads: AtomicBool::new(local.is_some()),

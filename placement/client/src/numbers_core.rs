@@ -36,7 +36,7 @@ pub const WAITING_MAX: usize = 65_536;
 /// The most numbers that one request asks for. The rest waits for the next one.
 pub const COUNT_MAX: u32 = 1 << 20;
 /// The least time that a request gets, however long its callers have waited for the previous one. So a caller waits at most for the
-/// patience plus this.
+/// request timeout plus this.
 const LAST_CHANCE: Duration = Duration::from_secs(1);
 
 /// Consecutive revisions for one caller.
@@ -124,7 +124,7 @@ struct Outstanding<D> {
 pub struct Core<D> {
     client_id: u64,
     cluster_id: u64,
-    patience: Duration,
+    request_timeout: Duration,
     /// `seq` of the newest request. Never reused.
     seq: u64,
     /// The newest in any answer. Neither goes back.
@@ -140,11 +140,11 @@ pub struct Core<D> {
 impl<D> Core<D> {
     /// Creates a client that has heard nothing. `client_id` is drawn at random whenever a process starts. So the incarnation, which the
     /// protocol has for clients that keep their id, is always 1.
-    pub fn new(client_id: u64, cluster_id: u64, patience: Duration) -> Self {
+    pub fn new(client_id: u64, cluster_id: u64, request_timeout: Duration) -> Self {
         Self {
             client_id,
             cluster_id,
-            patience,
+            request_timeout,
             seq: 0,
             heard_epoch: 0,
             heard_revision: 0,
@@ -195,7 +195,7 @@ impl<D> Core<D> {
             return Next { expired: Vec::new(), request: None };
         }
         let mut expired = Vec::new();
-        while self.waiting.front().is_some_and(|waiting| waiting.arrived + self.patience <= now) {
+        while self.waiting.front().is_some_and(|waiting| waiting.arrived + self.request_timeout <= now) {
             expired.extend(self.waiting.pop_front().map(|waiting| waiting.done));
         }
         let Some(oldest) = self.waiting.front().map(|waiting| waiting.arrived) else {
@@ -212,7 +212,7 @@ impl<D> Core<D> {
             callers.extend(self.waiting.pop_front());
         }
         self.seq += 1;
-        let deadline = (oldest + self.patience).max(now + LAST_CHANCE.min(self.patience));
+        let deadline = (oldest + self.request_timeout).max(now + LAST_CHANCE.min(self.request_timeout));
         self.outstanding =
             Some(Outstanding { seq: self.seq, count, above, deadline, callers, doubts: Doubts::default() });
         Next { expired, request: self.repeat() }

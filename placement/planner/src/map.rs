@@ -149,20 +149,20 @@ impl RegionMap {
         reported.chain(silent.flat_map(|store| &store.leaders)).copied()
     }
 
-    /// Replicas that respond, but have lacked much of their region's log for at least `patience_ms`, and for how long.
-    pub fn lagging(&self, patience_ms: u64, now_ms: u64) -> impl Iterator<Item = (&RegionView, PeerId, u64)> {
+    /// Replicas that respond, but have lacked much of their region's log for at least `duration_ms_min`, and for how long.
+    pub fn lagging(&self, duration_ms_min: u64, now_ms: u64) -> impl Iterator<Item = (&RegionView, PeerId, u64)> {
         let unwell = self.index.unwell.iter().filter_map(move |id| self.regions.get(id));
         let lagging = unwell.flat_map(move |region| {
             let since = region.lagging_since.iter();
             since.map(move |(peer, since_ms)| (region, *peer, now_ms.saturating_sub(*since_ms)))
         });
-        lagging.filter(move |(_, _, lasts)| *lasts >= patience_ms)
+        lagging.filter(move |(_, _, lasts)| *lasts >= duration_ms_min)
     }
 
-    /// Regions that have been frozen for at least `patience_ms`.
-    pub fn frozen(&self, patience_ms: u64, now_ms: u64) -> impl Iterator<Item = &RegionView> {
+    /// Regions that have been frozen for at least `duration_ms_min`.
+    pub fn frozen(&self, duration_ms_min: u64, now_ms: u64) -> impl Iterator<Item = &RegionView> {
         let frozen = self.index.frozen.iter().filter_map(|id| self.regions.get(id));
-        let is_long = move |since_ms: u64| now_ms.saturating_sub(since_ms) >= patience_ms;
+        let is_long = move |since_ms: u64| now_ms.saturating_sub(since_ms) >= duration_ms_min;
         frozen.filter(move |region| region.frozen_since_ms.is_some_and(is_long))
     }
 

@@ -259,15 +259,15 @@ impl Operator {
         if let Some(why) = lacks_store(step, map) {
             return Progress::Failed(why);
         }
-        let patience = if step.copies() {
+        let timeout_ms = if step.copies() {
             // A second for each MiB is for installing the copy, and for stores before 0.3.0, which do not say that they copy.
             config.snapshot_ms_max + self.copying_ms + self.bytes / 1_049
         } else {
             config.step_ms_max
         };
-        if now_ms.saturating_sub(self.step_since_ms) > patience {
+        if now_ms.saturating_sub(self.step_since_ms) > timeout_ms {
             let waited = if self.message.is_empty() { String::new() } else { format!(" ({})", self.message) };
-            return Progress::Failed(format!("not done in {} s: {step}{waited}", patience / 1_000));
+            return Progress::Failed(format!("not done in {} s: {step}{waited}", timeout_ms / 1_000));
         }
         self.order_if_due(region, map, config, now_ms)
     }

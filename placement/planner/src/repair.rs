@@ -67,10 +67,10 @@ fn silent(pass: &Pass) -> Option<String> {
         .filter(|store| !pass.config.gives_up(store, pass.now_ms))
         .map(StoreView::title)
         .collect();
-    let patience = pass.config.store_down_ms_max / 1_000;
+    let down_seconds = pass.config.store_down_ms_max / 1_000;
     (!silent.is_empty()).then(|| {
         format!(
-            "{} may still come back: replicas are rebuilt after {patience} s of silence (store-down-seconds-max)",
+            "{} may still come back: replicas are rebuilt after {down_seconds} s of silence (store-down-seconds-max)",
             silent.join(", ")
         )
     })
@@ -140,12 +140,12 @@ fn is_urgent(pass: &Pass, region: &RegionView) -> bool {
 
 /// Whether the region's replica on a store is given up.
 fn is_lost(pass: &Pass, region: &RegionView, store: StoreId) -> bool {
-    let patience = pass.config.store_down_ms_max;
+    let down_ms_max = pass.config.store_down_ms_max;
     let Some(known) = pass.map.store(store) else { return true };
     let peer = region.news.region.peer_on(store).map(|peer| PeerId(peer.id));
     let silent = region.down_since.iter().find(|(id, _)| Some(*id) == peer);
     pass.config.gives_up(known, pass.now_ms)
-        || silent.is_some_and(|(_, since)| pass.now_ms.saturating_sub(*since) > patience)
+        || silent.is_some_and(|(_, since)| pass.now_ms.saturating_sub(*since) > down_ms_max)
 }
 
 /// Healthy voters beyond a quorum; negative if the region has lost its quorum.

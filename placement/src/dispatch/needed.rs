@@ -120,8 +120,8 @@ impl Dispatch {
     /// return nor the probation of the store that replaces it has to be waited for.
     pub fn dispensable(&self, presence: &Presence, now: Instant) -> Option<RemoveStore> {
         let config = self.planner.config();
-        let patience = Duration::from_millis(config.store_down_ms_max.max(config.store_proven_ms_min));
-        let silent = |store: &StoreId| presence.silence_in_all(*store, now) > patience;
+        let silence_max = Duration::from_millis(config.store_down_ms_max.max(config.store_proven_ms_min));
+        let silent = |store: &StoreId| presence.silence_in_all(*store, now) > silence_max;
         let mut replaced = config.namesakes.replaced.iter();
         let (old, new) = replaced.find(|(old, _)| silent(old) && !self.may_need(**old))?;
         let why = format!(

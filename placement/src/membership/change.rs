@@ -75,12 +75,12 @@ fn refused(why: String) -> Failed {
 /// # Errors
 /// See [`Failed`].
 pub async fn change(shared: &Shared, term: Term, request: ChangeMembersRequest) -> Result<u64, Failed> {
-    let patience = Duration::from_millis(request.patience_ms.into()).min(LEAVES);
+    let client_timeout = Duration::from_millis(request.patience_ms.into()).min(LEAVES);
     let (strict, learners_max) = (!request.unchecked, request.learners_max as usize);
     match request.change {
         Some(Change::Add(new)) => return add(shared, term, new, strict, learners_max).await,
-        Some(Change::Remove(id)) => remove(shared, term, id, strict, Instant::now() + patience).await?,
-        Some(Change::Promote(id)) => promote(shared, term, id, strict, patience).await?,
+        Some(Change::Remove(id)) => remove(shared, term, id, strict, Instant::now() + client_timeout).await?,
+        Some(Change::Promote(id)) => promote(shared, term, id, strict, client_timeout).await?,
         Some(Change::Update(update)) => move_to(shared, term, update).await?,
         Some(Change::Keep(id)) => keep(shared, term, id).await?,
         Some(Change::Raise(alarm)) => {
@@ -293,9 +293,9 @@ pub async fn hand_over(shared: &Shared, term: Term) -> Result<(), EtcdStatus> {
 }
 
 /// Makes a learner a voter once it has the log, and its store has its replicas. The store gets them from the client's first request on, but
-/// without votes. If they are not complete within half of the client's `patience`, it gets an error, and nothing depends on the learner.
-async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, patience: Duration) -> Result<(), Failed> {
-    let (deadline, answer_by) = (Instant::now() + patience / 2, Instant::now() + patience * 4 / 5);
+/// without votes. If they are not complete within half of `client_timeout`, the client gets an error, and nothing depends on the learner.
+async fn promote(shared: &Shared, term: Term, id: u64, strict: bool, client_timeout: Duration) -> Result<(), Failed> {
+    let (deadline, answer_by) = (Instant::now() + client_timeout / 2, Instant::now() + client_timeout * 4 / 5);
     let member = &roll::learner(&mut begun(shared), id)?.clone();
     let handle = shared.peer().ok_or(error::NO_LEADER)?;
     let in_sync = || {

@@ -223,7 +223,7 @@ fn n3_a_withheld_block_stays_its_clients() {
 }
 
 #[test]
-fn a_leader_that_never_had_its_lease_asks_for_patience() {
+fn a_leader_that_never_had_its_lease_answers_busy() {
     let (mut group, mut member) = (Group::default(), sequencer());
     group.elect(&mut member);
     let prepared = member.prepare(&request(1, 1, 1), group.now);

@@ -33,8 +33,8 @@ impl Comparison for ComparisonService {
         &self,
         request: Request<CompareReplicasRequest>,
     ) -> Result<Response<CompareReplicasResponse>, Status> {
-        let CompareReplicasRequest { region_id, patience_ms } = request.into_inner();
-        let deadline = Instant::now() + Duration::from_millis(patience_ms).min(TIMEOUT_MAX);
+        let CompareReplicasRequest { region_id, patience_ms: timeout_ms } = request.into_inner();
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(TIMEOUT_MAX);
         loop {
             let (header, term) = self.shared.header();
             let check = match term {

@@ -122,8 +122,8 @@ impl Pace {
     /// When `bytes` may pass; `None`: now.
     ///
     /// # Errors
-    /// How long the wait would be, if it is longer than `patience`. No turn is taken then.
-    pub fn turn(&self, bytes: usize, now: Instant, patience: Duration) -> Result<Option<Instant>, Duration> {
+    /// How long the wait would be, if it is longer than `wait_max`. No turn is taken then.
+    pub fn turn(&self, bytes: usize, now: Instant, wait_max: Duration) -> Result<Option<Instant>, Duration> {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         if rate == 0 {
             return Ok(None);
@@ -131,7 +131,7 @@ impl Pace {
         let mut free_at = self.free_at.lock();
         let turn = free_at.map_or(now, |at| at.max(now));
         let wait = turn - now;
-        if wait > patience {
+        if wait > wait_max {
             return Err(wait);
         }
         *free_at = Some(turn + Duration::from_secs_f64(bytes as f64 / rate as f64));
@@ -162,16 +162,16 @@ mod tests {
     fn who_would_wait_too_long_takes_no_turn() {
         let pace = Pace::new(1000);
         let start = Instant::now();
-        let patience = Duration::from_millis(500);
-        assert_eq!(pace.turn(501, start, patience), Ok(None));
-        assert_eq!(pace.turn(1, start, patience), Err(Duration::from_millis(501)));
+        let wait_max = Duration::from_millis(500);
+        assert_eq!(pace.turn(501, start, wait_max), Ok(None));
+        assert_eq!(pace.turn(1, start, wait_max), Err(Duration::from_millis(501)));
         assert_eq!(
-            pace.turn(1, start + Duration::from_millis(1), patience),
+            pace.turn(1, start + Duration::from_millis(1), wait_max),
             Ok(Some(start + Duration::from_millis(501)))
         );
         pace.set(0);
         assert!(!pace.is_limited());
-        assert_eq!(pace.turn(1, start, patience), Ok(None), "there is no limit any more");
+        assert_eq!(pace.turn(1, start, wait_max), Ok(None), "there is no limit any more");
     }
 
     #[test]

@@ -68,10 +68,10 @@ impl Cluster {
         cluster
     }
 
-    /// All stores in the proxy's process; requests are tried only for `patience`. Stalls of the machine do not count.
-    pub async fn impatient(patience: Duration) -> Self {
+    /// All stores in the proxy's process; requests are tried only for `timeout`. Stalls of the machine do not count.
+    pub async fn impatient(timeout: Duration) -> Self {
         clock::ignore_stalls();
-        let configure = |config: &mut ProxyConfig| config.request_timeout = patience;
+        let configure = |config: &mut ProxyConfig| config.request_timeout = timeout;
         Self::start(World::new(&[]), &[1, 2, 3], HashMap::new(), configure).await
     }
 

@@ -79,15 +79,15 @@ async fn a_new_proxy_shortens_no_list() {
 
 #[tokio::test]
 async fn a_proxy_that_placement_has_not_answered_has_no_list_unless_its_process_knows_one() {
-    let patience = |config: &mut ProxyConfig| config.request_timeout = Duration::from_millis(300);
+    let shorten_timeout = |config: &mut ProxyConfig| config.request_timeout = Duration::from_millis(300);
     let world = World::new(&[]);
-    let mut cluster = Cluster::silent(Arc::clone(&world), patience).await;
+    let mut cluster = Cluster::silent(Arc::clone(&world), shorten_timeout).await;
     let mut client = ClusterClient::new(cluster.channel().await);
     fails_as(client.member_list(MemberListRequest { linearizable: false }).await, error::TIMEOUT);
     cluster.proxy.stop();
 
     cluster = Cluster::silent(world, |config| {
-        patience(config);
+        shorten_timeout(config);
         config.members = vec![pb::ProxyMember { member_id: 6, name: "p2".into(), ..Default::default() }];
     })
     .await;

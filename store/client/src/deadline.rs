@@ -279,14 +279,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_shorter_timeout_wins_and_leaves_time_to_answer() {
         let now = Instant::now();
-        let patience = |timeout: &'static str| {
+        let allowed = |timeout: &'static str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", timeout.parse().expect("ASCII"));
             Patience::of(&metadata, Duration::from_secs(7)).deadline - now
         };
-        assert_eq!(patience("1S"), Duration::from_millis(950));
-        assert_eq!(patience("5S"), Duration::from_millis(4900));
-        assert_eq!(patience("1M"), Duration::from_secs(7));
+        assert_eq!(allowed("1S"), Duration::from_millis(950));
+        assert_eq!(allowed("5S"), Duration::from_millis(4900));
+        assert_eq!(allowed("1M"), Duration::from_secs(7));
         assert_eq!(Patience::of(&MetadataMap::new(), Duration::from_secs(7)).deadline - now, Duration::from_secs(7));
     }
 }

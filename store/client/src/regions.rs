@@ -354,9 +354,9 @@ impl RegionClient {
         self.persist(patience, || self.router.find(key, patience.leader_deadline())).await
     }
 
-    /// Stores in other processes that have answered nothing for at least `patience`, although they were asked.
-    pub fn unanswering(&self, patience: Duration) -> Vec<StoreId> {
-        self.stores.unanswering(patience)
+    /// Stores in other processes that have answered nothing for at least `silence_min`, although they were asked.
+    pub fn unanswering(&self, silence_min: Duration) -> Vec<StoreId> {
+        self.stores.unanswering(silence_min)
     }
 
     /// Learns addresses of stores that do not come with placement's routes.

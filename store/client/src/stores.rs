@@ -76,10 +76,10 @@ impl Stores {
         self.remote.read().iter().map(|(id, remote)| (*id, remote.address().to_owned())).collect()
     }
 
-    /// Stores in other processes that have answered nothing for at least `patience`, although they were asked.
-    pub fn unanswering(&self, patience: Duration) -> Vec<StoreId> {
+    /// Stores in other processes that have answered nothing for at least `silence_min`, although they were asked.
+    pub fn unanswering(&self, silence_min: Duration) -> Vec<StoreId> {
         let remotes = self.remote.read();
-        let silent = |remote: &Remote| remote.unanswered_for().is_some_and(|lasts| lasts >= patience);
+        let silent = |remote: &Remote| remote.unanswered_for().is_some_and(|lasts| lasts >= silence_min);
         remotes.iter().filter(|(_, remote)| silent(remote)).map(|(id, _)| *id).collect()
     }
 

@@ -132,7 +132,7 @@ impl Timing {
             purge: Duration::from_secs(10),
             peer_down: Duration::from_secs(10),
             lonely: world::span(Duration::from_secs(60)),
-            support: SupportConfig { patience: elections.timeout() - elections::TIMEOUT, ..SupportConfig::default() },
+            support: SupportConfig { grace: elections.timeout() - elections::TIMEOUT, ..SupportConfig::default() },
         }
     }
 
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn no_setting_changes_how_long_a_promise_can_last_or_shortens_a_wait_for_one() {
         let usual = Timing::of(Elections::default());
-        assert_eq!((usual.heartbeat_ticks, usual.election_ticks, usual.support.patience), (1, 10, Duration::ZERO));
+        assert_eq!((usual.heartbeat_ticks, usual.election_ticks, usual.support.grace), (1, 10, Duration::ZERO));
         for elections in all() {
             let timing = Timing::of(elections);
             assert_eq!(
@@ -188,7 +188,7 @@ mod tests {
             assert!(timing.election() >= elections.timeout(), "{elections:?}");
             assert!(timing.election() < elections.timeout() + TICK, "{elections:?}");
             // It stays with a silent leader until just before its own timeout, and never longer.
-            let stays = timing.support.period + timing.support.patience;
+            let stays = timing.support.period + timing.support.grace;
             assert!(stays + 2 * TICK <= timing.election(), "{elections:?}");
         }
     }

@@ -262,7 +262,7 @@ impl Host {
     /// The longest election timeout of this host and of those that it has heard since it was opened.
     pub fn election_max(&self) -> Duration {
         let (timing, support) = (&self.core.env.timing, &self.core.env.support);
-        timing.election() + support.patience_max().saturating_sub(timing.support.patience)
+        timing.election() + support.grace_max().saturating_sub(timing.support.grace)
     }
 
     /// Whether the host `other` has answered this one just now.

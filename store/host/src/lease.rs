@@ -145,7 +145,7 @@ mod tests {
             period: Duration::from_millis(800),
             margin: Duration::from_millis(20),
             interval: Duration::from_millis(1),
-            patience: Duration::ZERO,
+            grace: Duration::ZERO,
         }
     }
 

@@ -173,9 +173,9 @@ impl Peer {
     ) -> Self {
         let raft_state = raft_state.unwrap_or(RaftState { peer_id: handle.peer().id, ..RaftState::default() });
         // A new learner has nothing to wait for, because its host only hears of it through these messages.
-        let patience = if handle.0.peer.learner { 0 } else { BLANK_ELECTIONS };
+        let silent_elections = if handle.0.peer.learner { 0 } else { BLANK_ELECTIONS };
         // A host with a longer election timeout hears of a region as soon as others.
-        let silent_until = now.plus(env.timing.election().min(env.timing.quiet()) * patience);
+        let silent_until = now.plus(env.timing.election().min(env.timing.quiet()) * silent_elections);
         Self::build(env, handle, Holds::Nothing { silent_until }, log, raft_state, None, guard)
     }
 

@@ -81,11 +81,11 @@ pub struct ReadySnapshot {
 }
 
 impl SnapshotSlot {
-    /// Called for each tick. Drops a snapshot that raft has not taken for `patience` ticks, and with it the permit for it.
-    pub fn tick(&mut self, patience: u64) {
+    /// Called for each tick. Drops a snapshot that raft has not taken for `ticks_max` ticks, and with it the permit for it.
+    pub fn tick(&mut self, ticks_max: u64) {
         if let Self::Ready(ready) = self {
             ready.age += 1;
-            if ready.age > patience {
+            if ready.age > ticks_max {
                 *self = Self::Idle;
             }
         }

@@ -22,7 +22,7 @@
 //!    ([`braid_world::clocks`]). If a granter's clock stood still, it keeps its promise for longer, which does no harm.
 //!
 //! The length of a promise is the same everywhere, and nothing may rely on it for longer. With a longer election timeout, a granter stays
-//! with a silent holder for longer than it has promised ([`SupportConfig::patience`]). That is up to each granter, so hosts with different
+//! with a silent holder for longer than it has promised ([`SupportConfig::grace`]). That is up to each granter, so hosts with different
 //! timeouts are as safe as others. But the longest timeout then decides when leaders are replaced, so a host reports the difference.
 //!
 //! The responses also show how long other hosts take, which is part of measuring how fast this host is ([`tempo`]).
@@ -84,7 +84,7 @@ pub struct SupportConfig {
     /// Time between two requests to one host. Bounds the requests outstanding: `period / interval + 1`.
     pub interval: Duration,
     /// How much longer than promised this host elects nobody against the leaders of a silent one.
-    pub patience: Duration,
+    pub grace: Duration,
 }
 
 impl Default for SupportConfig {
@@ -93,7 +93,7 @@ impl Default for SupportConfig {
             period: config::SUPPORT,
             margin: config::SUPPORT_MARGIN,
             interval: config::SUPPORT_INTERVAL,
-            patience: Duration::ZERO,
+            grace: Duration::ZERO,
         }
     }
 }
@@ -246,7 +246,7 @@ impl SupportTable {
             Standing {
                 host: id,
                 held: (now < held.until).then_some((held.incarnation, held.since)),
-                promised: pair.stands_by(now, self.config.patience).then_some(pair.incarnation),
+                promised: pair.stands_by(now, self.config.grace).then_some(pair.incarnation),
             }
         };
         hosts.into_iter().map(standing).collect()
@@ -257,10 +257,10 @@ impl SupportTable {
         self.known(host).is_some_and(|host| now < host.cell.held().until)
     }
 
-    /// The longest patience of this host and of those that it has heard.
-    pub fn patience_max(&self) -> Duration {
-        let heard = self.hosts.read().values().filter_map(|host| host.pair.lock().patience).max();
-        heard.unwrap_or_default().max(self.config.patience)
+    /// The longest grace period of this host and of those that it has heard.
+    pub fn grace_max(&self) -> Duration {
+        let heard = self.hosts.read().values().filter_map(|host| host.pair.lock().grace).max();
+        heard.unwrap_or_default().max(self.config.grace)
     }
 
     /// When any other host was last heard; `Now(0)`: never. Since then, this host cannot tell a silent network from its own receiver being
@@ -320,7 +320,7 @@ impl SupportTable {
         if support.request_seq == 0 {
             return None;
         }
-        pair.compare_patience(from, Duration::from_millis(support.patience_ms), self.config.patience);
+        pair.compare_grace(from, Duration::from_millis(support.patience_ms), self.config.grace);
         // Set before the reply exists, and never shortened: a delayed frame may have an older `now`.
         pair.promised = pair.promised.max(now.plus(self.config.period));
         Some(pb::Support {
@@ -330,7 +330,7 @@ impl SupportTable {
             grant_ms: self.config.period.as_millis() as u64,
             // Always true of this host. A request that waits for the same frame is sent with these values.
             takes_loaded: true,
-            patience_ms: self.config.patience.as_millis() as u64,
+            patience_ms: self.config.grace.as_millis() as u64,
             fitness: self.vitals.fitness(now).into(),
             shortage: self.room.allowance().shortage.into(),
         })
@@ -341,7 +341,7 @@ impl SupportTable {
     pub fn promised(&self, host: u64, incarnation: u64, now: Now) -> bool {
         self.known(host).is_some_and(|host| {
             let pair = host.pair.lock();
-            pair.incarnation == incarnation && pair.stands_by(now, self.config.patience)
+            pair.incarnation == incarnation && pair.stands_by(now, self.config.grace)
         })
     }
 
@@ -371,7 +371,7 @@ struct Pair {
     /// End (exclusive) of the promise to that incarnation. Never decreases for the same incarnation.
     promised: Now,
     /// How much longer than promised the other host stays with this one; `None`: it has not said so yet.
-    patience: Option<Duration>,
+    grace: Option<Duration>,
     /// What it has said last about itself.
     fitness: Fitness,
     shortage: Shortage,
@@ -390,17 +390,17 @@ struct Pair {
 }
 
 impl Pair {
-    /// Whether the promise holds, or ended less than `patience` ago.
-    fn stands_by(&self, now: Now, patience: Duration) -> bool {
-        self.promised != Now(0) && now < self.promised.plus(patience)
+    /// Whether the promise holds, or ended less than `grace` ago.
+    fn stands_by(&self, now: Now, grace: Duration) -> bool {
+        self.promised != Now(0) && now < self.promised.plus(grace)
     }
 
     /// Reports a different election timeout of the other host, `from`, once for each value.
-    fn compare_patience(&mut self, from: u64, theirs: Duration, own: Duration) {
-        if self.patience.replace(theirs) == Some(theirs) || theirs == own {
+    fn compare_grace(&mut self, from: u64, theirs: Duration, own: Duration) {
+        if self.grace.replace(theirs) == Some(theirs) || theirs == own {
             return;
         }
-        let ms = |patience: Duration| (elections::TIMEOUT + patience).as_millis() as u64;
+        let ms = |grace: Duration| (elections::TIMEOUT + grace).as_millis() as u64;
         tracing::warn!(
             host = from,
             theirs_ms = ms(theirs),
@@ -444,8 +444,8 @@ impl Pair {
         self.seq += 1;
         self.sent_at = Some(sent.at);
         self.outstanding.push_back((self.seq, sent));
-        let patience_ms = config.patience.as_millis() as u64;
-        Some(pb::Support { request_seq: self.seq, takes_loaded: true, patience_ms, ..Default::default() })
+        let grace_ms = config.grace.as_millis() as u64;
+        Some(pb::Support { request_seq: self.seq, takes_loaded: true, patience_ms: grace_ms, ..Default::default() })
     }
 
     /// When request `seq` was sent. Removes it and the older ones, which cannot extend the support any further.

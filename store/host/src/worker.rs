@@ -38,14 +38,14 @@ use crate::waits::Queue;
 
 mod births;
 mod deaths;
+mod election_clocks;
 mod outbox;
-mod patience;
 mod rounds;
 mod unfit;
 mod untold;
 
 use births::EarlyVotes;
-use patience::Patience;
+use election_clocks::ElectionClocks;
 use rounds::keep_awake;
 use untold::Untold;
 
@@ -71,7 +71,7 @@ pub(crate) struct Worker {
     awake: RegionSet,
     /// How this store and the others stood to each other at the last tick. Sleeping peers rely on it.
     standings: Vec<Standing>,
-    patience: Patience,
+    election_clocks: ElectionClocks,
     ticks: u64,
     /// The last region that the patrol has woken.
     patrolled: Option<u64>,
@@ -107,7 +107,7 @@ impl Worker {
             dirty: RegionSet::default(),
             awake: RegionSet::default(),
             standings: Vec::new(),
-            patience: Patience::new(),
+            election_clocks: ElectionClocks::new(),
             ticks: 0,
             patrolled: None,
             patrol_due: 0,

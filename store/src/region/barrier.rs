@@ -55,14 +55,14 @@ impl RegionPeer {
         &self,
         epoch: Option<RegionEpoch>,
         until: Until,
-        patience: Duration,
+        wait_max: Duration,
     ) -> Result<(Term, BarrierId), Undrained> {
         let refused = |refusal| Err(Undrained::Refused(refusal));
         let Some(term) = self.with(|pipeline, _| pipeline.leading()) else { return refused(self.not_leader()) };
         if epoch != self.handle.region().epoch {
             return refused(self.epoch_mismatch());
         }
-        let barrier = self.drain(until, patience).await?;
+        let barrier = self.drain(until, wait_max).await?;
         // Peers may have changed meanwhile, and the order was meant for the previous ones.
         let changed = if epoch != self.handle.region().epoch {
             self.epoch_mismatch()
@@ -76,7 +76,7 @@ impl RegionPeer {
     }
 
     /// If this returns an error, there is no barrier.
-    async fn drain(&self, until: Until, patience: Duration) -> Result<BarrierId, Undrained> {
+    async fn drain(&self, until: Until, wait_max: Duration) -> Result<BarrierId, Undrained> {
         let (sender, receiver) = oneshot::channel();
         let begun = self.with(|pipeline, _| {
             if let Some(held) = pipeline.obstacle(&until).filter(|held| held.since != Since::Lately) {
@@ -92,7 +92,7 @@ impl RegionPeer {
             Err(Some(held)) => return Err(self.held_by(&held).into()),
             Err(None) => return Err(Undrained::Refused(busy(otherwise))),
         };
-        match timeout(patience, receiver).await {
+        match timeout(wait_max, receiver).await {
             Ok(Ok(true)) => Ok(barrier),
             Ok(Ok(false) | Err(_)) => {
                 // The message may have been meant for the previous barrier.
@@ -166,14 +166,14 @@ impl RegionPeer {
         self.with(|pipeline, _| pipeline.end_barrier(barrier));
     }
 
-    /// Waits for the outcome of what was proposed behind `barrier`, for up to `patience`. Returns `None` if it is not known by then. The
+    /// Waits for the outcome of what was proposed behind `barrier`, for up to `wait_max`. Returns `None` if it is not known by then. The
     /// barrier stands until it is, however long that takes. Otherwise a write that was evaluated before the change could be applied after
     /// it.
     pub async fn outcome<T: Send + 'static>(
         self: &Arc<Self>,
         barrier: BarrierId,
         receiver: oneshot::Receiver<T>,
-        patience: Duration,
+        wait_max: Duration,
     ) -> Option<T> {
         let (sender, known) = oneshot::channel();
         let region = Arc::downgrade(self);
@@ -184,6 +184,6 @@ impl RegionPeer {
             }
             _ = sender.send(outcome);
         });
-        timeout(patience, known).await.ok()?.ok()?
+        timeout(wait_max, known).await.ok()?.ok()?
     }
 }

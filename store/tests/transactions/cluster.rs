@@ -116,7 +116,7 @@ impl Cluster {
         let transport = Arc::new(Wire { inner, faults: Arc::clone(&faults) });
         let placement = nobody();
         let numbers = Numbers::start(
-            NumbersConfig { patience: NUMBER_TIMEOUT, ..NumbersConfig::new(self.opened, CLUSTER.0) },
+            NumbersConfig { request_timeout: NUMBER_TIMEOUT, ..NumbersConfig::new(self.opened, CLUSTER.0) },
             Arc::clone(&placement),
             Some(Arc::clone(&self.world.sequencer) as Arc<dyn NumberService>),
         );
@@ -294,16 +294,16 @@ impl World {
     }
 
     /// Asks the region of an internal key until it answers. The request must be one that can be repeated.
-    pub async fn ask(&self, anchor: &[u8], op: region_request::Op, patience: Duration) -> region_response::Result {
+    pub async fn ask(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
         let ask = Ask { anchor, within: |_: &_| true, op: &op };
-        let asked = self.client.ask(ask, Patience::within(patience)).await;
-        asked.unwrap_or_else(|why| panic!("no answer about {anchor:?} in {patience:?}: {why:?}"))
+        let asked = self.client.ask(ask, Patience::within(timeout)).await;
+        asked.unwrap_or_else(|why| panic!("no answer about {anchor:?} in {timeout:?}: {why:?}"))
     }
 
     /// Sends a request to the store that probably leads the region of an internal key. Refusals are returned.
-    pub async fn send(&self, anchor: &[u8], op: region_request::Op, patience: Duration) -> region_response::Result {
-        let route = self.client.find(anchor, Patience::within(patience)).await.expect("a route");
-        self.send_to(route.leader().map_or(1, |store| store.0), anchor, op, patience).await
+    pub async fn send(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
+        let route = self.client.find(anchor, Patience::within(timeout)).await.expect("a route");
+        self.send_to(route.leader().map_or(1, |store| store.0), anchor, op, timeout).await
     }
 
     /// Sends a request to one store's replica of the region of an internal key.
@@ -312,13 +312,13 @@ impl World {
         store: u64,
         anchor: &[u8],
         op: region_request::Op,
-        patience: Duration,
+        timeout: Duration,
     ) -> region_response::Result {
-        let route = self.client.find(anchor, Patience::within(patience)).await.expect("a route");
+        let route = self.client.find(anchor, Patience::within(timeout)).await.expect("a route");
         let request = RegionRequest {
             region_id: route.region.0,
             epoch: Some(route.epoch),
-            timeout_ms: patience.as_millis() as u32,
+            timeout_ms: timeout.as_millis() as u32,
             holds_locks: false,
             op: Some(op),
         };
@@ -327,15 +327,15 @@ impl World {
     }
 
     /// Asks the region of an internal key once. This tries again only after refusals that say to ask elsewhere, or later.
-    pub async fn ask_once(&self, anchor: &[u8], op: region_request::Op, patience: Duration) -> region_response::Result {
-        let deadline = Instant::now() + patience;
+    pub async fn ask_once(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
+        let deadline = Instant::now() + timeout;
         loop {
-            let result = self.send(anchor, op.clone(), patience).await;
+            let result = self.send(anchor, op.clone(), timeout).await;
             let reason = match &result {
                 region_response::Result::Refusal(refusal) => refusal.reason.as_ref(),
                 _ => return result,
             };
-            assert!(Instant::now() < deadline, "refused for {patience:?}: {result:?}");
+            assert!(Instant::now() < deadline, "refused for {timeout:?}: {result:?}");
             match reason {
                 Some(refusal::Reason::Busy(_)) => sleep(POLL_INTERVAL).await,
                 Some(
@@ -344,7 +344,7 @@ impl World {
                     | refusal::Reason::RegionNotFound(_),
                 ) => {
                     let find = region_request::Op::Frontier(FrontierRequest { leader: true, ..Default::default() });
-                    self.ask(anchor, find, patience).await;
+                    self.ask(anchor, find, timeout).await;
                 }
                 _ => return result,
             }

@@ -177,7 +177,7 @@ impl Book {
         if took_the_present && answer == Answer::refused(&Status::from(error::COMPACTED)) {
             self.violated("untrue words", "a request that names no revision is told that it is compacted".to_owned());
         }
-        self.judge_patience(channel.server, &request, steady, &answer);
+        self.judge_liveness(channel.server, &request, steady, &answer);
         if answer.revision().is_none() {
             sleep(PAUSE).await;
             *channel = self.connect(random);

@@ -147,8 +147,8 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
         book.scene.note_leaders(computers.elapsed());
         identities.check(computers.elapsed(), &machines);
     };
-    let patience = patience(&setup, &book);
-    let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), patience, check);
+    let finish_timeout = finish_timeout(&setup, &book);
+    let ended = go_on((&mut computers, turns), &machines, &book, (&mut faults, troubles), finish_timeout, check);
     let (lasted, dealt) = (computers.elapsed(), faults.dealt);
     let kept = memory::judge(setup.processes());
     drop(computers);
@@ -182,7 +182,7 @@ fn run_here(setup: Setup, turns: &AtomicU64) -> Report {
     report
 }
 
-fn patience(setup: &Setup, book: &Book) -> Duration {
+fn finish_timeout(setup: &Setup, book: &Book) -> Duration {
     if book.crawls || !setup.disks.is_empty() {
         return FINISH_TIMEOUT_CRAWLING;
     }
@@ -325,7 +325,7 @@ fn go_on(
     machines: &[Arc<Machine>],
     book: &Book,
     (faults, troubles): (&mut Faults, Duration),
-    patience: Duration,
+    finish_timeout: Duration,
     mut check: impl FnMut(&Computers<'_>),
 ) -> Result<(), String> {
     let (mut began, mut finished) = (None, None);
@@ -336,7 +336,7 @@ fn go_on(
             return Err("a server has panicked".to_owned());
         }
         finished = finished.or((*book.busy.borrow() == 0).then(|| computers.elapsed()));
-        if computers.elapsed() > patience + troubles.max(finished.unwrap_or_default()) {
+        if computers.elapsed() > finish_timeout + troubles.max(finished.unwrap_or_default()) {
             return Err(format!("clients still wait after {:?}", computers.elapsed()));
         }
         began = began.or(book.begun.borrow().then(|| computers.elapsed()));

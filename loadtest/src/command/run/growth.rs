@@ -158,7 +158,7 @@ impl Growth {
             threads: self.threads.unwrap_or_else(threads),
             warmup: seconds("--warmup-seconds", self.warmup_seconds)?,
             duration: seconds("--seconds", self.seconds)?,
-            patience: seconds("--balance-seconds", self.balance_seconds)?,
+            balance_timeout: seconds("--balance-seconds", self.balance_seconds)?,
             settled: seconds("--settled-seconds", self.settled_seconds)?,
             store_flags: self.started.store_flags.clone(),
             seed: self.started.seed,

@@ -80,7 +80,7 @@ impl Moves {
             rate: self.rate,
             repeat: self.repeat,
             before: seconds("--seconds", self.seconds)?,
-            patience: seconds("--balance-seconds", self.balance_seconds)?,
+            balance_timeout: seconds("--balance-seconds", self.balance_seconds)?,
             store_flags: self.started.store_flags.clone(),
             seed: self.started.seed,
         })

@@ -35,8 +35,8 @@ pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> 
     let setup = Setup { placements: plan.placements.max(3), placement_flags, ..plan.setup(3, 1) };
     let (_folder, mut cluster) = bench.start(setup).await?;
     cluster.admin().await?.pause_schedulers(true).await?;
-    let mut simulated = Simulated::join(&cluster.placement_endpoints()?, stores, regions, plan.patience).await?;
-    until_known(&mut cluster, &mut simulated, plan.patience).await?;
+    let mut simulated = Simulated::join(&cluster.placement_endpoints()?, stores, regions, plan.balance_timeout).await?;
+    until_known(&mut cluster, &mut simulated, plan.balance_timeout).await?;
     cluster.admin().await?.pause_schedulers(false).await?;
     sleep(plan.warmup).await;
 
@@ -55,11 +55,11 @@ pub(super) async fn run(bench: Bench<'_>, stores: usize) -> anyhow::Result<Row> 
         let began = Instant::now();
         let leader = cluster.placement_leader().await?;
         match ending {
-            Ending::Stopped => block_in_place(|| leader.stop(plan.patience)).map(drop)?,
+            Ending::Stopped => block_in_place(|| leader.stop(plan.balance_timeout)).map(drop)?,
             Ending::Killed => leader.kill()?,
         }
         leader.restart()?;
-        until_known(&mut cluster, &mut simulated, plan.patience).await?;
+        until_known(&mut cluster, &mut simulated, plan.balance_timeout).await?;
         let known = began.elapsed();
         cluster.placements_ready().await?;
         let measured = Measured::new(load.await??, meter.stop(&mut cluster).await?).named(name);

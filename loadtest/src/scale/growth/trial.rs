@@ -52,7 +52,7 @@ pub(super) async fn run(cluster: &mut Cluster, plan: &Plan, row: &mut Row) -> an
     let (old, first, leaders) = (admin.stores_up().await?, Sample::at(&mut admin).await?, leaders_seen(cluster).await?);
     let bar = match plan.traces {
         true => ProgressBar::hidden(),
-        false => progress::timing(&row.label(), plan.patience),
+        false => progress::timing(&row.label(), plan.balance_timeout),
     };
     let [warm, alone] = [plan.warmup, plan.duration].map(|time| time.as_secs_f64().ceil() as usize);
     let mut trial = Trial { relieved_seconds: f64::INFINITY, before: warm..warm + alone, ..Trial::default() };
@@ -88,7 +88,7 @@ pub(super) async fn run(cluster: &mut Cluster, plan: &Plan, row: &mut Row) -> an
         }
         changed = if is_calm { changed } else { now };
         let is_settled = is_calm && now >= changed + plan.settled;
-        if is_settled || now >= plan.patience {
+        if is_settled || now >= plan.balance_timeout {
             break is_settled;
         }
     };
@@ -102,7 +102,7 @@ pub(super) async fn run(cluster: &mut Cluster, plan: &Plan, row: &mut Row) -> an
     row.notes.extend(tally.doubt());
     row.notes.extend(tally.errors.iter().map(|(text, count)| format!("{count} puts failed: {text}")));
     row.notes.extend(unanswered.map(|error| format!("placement did not always answer: {error:#}")));
-    row.notes.extend((!is_settled).then(|| format!("not settled after {:?}", plan.patience)));
+    row.notes.extend((!is_settled).then(|| format!("not settled after {:?}", plan.balance_timeout)));
     row.notes.extend(last.balance.waits_for);
     let split = admin.regions().await?.len().saturating_sub(first.regions.len());
     trial.leader_changes = leaders_seen(cluster).await?.saturating_sub(leaders + split as u64);

@@ -104,11 +104,11 @@ fn refusal(request: &NumberRequest, refusal: Refusal) -> NumberAnswer {
     NumberAnswer { seq: request.seq, refusal: Some(refusal), ..Default::default() }
 }
 
-fn client(addresses: &[&str], local: Option<Script>, patience: Duration) -> Arc<Numbers> {
+fn client(addresses: &[&str], local: Option<Script>, request_timeout: Duration) -> Arc<Numbers> {
     let placement = PlacementClient::new(addresses.iter().map(|&address| address.to_owned()).collect());
     let local = local.map(|script| Arc::new(Local(script)) as Arc<dyn NumberService>);
     let answer_timeout = Duration::from_millis(200);
-    let config = NumbersConfig { patience, answer_timeout, ..NumbersConfig::new(77, 9) };
+    let config = NumbersConfig { request_timeout, answer_timeout, ..NumbersConfig::new(77, 9) };
     Numbers::start(config, Arc::new(placement), local)
 }
 
@@ -400,7 +400,8 @@ async fn numbers_that_are_on_their_way_at_a_stop_count_as_holes() {
     })
     .await;
     // An attempt that timed out would be counted too.
-    let config = NumbersConfig { patience: WAIT_TIMEOUT, answer_timeout: WAIT_TIMEOUT, ..NumbersConfig::new(77, 9) };
+    let config =
+        NumbersConfig { request_timeout: WAIT_TIMEOUT, answer_timeout: WAIT_TIMEOUT, ..NumbersConfig::new(77, 9) };
     let numbers = Numbers::start(config, Arc::new(PlacementClient::new(vec![member.address.clone()])), None);
     let sent = ask(&numbers, 3);
     asked.recv().await.expect("the sequencer has the request");

@@ -412,8 +412,8 @@ fn who_lags_does_so_since_it_was_said_first() {
         let range = if id == 7 { ("a", "b") } else { ("b", "c") };
         let catching_up = lagging.iter().copied().map(PeerId).collect();
         map.take(RegionNews { catching_up, ..report(id, range.0, range.1, 1, 1) }, now_ms);
-        let long = |patience_ms, now_ms| -> Vec<(u64, u64)> {
-            map.lagging(patience_ms, now_ms).map(|(_, peer, lasts)| (peer.0, lasts)).collect()
+        let long = |duration_ms_min, now_ms| -> Vec<(u64, u64)> {
+            map.lagging(duration_ms_min, now_ms).map(|(_, peer, lasts)| (peer.0, lasts)).collect()
         };
         [long(60, 59), long(60, 60), long(0, 31), long(60, 70)]
     };

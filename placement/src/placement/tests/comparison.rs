@@ -12,10 +12,10 @@ use super::scheduling::{World, paused};
 use super::*;
 
 impl World {
-    /// Has replicas compared within `patience`, while the stores keep reporting.
-    async fn compare(&self, region_id: u64, patience: Duration) -> RegionCheckResponse {
+    /// Has replicas compared within `timeout`, while the stores keep reporting.
+    async fn compare(&self, region_id: u64, timeout: Duration) -> RegionCheckResponse {
         let answer = self.group.ask(async |leader| {
-            let request = CompareReplicasRequest { region_id, patience_ms: patience.as_millis() as u64 };
+            let request = CompareReplicasRequest { region_id, patience_ms: timeout.as_millis() as u64 };
             let service = ComparisonService::new(Arc::clone(&leader.shared));
             let answer = service.compare_replicas(Request::new(request)).await.expect("answered").into_inner();
             (answer.header, answer.check)
@@ -34,8 +34,8 @@ impl World {
     }
 
     /// The verdict on one region, the stores that differ, and why the last store has no hash.
-    async fn verdict(&self, region_id: u64, patience: Duration) -> (Verdict, Vec<u64>, String) {
-        let check = self.compare(region_id, patience).await;
+    async fn verdict(&self, region_id: u64, timeout: Duration) -> (Verdict, Vec<u64>, String) {
+        let check = self.compare(region_id, timeout).await;
         let [region] = &check.regions[..] else { panic!("one region: {check:?}") };
         (region.verdict(), region.differing_stores.clone(), region.replicas[2].failed.clone())
     }

@@ -156,7 +156,7 @@ async fn a_cluster_of_five_does_not_wait_for_ever_for_those_that_do_not_come() {
         config.replicas = 5;
         tuning.setup = |setup| {
             setup.paused = Kind::ALL.map(|kind| kind.name().to_owned()).to_vec();
-            setup.stores_patience = Duration::ZERO;
+            setup.stores_wait_max = Duration::ZERO;
         };
     })
     .await;

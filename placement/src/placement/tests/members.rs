@@ -15,10 +15,10 @@ impl Group {
     /// The leader's response to a client's request.
     async fn wish(&self, change: Change) -> ChangeMembersResponse {
         // Requests that fail only because of their time limit are repeated.
-        let patience = if matches!(change, Change::Promote(_)) { LIMIT / 20 } else { LIMIT };
+        let timeout = if matches!(change, Change::Promote(_)) { LIMIT / 20 } else { LIMIT };
         let request = ChangeMembersRequest {
             cluster_id: CLUSTER.0,
-            patience_ms: patience.as_millis() as u32,
+            patience_ms: timeout.as_millis() as u32,
             learners_max: 1,
             change: Some(change),
             ..Default::default()

@@ -24,7 +24,7 @@ pub(super) struct Totals {
     /// What is stored for members that are behind.
     pub backlogs_bytes: usize,
     /// Too many events wait, and no group can drop more. This many bytes must wait before that is checked again.
-    patience: usize,
+    recheck_at: usize,
 }
 
 impl Totals {
@@ -81,13 +81,13 @@ impl Merge {
         let is_over = |group: &Group, limits: &Limits| {
             group.waiting_events > limits.group_events || group.waiting_bytes > limits.group_bytes
         };
-        if is_over(group, &self.limits) && group.waiting_events >= group.patience {
+        if is_over(group, &self.limits) && group.waiting_events >= group.recheck_at {
             self.hand_over_at_once(name);
             if self.groups.get(&name).is_some_and(|group| is_over(group, &self.limits)) {
                 self.drop_half(name);
             }
         }
-        if self.totals.waiting_bytes <= self.limits.total_bytes || self.totals.waiting_bytes < self.totals.patience {
+        if self.totals.waiting_bytes <= self.limits.total_bytes || self.totals.waiting_bytes < self.totals.recheck_at {
             return;
         }
         // Frees a quarter, so that this is rarely necessary.
@@ -99,7 +99,7 @@ impl Merge {
             self.drop_half(name);
         }
         let is_still_over = self.totals.waiting_bytes > self.limits.total_bytes;
-        self.totals.patience =
+        self.totals.recheck_at =
             if is_still_over { self.totals.waiting_bytes + self.totals.waiting_bytes / 4 } else { 0 };
     }
 
@@ -167,10 +167,10 @@ impl Merge {
         let Some(group) = self.groups.get_mut(&name) else { return };
         let (events, bytes) = (group.waiting_events, group.waiting_bytes);
         let Some((cut, ahead)) = group.shed(streams, limits) else {
-            group.patience = events + events / 4 + 1;
+            group.recheck_at = events + events / 4 + 1;
             return;
         };
-        (group.patience, group.paused) = (0, true);
+        (group.recheck_at, group.paused) = (0, true);
         self.totals.waiting_events -= events - group.waiting_events;
         self.totals.waiting_bytes -= bytes - group.waiting_bytes;
         tracing::debug!(ahead = ahead.len(), events, "too many events wait for a piece that lags");

@@ -102,7 +102,7 @@ pub struct Group {
     /// Set while delayed events are being delivered gradually.
     pub handover: Option<Handover>,
     /// Too many events are waiting, but all of them have the same revision. This many must wait before that is checked again.
-    pub patience: usize,
+    pub recheck_at: usize,
     pub waiting_events: usize,
     /// Their size in bytes.
     pub waiting_bytes: usize,
@@ -128,7 +128,7 @@ impl Group {
             paused: false,
             idle_since: Duration::ZERO,
             handover: None,
-            patience: 0,
+            recheck_at: 0,
             waiting_events: 0,
             waiting_bytes: 0,
             waiting: BTreeMap::new(),

@@ -419,7 +419,7 @@ async fn over(mut stopped: watch::Receiver<bool>) -> Status {
 }
 
 /// How long to wait for a purpose.
-fn patience(purpose: Purpose) -> Duration {
+fn answer_timeout(purpose: Purpose) -> Duration {
     match purpose {
         // The next round comes in any case.
         Purpose::Notices => Duration::from_secs(10),
@@ -435,7 +435,7 @@ async fn reach(source: Arc<dyn Source>, purpose: Purpose, revision: i64, ids: Ve
     let waits = futures::stream::iter(waits.map(|id| source.reach(*id, revision)).collect::<Vec<_>>());
     let all = waits.buffer_unordered(REACH_AT_ONCE).for_each(|()| std::future::ready(()));
     // Those that are late are removed below.
-    _ = tokio::time::timeout(patience(purpose), all).await;
+    _ = tokio::time::timeout(answer_timeout(purpose), all).await;
     let reached = ids.into_iter().filter(|id| source.frontier(*id).is_some_and(|frontier| frontier >= revision));
     Done::Reached(purpose, revision, reached.collect())
 }

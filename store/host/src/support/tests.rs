@@ -17,7 +17,7 @@ fn config() -> SupportConfig {
         period: Duration::from_millis(800),
         margin: Duration::from_millis(20),
         interval: Duration::from_millis(250),
-        patience: Duration::ZERO,
+        grace: Duration::ZERO,
     }
 }
 
@@ -220,21 +220,21 @@ fn a_shorter_promise_of_the_granter_is_believed_and_a_longer_one_is_not_used() {
 }
 
 #[test]
-fn the_longest_patience_that_was_heard_is_known() {
-    let patient = |host, patience| SupportTable::new(host, 1, SupportConfig { patience, ..config() });
+fn the_longest_grace_that_was_heard_is_known() {
+    let with_grace = |host, grace| SupportTable::new(host, 1, SupportConfig { grace, ..config() });
     let [short, own, long] = [100, 500, 3_000].map(Duration::from_millis);
-    let a = patient(1, own);
-    assert_eq!(a.patience_max(), own);
-    for (host, patience, longest) in [(2, short, own), (3, long, long)] {
-        a.on_frame(host, 1, &request(&patient(host, patience), 1, ms(1_000)), ms(1_001));
-        assert_eq!(a.patience_max(), longest);
+    let a = with_grace(1, own);
+    assert_eq!(a.grace_max(), own);
+    for (host, grace, longest) in [(2, short, own), (3, long, long)] {
+        a.on_frame(host, 1, &request(&with_grace(host, grace), 1, ms(1_000)), ms(1_001));
+        assert_eq!(a.grace_max(), longest);
     }
 }
 
 #[test]
-fn patience_is_no_promise() {
-    let patient = SupportConfig { patience: Duration::from_secs(2), ..config() };
-    let (a, b) = (table(1, 1), SupportTable::new(2, 1, patient));
+fn grace_is_no_promise() {
+    let with_grace = SupportConfig { grace: Duration::from_secs(2), ..config() };
+    let (a, b) = (table(1, 1), SupportTable::new(2, 1, with_grace));
     let grant = b.on_frame(1, 1, &request(&a, 2, ms(1000)), ms(1001)).unwrap();
     a.on_frame(2, 1, &grant, ms(1002));
     assert_eq!(a.cell(2).held().until, ms(1780), "the holder relies on the promise alone");
@@ -303,7 +303,7 @@ impl Clock {
     }
 }
 
-/// Random delays, losses, duplicates, clock offsets and rates, patience, and restarts of both sides. At every step, in real time: if support is held,
+/// Random delays, losses, duplicates, clock offsets and rates, grace, and restarts of both sides. At every step, in real time: if support is held,
 /// it is promised, and the promise has not lapsed between `since` and now.
 #[test]
 fn the_holder_never_holds_what_the_granter_does_not_promise() {
@@ -314,9 +314,9 @@ fn the_holder_never_holds_what_the_granter_does_not_promise() {
     assert!(renewed > 10_000, "the runs hold support most of the time: {renewed}");
 }
 
-fn table_of_any_patience(host: u64, incarnation: u64, random: &mut Dice) -> SupportTable {
-    let patience = Duration::from_millis(random.below(3) * 700);
-    SupportTable::new(host, incarnation, SupportConfig { patience, ..config() })
+fn table_of_any_grace(host: u64, incarnation: u64, random: &mut Dice) -> SupportTable {
+    let grace = Duration::from_millis(random.below(3) * 700);
+    SupportTable::new(host, incarnation, SupportConfig { grace, ..config() })
 }
 
 /// Returns in how many steps support was held. Real time runs in steps of 5 ms.
@@ -324,7 +324,7 @@ fn run(seed: u64) -> u64 {
     let mut random = Dice::new(seed);
     let clocks = [Clock::draw(&mut random), Clock::draw(&mut random)];
     let mut lives = [1, 1];
-    let mut tables = [0, 1].map(|host| table_of_any_patience(host, 1, &mut random));
+    let mut tables = [0, 1].map(|host| table_of_any_grace(host, 1, &mut random));
     let mut wire: Vec<(u64, usize, u64, pb::Support)> = Vec::new();
     // Last real time at which the granter did not promise support to the holder's current incarnation.
     let mut unpromised = [0u64; 2];
@@ -364,7 +364,7 @@ fn run(seed: u64) -> u64 {
         if random.below(400) == 0 {
             let host = random.below(2) as usize;
             lives[host] += 1;
-            tables[host] = table_of_any_patience(host as u64, lives[host], &mut random);
+            tables[host] = table_of_any_grace(host as u64, lives[host], &mut random);
         }
     }
     steps_held

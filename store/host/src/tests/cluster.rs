@@ -49,7 +49,7 @@ pub fn timing() -> Timing {
             period: Duration::from_millis(400),
             margin: Duration::from_millis(10),
             interval: Duration::from_millis(80),
-            patience: Duration::ZERO,
+            grace: Duration::ZERO,
         },
         ..Timing::default()
     }

@@ -83,10 +83,10 @@ fn replace_leader(cluster: &mut Cluster, round: usize, meanwhile: impl FnOnce(&m
 /// The timing of a host whose election timeout is `times` the usual one of these tests.
 fn patient(times: u32) -> Timing {
     let usual = timing();
-    let patience = usual.election() * (times - 1);
+    let grace = usual.election() * (times - 1);
     Timing {
         election_ticks: usual.election_ticks * times as usize,
-        support: SupportConfig { patience, ..usual.support },
+        support: SupportConfig { grace, ..usual.support },
         ..usual
     }
 }

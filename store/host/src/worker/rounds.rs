@@ -31,7 +31,7 @@ impl Worker {
         }
         self.step_aside(now);
         let env = &self.core.env;
-        let elections = self.patience.runs(now, env.support.heard(), &env.timing);
+        let elections = self.election_clocks.runs(now, env.support.heard(), &env.timing);
         self.check_other_stores(now);
         self.patrol(now);
         self.prove_disk(now);

@@ -29,7 +29,7 @@ fn is_revoking() -> BoxFuture<bool> {
 }
 
 impl World {
-    async fn revoke_within(&self, ranges: &[(&str, &str)], patience: Duration) -> Result<i64, NotDone> {
+    async fn revoke_within(&self, ranges: &[(&str, &str)], step_timeout: Duration) -> Result<i64, NotDone> {
         let ranges: Vec<KeyRange> = ranges.iter().map(|(start, end)| world::range(start, end)).collect();
         let large = Semaphore::new(LARGE_MAX);
         carry_out(
@@ -39,7 +39,7 @@ impl World {
             LEASE,
             &ranges,
             &is_revoking,
-            Patience::within(patience).naming_lost(),
+            Patience::within(step_timeout).naming_lost(),
         )
         .await
     }

@@ -46,7 +46,7 @@ impl Book {
     }
 
     /// Judges a request that was answered or given up. `steady`: nothing had changed for a long time when it was sent.
-    pub(super) fn judge_patience(&self, server: Address, request: &Request, steady: Option<Steady>, answer: &Answer) {
+    pub(super) fn judge_liveness(&self, server: Address, request: &Request, steady: Option<Steady>, answer: &Answer) {
         let Answer::Refused { code, message } = answer else { return };
         let is_given_up = lost::is(&Status::new(*code, message)) || message == error::NO_LEADER.message;
         let is_late = *code == Code::DeadlineExceeded || message.contains("timed out") || is_given_up;

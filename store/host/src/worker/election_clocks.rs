@@ -18,14 +18,14 @@ const MISSED_TICKS: u32 = 3;
 
 /// The election clocks of one worker.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(super) struct ElectionClocks {
     last_tick: Option<Now>,
     paused_until: Now,
     /// End of the last pause caused by a stall.
     stall_ended: Now,
 }
 
-impl Patience {
+impl ElectionClocks {
     pub fn new() -> Self {
         Self { last_tick: None, paused_until: Now(0), stall_ended: Now(0) }
     }
@@ -55,38 +55,37 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     /// Ticks every 100 ms from `from` (inclusive) to `to`. Returns the ticks in which the clocks ran.
-    fn ticks(patience: &mut Patience, from: u64, to: u64, heard: impl Fn(u64) -> u64) -> Vec<u64> {
+    fn ticks(clocks: &mut ElectionClocks, from: u64, to: u64, heard: impl Fn(u64) -> u64) -> Vec<u64> {
         let timing = Timing::default();
         let at = (from..to).step_by(100);
-        at.filter(|ms| patience.runs(Now(ms * MS), Now(heard(*ms) * MS), &timing)).collect()
+        at.filter(|ms| clocks.runs(Now(ms * MS), Now(heard(*ms) * MS), &timing)).collect()
     }
 
     #[test]
     fn a_stall_counts_as_no_time_at_all() {
-        let mut patience = Patience::new();
-        assert_eq!(ticks(&mut patience, 10_000, 11_000, |now| now).len(), 10);
+        let mut clocks = ElectionClocks::new();
+        assert_eq!(ticks(&mut clocks, 10_000, 11_000, |now| now).len(), 10);
         // Two seconds without a tick. Others were heard just before, so receiving worked.
-        assert_eq!(ticks(&mut patience, 13_000, 13_800, |now| now), [13_500, 13_600, 13_700]);
+        assert_eq!(ticks(&mut clocks, 13_000, 13_800, |now| now), [13_500, 13_600, 13_700]);
     }
 
     #[test]
     fn stalls_without_end_leave_room_for_elections() {
-        let mut patience = Patience::new();
+        let mut clocks = ElectionClocks::new();
         let timing = Timing::default();
         let mut ran = 0;
         for round in 0..100 {
-            ran +=
-                u32::from(patience.runs(Now((20_000 + round * 450) * MS), Now((20_000 + round * 450) * MS), &timing));
+            ran += u32::from(clocks.runs(Now((20_000 + round * 450) * MS), Now((20_000 + round * 450) * MS), &timing));
         }
         assert!((50..95).contains(&ran), "{ran} of 100 ticks");
     }
 
     #[test]
     fn a_store_that_hears_nobody_waits_until_it_had_the_time_to() {
-        let mut patience = Patience::new();
-        assert!(ticks(&mut patience, 10_000, 10_600, |_| 10_000).len() == 6);
-        assert!(ticks(&mut patience, 10_700, 15_000, |_| 10_000).is_empty());
+        let mut clocks = ElectionClocks::new();
+        assert!(ticks(&mut clocks, 10_000, 10_600, |_| 10_000).len() == 6);
+        assert!(ticks(&mut clocks, 10_700, 15_000, |_| 10_000).is_empty());
         // Other stores are heard again, but the first one may not be the leader's.
-        assert_eq!(ticks(&mut patience, 15_000, 15_600, |now| now), [15_400, 15_500]);
+        assert_eq!(ticks(&mut clocks, 15_000, 15_600, |now| now), [15_400, 15_500]);
     }
 }
