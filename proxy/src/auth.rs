@@ -31,7 +31,7 @@ use braid_proto::admin::USERS_UNKNOWN;
 use braid_proto::error::{self, EtcdStatus};
 use braid_store_client::admission::caller;
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_tls::CommonName;
 use braid_world::clocks::{Moment, cycles::Rate};
 use http::header::AUTHORIZATION;
@@ -185,11 +185,11 @@ impl Auth {
         self: &Arc<Self>,
         credentials: &Credentials,
         rights: RightsAge,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<Caller, Status> {
-        self.heard(rights, patience).await?;
+        self.heard(rights, timeouts).await?;
         let name = match self.name(credentials, rights) {
-            Err(Refused::NewKey) => self.name_by_new_key(credentials, rights, patience).await,
+            Err(Refused::NewKey) => self.name_by_new_key(credentials, rights, timeouts).await,
             name => name,
         };
         self.named(name)
@@ -249,9 +249,9 @@ impl Auth {
         &self,
         credentials: &Credentials,
         rights: RightsAge,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<Option<Arc<str>>, Refused> {
-        let until = patience.deadline.min(Instant::now() + NEW_KEY_WAIT_MAX);
+        let until = timeouts.deadline.min(Instant::now() + NEW_KEY_WAIT_MAX);
         let mut heard = self.heard.subscribe();
         loop {
             match self.name(credentials, rights) {
@@ -265,14 +265,14 @@ impl Auth {
     ///
     /// # Errors
     /// Placement did not answer in time.
-    pub async fn heard(&self, rights: RightsAge, patience: Patience) -> Result<(), Status> {
+    pub async fn heard(&self, rights: RightsAge, timeouts: Timeouts) -> Result<(), Status> {
         if self.knows(rights) {
             return Ok(());
         }
         let mut heard = self.heard.subscribe();
         while !self.knows(rights) {
-            if !matches!(timeout_at(patience.leader_deadline(), heard.changed()).await, Ok(Ok(()))) {
-                return Err(bound::no_leader(patience).into());
+            if !matches!(timeout_at(timeouts.leader_deadline(), heard.changed()).await, Ok(Ok(()))) {
+                return Err(bound::no_leader(timeouts).into());
             }
         }
         Ok(())
@@ -280,7 +280,7 @@ impl Auth {
 
     /// Waits briefly until any rights are known.
     pub(crate) async fn heard_once(&self) -> Result<(), Status> {
-        let heard = self.heard(RightsAge::Known, Patience::within(FIRST_USERS_TIMEOUT)).await;
+        let heard = self.heard(RightsAge::Known, Timeouts::within(FIRST_USERS_TIMEOUT)).await;
         heard.map_err(|_| Status::unavailable(USERS_UNKNOWN))
     }
 

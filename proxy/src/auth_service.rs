@@ -16,7 +16,7 @@ use braid_proto::etcd::etcdserverpb::*;
 use braid_proto::pb::user_change::Change;
 use braid_proto::pb::{ChangeUsersRequest, UserChange};
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use futures::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
@@ -38,14 +38,14 @@ impl AuthService {
     }
 
     /// Has the placement group make a change.
-    async fn change(&self, change: Change, patience: Patience) -> Result<Option<ResponseHeader>, Status> {
+    async fn change(&self, change: Change, timeouts: Timeouts) -> Result<Option<ResponseHeader>, Status> {
         let request = ChangeUsersRequest { change: Some(UserChange { change: Some(change) }) };
-        let answer = self.shared.placement.change_users(request, patience.deadline).await;
+        let answer = self.shared.placement.change_users(request, timeouts.deadline).await;
         let answer = answer.map_err(|error| match error {
             ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
             error => {
                 tracing::debug!(target: LOG_TARGET, %error, "cannot change users and roles");
-                bound::unconfirmed(&error, patience).into()
+                bound::unconfirmed(&error, timeouts).into()
             }
         })?;
         match answer.error {
@@ -55,8 +55,8 @@ impl AuthService {
     }
 
     /// Reads from the book after this proxy has caught up.
-    async fn read_book<T>(&self, patience: Patience, reader: impl FnOnce(&Book) -> T) -> Result<T, Status> {
-        self.shared.auth.catch_up(&self.shared.placement, patience).await?;
+    async fn read_book<T>(&self, timeouts: Timeouts, reader: impl FnOnce(&Book) -> T) -> Result<T, Status> {
+        self.shared.auth.catch_up(&self.shared.placement, timeouts).await?;
         Ok(self.shared.auth.read(reader))
     }
 
@@ -70,14 +70,14 @@ impl AuthService {
         &self,
         request: &Request<impl Sync>,
         is_own: impl FnOnce(&Book, &str) -> bool,
-    ) -> Result<Patience, Status> {
-        let patience = self.shared.patience(request.metadata());
-        let caller: Caller = self.shared.caller(request, RightsAge::Newest, patience).await?;
+    ) -> Result<Timeouts, Status> {
+        let timeouts = self.shared.timeouts(request.metadata());
+        let caller: Caller = self.shared.caller(request, RightsAge::Newest, timeouts).await?;
         match caller.root() {
             Err(_) if caller.name().is_some_and(|name| self.shared.auth.read(|book| is_own(book, name))) => {}
             may => may?,
         }
-        Ok(patience)
+        Ok(timeouts)
     }
 }
 
@@ -89,8 +89,8 @@ macro_rules! changes {
             Self: 'f,
         {
             Box::pin(async move {
-                let patience = self.shared.root(&request).await?;
-                let header = self.change(Change::$change(request.into_inner()), patience).await?;
+                let timeouts = self.shared.root(&request).await?;
+                let header = self.change(Change::$change(request.into_inner()), timeouts).await?;
                 Ok(Response::new($response { header }))
             })
         })*
@@ -112,9 +112,9 @@ impl EtcdAuth for AuthService {
     }
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
-        let patience = self.shared.patience(request.metadata());
+        let timeouts = self.shared.timeouts(request.metadata());
         let reader = |book: &Book| (book.is_enabled(), book.revision());
-        let (enabled, auth_revision) = self.read_book(patience, reader).await?;
+        let (enabled, auth_revision) = self.read_book(timeouts, reader).await?;
         Ok(Response::new(AuthStatusResponse { header: self.header().await, enabled, auth_revision }))
     }
 
@@ -122,12 +122,12 @@ impl EtcdAuth for AuthService {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        let patience = self.shared.patience(request.metadata());
+        let timeouts = self.shared.timeouts(request.metadata());
         let auth = &self.shared.auth;
         // etcd's clients never ask for a limited token. They would take it for a full one.
         let is_limited = match request.metadata().contains_key(DIAGNOSIS_LOGIN) {
             true => auth.heard_once().await.map(|()| !auth.knows(RightsAge::Newest))?,
-            false => auth.heard(RightsAge::Newest, patience).await.map(|()| false)?,
+            false => auth.heard(RightsAge::Newest, timeouts).await.map(|()| false)?,
         };
         if auth.is_off() {
             return Err(error::AUTH_NOT_ENABLED.into());
@@ -140,13 +140,13 @@ impl EtcdAuth for AuthService {
     }
 
     async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Result<Response<AuthUserAddResponse>, Status> {
-        let patience = self.shared.root(&request).await?;
+        let timeouts = self.shared.root(&request).await?;
         let mut add = request.into_inner();
         let password = std::mem::take(&mut add.password);
         if !add.options.is_some_and(|options| options.no_password) && !add.name.is_empty() {
             add.hashed_password = self.hashed(password).await?;
         }
-        let header = self.change(Change::AddUser(add), patience).await?;
+        let header = self.change(Change::AddUser(add), timeouts).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
@@ -155,40 +155,40 @@ impl EtcdAuth for AuthService {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let patience = self.shared.root(&request).await?;
+        let timeouts = self.shared.root(&request).await?;
         let mut change = request.into_inner();
         let password = std::mem::take(&mut change.password);
         if !password.is_empty() {
             change.hashed_password = self.hashed(password).await?;
         }
-        let header = self.change(Change::ChangePassword(change), patience).await?;
+        let header = self.change(Change::ChangePassword(change), timeouts).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Result<Response<AuthUserGetResponse>, Status> {
         let user = request.get_ref().name.clone();
-        let patience = self.concerned(&request, |_, name| name == user).await?;
-        let roles = self.read_book(patience, |book| book.roles_of(&user)).await??;
+        let timeouts = self.concerned(&request, |_, name| name == user).await?;
+        let roles = self.read_book(timeouts, |book| book.roles_of(&user)).await??;
         Ok(Response::new(AuthUserGetResponse { header: self.header().await, roles }))
     }
 
     async fn user_list(&self, request: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
-        let patience = self.shared.root(&request).await?;
-        let users = self.read_book(patience, Book::user_names).await?;
+        let timeouts = self.shared.root(&request).await?;
+        let users = self.read_book(timeouts, Book::user_names).await?;
         Ok(Response::new(AuthUserListResponse { header: self.header().await, users }))
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Result<Response<AuthRoleGetResponse>, Status> {
         let role = request.get_ref().role.clone();
         let has = |book: &Book, name: &str| book.user(name).is_some_and(|user| user.roles.contains(&role));
-        let patience = self.concerned(&request, has).await?;
-        let perm = self.read_book(patience, |book| book.permissions(&role)).await??;
+        let timeouts = self.concerned(&request, has).await?;
+        let perm = self.read_book(timeouts, |book| book.permissions(&role)).await??;
         Ok(Response::new(AuthRoleGetResponse { header: self.header().await, perm }))
     }
 
     async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
-        let patience = self.shared.root(&request).await?;
-        let roles = self.read_book(patience, Book::role_names).await?;
+        let timeouts = self.shared.root(&request).await?;
+        let roles = self.read_book(timeouts, Book::role_names).await?;
         Ok(Response::new(AuthRoleListResponse { header: self.header().await, roles }))
     }
 }

@@ -27,7 +27,7 @@ use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{FollowUsersRequest, VersionPlace, VersionsRequest, region_request, region_response};
 use braid_proto::{elections, error};
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_world::world;
 use futures::future::{BoxFuture, join_all};
@@ -55,7 +55,7 @@ use spool::{MERGE_BYTES, RUN_BYTES, Spool, Spooled};
 /// The messages for the client.
 pub type Answers = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
-/// See [`patience`].
+/// See [`timeouts`].
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval for asking each store to keep history. Several fit into the time for which it does.
 const HOLD_EVERY: Duration = Duration::from_secs(15);
@@ -71,8 +71,8 @@ const ANSWERS_READY: usize = 4;
 const ENDED_TTL: i64 = 1;
 
 /// Time limit for a region or placement to process one request of a backup or a restore, also if it has no leader at first.
-pub(crate) fn patience() -> Patience {
-    Patience::within(elections::outlast(STEP_TIMEOUT))
+pub(crate) fn timeouts() -> Timeouts {
+    Timeouts::within(elections::outlast(STEP_TIMEOUT))
 }
 
 /// Makes a backup and sends it. Stops if the client disconnects.
@@ -108,7 +108,7 @@ async fn make(shared: &Shared, answers: mpsc::Sender<Result<SnapshotResponse, St
     // With the code UNAVAILABLE, etcd's clients would repeat the request for ever.
     must_be_whole(shared).await.map_err(|why| Status::failed_precondition(why.message()))?;
     let _charge = shared.budget().take(run_bytes(shared) + MERGE_BYTES)?;
-    let bound = bound::take(&shared.numbers, patience()).await?;
+    let bound = bound::take(&shared.numbers, timeouts()).await?;
     shared.presence.begin_backup(bound.revision);
     let read = async {
         // Leases and users have no revisions, so they are read as close to the bound as possible.
@@ -168,7 +168,7 @@ fn versions<'a>(
     pages: &'a Pages,
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
-        let found = shared.regions.pieces(&span, patience()).await?;
+        let found = shared.regions.pieces(&span, timeouts()).await?;
         let read: Vec<_> =
             found.into_iter().map(|(_, piece)| read_piece(shared, piece, None, revision, pages)).collect();
         stream::iter(read).buffer_unordered(FANOUT).try_fold(0, async |floor, next| Ok(i64::max(floor, next))).await
@@ -190,7 +190,7 @@ async fn read_piece(
         let op = region_request::Op::Versions(VersionsRequest { revision, start, end, before, hold: false });
         let within = |range: &KeyRange| range.contains_range(&piece);
         let ask = Ask { anchor: &piece.start, within, op: &op };
-        let page = match shared.regions.ask(ask, patience().naming_lost()).await {
+        let page = match shared.regions.ask(ask, timeouts().naming_lost()).await {
             Ok(region_response::Result::Versions(page)) => page,
             Ok(other) => return Err(unexpected(other)),
             Err(NoAnswer::Failed(status)) => return Err(status),
@@ -222,7 +222,7 @@ fn spread<'a>(
 ) -> BoxFuture<'a, Result<i64, Status>> {
     Box::pin(async move {
         let mut floor = 0;
-        let found = shared.regions.pieces(&piece, patience()).await?;
+        let found = shared.regions.pieces(&piece, timeouts()).await?;
         for (_, part) in found {
             let before = before.filter(|_| part.start == piece.start);
             floor = floor.max(read_piece(shared, part, before, revision, pages).await?);
@@ -235,10 +235,10 @@ fn spread<'a>(
 pub(crate) async fn hold(shared: &Shared, revision: i64) -> std::convert::Infallible {
     let op = region_request::Op::Versions(VersionsRequest { revision, hold: true, ..VersionsRequest::default() });
     loop {
-        let patience = Patience::within(HOLD_TIMEOUT);
+        let timeouts = Timeouts::within(HOLD_TIMEOUT);
         // One region per store is enough, because the request applies to the whole store.
         let mut stores = BTreeMap::new();
-        for (route, _) in shared.regions.pieces(&KeyRange::default(), patience).await.unwrap_or_default() {
+        for (route, _) in shared.regions.pieces(&KeyRange::default(), timeouts).await.unwrap_or_default() {
             for peer in &route.peers {
                 stores.entry(peer.store_id).or_insert_with(|| Arc::clone(&route));
             }
@@ -246,7 +246,7 @@ pub(crate) async fn hold(shared: &Shared, revision: i64) -> std::convert::Infall
         let op = &op;
         join_all(stores.into_iter().map(async |(store, route)| {
             // If a store does not respond, other stores have its data; otherwise the pages do not arrive either.
-            _ = shared.regions.ask_replica(&route, braid_proto::id::StoreId(store), op, patience).await;
+            _ = shared.regions.ask_replica(&route, braid_proto::id::StoreId(store), op, timeouts).await;
         }))
         .await;
         tokio::time::sleep(HOLD_EVERY).await;
@@ -256,7 +256,7 @@ pub(crate) async fn hold(shared: &Shared, revision: i64) -> std::convert::Infall
 /// All leases with their TTLs. `used` are the leases of keys in the backup, including those that have ended since the bound,
 /// because otherwise their keys would stay for ever.
 async fn leases(shared: &Shared, used: HashSet<i64>) -> Result<BTreeMap<u64, i64>, Status> {
-    let answers = list::list_in(shared, all_leases(), patience()).await?;
+    let answers = list::list_in(shared, all_leases(), timeouts()).await?;
     let listed = answers.into_iter().flat_map(|answer| answer.leases);
     let mut all: BTreeMap<u64, i64> = used.into_iter().map(|id| (id as u64, ENDED_TTL)).collect();
     all.extend(listed.map(|lease| (lease.id as u64, lease.ttl)));
@@ -266,10 +266,10 @@ async fn leases(shared: &Shared, used: HashSet<i64>) -> Result<BTreeMap<u64, i64
 /// The current users and roles.
 pub(crate) async fn users(shared: &Shared) -> Result<Book, Status> {
     let request = FollowUsersRequest { at_once: true, ..FollowUsersRequest::default() };
-    let patience = patience();
+    let timeouts = timeouts();
     let mut book = Book::default();
-    let answer = shared.placement.follow_users(request, patience.deadline).await;
-    let answer = answer.map_err(|_| Status::from(bound::no_leader(patience)))?;
+    let answer = shared.placement.follow_users(request, timeouts.deadline).await;
+    let answer = answer.map_err(|_| Status::from(bound::no_leader(timeouts)))?;
     for row in &answer.rows {
         let name = Name::from_key(&row.name);
         let taken = name.is_some_and(|name| book.take(&name, row.value.as_deref()).is_ok());

@@ -20,7 +20,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::pb::change_members_request::Change;
 use braid_proto::pb::{AddMember, ProxyMember, UpdateMember};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use tonic::{Request, Response, Status};
 
 use crate::auth::RightsAge;
@@ -41,8 +41,8 @@ impl ClusterService {
 
 impl ClusterService {
     /// The current member list from placement.
-    async fn ask(&self, patience: Patience) -> Result<Arc<ClusterStatus>, Status> {
-        self.shared.presence.ask(patience.deadline).await.map_err(|why| {
+    async fn ask(&self, timeouts: Timeouts) -> Result<Arc<ClusterStatus>, Status> {
+        self.shared.presence.ask(timeouts.deadline).await.map_err(|why| {
             tracing::debug!(%why, "cannot get the member list");
             Status::from(error::TIMEOUT)
         })
@@ -55,21 +55,21 @@ impl Cluster for ClusterService {
     /// linearizable one: clients before 3.5 cannot ask for it, and list the members to see what they have just changed elsewhere. Clients
     /// take the list to be complete, so a proxy that only knows itself returns no list.
     async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
-        let patience = self.shared.patience(request.metadata());
+        let timeouts = self.shared.timeouts(request.metadata());
         let status = match request.get_ref().linearizable || !self.shared.presence.status().knows_others() {
-            true => self.ask(patience).await?,
+            true => self.ask(timeouts).await?,
             false => self.shared.presence.news().await,
         };
-        self.shared.caller(&request, RightsAge::Any, patience).await?;
+        self.shared.caller(&request, RightsAge::Any, timeouts).await?;
         Ok(Response::new(MemberListResponse { header: self.shared.header(0), members: listed(&status) }))
     }
 
     /// Adds a member, which joins when its process is started.
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
-        let patience = self.shared.root(&request).await?;
+        let timeouts = self.shared.root(&request).await?;
         let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request.into_inner();
-        let id = members::change(&self.shared, Change::Add(AddMember { peer_urls, learner }), patience).await?;
-        let members = listed(&*self.ask(patience).await?);
+        let id = members::change(&self.shared, Change::Add(AddMember { peer_urls, learner }), timeouts).await?;
+        let members = listed(&*self.ask(timeouts).await?);
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(Response::new(MemberAddResponse { header: self.shared.header(0), member, members }))
     }
@@ -80,9 +80,9 @@ impl Cluster for ClusterService {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         self.shared.root(&request).await?;
-        let (patience, id) = (members::removal_timeout(request.metadata()), request.get_ref().id);
-        members::change(&self.shared, Change::Remove(id), patience).await?;
-        let status = self.ask(self.shared.patience(request.metadata())).await?;
+        let (timeouts, id) = (members::removal_timeout(request.metadata()), request.get_ref().id);
+        members::change(&self.shared, Change::Remove(id), timeouts).await?;
+        let status = self.ask(self.shared.timeouts(request.metadata())).await?;
         Ok(Response::new(MemberRemoveResponse { header: self.shared.header(0), members: listed(&status) }))
     }
 
@@ -90,10 +90,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let patience = self.shared.root(&request).await?;
+        let timeouts = self.shared.root(&request).await?;
         let MemberUpdateRequest { id: member_id, peer_ur_ls: peer_urls } = request.into_inner();
-        members::change(&self.shared, Change::Update(UpdateMember { member_id, peer_urls }), patience).await?;
-        let members = listed(&*self.ask(patience).await?);
+        members::change(&self.shared, Change::Update(UpdateMember { member_id, peer_urls }), timeouts).await?;
+        let members = listed(&*self.ask(timeouts).await?);
         Ok(Response::new(MemberUpdateResponse { header: self.shared.header(0), members }))
     }
 
@@ -101,10 +101,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let patience = self.shared.root(&request).await?;
-        members::change(&self.shared, Change::Promote(request.get_ref().id), patience).await?;
+        let timeouts = self.shared.root(&request).await?;
+        members::change(&self.shared, Change::Promote(request.get_ref().id), timeouts).await?;
         meters::promoted();
-        let members = listed(&*self.ask(patience).await?);
+        let members = listed(&*self.ask(timeouts).await?);
         Ok(Response::new(MemberPromoteResponse { header: self.shared.header(0), members }))
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use braid_gateway::{Route, admin_route, error_text, http_status, route};
 use braid_proto::budget::Budget;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
@@ -109,7 +109,7 @@ fn call(route: &'static Route, headers: &HeaderMap, requests: axum::body::Body) 
 fn deadline(headers: &HeaderMap) -> Option<Instant> {
     headers.contains_key(TIMEOUT).then(|| {
         let metadata = MetadataMap::from_headers(headers.clone());
-        Patience::of(&metadata, TIMEOUT_MAX).deadline + SERVICE_FIRST
+        Timeouts::of(&metadata, TIMEOUT_MAX).deadline + SERVICE_FIRST
     })
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::KeyRange;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -26,27 +26,27 @@ const OTHERS_MAX: usize = 16;
 ///
 /// # Errors
 /// The error of the first read, if the others do not succeed either.
-pub async fn read(shared: &Shared, request: RangeRequest, patience: Patience) -> Result<(), Status> {
-    let mut first = std::pin::pin!(range(shared, request.clone(), patience));
+pub async fn read(shared: &Shared, request: RangeRequest, timeouts: Timeouts) -> Result<(), Status> {
+    let mut first = std::pin::pin!(range(shared, request.clone(), timeouts));
     if let Ok(answer) = tokio::time::timeout(ALONE, &mut first).await {
         return answer.map(|_| ());
     }
     tokio::select! {
         biased;
         answer = first => answer.map(|_| ()),
-        () = others(shared, &request, patience) => Ok(()),
+        () = others(shared, &request, timeouts) => Ok(()),
     }
 }
 
 /// Returns when a key of some region has been read.
-async fn others(shared: &Shared, request: &RangeRequest, patience: Patience) {
-    if let Ok(pieces) = shared.regions.pieces(&KeyRange::user(b"", &[0]), patience).await {
+async fn others(shared: &Shared, request: &RangeRequest, timeouts: Timeouts) {
+    if let Ok(pieces) = shared.regions.pieces(&KeyRange::user(b"", &[0]), timeouts).await {
         // Healthy regions come first.
         let (well, troubled): (Vec<_>, Vec<_>) = pieces.iter().partition(|(route, _)| !route.trouble.any());
         let firsts = well.into_iter().chain(troubled).map(|(_, piece)| user_range(piece).0).take(OTHERS_MAX);
         // etcd does not accept the empty key.
         let keys = firsts.map(|key| if key.is_empty() { Bytes::from_static(&[0]) } else { key });
-        let reads = keys.map(|key| range(shared, RangeRequest { key, ..request.clone() }, patience));
+        let reads = keys.map(|key| range(shared, RangeRequest { key, ..request.clone() }, timeouts));
         let mut reads: FuturesUnordered<_> = reads.collect();
         while let Some(answer) = reads.next().await {
             if answer.is_ok() {

@@ -168,7 +168,7 @@ async fn read(shared: &Shared, serializable: bool) -> Result<(), Status> {
         serializable,
         ..Default::default()
     };
-    Box::pin(health_read::read(shared, request, shared.own_patience())).await
+    Box::pin(health_read::read(shared, request, shared.own_timeouts())).await
 }
 
 /// The values of a parameter. They are simple words here, so percent-encoding is not supported.

@@ -23,7 +23,7 @@ use braid_proto::etcd::etcdserverpb::{
 };
 use braid_proto::range::{asks_for_keys, forget_leases, forget_leases_in};
 use braid_proto::span::txn_writes;
-use braid_store_client::deadline::{Patience, is_page, reads_pages};
+use braid_store_client::deadline::{Timeouts, is_page, reads_pages};
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval;
 use bytes::Bytes;
@@ -57,34 +57,34 @@ impl KvService {
     }
 
     /// It is the whole request that must be `in_pages`: the parts of a huge range, one for each region, would all be small enough.
-    fn range_patience<T>(&self, request: &Request<T>, in_pages: bool) -> Patience {
-        let patience = self.shared.patience(request.metadata());
-        if in_pages { patience.reading(request.metadata()) } else { patience }
+    fn range_timeouts<T>(&self, request: &Request<T>, in_pages: bool) -> Timeouts {
+        let timeouts = self.shared.timeouts(request.metadata());
+        if in_pages { timeouts.reading(request.metadata()) } else { timeouts }
     }
 
-    async fn may_range(&self, request: &Request<RangeRequest>, patience: Patience) -> Result<AllowedRequest, Status> {
+    async fn may_range(&self, request: &Request<RangeRequest>, timeouts: Timeouts) -> Result<AllowedRequest, Status> {
         let range = request.get_ref();
         note::read(&range.key, &range.range_end);
         let rights = if range.serializable { RightsAge::Known } else { RightsAge::Newest };
-        let caller = self.shared.caller(request, rights, patience).await?;
+        let caller = self.shared.caller(request, rights, timeouts).await?;
         caller.asks(|| check::range(range).map(|()| Needs::range(range)))
     }
 
     /// If a key is attached to a lease, all keys of that lease end with it. So the caller must be allowed to write those, too.
-    async fn may_attach(&self, caller: &Caller, asked: &AllowedRequest, patience: Patience) -> Result<(), Status> {
-        lease::rights::may_all(&self.shared, caller, Access::Write, asked.leases(), patience).await
+    async fn may_attach(&self, caller: &Caller, asked: &AllowedRequest, timeouts: Timeouts) -> Result<(), Status> {
+        lease::rights::may_all(&self.shared, caller, Access::Write, asked.leases(), timeouts).await
     }
 
     async fn serve_range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let _charge = self.shared.budget().take(request.get_ref().key.len() + request.get_ref().range_end.len())?;
-        let patience = self.range_patience(&request, is_page(request.get_ref()));
-        let asked = self.may_range(&request, patience).await?;
+        let timeouts = self.range_timeouts(&request, is_page(request.get_ref()));
+        let asked = self.may_range(&request, timeouts).await?;
         let request = request.into_inner();
         if ready::is_probe(&request) {
             Box::pin(ready::probe(&self.shared)).await?;
         }
         let keys = request.keys_only.then(|| request.clone());
-        let mut answer = range::range(&self.shared, request, patience).await?;
+        let mut answer = range::range(&self.shared, request, timeouts).await?;
         asked.still_may()?;
         if let Some(request) = keys {
             forget_leases(&request, &mut answer.kvs);
@@ -99,14 +99,14 @@ impl KvService {
         let size = request.get_ref().encoded_len();
         note::write(&request.get_ref().key, &Bytes::new(), size);
         let _charge = self.shared.budget().take_for_write(size)?;
-        let patience = self.shared.patience(request.metadata());
-        let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
+        let timeouts = self.shared.timeouts(request.metadata());
+        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let put = request.get_ref();
         let asked = caller.asks(|| check::put(put).map(|()| Needs::put(put)))?;
-        self.may_attach(&caller, &asked, patience).await?;
-        let _changing = self.shared.may_change(|| true, patience).await?;
+        self.may_attach(&caller, &asked, timeouts).await?;
+        let _changing = self.shared.may_change(|| true, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
-        let mut answer = put::put(&self.shared, request.into_inner(), patience).await?;
+        let mut answer = put::put(&self.shared, request.into_inner(), timeouts).await?;
         self.operations.add(Count::PUT);
         answer.header = self.shared.complete(answer.header);
         Ok(large::response(answer, Done::ResponsePut, self.shared.budget()))
@@ -116,15 +116,15 @@ impl KvService {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let patience = self.shared.patience(request.metadata());
-        let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
+        let timeouts = self.shared.timeouts(request.metadata());
+        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let delete = request.get_ref();
         note::write(&delete.key, &delete.range_end, delete.encoded_len());
         let _charge = self.shared.budget().take_for_write(delete.encoded_len())?;
         let _asked = caller.asks(|| check::delete_range(delete).map(|()| Needs::delete_range(delete)))?;
-        let _changing = self.shared.may_change(|| false, patience).await?;
+        let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
-        let mut answer = delete_range::delete_range(&self.shared, request.into_inner(), patience).await?;
+        let mut answer = delete_range::delete_range(&self.shared, request.into_inner(), timeouts).await?;
         note::delete_response(&answer);
         self.operations.add(Count::DELETE);
         answer.header = self.shared.complete(answer.header);
@@ -135,19 +135,19 @@ impl KvService {
         let size = request.get_ref().encoded_len();
         note::txn(request.get_ref(), size);
         let _charge = self.shared.budget().take_for_write(size)?;
-        let patience = self.range_patience(&request, reads_pages(request.get_ref()));
-        let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
+        let timeouts = self.range_timeouts(&request, reads_pages(request.get_ref()));
+        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let (txn, ops_max) = (request.get_ref(), self.shared.config.max_txn_ops);
         let asked = caller.asks(|| check::txn(txn, ops_max).map(|()| Needs::txn(txn)))?;
-        self.may_attach(&caller, &asked, patience).await?;
+        self.may_attach(&caller, &asked, timeouts).await?;
         let request = request.into_inner();
         let _changing = match txn_writes(&request) {
-            true => Some(self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), patience).await?),
+            true => Some(self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), timeouts).await?),
             false => None,
         };
         self.shared.watch_starts.wait_for_bounds().await;
         let keys = asks_for_keys(&request).then(|| request.clone());
-        let mut answer = txn::txn(&self.shared, request, patience).await?;
+        let mut answer = txn::txn(&self.shared, request, timeouts).await?;
         note::txn_response(&answer);
         self.operations.add_txn(&answer);
         asked.still_may()?;
@@ -168,11 +168,11 @@ impl Kv for KvService {
     }
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let patience = self.range_patience(&request, !request.get_ref().serializable);
-        let asked = self.may_range(&request, patience).await?;
+        let timeouts = self.range_timeouts(&request, !request.get_ref().serializable);
+        let asked = self.may_range(&request, timeouts).await?;
         let shared = Arc::clone(&self.shared);
         // Boxed: it needs much space, also while it waits.
-        let stream = Box::pin(range_stream::range_stream(shared, request.into_inner(), patience)).await?;
+        let stream = Box::pin(range_stream::range_stream(shared, request.into_inner(), timeouts)).await?;
         self.operations.add(Count::RANGE);
         let count = note::chunk_counter();
         let stream = stream.inspect(move |chunk| {
@@ -200,10 +200,10 @@ impl Kv for KvService {
     }
 
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
-        let patience = self.shared.patience(request.metadata());
-        self.shared.caller(&request, RightsAge::Newest, patience).await?.root()?;
+        let timeouts = self.shared.timeouts(request.metadata());
+        self.shared.caller(&request, RightsAge::Newest, timeouts).await?.root()?;
         // Nobody has to wait for it, because it changes no key.
-        drop(self.shared.may_change(|| false, patience).await?);
+        drop(self.shared.may_change(|| false, timeouts).await?);
         let (metadata, _, request) = request.into_parts();
         let _wait = trace::wait(Phase::Network);
         compact::compact(&self.shared, request, &metadata).await.map(Response::new)

@@ -34,7 +34,7 @@ use braid_proto::pb::{
     ClientBound, LeaseStateRequest, LeaseStateResponse, RevokeLeaseRequest, region_request, region_response,
 };
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -64,25 +64,25 @@ impl Lease for LeaseService {
     type LeaseKeepAliveStream = KeepAlives;
 
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
-        let patience = self.shared.patience(request.metadata());
-        self.shared.caller(&request, RightsAge::Newest, patience).await?;
-        let _changing = self.shared.may_change(|| true, patience).await?;
-        grant::grant(&self.shared, request.into_inner(), patience).await.map(Response::new)
+        let timeouts = self.shared.timeouts(request.metadata());
+        self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let _changing = self.shared.may_change(|| true, timeouts).await?;
+        grant::grant(&self.shared, request.into_inner(), timeouts).await.map(Response::new)
     }
 
     async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let patience = self.shared.patience(request.metadata()).naming_lost();
-        let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
+        let timeouts = self.shared.timeouts(request.metadata()).naming_lost();
+        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
         let _writing = caller.writes();
-        let reading = patience.reading(request.metadata());
+        let reading = timeouts.reading(request.metadata());
         rights::may_all(&self.shared, &caller, Access::Write, &[request.get_ref().id], reading).await?;
-        let patience = Patience { deadline: reading.renewed().deadline, ..patience };
-        let _changing = self.shared.may_change(|| false, patience).await?;
+        let timeouts = Timeouts { deadline: reading.renewed().deadline, ..timeouts };
+        let _changing = self.shared.may_change(|| false, timeouts).await?;
         self.shared.watch_starts.wait_for_bounds().await;
-        let revision = revoke(&self.shared, request.get_ref().id, patience).await?;
+        let revision = revoke(&self.shared, request.get_ref().id, timeouts).await?;
         Ok(Response::new(LeaseRevokeResponse { header: self.shared.header(revision) }))
     }
 
@@ -90,7 +90,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let require_leader = self.shared.patience(request.metadata()).require_leader;
+        let require_leader = self.shared.timeouts(request.metadata()).require_leader;
         if require_leader && !self.shared.presence.has_leader().await {
             return Err(error::NO_LEADER.into());
         }
@@ -104,13 +104,13 @@ impl Lease for LeaseService {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let patience = self.shared.patience(request.metadata()).naming_lost();
-        let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
-        let reading = patience.reading(request.metadata());
+        let timeouts = self.shared.timeouts(request.metadata()).naming_lost();
+        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let reading = timeouts.reading(request.metadata());
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let state = state(&self.shared, id, false, patience).await?;
+        let state = state(&self.shared, id, false, timeouts).await?;
         // The lease's region only knows the revisions that it was involved in; other regions may have returned newer ones (rule R5).
-        let header = self.shared.header(bound::take(&self.shared.numbers, patience).await?.revision);
+        let header = self.shared.header(bound::take(&self.shared.numbers, timeouts).await?.revision);
         if state.granted_ttl == 0 {
             return Ok(Response::new(LeaseTimeToLiveResponse {
                 header,
@@ -133,12 +133,12 @@ impl Lease for LeaseService {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let patience = self.shared.patience(request.metadata()).naming_lost();
-        let caller = self.shared.caller(&request, RightsAge::Newest, patience).await?;
-        let list = list::list(&self.shared, patience).await?;
+        let timeouts = self.shared.timeouts(request.metadata()).naming_lost();
+        let caller = self.shared.caller(&request, RightsAge::Newest, timeouts).await?;
+        let list = list::list(&self.shared, timeouts).await?;
         if caller.root().is_err() {
             let ids: Vec<i64> = list.leases.iter().map(|lease| lease.id).collect();
-            rights::may_all(&self.shared, &caller, Access::Read, &ids, patience.reading(request.metadata())).await?;
+            rights::may_all(&self.shared, &caller, Access::Read, &ids, timeouts.reading(request.metadata())).await?;
         }
         Ok(Response::new(list))
     }
@@ -148,9 +148,9 @@ impl Lease for LeaseService {
 ///
 /// A revocation with an unknown outcome is not retried: if the first one is late, it could hit a lease that was granted again with the same
 /// id.
-async fn revoke(shared: &Shared, id: i64, patience: Patience) -> Result<i64, Status> {
+async fn revoke(shared: &Shared, id: i64, timeouts: Timeouts) -> Result<i64, Status> {
     let op = region_request::Op::RevokeLease(RevokeLeaseRequest { id });
-    match ask(shared, id, &op, patience).await? {
+    match ask(shared, id, &op, timeouts).await? {
         region_response::Result::RevokeLease(answer) => Ok(answer.revision),
         other => Err(unexpected(other)),
     }
@@ -160,9 +160,9 @@ async fn revoke(shared: &Shared, id: i64, patience: Patience) -> Result<i64, Sta
 ///
 /// # Errors
 /// The region does not respond in time.
-pub async fn state(shared: &Shared, id: i64, at_once: bool, patience: Patience) -> Result<LeaseStateResponse, Status> {
+pub async fn state(shared: &Shared, id: i64, at_once: bool, timeouts: Timeouts) -> Result<LeaseStateResponse, Status> {
     let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once });
-    match ask(shared, id, &op, patience).await? {
+    match ask(shared, id, &op, timeouts).await? {
         region_response::Result::LeaseState(state) => Ok(state),
         other => Err(unexpected(other)),
     }
@@ -173,11 +173,11 @@ pub(crate) async fn ask(
     shared: &Shared,
     id: i64,
     op: &region_request::Op,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     let anchor = anchor(id);
     let ask = Ask { anchor: &anchor, within: |_: &KeyRange| true, op };
-    shared.regions.ask(ask, patience).await.map_err(|failed| match failed {
+    shared.regions.ask(ask, timeouts).await.map_err(|failed| match failed {
         NoAnswer::Failed(status) => status,
         NoAnswer::Spread | NoAnswer::TooLarge => Status::internal("braid: one lease cannot lie in two regions"),
     })

@@ -32,7 +32,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::etcd::mvccpb::event::EventType;
 use braid_proto::key::{KeyRange, prefix_end};
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_core::eval;
 use bytes::Bytes;
 use prost::Message as _;
@@ -76,8 +76,8 @@ impl Recipes {
     }
 
     /// The timeout of a single step. Only the caller limits the time for waiting in a queue.
-    fn patience(&self, by: &By) -> Patience {
-        Patience { require_leader: by.require_leader, ..Patience::within(self.shared.config.request_timeout) }
+    fn timeouts(&self, by: &By) -> Timeouts {
+        Timeouts { require_leader: by.require_leader, ..Timeouts::within(self.shared.config.request_timeout) }
     }
 
     /// The caller's lease, or a new one that is not renewed.
@@ -85,16 +85,16 @@ impl Recipes {
         if lease != 0 {
             return Ok(lease);
         }
-        let (request, patience) = (LeaseGrantRequest { ttl: LEASE_TTL, id: 0 }, self.patience(by));
-        let _changing = self.shared.may_change(|| true, patience).await?;
-        Ok(grant::grant(&self.shared, request, patience).await?.id)
+        let (request, timeouts) = (LeaseGrantRequest { ttl: LEASE_TTL, id: 0 }, self.timeouts(by));
+        let _changing = self.shared.may_change(|| true, timeouts).await?;
+        Ok(grant::grant(&self.shared, request, timeouts).await?.id)
     }
 
     /// Identifies the caller of a request.
     async fn by<T: Sync>(&self, request: &Request<T>) -> Result<By, Status> {
-        let patience = self.shared.patience(request.metadata());
-        let (credentials, require_leader) = (Credentials::of(request), patience.require_leader);
-        let caller = self.shared.auth.caller(&credentials, RightsAge::Newest, patience).await?;
+        let timeouts = self.shared.timeouts(request.metadata());
+        let (credentials, require_leader) = (Credentials::of(request), timeouts.require_leader);
+        let caller = self.shared.auth.caller(&credentials, RightsAge::Newest, timeouts).await?;
         Ok(By { credentials, caller, require_leader })
     }
 
@@ -103,28 +103,28 @@ impl Recipes {
         if self.shared.auth.is_off() {
             return Caller::ANYBODY.asks(|| Ok(needs));
         }
-        let patience = self.patience(by);
+        let timeouts = self.timeouts(by);
         let caller = match by.caller.is_anybody() {
-            true => self.shared.auth.caller(&by.credentials, RightsAge::Newest, patience).await?,
+            true => self.shared.auth.caller(&by.credentials, RightsAge::Newest, timeouts).await?,
             false => by.caller.clone(),
         };
-        self.shared.auth.heard(RightsAge::Newest, patience).await?;
+        self.shared.auth.heard(RightsAge::Newest, timeouts).await?;
         let asked = caller.asks(|| Ok(needs))?;
-        lease::rights::may_all(&self.shared, &caller, Access::Write, asked.leases(), patience).await?;
+        lease::rights::may_all(&self.shared, &caller, Access::Write, asked.leases(), timeouts).await?;
         Ok(asked)
     }
 
     async fn txn(&self, request: TxnRequest, by: &By) -> Result<TxnResponse, Status> {
         let _charge = self.shared.budget().take_for_write(request.encoded_len())?;
         let _asked = self.ask(Needs::txn(&request), by).await?;
-        let patience = self.patience(by);
-        let _changing = self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), patience).await?;
-        txn::txn(&self.shared, request, patience).await
+        let timeouts = self.timeouts(by);
+        let _changing = self.shared.may_change(|| eval::Request::Txn(request.clone()).puts(), timeouts).await?;
+        txn::txn(&self.shared, request, timeouts).await
     }
 
     async fn range(&self, request: RangeRequest, by: &By) -> Result<RangeResponse, Status> {
         let asked = self.ask(Needs::range(&request), by).await?;
-        let answer = range::range(&self.shared, request, self.patience(by)).await?;
+        let answer = range::range(&self.shared, request, self.timeouts(by)).await?;
         asked.still_may()?;
         Ok(answer)
     }
@@ -161,7 +161,7 @@ impl Recipes {
     async fn follow(&self, key: &[u8], range_end: &[u8], after: i64, by: &By) -> Result<Follow, Status> {
         if self.shared.numbers.heard().1 < after {
             // A source must not be asked for revisions that this process has not heard of.
-            bound::take(&self.shared.numbers, self.patience(by)).await?;
+            bound::take(&self.shared.numbers, self.timeouts(by)).await?;
         }
         let id = SubscriptionId(self.names.fetch_add(1, Ordering::Relaxed));
         let wanted = Wanted { range: KeyRange::user(key, range_end), start: after + 1, prev_kv: false };

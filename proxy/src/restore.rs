@@ -51,8 +51,8 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::backup::patience;
 use crate::backup::settings;
+use crate::backup::timeouts;
 use crate::cluster::members;
 use crate::kv::range;
 use crate::lease::{self, grant, list};
@@ -194,8 +194,8 @@ struct SentPart {
 impl<'s> Restoring<'s> {
     /// Starts in an empty cluster.
     async fn begin(shared: &'s Arc<Shared>) -> Result<Self, Status> {
-        let patience = patience();
-        let bound = bound::take(&shared.numbers, patience).await?;
+        let timeouts = timeouts();
+        let bound = bound::take(&shared.numbers, timeouts).await?;
         let begun = (shared.numbers.heard().0, bound.revision);
         let everything = RangeRequest {
             key: vec![0].into(),
@@ -203,9 +203,9 @@ impl<'s> Restoring<'s> {
             count_only: true,
             ..RangeRequest::default()
         };
-        let keys = range::range(shared, everything, patience).await?.count;
+        let keys = range::range(shared, everything, timeouts).await?.count;
         let leases: usize =
-            list::list_in(shared, all_leases(), patience).await?.iter().map(|answer| answer.leases.len()).sum();
+            list::list_in(shared, all_leases(), timeouts).await?.iter().map(|answer| answer.leases.len()).sum();
         let users = crate::backup::users(shared).await?.user_names().len();
         // At the first revision there is nothing yet that a compaction could discard.
         let is_compacted = bound.compacted > Revision::INITIAL.0;
@@ -248,10 +248,10 @@ impl<'s> Restoring<'s> {
         }
         mark_unfinished(self.shared, MembersChange::Raise).await?;
         self.is_closed = true;
-        let patience = patience();
+        let timeouts = timeouts();
         // This proxy hears of it now, the others with their next heartbeats.
-        let heard = self.shared.presence.ask(patience.deadline).await;
-        heard.map(drop).map_err(|why| unheard(why, patience))
+        let heard = self.shared.presence.ask(timeouts.deadline).await;
+        heard.map(drop).map_err(|why| unheard(why, timeouts))
     }
 
     /// Processes a single step.
@@ -322,7 +322,7 @@ impl<'s> Restoring<'s> {
                 let (key, lease) = change.kv.as_ref().map(|kv| (kv.key.clone(), kv.lease)).unwrap_or_default();
                 let route = match last.take().filter(|route| route.range.contains(&key)) {
                     Some(route) => route,
-                    None => self.shared.regions.find(&key, patience()).await?,
+                    None => self.shared.regions.find(&key, timeouts()).await?,
                 };
                 if lease != 0 {
                     let range = LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() };
@@ -344,7 +344,7 @@ impl<'s> Restoring<'s> {
         for change in &self.users {
             self.change_users(change).await?;
         }
-        let bound = bound::take(&self.shared.numbers, patience()).await?;
+        let bound = bound::take(&self.shared.numbers, timeouts()).await?;
         // A new sequencer starts above the previous one, even if there were no writes.
         let (epoch, revision) = self.begun;
         if self.shared.numbers.heard().0 == epoch && bound.revision != revision {
@@ -357,7 +357,7 @@ impl<'s> Restoring<'s> {
         let leases = std::mem::take(&mut self.leases);
         self.grant_all(leases).await?;
         let settings = std::mem::take(&mut self.settings);
-        let not_set = until_known(false, |_| settings::set(self.shared, settings.clone(), patience())).await?;
+        let not_set = until_known(false, |_| settings::set(self.shared, settings.clone(), timeouts())).await?;
         if self.is_closed {
             mark_unfinished(self.shared, MembersChange::Lower).await?;
         }
@@ -367,11 +367,11 @@ impl<'s> Restoring<'s> {
 
     /// Makes the data visible to reads. Returns the newest revision.
     async fn show(&self, end: RestoreEnd) -> Result<i64, Status> {
-        let before = bound::take(&self.shared.numbers, patience()).await?.revision;
+        let before = bound::take(&self.shared.numbers, timeouts()).await?.revision;
         // If this is repeated, the newest revision is `end.revision` already.
         let revision = if before > end.revision { before + 1 } else { end.revision };
         until_known(false, |_| skip_to(&self.shared.numbers, revision)).await?;
-        let newest = bound::take(&self.shared.numbers, patience()).await?;
+        let newest = bound::take(&self.shared.numbers, timeouts()).await?;
         if end.compacted > newest.compacted {
             self.compact(end.compacted).await?;
         }
@@ -384,9 +384,9 @@ impl<'s> Restoring<'s> {
 
     /// `again`: an earlier request may have done it. The same applies to the other changes.
     async fn compact_once(&self, revision: i64, again: bool) -> Result<(), Status> {
-        let patience = patience();
-        let answer = self.shared.placement.compact(CompactRequest { revision }, patience.deadline).await;
-        match answer.map_err(|error| unheard(error, patience))?.error {
+        let timeouts = timeouts();
+        let answer = self.shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
+        match answer.map_err(|error| unheard(error, timeouts))?.error {
             Some(error) if again && error.message == error::COMPACTED.message => Ok(()),
             Some(error) => Err(error.into()),
             None => Ok(()),
@@ -404,7 +404,7 @@ impl<'s> Restoring<'s> {
             let key = user_key(&key);
             let is_known = |range: &LeaseRange| range.start <= key && (range.end.is_empty() || key < range.end);
             if !ranges.iter().any(is_known) {
-                let route = self.shared.regions.find(&key, patience()).await?;
+                let route = self.shared.regions.find(&key, timeouts()).await?;
                 ranges.push(LeaseRange { start: route.range.start.clone(), end: route.range.end.clone() });
             }
         }
@@ -414,7 +414,7 @@ impl<'s> Restoring<'s> {
     }
 
     async fn grant_once(&self, id: i64, op: &region_request::Op, again: bool) -> Result<(), Status> {
-        match lease::ask(self.shared, id, op, patience()).await? {
+        match lease::ask(self.shared, id, op, timeouts()).await? {
             region_response::Result::GrantLease(_) => Ok(()),
             region_response::Result::Error(error) if again && error.message == error::LEASE_EXISTS.message => Ok(()),
             other => Err(unexpected(other)),
@@ -433,11 +433,11 @@ impl<'s> Restoring<'s> {
     }
 
     async fn change_users_once(&self, change: UserChange, again: bool) -> Result<(), Status> {
-        let patience = patience();
+        let timeouts = timeouts();
         let request = ChangeUsersRequest { change: Some(change) };
-        let answer = until_accepted(|| self.shared.placement.change_users(request.clone(), patience.deadline)).await;
+        let answer = until_accepted(|| self.shared.placement.change_users(request.clone(), timeouts.deadline)).await;
         let is_there = |text: &str| [error::USER_EXISTS, error::ROLE_EXISTS].iter().any(|it| it.message == text);
-        match answer.map_err(|error| unheard(error, patience))?.error {
+        match answer.map_err(|error| unheard(error, timeouts))?.error {
             Some(error) if again && is_there(&error.message) => Ok(()),
             Some(error) => Err(error.into()),
             None => Ok(()),
@@ -455,7 +455,7 @@ fn grants_nothing(change: &UserChange) -> Option<&AuthRoleGrantPermissionRequest
 
 /// Has the sequencer skip all revisions up to `revision`.
 async fn skip_to(numbers: &Numbers, revision: i64) -> Result<(), Status> {
-    if bound::take(numbers, patience()).await?.revision >= revision {
+    if bound::take(numbers, timeouts()).await?.revision >= revision {
         return Ok(());
     }
     let (sender, receiver) = oneshot::channel();
@@ -478,7 +478,7 @@ async fn put_in(regions: Arc<RegionClient>, lane: Bytes, request: RestoreRequest
     let mut attempt = 1;
     loop {
         let ask = Ask { anchor: &anchor, within, op: &op };
-        let asked = regions.ask(ask, patience().naming_lost()).await;
+        let asked = regions.ask(ask, timeouts().naming_lost()).await;
         let region_request::Op::Restore(request) = &mut op else { unreachable!("built above") };
         match asked {
             Ok(region_response::Result::Restore(_)) => return Ok(SentPart { lane, left: None }),
@@ -520,7 +520,7 @@ where
 
 /// Has placement store that a restore is unfinished, or that none is.
 async fn mark_unfinished(shared: &Shared, change: fn(RaisedAlarm) -> MembersChange) -> Result<(), Status> {
-    until_confirmed(|| members::change(shared, change(UNFINISHED_RESTORE), patience())).await
+    until_confirmed(|| members::change(shared, change(UNFINISHED_RESTORE), timeouts())).await
 }
 
 /// Makes a change of placement's alarms, and repeats it if placement has not confirmed it: the second time changes nothing. If the last one

@@ -26,7 +26,7 @@ use crate::requests::Requests;
 use braid_store_client::RegionClient;
 use braid_store_client::admission::Admission;
 use braid_store_client::bound::{self, unheard};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::LockTerms;
 use crowd::Crowd;
 use page_counts::PageCounts;
@@ -86,18 +86,18 @@ impl Shared {
     }
 
     /// The timeout of a request that has just arrived.
-    pub fn patience(&self, metadata: &MetadataMap) -> Patience {
-        self.as_reached(Patience::of(metadata, self.config.request_timeout))
+    pub fn timeouts(&self, metadata: &MetadataMap) -> Timeouts {
+        self.as_reached(Timeouts::of(metadata, self.config.request_timeout))
     }
 
     /// The same for a request that this process makes itself, to see whether it can serve clients.
-    pub fn own_patience(&self) -> Patience {
-        self.as_reached(Patience::within(self.config.request_timeout))
+    pub fn own_timeouts(&self) -> Timeouts {
+        self.as_reached(Timeouts::within(self.config.request_timeout))
     }
 
     /// Shortens the wait for leaders if this server most likely does not reach the others.
-    fn as_reached(&self, patience: Patience) -> Patience {
-        if self.presence.is_cut_off() { patience.cut_off() } else { patience }
+    fn as_reached(&self, timeouts: Timeouts) -> Timeouts {
+        if self.presence.is_cut_off() { timeouts.cut_off() } else { timeouts }
     }
 
     /// Identifies the caller of a request. With authentication off, this costs one load of an atomic.
@@ -108,7 +108,7 @@ impl Shared {
         &'a self,
         request: &Request<T>,
         rights: RightsAge,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> impl Future<Output = Result<Caller, Status>> + use<'a, T> {
         let caller = match self.auth.is_off() {
             true => Ok(Ok(Caller::ANYBODY)),
@@ -118,7 +118,7 @@ impl Shared {
             let caller = match caller {
                 Ok(caller) => caller,
                 // Boxed, because hardly any request needs it.
-                Err(credentials) => Box::pin(self.auth.caller(&credentials, rights, patience)).await,
+                Err(credentials) => Box::pin(self.auth.caller(&credentials, rights, timeouts)).await,
             };
             caller.inspect(Caller::note_user)
         }
@@ -128,10 +128,10 @@ impl Shared {
     ///
     /// # Errors
     /// Permission is denied, or the caller cannot be identified.
-    pub fn root<'a, T>(&'a self, request: &Request<T>) -> impl Future<Output = Result<Patience, Status>> + use<'a, T> {
-        let patience = self.patience(request.metadata());
-        let caller = self.caller(request, RightsAge::Newest, patience);
-        async move { caller.await?.root().map(|()| patience) }
+    pub fn root<'a, T>(&'a self, request: &Request<T>) -> impl Future<Output = Result<Timeouts, Status>> + use<'a, T> {
+        let timeouts = self.timeouts(request.metadata());
+        let caller = self.caller(request, RightsAge::Newest, timeouts);
+        async move { caller.await?.root().map(|()| timeouts) }
     }
 
     /// Fails unless the caller may run `braid admin`. Returns the request's timeout.
@@ -141,10 +141,10 @@ impl Shared {
     pub fn administrator<'a, T>(
         &'a self,
         request: &Request<T>,
-    ) -> impl Future<Output = Result<Patience, Status>> + use<'a, T> {
-        let patience = self.patience(request.metadata());
-        let caller = self.caller(request, RightsAge::Newest, patience);
-        async move { caller.await?.administers().map(|()| patience) }
+    ) -> impl Future<Output = Result<Timeouts, Status>> + use<'a, T> {
+        let timeouts = self.timeouts(request.metadata());
+        let caller = self.caller(request, RightsAge::Newest, timeouts);
+        async move { caller.await?.administers().map(|()| timeouts) }
     }
 
     /// Fails while an alarm raised by a client forbids a change. `puts` says whether the change needs space. Keep the result until the
@@ -152,7 +152,7 @@ impl Shared {
     ///
     /// # Errors
     /// The same as etcd's, or placement has not responded since this process started.
-    pub async fn may_change(&self, puts: impl FnOnce() -> bool, patience: Patience) -> Result<Changing, Status> {
+    pub async fn may_change(&self, puts: impl FnOnce() -> bool, timeouts: Timeouts) -> Result<Changing, Status> {
         if self.presence.status().alarms.contains(&UNFINISHED_RESTORE) {
             // Another server may have completed the restore since this one's last heartbeat, and has told its client so.
             Box::pin(self.presence.news()).await;
@@ -162,8 +162,8 @@ impl Shared {
         let mut status = self.presence.status();
         if !status.is_heard() {
             // Alarms outlive processes, and this one has just started.
-            let heard = Box::pin(self.presence.heard(patience.leader_deadline())).await;
-            status = heard.map_err(|why| unheard(why, patience))?;
+            let heard = Box::pin(self.presence.heard(timeouts.leader_deadline())).await;
+            status = heard.map_err(|why| unheard(why, timeouts))?;
         }
         alarms::forbid(&status, puts)?;
         Ok(changing)
@@ -188,7 +188,7 @@ impl Shared {
     /// The current revision or, if the sequencer does not respond, the newest one that this process has returned or heard of. 0 means
     /// unknown: until a sequencer has answered this process, what it knows may be older than what it returned before its restart.
     pub async fn revision(&self) -> i64 {
-        match bound::take(&self.numbers, Patience::within(REVISION_TIMEOUT)).await {
+        match bound::take(&self.numbers, Timeouts::within(REVISION_TIMEOUT)).await {
             Ok(bound) => bound.revision,
             Err(_) if self.numbers.progress().0 == 0 => 0,
             Err(_) => self.watch_starts.heard().revision,

@@ -32,7 +32,7 @@ use braid_proto::error;
 use braid_proto::etcd::etcdserverpb::DeleteRangeResponse;
 use braid_proto::pb::{ClientBound, EtcdError, region_response};
 use braid_proto::span::txn_writes;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::eval::Request;
@@ -84,17 +84,17 @@ impl From<EtcdError> for Failed {
 pub async fn run(
     shared: &Arc<Shared>,
     request: Request,
-    mut patience: Patience,
+    mut timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     if matches!(&request, Request::Txn(txn) if !txn_writes(txn)) {
         // It takes no locks, so it can end with its client.
-        return Box::pin(attempts(shared, &request, patience.naming_lost())).await;
+        return Box::pin(attempts(shared, &request, timeouts.naming_lost())).await;
     }
     let request = Arc::new(request);
     loop {
         // Also the first time: a region may have let it wait for a large delete, before it found it too large.
-        patience = patience.prolonged();
-        match in_a_task(shared, Arc::clone(&request), patience.restarting()).await {
+        timeouts = timeouts.prolonged();
+        match in_a_task(shared, Arc::clone(&request), timeouts.restarting()).await {
             // Nothing has happened. The region says so only every few seconds, which is the pause.
             Err(status) if status.message() == retry::WIPING => {}
             ended => return ended,
@@ -105,7 +105,7 @@ pub async fn run(
 async fn in_a_task(
     shared: &Arc<Shared>,
     request: Arc<Request>,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     // Counted in addition to its request, which ends when the client disconnects, while this goes on.
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
@@ -114,7 +114,7 @@ async fn in_a_task(
     let shared = Arc::clone(shared);
     let work = tokio::spawn(trace::traced(move || async move {
         let _tickets = (ticket, charge);
-        Box::pin(attempts(&shared, &request, patience.naming_lost())).await
+        Box::pin(attempts(&shared, &request, timeouts.naming_lost())).await
     }));
     let _wait = trace::wait(Phase::Network);
     let (result, waits) =
@@ -127,8 +127,8 @@ async fn in_a_task(
 ///
 /// # Errors
 /// The same as etcd's.
-pub async fn delete(shared: &Arc<Shared>, request: Request, patience: Patience) -> Result<DeleteRangeResponse, Status> {
-    match run(shared, request, patience).await? {
+pub async fn delete(shared: &Arc<Shared>, request: Request, timeouts: Timeouts) -> Result<DeleteRangeResponse, Status> {
+    match run(shared, request, timeouts).await? {
         region_response::Result::DeleteRange(answer) => Ok(answer),
         other => Err(unexpected(other)),
     }
@@ -137,21 +137,21 @@ pub async fn delete(shared: &Arc<Shared>, request: Request, patience: Patience) 
 async fn attempts(
     shared: &Arc<Shared>,
     request: &Request,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Status> {
     metrics::counter!("braid_proxy_spread_txns_total").increment(1);
     let _entered = shared.crowd.enter();
     let mut attempt = 0;
     loop {
         let result = match request {
-            Request::DeleteRange(delete) => Box::pin(wipe::delete(shared, delete, attempt > 0, patience)).await,
-            other => alone_or_locked(shared, other, attempt > 0, patience).await,
+            Request::DeleteRange(delete) => Box::pin(wipe::delete(shared, delete, attempt > 0, timeouts)).await,
+            other => alone_or_locked(shared, other, attempt > 0, timeouts).await,
         };
         match result {
             Ok(answer) => return Ok(answer),
             Err(Failed::With(status)) => return Err(status),
             Err(Failed::TooLarge) => return Err(too_large()),
-            Err(Failed::Again(_)) if patience.is_over() => return Err(error::TIMEOUT.into()),
+            Err(Failed::Again(_)) if timeouts.is_over() => return Err(error::TIMEOUT.into()),
             Err(Failed::Again(reason)) => {
                 let _wait = trace::wait(Phase::Retry);
                 metrics::counter!("braid_proxy_spread_retries_total", "reason" => reason).increment(1);
@@ -171,15 +171,15 @@ async fn alone_or_locked(
     shared: &Arc<Shared>,
     request: &Request,
     again: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     let plan = Plan::of(request);
     if let Request::Txn(txn) = request
-        && let Some(answer) = alone::run(shared, txn, &plan, patience).await?
+        && let Some(answer) = alone::run(shared, txn, &plan, timeouts).await?
     {
         return Ok(region_response::Result::Txn(answer));
     }
-    Box::pin(attempt::run(shared, request, &plan, again, patience)).await
+    Box::pin(attempt::run(shared, request, &plan, again, timeouts)).await
 }
 
 /// The error for a transaction that reads or changes too much. ResourceExhausted, as gRPC uses for messages that are too large: a retry

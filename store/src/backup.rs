@@ -8,7 +8,7 @@ use std::time::Duration;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse, VersionsRequest, VersionsResponse, region_response};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_core::view::Damaged;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -40,9 +40,9 @@ pub async fn serve(
     if hold {
         return answer(VersionsResponse { floor: boundary.floor(), ..VersionsResponse::default() });
     }
-    let patience = Patience::within(timeout);
+    let timeouts = Timeouts::within(timeout);
     let keys = KeyRange { start, end };
-    let params = ReadParams { keys, epoch, revision, patience, catch_up: patience, places: &PAGES, gives_way: true };
+    let params = ReadParams { keys, epoch, revision, timeouts, catch_up: timeouts, places: &PAGES, gives_way: true };
     let before = before.map(|place| (place.revision, place.sub));
     let page = replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, _| {
         snapshot.versions(range, before, revision, PAGE_ROWS)

@@ -25,7 +25,7 @@ use braid_proto::pb::{
     FrontierRequest, FrontierResponse, Refusal, RegionEpoch, RegionResponse, TxnEffect, refusal as refused,
     region_request, region_response,
 };
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::Ask;
 use braid_store_client::retry;
 use braid_store_core::pipeline::{busy, timed_out};
@@ -248,7 +248,7 @@ async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Word {
         }
         (None, (_, Some(leader))) => ask_once(region, leader, wanted).await,
         // Behind a broken link raft knows no leader, although requests reach one.
-        (None, (_, None)) => ask(region, wanted, Patience::within(LEADER_WAIT_MAX)).await,
+        (None, (_, None)) => ask(region, wanted, Timeouts::within(LEADER_WAIT_MAX)).await,
     };
     match answer {
         Some(region_response::Result::Frontier(answer)) => Word::Confirmed(answer),
@@ -258,16 +258,16 @@ async fn word(region: &Arc<RegionPeer>, wanted: i64) -> Word {
 }
 
 async fn ask_once(region: &RegionPeer, leader: StoreId, wanted: i64) -> Option<region_response::Result> {
-    let (cluster, patience) = (&region.shared().cluster, Patience::within(ANSWER_TIMEOUT));
+    let (cluster, timeouts) = (&region.shared().cluster, Timeouts::within(ANSWER_TIMEOUT));
     if cluster.local(leader).is_none() && cluster.address(leader).is_none() {
         // This process has not needed that store before. This way it learns the address.
-        return ask(region, wanted, patience).await;
+        return ask(region, wanted, timeouts).await;
     }
-    match cluster.ask_store(leader, &region.handle().region(), &question(region, wanted), patience).await.ok()? {
+    match cluster.ask_store(leader, &region.handle().region(), &question(region, wanted), timeouts).await.ok()? {
         // This replica has missed a split, a merge or a handover. Without an answer, its readers would take it for cut off, and get old
         // data.
         region_response::Result::Refusal(Refusal { reason: Some(reason) }) if points_elsewhere(&reason) => {
-            ask(region, wanted, patience).await
+            ask(region, wanted, timeouts).await
         }
         answer => Some(answer),
     }
@@ -286,8 +286,8 @@ fn points_elsewhere(reason: &refused::Reason) -> bool {
 pub async fn has_newest(region: &RegionPeer) -> bool {
     let (_, Some(leader)) = leader(region) else { return false };
     let op = region_request::Op::Frontier(FrontierRequest { leader: true, newest: true, ..FrontierRequest::default() });
-    let patience = Patience::within(NEWEST_TIMEOUT);
-    match region.shared().cluster.ask_store(leader, &region.handle().region(), &op, patience).await {
+    let timeouts = Timeouts::within(NEWEST_TIMEOUT);
+    match region.shared().cluster.ask_store(leader, &region.handle().region(), &op, timeouts).await {
         Ok(region_response::Result::Frontier(answer)) => {
             let is_applied = answer.index <= region.handle().applied_index();
             sabotage!(Q3, let is_applied = true);
@@ -338,7 +338,7 @@ pub async fn serve(
             Err(_) => refusal(timed_out("writes at or below the revision are still in progress")),
         },
         None if request.leader => region.refuse_not_leader(),
-        None if wanted > 0 => match reach(&region, wanted, Patience::within(timeout)).await {
+        None if wanted > 0 => match reach(&region, wanted, Timeouts::within(timeout)).await {
             true => answer(here(&region), 0),
             false if region.is_gone() => refusal(region.ended()),
             false => refusal(timed_out("this replica does not have everything up to the revision yet")),
@@ -402,13 +402,13 @@ fn tell_soon(region: &RegionPeer, applied: u64, promised: &RegionResponse, term:
 
 /// Waits until this replica has everything up to `wanted`, a revision that the sequencer has assigned. False: not in time, or the replica
 /// is destroyed.
-pub async fn reach(region: &Arc<RegionPeer>, wanted: i64, patience: Patience) -> bool {
+pub async fn reach(region: &Arc<RegionPeer>, wanted: i64, timeouts: Timeouts) -> bool {
     let reached = async {
         let mut attempt = 0;
         while !covers(region, wanted) {
             let answer = match region.with(|pipeline, _| pipeline.leading()) {
                 Some(term) => promise_at(region, wanted, term).await.result,
-                None => ask(region, wanted, patience).await,
+                None => ask(region, wanted, timeouts).await,
             };
             let Some(region_response::Result::Frontier(answer)) = answer else {
                 // The leader has changed, or there is none at the moment.
@@ -423,17 +423,17 @@ pub async fn reach(region: &Arc<RegionPeer>, wanted: i64, patience: Patience) ->
     tokio::select! {
         biased;
         () = region.destroyed() => false,
-        reached = timeout_at(patience.deadline, reached) => reached.is_ok(),
+        reached = timeout_at(timeouts.deadline, reached) => reached.is_ok(),
     }
 }
 
 /// Asks the region's leader, wherever it is now. `None` if it does not answer in time, or the region was merged into another one.
-async fn ask(region: &RegionPeer, at_least: i64, patience: Patience) -> Option<region_response::Result> {
+async fn ask(region: &RegionPeer, at_least: i64, timeouts: Timeouts) -> Option<region_response::Result> {
     let anchor = region.handle().region().start.clone();
     let op = question(region, at_least);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
     let cluster = &region.shared().cluster;
-    let answer = cluster.ask(ask, patience).await.ok()?;
+    let answer = cluster.ask(ask, timeouts).await.ok()?;
     // A replica that was removed before a merge may not know of either. The index in the answer is one of another log then, and may be
     // lower than what is applied here.
     let answered = cluster.router.known(&anchor)?;
@@ -519,7 +519,7 @@ mod tests {
     async fn the_log_of_another_region_proves_nothing() {
         let test_store = behind(7);
         let region = test_store.regions.get(RegionId(1)).expect("just created");
-        let heard = ask(&region, WANTED, Patience::within(Duration::from_secs(60))).await;
+        let heard = ask(&region, WANTED, Timeouts::within(Duration::from_secs(60))).await;
         assert!(heard.is_none(), "{heard:?}");
         test_store.close().await;
     }

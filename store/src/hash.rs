@@ -9,7 +9,7 @@ use std::time::Duration;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{HashRequest, RegionEpoch, RegionResponse, region_response};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_core::pipeline::timed_out;
 use tokio::sync::Semaphore;
 
@@ -33,16 +33,16 @@ pub async fn serve(
     epoch: RegionEpoch,
     timeout: Duration,
 ) -> RegionResponse {
-    let patience = Patience::within(timeout);
+    let timeouts = Timeouts::within(timeout);
     let catch_up = match request.catch_up_ms {
-        0 => patience,
-        ms => Patience::within(timeout.min(Duration::from_millis(ms.into()))),
+        0 => timeouts,
+        ms => Timeouts::within(timeout.min(Duration::from_millis(ms.into()))),
     };
     let HashRequest { revision, boundary, start, end, piece_bytes, .. } = request;
     let is_piece = piece_bytes > 0;
     let places = if is_piece { &PIECE_SCANS } else { &SCANS };
     let params =
-        ReadParams { keys: KeyRange { start, end }, epoch, revision, patience, catch_up, places, gives_way: is_piece };
+        ReadParams { keys: KeyRange { start, end }, epoch, revision, timeouts, catch_up, places, gives_way: is_piece };
     let hash =
         replica::read_snapshot(&regions, Arc::clone(&region), params, move |snapshot, range, go_on| match is_piece {
             true => snapshot

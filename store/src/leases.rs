@@ -12,7 +12,7 @@ use braid_proto::pb::{
 };
 use braid_proto::service::BoxFuture;
 use braid_store_client::bound;
-use braid_store_client::deadline::{Patience, in_time_for};
+use braid_store_client::deadline::{Timeouts, in_time_for};
 use braid_store_client::locks::LockTerms;
 use braid_store_client::regions::Ask;
 use braid_store_core::pipeline::{Keep, LeaseWork, Pipeline, Registered, Woken, revocation_continues};
@@ -185,7 +185,7 @@ pub async fn register(region: Weak<RegionPeer>, question: u64, id: i64, range: K
     let op = region_request::Op::RegisterLease(RegisterLeaseRequest { id, range: Some(range) });
     let anchor = lease_key(id);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-    let registered = match cluster.ask(ask, Patience::within(elections::outlast(REGISTER_TIMEOUT))).await {
+    let registered = match cluster.ask(ask, Timeouts::within(elections::outlast(REGISTER_TIMEOUT))).await {
         Ok(region_response::Result::RegisterLease(answer)) if answer.found => Registered::Found,
         Ok(region_response::Result::RegisterLease(_)) => Registered::Missing,
         other => {
@@ -207,14 +207,14 @@ pub fn revoked(
     timeout: Duration,
 ) -> BoxFuture<RegionResponse> {
     let (cluster, numbers) = (Arc::clone(&region.shared().cluster), region.shared().numbers.clone());
-    let patience = Patience::within(in_time_for(timeout));
+    let timeouts = Timeouts::within(in_time_for(timeout));
     let gone = async move {
         let op = region_request::Op::LeaseState(LeaseStateRequest { id, at_once: false });
         let anchor = lease_key(id);
-        let state = cluster.ask(Ask { anchor: &anchor, within: |_: &_| true, op: &op }, patience).await;
+        let state = cluster.ask(Ask { anchor: &anchor, within: |_: &_| true, op: &op }, timeouts).await;
         // If the state is that of a living lease, it was granted since.
         let Ok(region_response::Result::LeaseState(_)) = state else { return None };
-        let revision = bound::take(&numbers, patience).await.ok()?.revision;
+        let revision = bound::take(&numbers, timeouts).await.ok()?.revision;
         Some(RegionResponse {
             result: Some(region_response::Result::RevokeLease(RevokeLeaseResponse { revision })),
             phases: None,
@@ -248,9 +248,9 @@ pub async fn revoke(region: Weak<RegionPeer>, id: i64, ranges: Vec<LeaseRange>) 
     let ranges: Vec<KeyRange> = ranges.into_iter().map(range).collect();
     let carried_out = async {
         let _turn = shared.turns.acquire().await;
-        let patience = Patience::within(revoke_timeout(elections::current())).naming_lost();
+        let timeouts = Timeouts::within(revoke_timeout(elections::current())).naming_lost();
         let confirm = || is_revoking(Weak::clone(&region), id).boxed();
-        revoke::carry_out(&cluster, &shared.terms, &shared.large, id, &ranges, &confirm, patience).await
+        revoke::carry_out(&cluster, &shared.terms, &shared.large, id, &ranges, &confirm, timeouts).await
     };
     let ended = tokio::select! {
         biased;

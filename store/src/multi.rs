@@ -8,7 +8,7 @@ use braid_proto::pb::{
     CommitRequest, HoldRequest, HoldResponse, LockToken, OutcomeRequest, OutcomeResponse, RegionEpoch, RegionResponse,
     Share, TxnId, outcome_response, region_request, region_response,
 };
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::Ask;
 use braid_store_core::epoch;
 use braid_store_core::pipeline::TxnOutcome;
@@ -55,7 +55,7 @@ pub async fn carry(record: Weak<RegionPeer>, token: LockToken, txn: TxnId, revis
         let cluster = Arc::clone(&region.shared().cluster);
         drop(region);
         let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-        let answer = cluster.ask(ask, Patience::within(DELIVER_TIMEOUT)).await;
+        let answer = cluster.ask(ask, Timeouts::within(DELIVER_TIMEOUT)).await;
         let Some(region) = record.upgrade() else { return };
         if region.with(|pipeline, _| pipeline.leading()) != Some(term) {
             return;
@@ -88,7 +88,7 @@ pub async fn ask(region: &RegionPeer, question: Question) -> bool {
         region.with(|pipeline, _| (pipeline.region().id, pipeline.region().region_epoch().version));
     let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(txn), read_at, region_id, region_version });
     let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-    let answer = region.shared().cluster.ask(ask, Patience::within(ASK_TIMEOUT)).await;
+    let answer = region.shared().cluster.ask(ask, Timeouts::within(ASK_TIMEOUT)).await;
     let Ok(region_response::Result::Outcome(answer)) = answer else {
         tracing::debug!(region = %region.id(), ?answer, "a primary does not answer");
         return false;

@@ -14,7 +14,7 @@ use braid_host::at_low_priority;
 use braid_proto::error;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{RegionEpoch, RegionResponse};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_core::pipeline::timed_out;
 use braid_store_core::view::Damaged;
 use braid_world::world;
@@ -37,9 +37,9 @@ pub struct ReadParams {
     /// The replica must have everything up to this revision.
     pub revision: i64,
     /// How long the caller waits.
-    pub patience: Patience,
+    pub timeouts: Timeouts,
     /// How long the replica may take to catch up.
-    pub catch_up: Patience,
+    pub catch_up: Timeouts,
     /// Limits how many reads run at the same time.
     pub places: &'static Semaphore,
     /// Whether the read gives way to every other thread of the machine.
@@ -63,14 +63,14 @@ where
 {
     admit(&region, &params)?;
     let region = caught_up(regions, region, &params).await?;
-    let Ok(Ok(place)) = timeout_at(params.patience.deadline, params.places.acquire()).await else {
+    let Ok(Ok(place)) = timeout_at(params.timeouts.deadline, params.places.acquire()).await else {
         return Err(Box::new(refusal(timed_out("too many ranges are being read"))));
     };
     let asker = Asker::default();
     let (still_asked, gives_way) = (asker.waits_on(), params.gives_way);
     let scan = move || {
         let _place = place;
-        let go_on = || still_asked() && Instant::now() < params.patience.deadline;
+        let go_on = || still_asked() && Instant::now() < params.timeouts.deadline;
         now(&region, &params, |snapshot, range| read(snapshot, range, &go_on))
     };
     let found = match gives_way {

@@ -10,7 +10,7 @@ use braid_placement_client::PlacementClient;
 use braid_proto::id::ClusterId;
 use braid_proto::pb::{FollowUsersRequest, FollowUsersResponse, UserRow};
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_world::clocks::Moment;
 use braid_world::world;
 use futures::future::join_all;
@@ -81,17 +81,17 @@ impl Auth {
     ///
     /// # Errors
     /// Placement does not answer in time.
-    pub async fn catch_up(&self, placement: &PlacementClient, patience: Patience) -> Result<(), Status> {
+    pub async fn catch_up(&self, placement: &PlacementClient, timeouts: Timeouts) -> Result<(), Status> {
         let request = FollowUsersRequest { version: self.known(), at_once: true, ..Default::default() };
-        let answer = placement.follow_users(request, patience.deadline).await.map_err(|error| {
+        let answer = placement.follow_users(request, timeouts.deadline).await.map_err(|error| {
             tracing::debug!(%error, "cannot get users and roles from placement");
-            Status::from(bound::no_leader(patience))
+            Status::from(bound::no_leader(timeouts))
         })?;
         let (mut heard, version) = (self.heard.subscribe(), answer.version);
         self.take_in(request.version, answer, Moment::now());
         while self.known().is_none_or(|known| known < version) {
-            if timeout_at(patience.deadline, heard.changed()).await.is_err() {
-                return Err(bound::no_leader(patience).into());
+            if timeout_at(timeouts.deadline, heard.changed()).await.is_err() {
+                return Err(bound::no_leader(timeouts).into());
             }
         }
         Ok(())

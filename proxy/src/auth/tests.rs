@@ -46,7 +46,7 @@ fn whole(book: &Book, decide_ms: u32) -> FollowUsersResponse {
 
 async fn caller(auth: &Arc<Auth>, token: Option<&str>, rights: RightsAge) -> Result<Caller, Status> {
     let credentials = Credentials { token: token.map(Into::into), common_name: None };
-    auth.caller(&credentials, rights, Patience::within(Duration::from_secs(2))).await
+    auth.caller(&credentials, rights, Timeouts::within(Duration::from_secs(2))).await
 }
 
 /// A machine that can be suspended. Then only its own clock continues, not that of its tasks.

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{PAGES_READY, hold, leases, must_be_whole, overtaken, patience, users, versions};
+use super::{PAGES_READY, hold, leases, must_be_whole, overtaken, timeouts, users, versions};
 use crate::backup::settings;
 use crate::shared::Shared;
 
@@ -52,7 +52,7 @@ impl Archival for ArchivalService {
         self.shared.root(&request).await?;
         must_be_whole(&self.shared).await?;
         let shared = Arc::clone(&self.shared);
-        let bound = bound::take(&shared.numbers, patience()).await?;
+        let bound = bound::take(&shared.numbers, timeouts()).await?;
         let revision = if request.get_ref().revision == 0 { bound.revision } else { request.get_ref().revision };
         if revision < 0 || revision > bound.revision {
             return Err(Status::invalid_argument(format!(
@@ -123,7 +123,7 @@ impl Archival for ArchivalService {
         let leases =
             leases.into_iter().map(|(id, ttl)| RestoredLease { id: id as i64, ttl, ..Default::default() }).collect();
         let users = super::book::changes(&users(&self.shared).await?);
-        let settings = settings::read(&self.shared, patience()).await?;
+        let settings = settings::read(&self.shared, timeouts()).await?;
         Ok(Response::new(RestorePart { leases, users, settings, ..RestorePart::default() }))
     }
 
@@ -142,7 +142,7 @@ impl Archival for ArchivalService {
 
 /// The start keys of regions, or only some of them if there would be too many parts.
 async fn cuts(shared: &Shared) -> Result<Vec<Bytes>, Status> {
-    let found = shared.regions.pieces(&KeyRange::user(b"", &[0]), patience()).await?;
+    let found = shared.regions.pieces(&KeyRange::user(b"", &[0]), timeouts()).await?;
     let in_each = found.len().div_ceil(PARTS_MAX).max(1);
     Ok(found.iter().skip(in_each).step_by(in_each).filter_map(|(_, piece)| strip_user(&piece.start)).collect())
 }

@@ -3,7 +3,7 @@
 
 use braid_proto::pb::{RestoredSetting, SchedulerListRequest, SchedulerSetRequest};
 use braid_store_client::bound::unheard;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use tonic::Status;
 
 use crate::shared::Shared;
@@ -15,9 +15,9 @@ const REPLICAS: &str = "replicas";
 ///
 /// # Errors
 /// Placement did not respond in time.
-pub async fn read(shared: &Shared, patience: Patience) -> Result<Vec<RestoredSetting>, Status> {
-    let answer = shared.placement.scheduler_list(SchedulerListRequest {}, patience.deadline).await;
-    let settings = answer.map_err(|error| unheard(error, patience))?.settings.into_iter();
+pub async fn read(shared: &Shared, timeouts: Timeouts) -> Result<Vec<RestoredSetting>, Status> {
+    let answer = shared.placement.scheduler_list(SchedulerListRequest {}, timeouts.deadline).await;
+    let settings = answer.map_err(|error| unheard(error, timeouts))?.settings.into_iter();
     let changed = settings.filter(|setting| setting.value != setting.default_value && setting.name != REPLICAS);
     Ok(changed.map(|setting| RestoredSetting { name: setting.name, value: setting.value }).collect())
 }
@@ -26,12 +26,12 @@ pub async fn read(shared: &Shared, patience: Patience) -> Result<Vec<RestoredSet
 ///
 /// # Errors
 /// Placement did not respond in time.
-pub async fn set(shared: &Shared, settings: Vec<RestoredSetting>, patience: Patience) -> Result<Vec<String>, Status> {
+pub async fn set(shared: &Shared, settings: Vec<RestoredSetting>, timeouts: Timeouts) -> Result<Vec<String>, Status> {
     let take = async |settings: &[RestoredSetting]| {
         let settings = settings.iter().map(|setting| (setting.name.clone(), setting.value.clone())).collect();
         let request = SchedulerSetRequest { settings, ..Default::default() };
-        let answer = shared.placement.scheduler_set(request, patience.deadline).await;
-        answer.map(|answer| answer.failed).map_err(|error| unheard(error, patience))
+        let answer = shared.placement.scheduler_set(request, timeouts.deadline).await;
+        answer.map(|answer| answer.failed).map_err(|error| unheard(error, timeouts))
     };
     // Some settings are only valid together with others.
     if settings.is_empty() || take(&settings).await?.is_empty() {

@@ -32,31 +32,31 @@ macro_rules! hand_on {
     // before any are, anybody is told who of placement's members is missing.
     (diagnosis: $self:ident, $request:ident, $method:ident) => {{
         let shared = &$self.shared;
-        let patience = shared.patience($request.metadata());
+        let timeouts = shared.timeouts($request.metadata());
         let credentials = Credentials::of(&$request);
-        let mut caller = shared.caller(&$request, RightsAge::Any, patience).await?;
+        let mut caller = shared.caller(&$request, RightsAge::Any, timeouts).await?;
         caller.administers()?;
-        let mut answer = $self.placement.$method($request.into_inner(), patience.deadline).await.map_err(refusal)?;
+        let mut answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(refusal)?;
         let is_led = answer.header.as_ref().is_some_and(|header| header.leader != 0);
         if is_led || answer.members.iter().any(|member| member.leads) {
-            shared.auth.heard(RightsAge::Newest, patience).await?;
-            caller = shared.auth.caller(&credentials, RightsAge::Any, patience).await?;
+            shared.auth.heard(RightsAge::Newest, timeouts).await?;
+            caller = shared.auth.caller(&credentials, RightsAge::Any, timeouts).await?;
             caller.administers()?;
         }
         answer.redact(&caller);
         Ok(Response::new(answer))
     }};
     (recent: $self:ident, $request:ident, $method:ident) => {{
-        let patience = $self.shared.patience($request.metadata());
-        let caller = $self.shared.caller(&$request, RightsAge::Newest, patience).await?;
+        let timeouts = $self.shared.timeouts($request.metadata());
+        let caller = $self.shared.caller(&$request, RightsAge::Newest, timeouts).await?;
         caller.administers()?;
-        let mut answer = $self.placement.$method($request.into_inner(), patience.deadline).await.map_err(no_hour)?;
+        let mut answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await.map_err(no_hour)?;
         answer.redact(&caller);
         Ok(Response::new(answer))
     }};
     ($kind:ident: $self:ident, $request:ident, $method:ident) => {{
-        let patience = $self.shared.administrator(&$request).await?;
-        let answer = $self.placement.$method($request.into_inner(), patience.deadline).await;
+        let timeouts = $self.shared.administrator(&$request).await?;
+        let answer = $self.placement.$method($request.into_inner(), timeouts.deadline).await;
         answer.map(Response::new).map_err(refusal)
     }};
 }

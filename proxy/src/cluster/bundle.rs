@@ -14,7 +14,7 @@ use braid_proto::pb::{
     DescribeRequest, DescribeResponse, HealthRequest, HealthResponse, KnownProcess, StoreListRequest, StoreState,
 };
 use braid_proto::pool::Peer;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
@@ -35,11 +35,11 @@ impl BundleService {
         Self { shared }
     }
 
-    async fn require_root(&self, request: &Request<DescribeRequest>, patience: Patience) -> Result<(), Status> {
+    async fn require_root(&self, request: &Request<DescribeRequest>, timeouts: Timeouts) -> Result<(), Status> {
         let (auth, DescribeRequest { user, password, .. }) = (&self.shared.auth, request.get_ref());
         auth.heard_once().await?;
         if user.is_empty() || auth.is_off() {
-            return self.shared.caller(request, RightsAge::Known, patience).await?.root();
+            return self.shared.caller(request, RightsAge::Known, timeouts).await?.root();
         }
         auth.caller_by_password(user, password.clone()).await?.root()
     }
@@ -72,12 +72,12 @@ impl BundleService {
         known
     }
 
-    async fn describe_own(&self, request: &DescribeRequest, patience: Patience) -> DescribeResponse {
+    async fn describe_own(&self, request: &DescribeRequest, timeouts: Timeouts) -> DescribeResponse {
         let Shared { config, placement, .. } = &*self.shared;
         let mut own = DescribeResponse { member_id: config.member_id, ..(config.describe)(request.log_bytes_max) };
         if request.with_cluster {
             // Without a leader this time runs out, and the response must still arrive.
-            let deadline = Instant::now() + patience.deadline.saturating_duration_since(Instant::now()) * 4 / 5;
+            let deadline = Instant::now() + timeouts.deadline.saturating_duration_since(Instant::now()) * 4 / 5;
             let stores = Box::pin(placement.store_list(StoreListRequest {}, deadline));
             let health = Box::pin(placement.health(HealthRequest {}, deadline));
             let (stores, health, by_any) = tokio::join!(stores, health, self.health_by_any_member(deadline));
@@ -114,7 +114,7 @@ impl BundleService {
         request
     }
 
-    async fn describe_other(&self, request: &DescribeRequest, patience: Patience) -> Result<DescribeResponse, Status> {
+    async fn describe_other(&self, request: &DescribeRequest, timeouts: Timeouts) -> Result<DescribeResponse, Status> {
         let address = &request.peer_addr;
         // Callers must not make this process dial whatever they like.
         if self.known(None).iter().all(|known| known.peer_addr != *address) {
@@ -122,7 +122,7 @@ impl BundleService {
         }
         let ask = self.with_cluster_id(DescribeRequest { log_bytes_max: request.log_bytes_max, ..Default::default() });
         let mut client = BundleClient::new(Peer::at(address).link());
-        let answer = timeout_at(patience.deadline, Box::pin(client.describe(ask))).await;
+        let answer = timeout_at(timeouts.deadline, Box::pin(client.describe(ask))).await;
         answer.map_err(|_| Status::deadline_exceeded("braid: it does not answer"))?.map(Response::into_inner)
     }
 }
@@ -130,11 +130,11 @@ impl BundleService {
 #[tonic::async_trait]
 impl Bundle for BundleService {
     async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeResponse>, Status> {
-        self.require_root(&request, self.shared.patience(request.metadata())).await?;
-        let (patience, request) = (Patience::of(request.metadata(), TIMEOUT_MAX), request.get_ref());
+        self.require_root(&request, self.shared.timeouts(request.metadata())).await?;
+        let (timeouts, request) = (Timeouts::of(request.metadata(), TIMEOUT_MAX), request.get_ref());
         match request.peer_addr.is_empty() {
-            true => Ok(Response::new(self.describe_own(request, patience).await)),
-            false => self.describe_other(request, patience).await.map(Response::new),
+            true => Ok(Response::new(self.describe_own(request, timeouts).await)),
+            false => self.describe_other(request, timeouts).await.map(Response::new),
         }
     }
 }

@@ -18,7 +18,7 @@ use braid_proto::etcd::etcdserverpb::{HashKvRequest, HashKvResponse, ResponseHea
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{HashRequest, StatusRequest, region_request, region_response};
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
 use braid_store_core::hash::{RangeHash, never_zero};
@@ -51,20 +51,20 @@ pub async fn hash_kv(
     request: HashKvRequest,
     metadata: &MetadataMap,
 ) -> Result<HashKvResponse, Status> {
-    let patience = Patience::of(metadata, HASHING_MAX).naming_lost();
+    let timeouts = Timeouts::of(metadata, HASHING_MAX).naming_lost();
     let mut attempt = 0;
     loop {
-        let bound = bound::take(&shared.numbers, shared.patience(metadata)).await?;
+        let bound = bound::take(&shared.numbers, shared.timeouts(metadata)).await?;
         let revision = bound.read_at(request.revision)?;
         let compact_revision = match bound.compacted {
             0 => NEVER_COMPACTED,
             // Only if the client names the revision. Others use the newest one, to learn what is compacted.
-            compacted if compacted == request.revision => compacted_before(shared, compacted, patience).await?,
+            compacted if compacted == request.revision => compacted_before(shared, compacted, timeouts).await?,
             compacted => compacted,
         };
         let hashed = tokio::select! {
             biased;
-            hashed = hash(shared, KeyRange::user(b"", &[0]), revision, patience) => hashed,
+            hashed = hash(shared, KeyRange::user(b"", &[0]), revision, timeouts) => hashed,
             never = tokio::time::sleep(HOLD_AFTER).then(|()| hold(shared, revision)) => match never {},
         };
         match hashed {
@@ -76,7 +76,7 @@ pub async fn hash_kv(
                     hash_revision: revision,
                 });
             }
-            Err(status) if is_compacted(&status) && !patience.is_over() => {
+            Err(status) if is_compacted(&status) && !timeouts.is_over() => {
                 tokio::time::sleep(retry::pause(attempt)).await;
                 attempt += 1;
             }
@@ -87,8 +87,8 @@ pub async fn hash_kv(
 
 /// The revision that was compacted before `compacted`, the newest compacted one. Builds before 0.1.0 did not record it; then it is `compacted`
 /// itself, as in an etcd that has been restarted since.
-async fn compacted_before(shared: &Shared, compacted: i64, patience: Patience) -> Result<i64, Status> {
-    let status = shared.placement.get_status(StatusRequest {}, patience.deadline).await;
+async fn compacted_before(shared: &Shared, compacted: i64, timeouts: Timeouts) -> Result<i64, Status> {
+    let status = shared.placement.get_status(StatusRequest {}, timeouts.deadline).await;
     let status = status.map_err(|error| match error {
         ClientError::Refused(status) => status,
         ClientError::Unreachable { .. } => error::TIMEOUT.into(),
@@ -110,19 +110,19 @@ fn hash(
     shared: &Shared,
     span: KeyRange,
     revision: i64,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<RangeHash, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, patience).await?;
+        let pieces = shared.regions.pieces(&span, timeouts).await?;
         let asked: Vec<_> =
-            pieces.into_iter().map(|(_, piece)| hash_piece(shared, piece, revision, patience)).collect();
+            pieces.into_iter().map(|(_, piece)| hash_piece(shared, piece, revision, timeouts)).collect();
         let hashes = futures::stream::iter(asked).buffered(FANOUT);
         hashes.try_fold(RangeHash::default(), |whole, next| async move { Ok(whole.then(next)) }).await
     })
 }
 
 /// The hash of `piece`, which belonged to a single region when it was looked up.
-async fn hash_piece(shared: &Shared, piece: KeyRange, revision: i64, patience: Patience) -> Result<RangeHash, Status> {
+async fn hash_piece(shared: &Shared, piece: KeyRange, revision: i64, timeouts: Timeouts) -> Result<RangeHash, Status> {
     let op = region_request::Op::Hash(HashRequest {
         revision,
         boundary: revision,
@@ -133,10 +133,10 @@ async fn hash_piece(shared: &Shared, piece: KeyRange, revision: i64, patience: P
     });
     let within = |range: &KeyRange| range.contains_range(&piece);
     let ask = Ask { anchor: &piece.start, within, op: &op };
-    match shared.regions.ask(ask, patience).await {
+    match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::Hash(hash)) => Ok(hash.into()),
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => hash(shared, piece, revision, patience).await,
+        Err(NoAnswer::Spread | NoAnswer::TooLarge) => hash(shared, piece, revision, timeouts).await,
     }
 }

@@ -9,7 +9,7 @@ use braid_proto::pb::{
     CancelRemovalRequest, CancelRemovalResponse, CheckedRegion, CheckedReplica, Peer, Region, RegionCheckRequest,
     RegionCheckResponse, RegionListRequest, RegionState,
 };
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::admin::refusal;
@@ -35,13 +35,13 @@ impl Inspect for InspectService {
         request: Request<RegionCheckRequest>,
     ) -> Result<Response<RegionCheckResponse>, Status> {
         self.shared.administrator(&request).await?;
-        let patience = Patience::of(request.metadata(), HASHING_MAX);
+        let timeouts = Timeouts::of(request.metadata(), HASHING_MAX);
         let region_id = request.into_inner().region_id;
-        match self.shared.placement.compare_replicas(region_id, patience.deadline).await.map_err(refusal) {
+        match self.shared.placement.compare_replicas(region_id, timeouts.deadline).await.map_err(refusal) {
             Ok(answer) => Ok(Response::new(answer.check.unwrap_or_default())),
             Err(status) if status.code() == Code::Unimplemented => {
                 let request = RegionListRequest { region_id, ..RegionListRequest::default() };
-                let listed = self.shared.placement.region_list(request, patience.deadline).await.map_err(refusal)?;
+                let listed = self.shared.placement.region_list(request, timeouts.deadline).await.map_err(refusal)?;
                 Ok(Response::new(not_compared(listed.regions)))
             }
             Err(status) => Err(status),
@@ -52,8 +52,8 @@ impl Inspect for InspectService {
         &self,
         request: Request<CancelRemovalRequest>,
     ) -> Result<Response<CancelRemovalResponse>, Status> {
-        let patience = self.shared.administrator(&request).await?;
-        members::change(&self.shared, Change::Keep(request.into_inner().member_id), patience).await?;
+        let timeouts = self.shared.administrator(&request).await?;
+        members::change(&self.shared, Change::Keep(request.into_inner().member_id), timeouts).await?;
         Ok(Response::new(CancelRemovalResponse {}))
     }
 }

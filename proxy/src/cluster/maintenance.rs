@@ -43,8 +43,8 @@ impl MaintenanceService {
 
     /// Identifies the caller, whoever it is.
     async fn caller<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
-        let patience = self.shared.patience(request.metadata());
-        self.shared.caller(request, RightsAge::Any, patience).await
+        let timeouts = self.shared.timeouts(request.metadata());
+        self.shared.caller(request, RightsAge::Any, timeouts).await
     }
 }
 
@@ -57,13 +57,13 @@ impl Maintenance for MaintenanceService {
             AlarmAction::Get => _ = self.caller(&request).await?,
             AlarmAction::Activate | AlarmAction::Deactivate => _ = self.shared.root(&request).await?,
         }
-        let patience = self.shared.patience(request.metadata());
+        let timeouts = self.shared.timeouts(request.metadata());
         let request = request.into_inner();
         let meant = RaisedAlarm { member_id: request.member_id, kind: request.alarm };
         match request.action() {
             AlarmAction::Activate if request.alarm() == AlarmType::None => {}
             AlarmAction::Activate => {
-                members::change(&self.shared, Change::Raise(meant), patience).await?;
+                members::change(&self.shared, Change::Raise(meant), timeouts).await?;
                 _ = self.shared.presence.news().await;
                 let header = self.shared.header(self.shared.revision().await);
                 let alarms = vec![AlarmMember { member_id: meant.member_id, alarm: meant.kind }];
@@ -74,23 +74,23 @@ impl Maintenance for MaintenanceService {
         let status = async {
             match request.action() {
                 // As in etcd, this fails without placement: an alarm that is missing from an old list could have been raised since.
-                AlarmAction::Get => self.shared.presence.ask(patience.leader_deadline()).await,
+                AlarmAction::Get => self.shared.presence.ask(timeouts.leader_deadline()).await,
                 AlarmAction::Activate | AlarmAction::Deactivate => Ok(self.shared.presence.news().await),
             }
         };
         let (status, revision) = tokio::join!(status, self.shared.revision());
-        let status = status.map_err(|why| unheard(why, patience))?;
+        let status = status.map_err(|why| unheard(why, timeouts))?;
         let mut raised = alarms::raised(&status, self.shared.config.member_id);
         raised.retain(|alarm| alarms::is_meant(&request, alarm));
         let forbids = raised.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
         if request.action() == AlarmAction::Get && forbids {
             // Whoever finds this alarm in the list can rely on it: no change that was let in earlier is confirmed after that.
-            let ended = timeout_at(patience.deadline, self.shared.changing.closed()).await;
+            let ended = timeout_at(timeouts.deadline, self.shared.changing.closed()).await;
             ended.map_err(|_| Status::from(error::TIMEOUT))?;
         }
         if request.action() == AlarmAction::Deactivate {
             // Only placement knows all alarms: this server may not have heard of the newest yet.
-            members::change(&self.shared, Change::Lower(meant), patience).await?;
+            members::change(&self.shared, Change::Lower(meant), timeouts).await?;
             _ = self.shared.presence.news().await;
         }
         Ok(Response::new(AlarmResponse { header: self.shared.header(revision), alarms: raised }))
@@ -158,11 +158,11 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
-        let patience = self.shared.root(&request).await?;
+        let timeouts = self.shared.root(&request).await?;
         if self.shared.presence.news().await.leader() != self.shared.config.member_id {
             return Err(error::NOT_LEADER.into());
         }
-        self.shared.presence.hand_over(request.get_ref().target_id, patience.deadline).await?;
+        self.shared.presence.hand_over(request.get_ref().target_id, timeouts.deadline).await?;
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 

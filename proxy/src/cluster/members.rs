@@ -6,7 +6,7 @@ use braid_placement_client::ClientError;
 use braid_proto::error;
 use braid_proto::pb::ChangeMembersRequest;
 use braid_proto::pb::change_members_request::Change;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -16,23 +16,23 @@ use crate::shared::Shared;
 const REMOVAL_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// The timeout for the removal of a member: the client's, even if it exceeds that of other requests.
-pub fn removal_timeout(metadata: &MetadataMap) -> Patience {
-    Patience::of(metadata, REMOVAL_TIMEOUT_MAX)
+pub fn removal_timeout(metadata: &MetadataMap) -> Timeouts {
+    Timeouts::of(metadata, REMOVAL_TIMEOUT_MAX)
 }
 
 /// Has the placement group make a change. Returns the id of an added member.
 ///
 /// # Errors
 /// The error for the client.
-pub async fn change(shared: &Shared, change: Change, patience: Patience) -> Result<u64, Status> {
+pub async fn change(shared: &Shared, change: Change, timeouts: Timeouts) -> Result<u64, Status> {
     let request = ChangeMembersRequest {
         cluster_id: shared.config.cluster_id.0,
-        patience_ms: patience.left_ms(),
+        patience_ms: timeouts.left_ms(),
         unchecked: !shared.config.strict_reconfig_check,
         learners_max: shared.config.max_learners,
         change: Some(change),
     };
-    let answer = shared.placement.change_members(request, patience.deadline).await.map_err(|error| match error {
+    let answer = shared.placement.change_members(request, timeouts.deadline).await.map_err(|error| match error {
         ClientError::Refused(status) if status.code() == Code::FailedPrecondition => status,
         why => {
             tracing::debug!(%why, "cannot change members or alarms");

@@ -9,7 +9,7 @@ use braid_placement_client::ClientError;
 use braid_proto::etcd::etcdserverpb::{CompactionRequest, CompactionResponse};
 use braid_proto::pb::{AwaitDroppedRequest, CompactRequest};
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -27,26 +27,26 @@ pub async fn compact(
     request: CompactionRequest,
     metadata: &MetadataMap,
 ) -> Result<CompactionResponse, Status> {
-    let patience = shared.patience(metadata);
+    let timeouts = shared.timeouts(metadata);
     let CompactionRequest { revision, physical } = request;
-    let answer = shared.placement.compact(CompactRequest { revision }, patience.deadline).await;
-    let answer = answer.map_err(|error| failed(error, patience))?;
+    let answer = shared.placement.compact(CompactRequest { revision }, timeouts.deadline).await;
+    let answer = answer.map_err(|error| failed(error, timeouts))?;
     if let Some(error) = answer.error {
         return Err(error.into());
     }
     shared.seen.note_compacted(revision);
     if physical {
-        let patience = Patience::of(metadata, PHYSICAL_MAX);
-        let wait = shared.placement.await_dropped(AwaitDroppedRequest { revision }, patience.deadline);
-        wait.await.map_err(|error| failed(error, patience))?;
+        let timeouts = Timeouts::of(metadata, PHYSICAL_MAX);
+        let wait = shared.placement.await_dropped(AwaitDroppedRequest { revision }, timeouts.deadline);
+        wait.await.map_err(|error| failed(error, timeouts))?;
     }
     Ok(CompactionResponse { header: shared.header(answer.revision) })
 }
 
-fn failed(error: ClientError, patience: Patience) -> Status {
+fn failed(error: ClientError, timeouts: Timeouts) -> Status {
     tracing::debug!(%error, "placement did not compact");
     match error {
         ClientError::Refused(status) if status.code() == Code::ResourceExhausted => status,
-        error => bound::unconfirmed(&error, patience).into(),
+        error => bound::unconfirmed(&error, timeouts).into(),
     }
 }

@@ -14,7 +14,7 @@ use crate::shared::Shared;
 use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 
 /// Handles a DeleteRange.
@@ -24,26 +24,26 @@ use braid_store_client::regions::{Ask, NoAnswer};
 pub async fn delete_range(
     shared: &Arc<Shared>,
     request: DeleteRangeRequest,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<DeleteRangeResponse, Status> {
     check::delete_range(&request)?;
     check::size(&request, shared.config.max_request_bytes)?;
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let revision = bound::take(&shared.numbers, patience).await?.revision;
+        let revision = bound::take(&shared.numbers, timeouts).await?.revision;
         let header = Some(ResponseHeader { revision, ..Default::default() });
         return Ok(DeleteRangeResponse { header, ..Default::default() });
     }
     let op = region_request::Op::DeleteRange(request);
     let within = |range: &KeyRange| range.contains_range(&span);
     let ask = Ask { anchor: &span.start, within, op: &op };
-    match shared.regions.ask(ask, patience).await {
+    match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::DeleteRange(answer)) => Ok(answer),
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
         Err(NoAnswer::Spread | NoAnswer::TooLarge) => {
             let region_request::Op::DeleteRange(request) = op else { unreachable!("built above") };
-            transact::delete(shared, Request::DeleteRange(request), patience).await
+            transact::delete(shared, Request::DeleteRange(request), timeouts).await
         }
     }
 }

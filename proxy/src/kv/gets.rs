@@ -10,7 +10,7 @@ use braid_proto::etcd::etcdserverpb::{
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{ReadRequest, RegionRequest, RegionResponse, region_request, region_response};
 use braid_proto::span::txn_within;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::route::Route;
 use futures::future::try_join_all;
@@ -28,11 +28,11 @@ pub async fn together(
     shared: &Shared,
     ranges: &[&RangeRequest],
     revision: i64,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Vec<Option<RangeResponse>>, Status> {
     let mut regions = BTreeMap::new();
     for (at, get) in ranges.iter().enumerate().filter(|(_, get)| get.range_end.is_empty() && get.revision == 0) {
-        let route = shared.regions.find(&user_key(&get.key), patience).await?;
+        let route = shared.regions.find(&user_key(&get.key), timeouts).await?;
         regions.entry(route.region).or_insert(Part { route, places: Vec::new() }).places.push(at);
     }
     let mut stores: BTreeMap<_, Vec<Part>> = BTreeMap::new();
@@ -41,7 +41,7 @@ pub async fn together(
     }
     // A key that is alone costs less as a plain read.
     stores.retain(|_, parts| parts.len() > 1 || parts[0].places.len() > 1);
-    let gets = Gets { shared, ranges, revision, patience: patience.naming_lost() };
+    let gets = Gets { shared, ranges, revision, timeouts: timeouts.naming_lost() };
     let asked: Vec<_> = stores.values().map(|parts| gets.of_store(parts)).collect();
     let answers = try_join_all(asked).await?;
     let mut all = vec![None; ranges.len()];
@@ -65,7 +65,7 @@ struct Gets<'a> {
     shared: &'a Shared,
     ranges: &'a [&'a RangeRequest],
     revision: i64,
-    patience: Patience,
+    timeouts: Timeouts,
 }
 
 impl Gets<'_> {
@@ -86,7 +86,7 @@ impl Gets<'_> {
             let (now, then) = (self.shared.regions.router.known(&anchor), &parts[0].route);
             now.is_some_and(|now| (now.region, now.epoch) == (then.region, then.epoch))
         };
-        let served = match self.shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, self.patience).await {
+        let served = match self.shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, self.timeouts).await {
             Ok(region_response::Result::Together(answer)) => answer.responses,
             Ok(region_response::Result::Range(_)) | Err(NoAnswer::Spread | NoAnswer::TooLarge) => Vec::new(),
             Ok(other) => return Err(unexpected(other)),
@@ -116,7 +116,7 @@ impl Gets<'_> {
         let op = region_request::Op::Txn(self.txn(part));
         let region_request::Op::Txn(txn) = &op else { unreachable!("built above") };
         let (anchor, within) = (user_key(&self.ranges[part.places[0]].key), |range: &KeyRange| txn_within(txn, range));
-        self.shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, self.patience).await
+        self.shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, self.timeouts).await
     }
 
     fn txn(&self, part: &Part) -> TxnRequest {

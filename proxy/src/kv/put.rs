@@ -8,20 +8,20 @@ use tonic::Status;
 
 use crate::shared::Shared;
 use crate::store_response::unexpected;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 
 /// Handles a Put.
 ///
 /// # Errors
 /// The same as etcd's.
-pub async fn put(shared: &Shared, request: PutRequest, patience: Patience) -> Result<PutResponse, Status> {
+pub async fn put(shared: &Shared, request: PutRequest, timeouts: Timeouts) -> Result<PutResponse, Status> {
     check::put(&request)?;
     check::size(&request, shared.config.max_request_bytes)?;
     let anchor = user_key(&request.key);
     let op = region_request::Op::Put(request);
     let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-    match shared.regions.ask(ask, patience).await {
+    match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::Put(answer)) => Ok(answer),
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),

@@ -35,7 +35,7 @@ use crate::shared::page_counts::Counted;
 use crate::store_response::unexpected;
 use crate::user_range::user_range;
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
 use braid_store_client::route::Route;
@@ -50,11 +50,11 @@ type Piece = (Arc<Route>, KeyRange);
 ///
 /// # Errors
 /// The same as etcd's.
-pub async fn range(shared: &Shared, mut request: RangeRequest, patience: Patience) -> Result<RangeResponse, Status> {
+pub async fn range(shared: &Shared, mut request: RangeRequest, timeouts: Timeouts) -> Result<RangeResponse, Status> {
     check::range(&request)?;
     if request.serializable {
         // Boxed, like the code below: each case needs its own space, and most requests need none of it.
-        match Box::pin(replicas::range(shared, &request, patience)).await {
+        match Box::pin(replicas::range(shared, &request, timeouts)).await {
             // The replicas have not reached this revision. Whether it is in the future is for the leaders to decide. Or the replicas lag so
             // far that what they could return has been compacted.
             Err(status) if is(&status, error::FUTURE_REVISION) || overtaken(&status, request.revision) => {
@@ -65,14 +65,14 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, patience: Patienc
     }
     let span = KeyRange::user(&request.key, &request.range_end);
     if span.is_empty() {
-        let bound = bound::take(&shared.numbers, patience).await?;
+        let bound = bound::take(&shared.numbers, timeouts).await?;
         bound.read_at(request.revision)?;
         let header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
         return Ok(RangeResponse { header, ..Default::default() });
     }
     if shared.in_flight.count() >= shared.config.beside_from
-        && let Some(answer) = shared.regions.ask_beside(&span, &request, patience)
-        && let Ok(answer) = timeout_at(patience.deadline, answer).await
+        && let Some(answer) = shared.regions.ask_beside(&span, &request, timeouts)
+        && let Ok(answer) = timeout_at(timeouts.deadline, answer).await
     {
         match answer.result {
             Some(region_response::Result::Range(answer)) => return Ok(answer),
@@ -82,11 +82,11 @@ pub async fn range(shared: &Shared, mut request: RangeRequest, patience: Patienc
             _ => {}
         }
     }
-    match ask_one(shared, &span, request, At::default(), patience).await {
+    match ask_one(shared, &span, request, At::default(), timeouts).await {
         Ok(answer) => Ok(answer),
         Err((NoAnswer::Failed(status), _)) => Err(status),
         Err((NoAnswer::Spread | NoAnswer::TooLarge, request)) => {
-            Box::pin(at_a_bound(shared, &request, &span, patience)).await
+            Box::pin(at_a_bound(shared, &request, &span, timeouts)).await
         }
     }
 }
@@ -101,13 +101,13 @@ async fn at_a_bound(
     shared: &Shared,
     request: &RangeRequest,
     span: &KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = bound::take(&shared.numbers, patience.renewed()).await?;
-        match snapshot(shared, request, span, bound, patience).await {
-            Err(status) if overtaken(&status, request.revision) && !patience.renewed().is_over() => {
+        let bound = bound::take(&shared.numbers, timeouts.renewed()).await?;
+        match snapshot(shared, request, span, bound, timeouts).await {
+            Err(status) if overtaken(&status, request.revision) && !timeouts.renewed().is_over() => {
                 tokio::time::sleep(retry::pause(attempt)).await;
                 attempt += 1;
             }
@@ -131,11 +131,11 @@ pub(crate) async fn snapshot(
     request: &RangeRequest,
     span: &KeyRange,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let read_at = bound.read_at(request.revision)?;
     let part = RangeRequest { revision: read_at, serializable: false, ..for_each_region(request) };
-    let answer = spread_out(shared, part, span.clone(), is_continued(request), patience).await?;
+    let answer = spread_out(shared, part, span.clone(), is_continued(request), timeouts).await?;
     let mut answer = merge(request, [answer]);
     answer.header = Some(ResponseHeader { revision: bound.revision, ..Default::default() });
     Ok(answer)
@@ -150,12 +150,12 @@ pub(crate) async fn next_keys(
     shared: &Shared,
     request: RangeRequest,
     span: &mut KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Vec<KeyValue>, Status> {
     while !span.is_empty() {
-        let route = shared.regions.find(&span.start, patience).await?;
+        let route = shared.regions.find(&span.start, timeouts).await?;
         let piece = span.intersect(&route.range);
-        let answer = ask_piece(shared, piece.clone(), request.clone(), patience.naming_lost()).await?;
+        let answer = ask_piece(shared, piece.clone(), request.clone(), timeouts.naming_lost()).await?;
         span.start = match answer.kvs.last() {
             Some(last) if answer.more => KeyRange::single(user_key(&last.key)).end,
             _ => piece.end,
@@ -179,20 +179,20 @@ pub(super) fn spread_out(
     request: RangeRequest,
     span: KeyRange,
     is_continued: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<RangeResponse, Status>> {
-    let patience = patience.naming_lost();
+    let timeouts = timeouts.naming_lost();
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, patience).await?;
+        let pieces = shared.regions.pieces(&span, timeouts).await?;
         if let [first, rest @ ..] = &pieces[..]
             && !rest.is_empty()
             && !request.count_only
             && ends_early(&request)
         {
-            return page(shared, &request, &first.1, rest, is_continued, patience).await;
+            return page(shared, &request, &first.1, rest, is_continued, timeouts).await;
         }
         let mut answers =
-            ask_each(shared, pieces.into_iter().map(|(_, piece)| (piece, request.clone())).collect(), patience);
+            ask_each(shared, pieces.into_iter().map(|(_, piece)| (piece, request.clone())).collect(), timeouts);
         let mut parts = Vec::new();
         while let Some(answer) = answers.try_next().await? {
             parts.push(answer);
@@ -211,15 +211,15 @@ async fn page(
     first: &KeyRange,
     rest: &[Piece],
     is_continued: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     // The first region is always asked, and notices if the revision has been compacted.
-    let keys = Box::pin(ask_piece(shared, first.clone(), request.clone(), patience));
-    let (mut whole, (counted, from)) = try_join(keys, counts(shared, request, rest, is_continued, patience)).await?;
+    let keys = Box::pin(ask_piece(shared, first.clone(), request.clone(), timeouts));
+    let (mut whole, (counted, from)) = try_join(keys, counts(shared, request, rest, is_continued, timeouts)).await?;
     whole.count += counted[from..].iter().map(|(_, count)| count).sum::<i64>();
     let behind: Vec<_> = counted[from..].iter().filter(|(_, count)| *count > 0).collect();
     if has_filters(request) {
-        return sift(shared, request, whole, &behind, patience).await;
+        return sift(shared, request, whole, &behind, timeouts).await;
     }
     let (mut wanted, mut missing) = (request.limit - whole.kvs.len() as i64, Vec::new());
     for (piece, count) in behind {
@@ -230,7 +230,7 @@ async fn page(
         wanted -= limit;
         missing.push((piece.clone(), RangeRequest { limit, ..request.clone() }));
     }
-    let mut answers = ask_each(shared, missing, patience);
+    let mut answers = ask_each(shared, missing, timeouts);
     while let Some(answer) = answers.try_next().await? {
         whole.kvs.extend(answer.kvs);
     }
@@ -245,14 +245,14 @@ async fn sift(
     request: &RangeRequest,
     mut whole: RangeResponse,
     mut behind: &[&(KeyRange, i64)],
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let mut at_once = 1;
     while !whole.more && !behind.is_empty() {
         let (next, rest) = behind.split_at(behind.len().min(at_once));
         let part = RangeRequest { limit: (request.limit - whole.kvs.len() as i64).max(1), ..request.clone() };
         let mut answers =
-            ask_each(shared, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), patience);
+            ask_each(shared, next.iter().map(|(piece, _)| (piece.clone(), part.clone())).collect(), timeouts);
         while !whole.more
             && let Some(answer) = answers.try_next().await?
         {
@@ -269,7 +269,7 @@ async fn counts(
     request: &RangeRequest,
     pieces: &[Piece],
     is_continued: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<(Counted, usize), Status> {
     let all = KeyRange { start: pieces[0].1.start.clone(), end: pieces[pieces.len() - 1].1.end.clone() };
     if is_continued && let Some(known) = shared.page_counts.find(request.revision, &all) {
@@ -278,7 +278,7 @@ async fn counts(
     // Only a restore adds keys to a revision that can be read already.
     let is_final = !shared.presence.status().alarms.contains(&UNFINISHED_RESTORE);
     let count = RangeRequest { count_only: true, ..request.clone() };
-    let answers = ask_each(shared, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), patience);
+    let answers = ask_each(shared, pieces.iter().map(|(_, piece)| (piece.clone(), count.clone())).collect(), timeouts);
     let answers: Vec<RangeResponse> = answers.try_collect().await?;
     let counted: Counted =
         pieces.iter().zip(answers).map(|((_, piece), answer)| (piece.clone(), answer.count)).collect();
@@ -292,9 +292,9 @@ async fn counts(
 fn ask_each(
     shared: &Shared,
     asked: Vec<(KeyRange, RangeRequest)>,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> BoxStream<'_, Result<RangeResponse, Status>> {
-    let ask = move |(piece, request)| ask_piece(shared, piece, request, patience);
+    let ask = move |(piece, request)| ask_piece(shared, piece, request, timeouts);
     futures::stream::iter(asked).map(ask).buffered(FANOUT).boxed()
 }
 
@@ -303,16 +303,16 @@ async fn ask_piece(
     shared: &Shared,
     span: KeyRange,
     request: RangeRequest,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let (key, range_end) = user_range(&span);
     let at = At { read_at: request.revision, floor: request.revision };
     let request = RangeRequest { key, range_end, ..request };
-    match ask_one(shared, &span, request, at, patience).await {
+    match ask_one(shared, &span, request, at, timeouts).await {
         Ok(answer) => Ok(answer),
         Err((NoAnswer::Failed(status), _)) => Err(status),
         Err((NoAnswer::Spread | NoAnswer::TooLarge, request)) => {
-            spread_out(shared, request, span, false, patience).await
+            spread_out(shared, request, span, false, timeouts).await
         }
     }
 }
@@ -332,12 +332,12 @@ pub(super) async fn ask_one(
     span: &KeyRange,
     request: RangeRequest,
     At { read_at, floor }: At,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, (NoAnswer, RangeRequest)> {
     let op = region_request::Op::Read(ReadRequest { range: Some(request), read_at, floor, ..ReadRequest::default() });
     let within = |range: &KeyRange| range.contains_range(span);
     let ask = Ask { anchor: &span.start, within, op: &op };
-    let failed = match shared.regions.ask(ask, patience).await {
+    let failed = match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::Range(answer)) => return Ok(answer),
         Ok(other) => NoAnswer::Failed(unexpected(other)),
         Err(failed) => failed,

@@ -31,7 +31,7 @@ use super::range::{next_keys, overtaken, range, snapshot};
 use crate::in_flight::{Ticket, too_many};
 use crate::shared::Shared;
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 
 /// Number of keys in the first chunk.
@@ -47,7 +47,7 @@ type Messages = BoxStream<'static, Result<RangeStreamResponse, Status>>;
 ///
 /// # Errors
 /// The same as etcd's before the first chunk.
-pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, patience: Patience) -> Result<Messages, Status> {
+pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, timeouts: Timeouts) -> Result<Messages, Status> {
     check::range(&request)?;
     let by_key = request.sort_target() == SortTarget::Key;
     match request.sort_order() {
@@ -62,14 +62,14 @@ pub async fn range_stream(shared: Arc<Shared>, request: RangeRequest, patience: 
     }
     let ticket = shared.in_flight.begin().ok_or_else(|| too_many(ClientBound::Requests))?;
     if !by_key || request.serializable {
-        let mut answer = range(&shared, request.clone(), patience).await?;
+        let mut answer = range(&shared, request.clone(), timeouts).await?;
         forget_leases(&request, &mut answer.kvs);
         return Ok(cut(RangeResponse { header: shared.complete(answer.header), ..answer }, ticket));
     }
     let mut attempt = 0;
     let (first, walk) = loop {
-        match Box::pin(Walk::begin(&shared, &request, patience.renewed())).await {
-            Err(status) if overtaken(&status, request.revision) && !patience.renewed().is_over() => {
+        match Box::pin(Walk::begin(&shared, &request, timeouts.renewed())).await {
+            Err(status) if overtaken(&status, request.revision) && !timeouts.renewed().is_over() => {
                 tokio::time::sleep(retry::pause(attempt)).await;
                 attempt += 1;
             }
@@ -116,13 +116,13 @@ impl Walk {
     async fn begin(
         shared: &Arc<Shared>,
         request: &RangeRequest,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<(RangeStreamResponse, Self), Status> {
         let span = KeyRange::user(&request.key, &request.range_end);
-        let bound = bound::take(&shared.numbers, patience).await?;
+        let bound = bound::take(&shared.numbers, timeouts).await?;
         let request = RangeRequest { revision: bound.read_at(request.revision)?, ..request.clone() };
         let count = RangeRequest { count_only: true, ..request.clone() };
-        let count = snapshot(shared, &count, &span, bound, patience).await?.count;
+        let count = snapshot(shared, &count, &span, bound, timeouts).await?.count;
         let left = match request.limit {
             _ if request.count_only => 0,
             ..=0 => count,
@@ -156,8 +156,8 @@ impl Walk {
         // A chunk can span several regions. It is complete before it is sent, so it can still be read again if a compaction overtakes it.
         while (kvs.len() as i64) < wanted && !self.span.is_empty() {
             let request = RangeRequest { limit: wanted - kvs.len() as i64, ..self.request.clone() };
-            let patience = Patience::within(self.shared.config.request_timeout);
-            match next_keys(&self.shared, request, &mut self.span, patience).await {
+            let timeouts = Timeouts::within(self.shared.config.request_timeout);
+            match next_keys(&self.shared, request, &mut self.span, timeouts).await {
                 Ok(mut next) => kvs.append(&mut next),
                 // These keys may be much larger than those before.
                 Err(status) if budget::is_refusal(&status) && wanted > 1 => {

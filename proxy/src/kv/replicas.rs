@@ -14,7 +14,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{FrontierRequest, FrontierResponse, region_request, region_response};
 use braid_proto::range::{Filter, for_each_region, merge};
 use braid_store_client::bound::{Bound, is_compacted};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_world::sabotage;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -31,10 +31,10 @@ const FANOUT: usize = 64;
 ///
 /// # Errors
 /// The same as etcd's; also "future" for a revision that the replicas have not reached yet.
-pub async fn range(shared: &Shared, request: &RangeRequest, patience: Patience) -> Result<RangeResponse, Status> {
+pub async fn range(shared: &Shared, request: &RangeRequest, timeouts: Timeouts) -> Result<RangeResponse, Status> {
     // A `revision` above the floor is left to the leaders. A filter would silently get older data.
     let filter = Filter::of(request).map(Filter::seen_revision).fold(0, i64::max);
-    let floor = shared.seen.floor_naming(&shared.numbers, filter, patience.deadline).await;
+    let floor = shared.seen.floor_naming(&shared.numbers, filter, timeouts.deadline).await;
     sabotage!(N7, let floor = floor.max(request.revision));
     if is_compacted(request.revision, shared.seen.compacted()) {
         return Err(error::COMPACTED.into());
@@ -45,7 +45,7 @@ pub async fn range(shared: &Shared, request: &RangeRequest, patience: Patience) 
         read_at(request, revision)?;
         return Ok(RangeResponse { header: header(revision), ..RangeResponse::default() });
     }
-    covering(shared, request, &span, floor, patience).await
+    covering(shared, request, &span, floor, timeouts).await
 }
 
 /// The response of the nearest replicas to `request`, whose keys are `span`, however old their data is. Used for guesses.
@@ -56,9 +56,9 @@ pub async fn nearest(
     shared: &Shared,
     request: RangeRequest,
     span: &KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
-    covering(shared, &RangeRequest { serializable: true, ..request }, span, 0, patience).await
+    covering(shared, &RangeRequest { serializable: true, ..request }, span, 0, timeouts).await
 }
 
 async fn covering(
@@ -66,12 +66,12 @@ async fn covering(
     request: &RangeRequest,
     span: &KeyRange,
     floor: i64,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
-    match ask_one(shared, span, request.clone(), At { read_at: 0, floor }, patience).await {
+    match ask_one(shared, span, request.clone(), At { read_at: 0, floor }, timeouts).await {
         Ok(answer) => Ok(answer),
         Err((NoAnswer::Failed(status), _)) => Err(status),
-        Err((NoAnswer::Spread | NoAnswer::TooLarge, _)) => spread(shared, request, span, floor, patience).await,
+        Err((NoAnswer::Spread | NoAnswer::TooLarge, _)) => spread(shared, request, span, floor, timeouts).await,
     }
 }
 
@@ -80,16 +80,16 @@ async fn spread(
     request: &RangeRequest,
     span: &KeyRange,
     floor: i64,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     if floor > 0 && request.revision <= floor {
-        match snapshot(shared, request, span, floor, patience).await {
+        match snapshot(shared, request, span, floor, timeouts).await {
             Err(status) if is(&status, error::FUTURE_REVISION) => {}
             answer => return answer,
         }
     }
-    let frontier = least(shared, span, patience).await?;
-    snapshot(shared, request, span, frontier, patience).await
+    let frontier = least(shared, span, timeouts).await?;
+    snapshot(shared, request, span, frontier, timeouts).await
 }
 
 /// The revision at which `request` reads from replicas that have reached `newest`. Stores check for compaction themselves.
@@ -103,32 +103,32 @@ async fn snapshot(
     request: &RangeRequest,
     span: &KeyRange,
     newest: i64,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let revision = read_at(request, newest)?;
     let part = RangeRequest { revision, ..for_each_region(request) };
-    let answer = spread_out(shared, part, span.clone(), is_continued(request), patience).await?;
+    let answer = spread_out(shared, part, span.clone(), is_continued(request), timeouts).await?;
     Ok(RangeResponse { header: header(newest), ..merge(request, [answer]) })
 }
 
 /// The lowest frontier of the regions in `span`.
-async fn least(shared: &Shared, span: &KeyRange, patience: Patience) -> Result<i64, Status> {
-    let pieces = shared.regions.pieces(span, patience).await?;
-    let asked: Vec<_> = pieces.iter().map(|(_, piece)| frontier(shared, piece, patience)).collect();
+async fn least(shared: &Shared, span: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
+    let pieces = shared.regions.pieces(span, timeouts).await?;
+    let asked: Vec<_> = pieces.iter().map(|(_, piece)| frontier(shared, piece, timeouts)).collect();
     let frontiers: Vec<i64> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     frontiers.into_iter().min().ok_or_else(|| Status::internal("braid: no region contains the range"))
 }
 
 /// The lowest frontier of replicas of the regions in `piece`, which was a single region when it was looked up.
-async fn frontier(shared: &Shared, piece: &KeyRange, patience: Patience) -> Result<i64, Status> {
+async fn frontier(shared: &Shared, piece: &KeyRange, timeouts: Timeouts) -> Result<i64, Status> {
     let op = region_request::Op::Frontier(FrontierRequest::default());
     let within = |range: &KeyRange| range.contains_range(piece);
     let ask = Ask { anchor: &piece.start, within, op: &op };
-    match shared.regions.ask(ask, patience).await {
+    match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::Frontier(FrontierResponse { revision, .. })) => Ok(revision),
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => Box::pin(least(shared, piece, patience)).await,
+        Err(NoAnswer::Spread | NoAnswer::TooLarge) => Box::pin(least(shared, piece, timeouts)).await,
     }
 }
 

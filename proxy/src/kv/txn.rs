@@ -26,7 +26,7 @@ use crate::shared::Shared;
 use crate::store_response::unexpected;
 use crate::transact;
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
 
@@ -41,7 +41,7 @@ const FANOUT: usize = 16;
 ///
 /// # Errors
 /// The same as etcd's. It is also refused if transactions are nested too deeply.
-pub async fn txn(shared: &Arc<Shared>, request: TxnRequest, patience: Patience) -> Result<TxnResponse, Status> {
+pub async fn txn(shared: &Arc<Shared>, request: TxnRequest, timeouts: Timeouts) -> Result<TxnResponse, Status> {
     check::txn(&request, shared.config.max_txn_ops)?;
     check::size(&request, shared.config.max_request_bytes)?;
     if !has_at_most(LEVELS_MAX, &request) {
@@ -51,15 +51,15 @@ pub async fn txn(shared: &Arc<Shared>, request: TxnRequest, patience: Patience) 
     let op = region_request::Op::Txn(request);
     let region_request::Op::Txn(request) = &op else { unreachable!("built above") };
     let within = |range: &KeyRange| txn_within(request, range);
-    match shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, patience).await {
+    match shared.regions.ask(Ask { anchor: &anchor, within, op: &op }, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => Ok(answer),
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
         Err(NoAnswer::Spread | NoAnswer::TooLarge) => match reads(request) {
-            Some(reads) => at_a_bound(shared, &reads, patience).await,
+            Some(reads) => at_a_bound(shared, &reads, timeouts).await,
             None => {
                 let region_request::Op::Txn(request) = op else { unreachable!("built above") };
-                match transact::run(shared, Request::Txn(request), patience).await? {
+                match transact::run(shared, Request::Txn(request), timeouts).await? {
                     region_response::Result::Txn(answer) => Ok(answer),
                     other => Err(unexpected(other)),
                 }
@@ -109,12 +109,12 @@ fn reads(txn: &TxnRequest) -> Option<Vec<&RangeRequest>> {
 }
 
 /// Reads all ranges at one bound.
-async fn at_a_bound(shared: &Shared, ranges: &[&RangeRequest], patience: Patience) -> Result<TxnResponse, Status> {
+async fn at_a_bound(shared: &Shared, ranges: &[&RangeRequest], timeouts: Timeouts) -> Result<TxnResponse, Status> {
     let mut attempt = 0;
     loop {
-        let bound = bound::take(&shared.numbers, patience).await?;
-        match read_all(shared, ranges, bound, patience).await {
-            Err((status, asked)) if overtaken(&status, asked) && !patience.is_over() => {
+        let bound = bound::take(&shared.numbers, timeouts).await?;
+        match read_all(shared, ranges, bound, timeouts).await {
+            Err((status, asked)) if overtaken(&status, asked) && !timeouts.is_over() => {
                 tokio::time::sleep(retry::pause(attempt)).await;
                 attempt += 1;
             }
@@ -132,7 +132,7 @@ async fn read_all(
     shared: &Shared,
     ranges: &[&RangeRequest],
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Vec<ResponseOp>, (Status, i64)> {
     // All revisions are validated before anything is read.
     for range in ranges {
@@ -141,9 +141,9 @@ async fn read_all(
             return Err((error::COMPACTED.into(), 1));
         }
     }
-    let mut answers = gets::together(shared, ranges, bound.revision, patience).await.map_err(|status| (status, 0))?;
+    let mut answers = gets::together(shared, ranges, bound.revision, timeouts).await.map_err(|status| (status, 0))?;
     let open = ranges.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
-    let reads: Vec<_> = open.map(|(range, _)| read(shared, range, bound, patience)).collect();
+    let reads: Vec<_> = open.map(|(range, _)| read(shared, range, bound, timeouts)).collect();
     let read: Vec<_> = futures::stream::iter(reads).buffered(FANOUT).try_collect().await?;
     answers.iter_mut().filter(|answer| answer.is_none()).zip(read).for_each(|(open, answer)| *open = Some(answer));
     let op = |answer| response_op::Response::ResponseRange(RangeResponse { header: header(bound), ..answer });
@@ -155,10 +155,10 @@ async fn read(
     shared: &Shared,
     range: &RangeRequest,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, (Status, i64)> {
     let span = KeyRange::user(&range.key, &range.range_end);
-    snapshot(shared, range, &span, bound, patience).await.map_err(|status| (status, range.revision))
+    snapshot(shared, range, &span, bound, timeouts).await.map_err(|status| (status, range.revision))
 }
 
 fn header(bound: Bound) -> Option<ResponseHeader> {

@@ -19,7 +19,7 @@ use std::task::{Context, Poll};
 
 use braid_auth::Access;
 use braid_proto::etcd::etcdserverpb::LeaseKeepAliveRequest;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
@@ -150,10 +150,10 @@ impl<R> Allowed<R> {
 
 async fn check_lease(shared: Arc<Shared>, credentials: Credentials, id: i64) -> CheckResult {
     // The time limit is for each page of the lease's keys.
-    let patience = Patience::within(shared.config.request_timeout).reading(&MetadataMap::new());
+    let timeouts = Timeouts::within(shared.config.request_timeout).reading(&MetadataMap::new());
     let version = shared.auth.version();
-    let found = match shared.auth.caller(&credentials, RightsAge::Newest, patience).await {
-        Ok(caller) => super::rights::may_all(&shared, &caller, Access::Write, &[id], patience).await.map_err(|why| {
+    let found = match shared.auth.caller(&credentials, RightsAge::Newest, timeouts).await {
+        Ok(caller) => super::rights::may_all(&shared, &caller, Access::Write, &[id], timeouts).await.map_err(|why| {
             let is_no = why.code() == Code::PermissionDenied;
             if is_no { Refusal::Final(why) } else { Refusal::Open(why) }
         }),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use braid_proto::etcd::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
 use braid_proto::pb::{GrantLeaseRequest, region_request, region_response};
 use braid_proto::{elections, error};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use braid_store_client::route::Route;
 use braid_world::backoff::Backoff;
@@ -48,7 +48,7 @@ pub fn ttl_min() -> i64 {
 pub async fn grant(
     shared: &Arc<Shared>,
     request: LeaseGrantRequest,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<LeaseGrantResponse, Status> {
     if request.ttl > TTL_MAX {
         return Err(error::LEASE_TTL_TOO_LARGE.into());
@@ -57,8 +57,8 @@ pub async fn grant(
     let mut attempt = 0;
     loop {
         let (id, within) = match request.id {
-            0 => draw(shared, attempt, patience),
-            chosen => (chosen, patience.naming_lost()),
+            0 => draw(shared, attempt, timeouts),
+            chosen => (chosen, timeouts.naming_lost()),
         };
         let op = region_request::Op::GrantLease(GrantLeaseRequest { id, ttl, ranges: Vec::new() });
         let status = match ask(shared, id, &op, within).await {
@@ -69,35 +69,35 @@ pub async fn grant(
             Ok(other) => unexpected(other),
             Err(status) => status,
         };
-        if request.id != 0 || patience.is_leader_overdue() || !another_may_do(&status) {
+        if request.id != 0 || timeouts.is_leader_overdue() || !another_may_do(&status) {
             return Err(status);
         }
         tracing::debug!(why = status.message(), "trying another id for a lease");
-        tokio::time::sleep_until(patience.deadline.min(Instant::now() + retry::pause(attempt))).await;
+        tokio::time::sleep_until(timeouts.deadline.min(Instant::now() + retry::pause(attempt))).await;
         attempt += 1;
     }
 }
 
 /// A positive id in a healthy region, if one can be found, and how long to wait for that region.
-fn draw(shared: &Arc<Shared>, attempt: u32, patience: Patience) -> (i64, Patience) {
+fn draw(shared: &Arc<Shared>, attempt: u32, timeouts: Timeouts) -> (i64, Timeouts) {
     let now = Instant::now();
-    let deadline = patience.deadline.min(now + ATTEMPT.after(attempt));
-    let elsewhere = Patience { deadline, lost_after: Some(LEFT_AFTER), ..patience };
+    let deadline = timeouts.deadline.min(now + ATTEMPT.after(attempt));
+    let elsewhere = Timeouts { deadline, lost_after: Some(LEFT_AFTER), ..timeouts };
     for _ in 0..DRAWS_MAX {
         let id = random();
         // A region is also tried if nothing is known about it. Otherwise only the first ones would ever get leases.
         let Some(route) = shared.regions.router.known(&anchor(id)) else { return (id, elsewhere) };
         if !route.trouble.any() {
-            return (id, if holds_all(&route) { patience } else { elsewhere });
+            return (id, if holds_all(&route) { timeouts } else { elsewhere });
         }
         if route.trouble.may_check(now) {
             // A response shows that it is healthy again.
             let shared = Arc::clone(shared);
-            tokio::spawn(async move { state(&shared, id, true, Patience::within(CHECK_TIMEOUT)).await });
+            tokio::spawn(async move { state(&shared, id, true, Timeouts::within(CHECK_TIMEOUT)).await });
         }
     }
     // No region is healthy, so wait for whichever has the id.
-    (random(), patience)
+    (random(), timeouts)
 }
 
 fn random() -> i64 {

@@ -24,7 +24,7 @@ use braid_proto::etcd::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveRespo
 use braid_proto::id::RegionId;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{KeepLeaseRequest, KeepLeaseResponse, KeptLease, region_request, region_response};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
@@ -80,15 +80,15 @@ enum QueryResult {
 async fn put(shared: Arc<Shared>, question: Question) -> QueryResult {
     // `require_leader` determines when the stream ends, not which error a single region causes.
     let timeout = shared.config.request_timeout;
-    let patience = Patience { lost_after: Some(timeout), ..Patience::within(timeout) };
+    let timeouts = Timeouts { lost_after: Some(timeout), ..Timeouts::within(timeout) };
     match question {
         Question::Together(region, ids) => {
-            let (ids, answer) = keep_together(&shared, ids, patience).await;
+            let (ids, answer) = keep_together(&shared, ids, timeouts).await;
             QueryResult::Together(region, ids, answer)
         }
         Question::Alone(id) => {
             let op = region_request::Op::KeepLease(KeepLeaseRequest { id, ids: Vec::new() });
-            let answer = ask(&shared, id, &op, patience).await.and_then(kept);
+            let answer = ask(&shared, id, &op, timeouts).await.and_then(kept);
             QueryResult::Alone(id, answer)
         }
     }
@@ -98,14 +98,14 @@ async fn put(shared: Arc<Shared>, question: Question) -> QueryResult {
 async fn keep_together(
     shared: &Shared,
     ids: Vec<i64>,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> (Vec<i64>, Result<KeepLeaseResponse, NoAnswer>) {
     let keys = ids.iter().map(|id| anchor(*id));
     let (first, last) = (keys.clone().min().unwrap_or_default(), keys.max().unwrap_or_default());
     let op = region_request::Op::KeepLease(KeepLeaseRequest { id: 0, ids });
     let within = |range: &KeyRange| range.contains(&last);
     let ask = Ask { anchor: &first, within, op: &op };
-    let answer = shared.regions.ask(ask, patience).await;
+    let answer = shared.regions.ask(ask, timeouts).await;
     let answer = answer.and_then(|answer| kept(answer).map_err(NoAnswer::Failed));
     let region_request::Op::KeepLease(KeepLeaseRequest { ids, .. }) = op else { unreachable!("built above") };
     (ids, answer)

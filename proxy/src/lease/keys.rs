@@ -9,7 +9,7 @@ use braid_proto::pb::{
     AttachedKeysRequest, AttachedKeysResponse, LeaseRange, ListedKeys, region_request, region_response,
 };
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_client::retry;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -38,12 +38,12 @@ pub async fn of_lease(
     shared: &Shared,
     id: i64,
     ranges: Vec<LeaseRange>,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
     let paid = &Collected::default();
     let asked: Vec<_> = ranges
         .into_iter()
-        .map(|range| keys_in(shared, paid, id, KeyRange { start: range.start, end: range.end }, patience))
+        .map(|range| keys_in(shared, paid, id, KeyRange { start: range.start, end: range.end }, timeouts))
         .collect();
     let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     let mut keys: Vec<Bytes> = found.into_iter().flatten().collect();
@@ -57,12 +57,12 @@ fn keys_in<'a>(
     paid: &'a Collected,
     id: i64,
     span: KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> BoxFuture<'a, Result<Vec<Bytes>, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, patience).await?;
+        let pieces = shared.regions.pieces(&span, timeouts).await?;
         let asked: Vec<_> =
-            pieces.into_iter().map(|(_, piece)| keys_of_piece(shared, paid, id, piece, patience)).collect();
+            pieces.into_iter().map(|(_, piece)| keys_of_piece(shared, paid, id, piece, timeouts)).collect();
         let found: Vec<Vec<Bytes>> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
         Ok(found.into_iter().flatten().collect())
     })
@@ -74,14 +74,14 @@ async fn keys_of_piece(
     paid: &Collected,
     id: i64,
     piece: KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
-    match list(shared, paid, id, &piece, patience).await {
+    match list(shared, paid, id, &piece, timeouts).await {
         Ok(region_response::Result::AttachedKeys(answer)) if answer.keys.is_empty() && answer.count > 0 => {
             let mut attempt = 0;
             loop {
-                match read(shared, id, &answer, &piece, patience).await {
-                    Err(status) if overtaken(&status, 0) && !patience.is_over() => {
+                match read(shared, id, &answer, &piece, timeouts).await {
+                    Err(status) if overtaken(&status, 0) && !timeouts.is_over() => {
                         tokio::time::sleep(retry::pause(attempt)).await;
                         attempt += 1;
                     }
@@ -95,7 +95,7 @@ async fn keys_of_piece(
         }
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => keys_in(shared, paid, id, piece, patience).await,
+        Err(NoAnswer::Spread | NoAnswer::TooLarge) => keys_in(shared, paid, id, piece, timeouts).await,
     }
 }
 
@@ -105,13 +105,13 @@ async fn list(
     paid: &Collected,
     id: i64,
     piece: &KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, NoAnswer> {
     let (mut keys, mut after) = (Vec::new(), ListedKeys::default());
     loop {
         let op = region_request::Op::AttachedKeys(AttachedKeysRequest { lease: id, close: false, after: Some(after) });
         let within = |range: &KeyRange| range.contains_range(piece);
-        let mut page = match shared.regions.ask(Ask { anchor: &piece.start, within, op: &op }, patience).await? {
+        let mut page = match shared.regions.ask(Ask { anchor: &piece.start, within, op: &op }, timeouts).await? {
             region_response::Result::AttachedKeys(page) if page.is_page => page,
             other => return Ok(other),
         };
@@ -130,13 +130,13 @@ async fn read(
     id: i64,
     answer: &AttachedKeysResponse,
     piece: &KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Vec<Bytes>, Status> {
     let mut end = BytesMut::with_capacity(answer.last.len() + 1);
     end.put_slice(&answer.last);
     end.put_u8(0);
     let mut span = KeyRange { start: answer.first.clone(), end: end.freeze() }.intersect(piece);
-    let bound = bound::take(&shared.numbers, patience).await?;
+    let bound = bound::take(&shared.numbers, timeouts).await?;
     let mut keys = Vec::new();
     while !span.is_empty() {
         let (key, range_end) = user_range(&span);
@@ -148,7 +148,7 @@ async fn read(
             keys_only: true,
             ..RangeRequest::default()
         };
-        let kvs = next_keys(shared, request, &mut span, patience).await?;
+        let kvs = next_keys(shared, request, &mut span, timeouts).await?;
         if kvs.is_empty() {
             break;
         }

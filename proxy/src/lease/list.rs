@@ -4,7 +4,7 @@ use braid_proto::etcd::etcdserverpb::{LeaseLeasesResponse, LeaseStatus};
 use braid_proto::key::{KeyRange, all_leases};
 use braid_proto::pb::{ListLeasesRequest, ListLeasesResponse, ListedLease, region_request, region_response};
 use braid_store_client::bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use futures::future::BoxFuture;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -24,10 +24,10 @@ const LEASE_BYTES: usize = 96;
 ///
 /// # Errors
 /// A region does not respond in time, or there is no memory for the list.
-pub async fn list(shared: &Shared, patience: Patience) -> Result<LeaseLeasesResponse, Status> {
+pub async fn list(shared: &Shared, timeouts: Timeouts) -> Result<LeaseLeasesResponse, Status> {
     // Taken first: if this fails, this proxy is cut off, and no region should be blamed.
-    let bound = bound::take(&shared.numbers, patience).await?;
-    let answers = list_in(shared, all_leases(), patience).await?;
+    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let answers = list_in(shared, all_leases(), timeouts).await?;
     let mut leases: Vec<ListedLease> = answers.into_iter().flat_map(|answer| answer.leases).collect();
     leases.sort_unstable_by_key(|lease| (lease.left_ms, lease.id));
     let leases = leases.into_iter().map(|lease| LeaseStatus { id: lease.id }).collect();
@@ -38,11 +38,11 @@ pub async fn list(shared: &Shared, patience: Patience) -> Result<LeaseLeasesResp
 pub fn list_in(
     shared: &Shared,
     span: KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> BoxFuture<'_, Result<Vec<ListLeasesResponse>, Status>> {
     Box::pin(async move {
-        let pieces = shared.regions.pieces(&span, patience).await?;
-        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(shared, piece, patience)).collect();
+        let pieces = shared.regions.pieces(&span, timeouts).await?;
+        let asked: Vec<_> = pieces.into_iter().map(|(_, piece)| list_piece(shared, piece, timeouts)).collect();
         let answers = futures::stream::iter(asked).buffer_unordered(FANOUT);
         let paid = &Collected::default();
         answers
@@ -56,11 +56,11 @@ pub fn list_in(
 }
 
 /// The leases of `piece`, which was a single region when it was looked up.
-async fn list_piece(shared: &Shared, piece: KeyRange, patience: Patience) -> Result<Vec<ListLeasesResponse>, Status> {
+async fn list_piece(shared: &Shared, piece: KeyRange, timeouts: Timeouts) -> Result<Vec<ListLeasesResponse>, Status> {
     let op = region_request::Op::ListLeases(ListLeasesRequest {});
     let within = |range: &KeyRange| range.contains_range(&piece);
     let ask = Ask { anchor: &piece.start, within, op: &op };
-    match shared.regions.ask(ask, patience).await {
+    match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::ListLeases(mut answer)) => {
             // If the region has grown since, other regions return some of its leases too.
             answer.leases.retain(|lease| piece.contains(&anchor(lease.id)));
@@ -68,6 +68,6 @@ async fn list_piece(shared: &Shared, piece: KeyRange, patience: Patience) -> Res
         }
         Ok(other) => Err(unexpected(other)),
         Err(NoAnswer::Failed(status)) => Err(status),
-        Err(NoAnswer::Spread | NoAnswer::TooLarge) => list_in(shared, piece, patience).await,
+        Err(NoAnswer::Spread | NoAnswer::TooLarge) => list_in(shared, piece, timeouts).await,
     }
 }

@@ -3,7 +3,7 @@
 //! For root there is no check. For other users, the lease's regions are asked for its keys, which takes as long as a small read.
 
 use braid_auth::Access;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tonic::Status;
 
@@ -23,20 +23,20 @@ pub async fn may_all(
     caller: &Caller,
     access: Access,
     leases: &[i64],
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<(), Status> {
     if leases.is_empty() || caller.root().is_ok() {
         return Ok(());
     }
-    let asked: Vec<_> = leases.iter().map(|id| may(shared, caller, access, *id, patience)).collect();
+    let asked: Vec<_> = leases.iter().map(|id| may(shared, caller, access, *id, timeouts)).collect();
     stream::iter(asked).buffer_unordered(AT_ONCE).try_collect().await
 }
 
-async fn may(shared: &Shared, caller: &Caller, access: Access, id: i64, patience: Patience) -> Result<(), Status> {
-    let state = state(shared, id, true, patience).await?;
+async fn may(shared: &Shared, caller: &Caller, access: Access, id: i64, timeouts: Timeouts) -> Result<(), Status> {
+    let state = state(shared, id, true, timeouts).await?;
     if state.granted_ttl == 0 || state.ranges.is_empty() {
         return Ok(());
     }
-    let keys = keys::of_lease(shared, id, state.ranges, patience).await?;
+    let keys = keys::of_lease(shared, id, state.ranges, timeouts).await?;
     caller.may_all(access, keys.iter().map(|key| &key[..]))
 }

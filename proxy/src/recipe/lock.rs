@@ -32,12 +32,12 @@ impl Lock for LockService {
 
     /// Deletes any key, without checking that it belongs to a lock.
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let patience = self.0.shared.patience(request.metadata());
+        let timeouts = self.0.shared.timeouts(request.metadata());
         let by = self.0.by(&request).await?;
         let delete = DeleteRangeRequest { key: request.into_inner().key, ..DeleteRangeRequest::default() };
         let _asked = self.0.ask(Needs::delete_range(&delete), &by).await?;
-        let _changing = self.0.shared.may_change(|| false, patience).await?;
-        let answer = delete_range::delete_range(&self.0.shared, delete, patience).await?;
+        let _changing = self.0.shared.may_change(|| false, timeouts).await?;
+        let answer = delete_range::delete_range(&self.0.shared, delete, timeouts).await?;
         Ok(Response::new(UnlockResponse { header: self.0.shared.complete(answer.header) }))
     }
 }

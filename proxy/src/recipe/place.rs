@@ -12,7 +12,7 @@ use braid_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, ResponseHeader, TxnRequest, request_op,
 };
 use braid_proto::pb::ClientBound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use tonic::Status;
@@ -169,10 +169,10 @@ impl Drop for Withdrawal {
 }
 
 async fn take_back(recipes: &Recipes, request: TxnRequest) {
-    let patience = Patience::within(recipes.shared.config.request_timeout);
+    let timeouts = Timeouts::within(recipes.shared.config.request_timeout);
     let taken = async {
-        let _changing = recipes.shared.may_change(|| false, patience).await?;
-        txn::txn(&recipes.shared, request, patience).await
+        let _changing = recipes.shared.may_change(|| false, timeouts).await?;
+        txn::txn(&recipes.shared, request, timeouts).await
     };
     if let Err(why) = taken.await {
         tracing::debug!(%why, "cannot delete the key of a caller that has gone; it ends with its lease");

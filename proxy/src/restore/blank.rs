@@ -13,7 +13,7 @@ use braid_store_client::regions::{Ask, NoAnswer};
 use bytes::Bytes;
 use tonic::Status;
 
-use crate::backup::patience;
+use crate::backup::timeouts;
 use crate::shared::Shared;
 use crate::store_response::unexpected;
 
@@ -28,13 +28,13 @@ const NOT_RESTORED: &str = "braid: not restored: ";
 /// # Errors
 /// A region has, or had, some keys, is watched, or does not respond in time.
 pub async fn must_be_blank(shared: &Arc<Shared>, revision: i64) -> Result<(), Status> {
-    let patience = patience();
+    let timeouts = timeouts();
     let mut left = vec![KeyRange::user(&[0], &[0])];
     while let Some(range) = left.pop() {
-        for (_, piece) in shared.regions.pieces(&range, patience).await? {
+        for (_, piece) in shared.regions.pieces(&range, timeouts).await? {
             let op = region_request::Op::Restore(nothing(&piece, revision + 1));
             let within = |range: &KeyRange| range.contains_range(&piece);
-            let asked = shared.regions.ask(Ask { anchor: &piece.start, within, op: &op }, patience).await;
+            let asked = shared.regions.ask(Ask { anchor: &piece.start, within, op: &op }, timeouts).await;
             match asked {
                 Ok(region_response::Result::Restore(_)) => {}
                 Ok(region_response::Result::Error(error)) if error.message.starts_with(NOT_RESTORED) => {

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use braid_placement_client::Numbers;
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::trace::{self, Phase};
 use braid_world::sabotage;
 use futures::future::BoxFuture;
@@ -97,7 +97,7 @@ impl WatchStarts {
             }
             // A process that has never heard of a revision has nothing to begin at.
             loop {
-                match bound::take(&starts.numbers, Patience::within(CHECK_INTERVAL)).await {
+                match bound::take(&starts.numbers, Timeouts::within(CHECK_INTERVAL)).await {
                     Ok(bound) => return bound,
                     Err(error) => tracing::warn!(error = error.message, "watches are waiting for the sequencer"),
                 }

@@ -13,7 +13,7 @@ use braid_proto::key_set::KeySet;
 use braid_proto::pb::{region_request, region_response};
 use braid_proto::span::txn_writes;
 use braid_store_client::bound::Bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_core::eval::is_apart;
 use bytes::Bytes;
@@ -32,7 +32,7 @@ pub async fn run(
     shared: &Shared,
     txn: &TxnRequest,
     plan: &Plan,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Option<TxnResponse>, Failed> {
     let Some((first, _)) = plan.locks.first().filter(|_| !plan.apart.is_empty()) else { return Ok(None) };
     if names_revision(txn) || reads_between(txn) {
@@ -40,13 +40,13 @@ pub async fn run(
     }
     let writes = txn_writes(txn);
     if writes {
-        reachable(shared, plan, patience).await?;
+        reachable(shared, plan, timeouts).await?;
     }
     let own = without_ranges(txn.clone(), &strip_user(&first.start).unwrap_or_default());
     let within = |range: &KeyRange| plan.locks.iter().all(|(span, _)| range.contains_range(span));
     let op = region_request::Op::Txn(own);
     let ask = Ask { anchor: &first.start, within, op: &op };
-    let mut answer = match shared.regions.ask(ask, patience).await {
+    let mut answer = match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => answer,
         Ok(other) => return Err(unexpected(other).into()),
         Err(NoAnswer::Spread | NoAnswer::TooLarge) => return Ok(None),
@@ -56,7 +56,7 @@ pub async fn run(
     let mut path = Path::default();
     path.follow(txn, &mut answer);
     let changed = !path.written.is_empty();
-    match path.read(shared, revision, patience).await {
+    match path.read(shared, revision, timeouts).await {
         Ok(()) => Ok(Some(answer)),
         Err(why) if changed => Err(untold(revision, &why).into()),
         Err(why) if overtaken(&why, 0) => Err(Failed::Again("compacted")),
@@ -98,7 +98,7 @@ impl<'a> Path<'a> {
     }
 
     /// Reads the remaining ranges. `revision` is the transaction's own, or its bound if it has changed nothing.
-    async fn read(self, shared: &Shared, revision: i64, patience: Patience) -> Result<(), Status> {
+    async fn read(self, shared: &Shared, revision: i64, timeouts: Timeouts) -> Result<(), Status> {
         let Self { written, open } = self;
         let before = revision - i64::from(!written.is_empty());
         let (mut answers, mut reads) = (Vec::with_capacity(open.len()), Vec::with_capacity(open.len()));
@@ -111,7 +111,7 @@ impl<'a> Path<'a> {
             // Its header shows whether there was a write before it.
             let seen = answer.header.as_ref().map_or(revision, |header| header.revision);
             let bound = Bound { revision: if written_later { before } else { seen }, compacted: 0 };
-            reads.push(apart::read_at(shared, request, bound, patience));
+            reads.push(apart::read_at(shared, request, bound, timeouts));
             answers.push(answer);
         }
         apart::fill(answers, reads).await

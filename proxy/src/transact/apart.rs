@@ -17,7 +17,7 @@ use braid_proto::key_set::within;
 use braid_proto::pb::{Change, region_response};
 use braid_proto::range::{Fetch, fetch, finish, for_each_region};
 use braid_store_client::bound::Bound;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_core::eval::{self, Request, is_apart};
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -144,10 +144,10 @@ pub async fn past(
     request: &Request,
     answer: &mut region_response::Result,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<(), Status> {
     let named = open(request, answer).into_iter().filter(|open| open.request.revision > 0);
-    answer_all(shared, named.collect(), &Own::default(), bound, patience).await
+    answer_all(shared, named.collect(), &Own::default(), bound, timeouts).await
 }
 
 /// Reads the other ranges, from the state at the bound and the transaction's own changes.
@@ -160,10 +160,10 @@ pub async fn present(
     answer: &mut region_response::Result,
     own: &Own,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<(), Status> {
     let unnamed = open(request, answer).into_iter().filter(|open| open.request.revision <= 0);
-    answer_all(shared, unnamed.collect(), own, bound, patience).await
+    answer_all(shared, unnamed.collect(), own, bound, timeouts).await
 }
 
 async fn answer_all(
@@ -171,11 +171,11 @@ async fn answer_all(
     open: Vec<Open<'_>>,
     own: &Own,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<(), Status> {
     let (asked, answers): (Vec<_>, Vec<_>) =
         open.into_iter().map(|open| ((open.request, open.after), open.answer)).unzip();
-    let reads = asked.into_iter().map(|(request, after)| read(shared, request, own, after, bound, patience));
+    let reads = asked.into_iter().map(|(request, after)| read(shared, request, own, after, bound, timeouts));
     fill(answers, reads.collect()).await
 }
 
@@ -185,16 +185,16 @@ async fn read(
     own: &Own,
     after: usize,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let touched = match request.revision {
         1.. => Touched::default(),
         _ => own.of(&KeyRange::user(&request.key, &request.range_end), after),
     };
     if touched.0.is_empty() {
-        return read_at(shared, request, bound, patience).await;
+        return read_at(shared, request, bound, timeouts).await;
     }
-    let before = read_at(shared, &touched.widen(request), bound, patience).await?;
+    let before = read_at(shared, &touched.widen(request), bound, timeouts).await?;
     Ok(touched.laid_over(request, before))
 }
 
@@ -206,10 +206,10 @@ pub async fn read_at(
     shared: &Shared,
     request: &RangeRequest,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let span = KeyRange::user(&request.key, &request.range_end);
-    if span.is_empty() { Ok(RangeResponse::default()) } else { snapshot(shared, request, &span, bound, patience).await }
+    if span.is_empty() { Ok(RangeResponse::default()) } else { snapshot(shared, request, &span, bound, timeouts).await }
 }
 
 /// Puts the results of `reads` into `answers`, which keep their headers.

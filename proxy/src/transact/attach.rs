@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 use braid_proto::etcd::etcdserverpb::{RequestOp, TxnRequest, request_op};
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{AttachLeaseRequest, region_request, region_response};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_core::eval::{Leases, Request};
 use bytes::Bytes;
@@ -44,8 +44,8 @@ impl KnownLeases {
     ///
     /// # Errors
     /// Its region does not respond in time.
-    pub async fn has_changed(&self, shared: &Shared, patience: Patience) -> Result<bool, Failed> {
-        let asked = self.missing.iter().map(|id| lease::state(shared, *id, true, patience));
+    pub async fn has_changed(&self, shared: &Shared, timeouts: Timeouts) -> Result<bool, Failed> {
+        let asked = self.missing.iter().map(|id| lease::state(shared, *id, true, timeouts));
         let states = try_join_all(asked).await?;
         Ok(states.iter().any(|state| state.granted_ttl != 0))
     }
@@ -59,11 +59,11 @@ pub async fn attach_leases(
     shared: &Shared,
     request: &Request,
     parts: &mut [Part],
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<KnownLeases, Failed> {
     let place = |(key, lease): (Bytes, i64)| Some((part_of(parts, &key)?, lease));
     let questions: BTreeSet<(usize, i64)> = named(request).into_iter().filter_map(place).collect();
-    let asked: Vec<_> = questions.iter().map(|(at, lease)| attach_one(shared, &parts[*at], *lease, patience)).collect();
+    let asked: Vec<_> = questions.iter().map(|(at, lease)| attach_one(shared, &parts[*at], *lease, timeouts)).collect();
     let found: Vec<bool> = futures::stream::iter(asked).buffered(FANOUT).try_collect().await?;
     let mut known = KnownLeases::default();
     for ((at, lease), found) in questions.into_iter().zip(found) {
@@ -80,11 +80,11 @@ pub async fn attach_leases(
     Ok(known)
 }
 
-async fn attach_one(shared: &Shared, part: &Part, id: i64, patience: Patience) -> Result<bool, Failed> {
+async fn attach_one(shared: &Shared, part: &Part, id: i64, timeouts: Timeouts) -> Result<bool, Failed> {
     let op = region_request::Op::AttachLease(AttachLeaseRequest { id });
     let within = |range: &KeyRange| part.lies_in(range);
     let ask = Ask { anchor: part.key(), within, op: &op };
-    match shared.regions.ask(ask, patience).await {
+    match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::AttachLease(answer)) => Ok(answer.found),
         Ok(other) => Err(unexpected(other).into()),
         Err(NoAnswer::Spread | NoAnswer::TooLarge) => Err(Failed::Again("split")),

@@ -14,7 +14,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Change, Share, region_request, region_response};
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{GrantedLock, Locks, NotDecided};
 use braid_store_client::regions::{Ask, NoAnswer};
 use braid_store_core::eval::{self, Context, Evaluated, Leases, Request, WaitFor};
@@ -80,60 +80,60 @@ pub async fn run(
     request: &Request,
     plan: &Plan,
     again: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     let begun = Instant::now();
-    let mut parts = parts(shared, plan, patience).await?;
+    let mut parts = parts(shared, plan, timeouts).await?;
     plan::compare(request, &mut parts);
-    let taken_before = match without_locks(shared, request, plan, &parts, again, patience).await? {
+    let taken_before = match without_locks(shared, request, plan, &parts, again, timeouts).await? {
         ControlFlow::Break(answer) => return Ok(answer),
         ControlFlow::Continue(bound) => bound,
     };
-    reachable(shared, plan, patience).await?;
+    reachable(shared, plan, timeouts).await?;
     let read_took = begun.elapsed();
-    let known = attach_leases(shared, request, &mut parts, patience).await?;
+    let known = attach_leases(shared, request, &mut parts, timeouts).await?;
     let Locked { locks, taken, bound, outcome } =
-        Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, patience)).await?;
+        Box::pin(with_locks(shared, request, plan, &parts, &known, taken_before, timeouts)).await?;
     if !surely_writes(request) {
         shared.write_streak.note(matches!(outcome, Ok(Evaluation::Write(..))));
     }
     match outcome {
         Ok(Evaluation::Write(changes, mut answer)) => {
-            if let Err(status) = apart::past(shared, request, &mut answer, bound, patience.under_locks()).await {
-                locks::end(shared, locks, patience).await?;
+            if let Err(status) = apart::past(shared, request, &mut answer, bound, timeouts.under_locks()).await {
+                locks::end(shared, locks, timeouts).await?;
                 return Err(status.into());
             }
             let own = if plan.apart.is_empty() { Vec::new() } else { changes.clone() };
             let shares = shares(&taken, changes)?;
             let locked = begun.elapsed();
-            let revision = decide(shared, locks, shares, patience).await?;
+            let revision = decide(shared, locks, shares, timeouts).await?;
             let decided = begun.elapsed();
             tracing::debug!(regions = taken.len(), looked = ?read_took, ?locked, ?decided, revision, "a transaction over regions");
-            complete(shared, request, answer, own, revision, patience).await
+            complete(shared, request, answer, own, revision, timeouts).await
         }
         // While everything is locked, nothing that it saw can change, so any current revision is correct (rule M1).
         Ok(Evaluation::Read(answer)) => {
-            let current = bound::take(&shared.numbers, patience).await?;
+            let current = bound::take(&shared.numbers, timeouts).await?;
             sabotage!(M1, let current = bound);
-            locks::end(shared, locks, patience).await?;
-            unchanged(shared, request, answer, current, patience).await
+            locks::end(shared, locks, timeouts).await?;
+            unchanged(shared, request, answer, current, timeouts).await
         }
         Ok(Evaluation::Unattached) => {
             locks.give_up().await;
             Err(Status::internal("braid: a transaction puts a lease that it has not asked for").into())
         }
         Ok(Evaluation::TooMuch) => {
-            locks::end(shared, locks, patience).await?;
+            locks::end(shared, locks, timeouts).await?;
             Err(Failed::TooLarge)
         }
         // A missing lease may have been granted before the locks were taken.
         Err(Failed::With(status)) if is(&status, error::LEASE_NOT_FOUND) => {
-            let changed = known.has_changed(shared, patience.under_locks()).await;
-            locks::end(shared, locks, patience).await?;
+            let changed = known.has_changed(shared, timeouts.under_locks()).await;
+            locks::end(shared, locks, timeouts).await?;
             if changed? { Err(Failed::Again("lease")) } else { Err(status.into()) }
         }
         Err(failed) => {
-            locks::end(shared, locks, patience).await?;
+            locks::end(shared, locks, timeouts).await?;
             Err(failed)
         }
     }
@@ -146,7 +146,7 @@ async fn without_locks(
     plan: &Plan,
     parts: &[Part],
     again: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<ControlFlow<region_response::Result, Option<Bound>>, Failed> {
     let writes = match surely_writes(request) {
         _ if !plan.writes() => false,
@@ -156,13 +156,13 @@ async fn without_locks(
     if writes {
         return Ok(ControlFlow::Continue(None));
     }
-    let bound = bound::take(&shared.numbers, patience).await?;
-    let state = read_unlocked(shared, plan, bound, patience).await?;
+    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let state = read_unlocked(shared, plan, bound, timeouts).await?;
     if let Evaluation::Read(answer) = evaluate(shared.budget(), request, &state, bound, Leases::default())? {
         if plan.writes() {
             shared.write_streak.note(false);
         }
-        return unchanged(shared, request, answer, bound, patience).await.map(ControlFlow::Break);
+        return unchanged(shared, request, answer, bound, timeouts).await.map(ControlFlow::Break);
     }
     Ok(ControlFlow::Continue(Some(bound)))
 }
@@ -175,20 +175,20 @@ async fn with_locks(
     parts: &[Part],
     known: &KnownLeases,
     taken_before: Option<Bound>,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Locked, Failed> {
     // Needed only for the decision.
     let bound = async {
         match taken_before {
             Some(bound) => Ok(bound),
-            None if plan.names_revisions => bound::take(&shared.numbers, patience).await,
+            None if plan.names_revisions => bound::take(&shared.numbers, timeouts).await,
             None => Ok(Bound { revision: shared.numbers.heard().1, compacted: 0 }),
         }
     };
-    let (locked, bound) = tokio::join!(locks::take(shared, parts, request.puts(), patience), bound);
+    let (locked, bound) = tokio::join!(locks::take(shared, parts, request.puts(), timeouts), bound);
     let (locks, mut taken) = locked?;
-    let patience = patience.under_locks();
-    let seen = async { Ok::<_, Failed>((bound?, under(shared, parts, &mut taken, false, patience).await?)) };
+    let timeouts = timeouts.under_locks();
+    let seen = async { Ok::<_, Failed>((bound?, under(shared, parts, &mut taken, false, timeouts).await?)) };
     let (bound, state) = match seen.await {
         Ok(seen) => seen,
         Err(failed) => {
@@ -198,7 +198,7 @@ async fn with_locks(
     };
     let mut outcome = evaluate_all(shared.budget(), request, plan, state, bound, known).await;
     if let Ok(Evaluation::TooMuch) = outcome {
-        outcome = match under(shared, parts, &mut taken, true, patience).await {
+        outcome = match under(shared, parts, &mut taken, true, timeouts).await {
             Ok(all) => evaluate_all(shared.budget(), request, plan, all, bound, known).await,
             Err(failed) => Err(failed),
         };
@@ -213,12 +213,12 @@ async fn complete(
     answer: region_response::Result,
     own: Vec<Change>,
     revision: i64,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     let mut answer = filled(answer, Some(revision), revision - 1);
     let (own, before) = (Own::new(own, revision), Bound { revision: revision - 1, compacted: 0 });
     sabotage!(M9, let before = Bound { revision, ..before });
-    let read = apart::present(shared, request, &mut answer, &own, before, patience).await;
+    let read = apart::present(shared, request, &mut answer, &own, before, timeouts).await;
     read.map_err(|why| untold(revision, &why))?;
     Ok(answer)
 }
@@ -233,10 +233,10 @@ fn is_judged_in_turn(shared: &Shared, parts: &[Part]) -> bool {
 /// Guesses whether the transaction will change anything, from the data of the nearest replicas, without a bound or a common revision. A
 /// wrong guess only costs time: if it predicts a write, the transaction is evaluated under its locks, otherwise at a bound.
 async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
-    let patience = Patience::within(GUESS_TIMEOUT);
+    let timeouts = Timeouts::within(GUESS_TIMEOUT);
     let reads = plan.reads.iter().map(|planned| async move {
         let request = RangeRequest { limit: world::limit(UNLOCKED_KEYS_MAX) as i64, ..planned.request() };
-        replicas::nearest(shared, request, &planned.span, patience).await
+        replicas::nearest(shared, request, &planned.span, timeouts).await
     });
     let Ok(answers) = try_join_all(reads).await else { return false };
     if answers.iter().any(|answer| answer.more) {
@@ -257,14 +257,14 @@ async fn guess(shared: &Shared, request: &Request, plan: &Plan) -> bool {
 
 /// Reads at the bound what decides the outcome of the transaction. Large ranges that it may delete are left out: if it deletes one, it
 /// surely changes something.
-async fn read_unlocked(shared: &Shared, plan: &Plan, bound: Bound, patience: Patience) -> Result<Fetched, Failed> {
+async fn read_unlocked(shared: &Shared, plan: &Plan, bound: Bound, timeouts: Timeouts) -> Result<Fetched, Failed> {
     let reads = plan.reads.iter().map(|planned| async move {
         if let ReadKind::Compare(compare) = &planned.kind {
-            return compared::deciding(shared, (planned, compare), bound.revision, patience).await.map_err(failed);
+            return compared::deciding(shared, (planned, compare), bound.revision, timeouts).await.map_err(failed);
         }
         let limit = if planned.is_for_delete() { world::limit(UNLOCKED_KEYS_MAX) as i64 } else { 0 };
         let request = RangeRequest { limit, ..planned.request() };
-        read_at_bound(shared, request, &planned.span, bound, patience).await
+        read_at_bound(shared, request, &planned.span, bound, timeouts).await
     });
     let mut state = Fetched::default();
     for (planned, answer) in plan.reads.iter().zip(try_join_all(reads).await?) {
@@ -281,7 +281,7 @@ async fn under(
     parts: &[Part],
     taken: &mut [GrantedLock],
     all: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Fetched, Failed> {
     let (mut state, mut left) = (Fetched::default(), Vec::new());
     for (part, lock) in parts.iter().zip(taken) {
@@ -297,8 +297,8 @@ async fn under(
     if left.is_empty() {
         return Ok(state);
     }
-    let bound = bound::take(&shared.numbers, patience).await?;
-    let late: Vec<_> = left.into_iter().map(|planned| read_late(shared, planned, bound, patience)).collect();
+    let bound = bound::take(&shared.numbers, timeouts).await?;
+    let late: Vec<_> = left.into_iter().map(|planned| read_late(shared, planned, bound, timeouts)).collect();
     let mut late = futures::stream::iter(late).buffered(FANOUT);
     while let Some((planned, found)) = late.try_next().await? {
         match found {
@@ -322,15 +322,15 @@ async fn read_late<'a>(
     shared: &Shared,
     planned: &'a PlannedRead,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<(&'a PlannedRead, Late<'a>), Failed> {
     if let ReadKind::Compare(compare) = &planned.kind {
-        return Ok((planned, Late::Judged(compare, judge(shared, compare, &planned.span, patience).await?)));
+        return Ok((planned, Late::Judged(compare, judge(shared, compare, &planned.span, timeouts).await?)));
     }
     let mut request = RangeRequest { revision: bound.revision, limit: FIRST_PIECE, ..planned.request() };
     let (mut rest, mut kvs) = (planned.span.clone(), Vec::new());
     while !rest.is_empty() {
-        let piece = next_keys(shared, request.clone(), &mut rest, patience).await.map_err(failed)?;
+        let piece = next_keys(shared, request.clone(), &mut rest, timeouts).await.map_err(failed)?;
         let bytes = piece.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         request.limit = if bytes > PIECE_BYTES { (request.limit / 2).max(1) } else { request.limit * 2 };
         kvs.extend(piece);
@@ -342,7 +342,7 @@ async fn read_late<'a>(
 }
 
 /// Has the region of `span`, which is locked, evaluate a compare there, outside its pipeline.
-async fn judge(shared: &Shared, compare: &Compare, span: &KeyRange, patience: Patience) -> Result<Judged, Failed> {
+async fn judge(shared: &Shared, compare: &Compare, span: &KeyRange, timeouts: Timeouts) -> Result<Judged, Failed> {
     let (key, range_end) = user_range(span);
     let compare = Compare { key: key.clone(), range_end: range_end.clone(), ..compare.clone() };
     let any = RangeRequest { key, range_end, limit: 1, keys_only: true, ..RangeRequest::default() };
@@ -350,7 +350,7 @@ async fn judge(shared: &Shared, compare: &Compare, span: &KeyRange, patience: Pa
     let op = region_request::Op::Txn(TxnRequest { compare: vec![compare], success: any.clone(), failure: any });
     let within = |range: &KeyRange| range.contains_range(span);
     let ask = Ask { anchor: &span.start, within, op: &op };
-    let answer = match shared.regions.ask(ask, patience).await {
+    let answer = match shared.regions.ask(ask, timeouts).await {
         Ok(region_response::Result::Txn(answer)) => answer,
         Ok(other) => return Err(unexpected(other).into()),
         Err(NoAnswer::Failed(status)) => return Err(status.into()),
@@ -364,10 +364,10 @@ async fn judge(shared: &Shared, compare: &Compare, span: &KeyRange, patience: Pa
 }
 
 /// Returns when all regions respond whose keys are read after the transaction. Without them, the client could not get a response.
-pub async fn reachable(shared: &Shared, plan: &Plan, patience: Patience) -> Result<(), Failed> {
+pub async fn reachable(shared: &Shared, plan: &Plan, timeouts: Timeouts) -> Result<(), Failed> {
     for span in &plan.apart {
-        for (route, _) in shared.regions.pieces(span, patience).await? {
-            shared.regions.ready(&route, patience).await?;
+        for (route, _) in shared.regions.pieces(span, timeouts).await? {
+            shared.regions.ready(&route, timeouts).await?;
         }
     }
     Ok(())
@@ -379,10 +379,10 @@ async fn unchanged(
     request: &Request,
     mut answer: region_response::Result,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
-    apart::past(shared, request, &mut answer, bound, patience).await?;
-    match apart::present(shared, request, &mut answer, &Own::default(), bound, patience).await {
+    apart::past(shared, request, &mut answer, bound, timeouts).await?;
+    match apart::present(shared, request, &mut answer, &Own::default(), bound, timeouts).await {
         Ok(()) => Ok(filled(answer, None, bound.revision)),
         Err(status) if overtaken(&status, 0) => Err(Failed::Again("compacted")),
         Err(status) => Err(status.into()),
@@ -402,19 +402,19 @@ pub fn untold(revision: i64, why: &Status) -> Status {
 }
 
 /// What to lock in each region, in key order.
-pub async fn parts(shared: &Shared, plan: &Plan, patience: Patience) -> Result<Vec<Part>, Failed> {
+pub async fn parts(shared: &Shared, plan: &Plan, timeouts: Timeouts) -> Result<Vec<Part>, Failed> {
     let mut pieces = Vec::new();
     for (span, exclusive) in &plan.locks {
-        let found = shared.regions.pieces(span, patience).await?;
+        let found = shared.regions.pieces(span, timeouts).await?;
         pieces.extend(found.into_iter().map(|(route, piece)| (route, piece, *exclusive)));
     }
     by_region(pieces, &plan.reads).ok_or(Failed::Again("split"))
 }
 
 /// Sends the decision to the primary. From then on the transaction belongs to the primary, whatever the response is.
-pub async fn decide(shared: &Shared, locks: Locks, shares: Vec<Share>, patience: Patience) -> Result<i64, Failed> {
+pub async fn decide(shared: &Shared, locks: Locks, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, Failed> {
     let txn = locks.txn();
-    let revision = locks.decide(shares, patience).await.map_err(|why| match why {
+    let revision = locks.decide(shares, timeouts).await.map_err(|why| match why {
         NotDecided::Over => Failed::Again("over"),
         NotDecided::TooLarge => too_large().into(),
         NotDecided::Answer(other) => unexpected(other).into(),
@@ -517,9 +517,9 @@ pub async fn at_bound(
     request: RangeRequest,
     span: &KeyRange,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Vec<KeyValue>, Failed> {
-    Ok(read_at_bound(shared, request, span, bound, patience).await?.kvs)
+    Ok(read_at_bound(shared, request, span, bound, timeouts).await?.kvs)
 }
 
 async fn read_at_bound(
@@ -527,9 +527,9 @@ async fn read_at_bound(
     request: RangeRequest,
     span: &KeyRange,
     bound: Bound,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Failed> {
-    snapshot(shared, &request, span, bound, patience).await.map_err(failed)
+    snapshot(shared, &request, span, bound, timeouts).await.map_err(failed)
 }
 
 /// Converts the error of a read at a bound.
@@ -542,8 +542,8 @@ pub async fn delete(
     shared: &Arc<Shared>,
     delete: &DeleteRangeRequest,
     again: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     let request = Request::DeleteRange(delete.clone());
-    Box::pin(run(shared, &request, &Plan::of(&request), again, patience)).await
+    Box::pin(run(shared, &request, &Plan::of(&request), again, timeouts)).await
 }

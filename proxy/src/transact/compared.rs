@@ -3,7 +3,7 @@
 use braid_proto::etcd::etcdserverpb::{Compare, RangeRequest, RangeResponse};
 use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::key::KeyRange;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_core::eval::judged;
 use braid_store_core::view::Judged;
 use braid_world::world;
@@ -26,11 +26,11 @@ pub async fn deciding(
     shared: &Shared,
     (planned, compare): (&PlannedRead, &Compare),
     revision: i64,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<RangeResponse, Status> {
     let mut reads = Vec::new();
-    for (_, span) in shared.regions.pieces(&planned.span, patience).await? {
-        reads.push(deciding_in(shared, span, RangeRequest { revision, ..planned.request() }, compare, patience));
+    for (_, span) in shared.regions.pieces(&planned.span, timeouts).await? {
+        reads.push(deciding_in(shared, span, RangeRequest { revision, ..planned.request() }, compare, timeouts));
     }
     let (mut reads, mut found) = (futures::stream::iter(reads).buffered(FANOUT), None);
     while !fails(compare, found.as_ref())
@@ -46,11 +46,11 @@ async fn deciding_in(
     mut rest: KeyRange,
     request: RangeRequest,
     compare: &Compare,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<Option<KeyValue>, Status> {
     let (mut limit, mut found) = (world::limit(FIRST_KEYS) as i64, None);
     while !rest.is_empty() && !fails(compare, found.as_ref()) {
-        let piece = next_keys(shared, RangeRequest { limit, ..request.clone() }, &mut rest, patience).await?;
+        let piece = next_keys(shared, RangeRequest { limit, ..request.clone() }, &mut rest, timeouts).await?;
         let bytes = piece.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         limit = ((piece.len() * PIECE_BYTES / bytes.max(1)) as i64).clamp(1, PIECE_KEYS.min(4 * limit));
         found = piece.iter().find(|kv| fails(compare, Some(*kv))).or(found.as_ref()).or(piece.first()).cloned();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use braid_proto::error;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{self, GrantedLock, Locks, NotLocked};
 use braid_store_client::lost;
 use tokio::time::Instant;
@@ -25,11 +25,11 @@ pub async fn take(
     shared: &Arc<Shared>,
     parts: &[Part],
     puts: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<(Locks, Vec<GrantedLock>), Failed> {
     let begun = Instant::now();
     for part in parts {
-        shared.regions.ready(&part.route, patience).await?;
+        shared.regions.ready(&part.route, timeouts).await?;
     }
     // Transactions that take turns at the same keys would wait for company that waits for them.
     let patient = shared.crowd.exists() && !shared.lock_terms.is_wanted(parts[0].key());
@@ -45,14 +45,14 @@ pub async fn take(
     };
     let parts: Vec<locks::Part> = parts.iter().map(part).collect();
     // A region that has just taken long to answer is only slow. It gets as long again, or no attempt would ever succeed.
-    let brief = Patience { lost_after: Some(HELD_UP + begun.elapsed()), ..patience };
+    let brief = Timeouts { lost_after: Some(HELD_UP + begun.elapsed()), ..timeouts };
     Ok(Locks::take(&shared.regions, &shared.lock_terms, &parts, brief).await?)
 }
 
 /// Releases the locks of a transaction that ends without a decision. Fails if they have not existed until now: then others may have changed
 /// what was read under them.
-pub async fn end(shared: &Shared, locks: Locks, patience: Patience) -> Result<(), Failed> {
-    let stand = locks.stand(&shared.lock_terms, patience).await;
+pub async fn end(shared: &Shared, locks: Locks, timeouts: Timeouts) -> Result<(), Failed> {
+    let stand = locks.stand(&shared.lock_terms, timeouts).await;
     locks.give_up().await;
     if stand? { Ok(()) } else { Err(Failed::Again("over")) }
 }

@@ -10,7 +10,7 @@ use braid_proto::etcd::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, R
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{Share, Wipe, region_response};
 use braid_store_client::bound::{self, Bound};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::GrantedLock;
 use braid_store_core::eval::changes_at_once;
 use braid_world::world;
@@ -33,51 +33,51 @@ pub async fn delete(
     shared: &Arc<Shared>,
     request: &DeleteRangeRequest,
     again: bool,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     let span = KeyRange::user(&request.key, &request.range_end);
-    let bound = bound::take(&shared.numbers, patience).await?;
+    let bound = bound::take(&shared.numbers, timeouts).await?;
     let listed = world::limit(LISTED_KEYS_MAX).min(changes_at_once()) as i64;
-    let keys = count(shared, &span, bound, patience).await?;
+    let keys = count(shared, &span, bound, timeouts).await?;
     if keys == 0 {
         return Ok(answer(0, bound.revision, Vec::new()));
     }
     if keys <= listed {
-        match Box::pin(attempt::delete(shared, request, again, patience)).await {
+        match Box::pin(attempt::delete(shared, request, again, timeouts)).await {
             // The keys are few, but very long.
             Err(Failed::TooLarge) => {}
             done => return done,
         }
     }
-    wipe(shared, request, &span, patience).await
+    wipe(shared, request, &span, timeouts).await
 }
 
 async fn wipe(
     shared: &Arc<Shared>,
     request: &DeleteRangeRequest,
     span: &KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<region_response::Result, Failed> {
     let reads = vec![PlannedRead { span: span.clone(), kind: ReadKind::Count }];
     let plan = Plan { locks: vec![(span.clone(), true)], reads, ..Plan::default() };
-    let parts = parts(shared, &plan, patience).await?;
-    let (locks, taken) = locks::take(shared, &parts, false, patience).await?;
+    let parts = parts(shared, &plan, timeouts).await?;
+    let (locks, taken) = locks::take(shared, &parts, false, timeouts).await?;
     let counts: Vec<i64> = taken.iter().map(|lock| lock.data.iter().map(|data| data.count).sum()).collect();
     let deleted: i64 = counts.iter().sum();
     if deleted == 0 || request.prev_kv {
-        let bound = bound::take(&shared.numbers, patience).await?;
+        let bound = bound::take(&shared.numbers, timeouts).await?;
         if deleted == 0 {
-            locks::end(shared, locks, patience).await?;
+            locks::end(shared, locks, timeouts).await?;
             return Ok(answer(0, bound.revision, Vec::new()));
         }
         // The range is locked, so the keys at the bound are those that will be deleted.
         let (key, range_end) = user_range(span);
         let all = RangeRequest { key, range_end, ..RangeRequest::default() };
-        let prev_kvs = at_bound(shared, all, span, bound, patience.under_locks()).await?;
-        let revision = decide(shared, locks, shares(&taken, &counts)?, patience).await?;
+        let prev_kvs = at_bound(shared, all, span, bound, timeouts.under_locks()).await?;
+        let revision = decide(shared, locks, shares(&taken, &counts)?, timeouts).await?;
         return Ok(answer(deleted, revision, prev_kvs));
     }
-    let revision = decide(shared, locks, shares(&taken, &counts)?, patience).await?;
+    let revision = decide(shared, locks, shares(&taken, &counts)?, timeouts).await?;
     Ok(answer(deleted, revision, Vec::new()))
 }
 
@@ -105,10 +105,10 @@ fn shares(taken: &[GrantedLock], counts: &[i64]) -> Result<Vec<Share>, Failed> {
     Ok(shares)
 }
 
-async fn count(shared: &Shared, span: &KeyRange, bound: Bound, patience: Patience) -> Result<i64, Failed> {
+async fn count(shared: &Shared, span: &KeyRange, bound: Bound, timeouts: Timeouts) -> Result<i64, Failed> {
     let (key, range_end) = user_range(span);
     let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
-    match snapshot(shared, &count, span, bound, patience).await {
+    match snapshot(shared, &count, span, bound, timeouts).await {
         Ok(answer) => Ok(answer.count),
         Err(status) if overtaken(&status, 0) => Err(Failed::Again("compacted")),
         Err(status) => Err(status.into()),

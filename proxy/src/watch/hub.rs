@@ -22,7 +22,7 @@ use braid_proto::key::KeyRange;
 use braid_proto::pb::{Nudge, Unfollow, WatchFeed, WatchOrder, watch_news, watch_order};
 use braid_proto::pool::Pause;
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use braid_world::invariant::{Invariant, broken};
 use futures::StreamExt;
@@ -357,12 +357,12 @@ impl Hub {
 
     /// Finds out where to follow a piece, taking into account why it is no longer followed.
     async fn place(&self, piece: u64, range: KeyRange, attempt: u32, trouble: Trouble) {
-        let patience = Patience::within(PLACE_TIMEOUT);
+        let timeouts = Timeouts::within(PLACE_TIMEOUT);
         let key = range.start.clone();
         let mut last = attempt.saturating_sub(1);
         if let Trouble::Refused(store, _) | Trouble::Lost(store) = trouble
             && last >= PATIENT
-            && let Ok(route) = self.regions.find(&key, patience).await
+            && let Ok(route) = self.regions.find(&key, timeouts).await
             && route.leader().is_some_and(|leader| leader != store)
         {
             // While this piece was waiting for its turn, the leader was found. No long pause is needed.
@@ -373,11 +373,11 @@ impl Hub {
             Trouble::None => tokio::time::sleep(retry::pause(last)).await,
             Trouble::Refused(store, why) => {
                 tracing::debug!(%store, ?why, attempt, "a store refused a follow");
-                self.regions.heed(&key, store, Some(why), last, patience).await;
+                self.regions.heed(&key, store, Some(why), last, timeouts).await;
             }
-            Trouble::Lost(store) => self.regions.heed(&key, store, None, last, patience).await,
+            Trouble::Lost(store) => self.regions.heed(&key, store, None, last, timeouts).await,
         }
-        let pieces = match self.regions.pieces(&range, Patience::within(PLACE_TIMEOUT)).await {
+        let pieces = match self.regions.pieces(&range, Timeouts::within(PLACE_TIMEOUT)).await {
             Ok(pieces) => pieces,
             Err(why) => {
                 tracing::debug!(why = why.message(), attempt, "no route for a watch");

@@ -252,7 +252,7 @@ impl Outside for Proxy {
         let metadata = MetadataMap::from_headers(headers.clone());
         let credentials = Credentials::new(&metadata, common_name);
         Box::pin(async move {
-            shared.auth.heard(RightsAge::Known, shared.patience(&metadata)).await?;
+            shared.auth.heard(RightsAge::Known, shared.timeouts(&metadata)).await?;
             Ok(Some(Viewer::new(Arc::clone(&shared.auth), credentials)))
         })
     }

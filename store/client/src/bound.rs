@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 use tonic::Status;
 
-use crate::deadline::Patience;
+use crate::deadline::Timeouts;
 use crate::retry;
 use crate::trace::{self, Phase};
 
@@ -55,21 +55,21 @@ pub fn request(numbers: &Numbers) -> impl Future<Output = Result<Bound, NumberEr
     }
 }
 
-/// Gets a bound, and repeats the request while `patience` lasts.
+/// Gets a bound, and repeats the request while `timeouts` allow.
 ///
 /// # Errors
 /// If the sequencer does not answer in time.
-pub async fn take(numbers: &Numbers, patience: Patience) -> Result<Bound, EtcdStatus> {
-    let patience = patience.for_next_step();
+pub async fn take(numbers: &Numbers, timeouts: Timeouts) -> Result<Bound, EtcdStatus> {
+    let timeouts = timeouts.for_next_step();
     let _wait = trace::wait(Phase::Number);
     let mut attempt = 0;
     loop {
-        match ask(numbers, patience).await {
+        match ask(numbers, timeouts).await {
             Some(bound) => return Ok(bound),
-            None if patience.is_leader_overdue() => return Err(no_leader(patience)),
+            None if timeouts.is_leader_overdue() => return Err(no_leader(timeouts)),
             None => {
                 let pause = tokio::time::sleep(retry::pause(attempt + 2));
-                _ = timeout_at(patience.leader_deadline(), pause).await;
+                _ = timeout_at(timeouts.leader_deadline(), pause).await;
                 attempt += 1;
             }
         }
@@ -77,29 +77,29 @@ pub async fn take(numbers: &Numbers, patience: Patience) -> Result<Bound, EtcdSt
 }
 
 /// The error for a request that found no leader before its deadline.
-pub fn no_leader(patience: Patience) -> EtcdStatus {
-    if patience.require_leader || patience.leader_by.is_some() { error::NO_LEADER } else { error::TIMEOUT }
+pub fn no_leader(timeouts: Timeouts) -> EtcdStatus {
+    if timeouts.require_leader || timeouts.leader_by.is_some() { error::NO_LEADER } else { error::TIMEOUT }
 }
 
 /// The error if placement has not responded.
-pub fn unheard(error: ClientError, patience: Patience) -> Status {
+pub fn unheard(error: ClientError, timeouts: Timeouts) -> Status {
     match error {
         ClientError::Refused(status) => status,
-        ClientError::Unreachable { .. } => no_leader(patience).into(),
+        ClientError::Unreachable { .. } => no_leader(timeouts).into(),
     }
 }
 
 /// The error for a change that placement has not confirmed. "No leader" would tell the client that nothing has happened, so it is only for
 /// changes that no member has taken.
-pub fn unconfirmed(why: &ClientError, patience: Patience) -> EtcdStatus {
+pub fn unconfirmed(why: &ClientError, timeouts: Timeouts) -> EtcdStatus {
     match why {
-        ClientError::Unreachable { .. } => no_leader(patience),
+        ClientError::Unreachable { .. } => no_leader(timeouts),
         ClientError::Refused(_) => error::TIMEOUT,
     }
 }
 
-async fn ask(numbers: &Numbers, patience: Patience) -> Option<Bound> {
-    match timeout_at(patience.leader_deadline(), request(numbers)).await {
+async fn ask(numbers: &Numbers, timeouts: Timeouts) -> Option<Bound> {
+    match timeout_at(timeouts.leader_deadline(), request(numbers)).await {
         Ok(Ok(bound)) => Some(bound),
         Ok(Err(why)) => {
             tracing::debug!(%why, "no bound");
@@ -117,7 +117,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_change_that_may_have_happened_is_not_said_to_have_found_no_leader() {
-        let cut_off = Patience::within(Duration::from_secs(7)).cut_off();
+        let cut_off = Timeouts::within(Duration::from_secs(7)).cut_off();
         let unknown = ClientError::Refused(Status::deadline_exceeded("no answer in time"));
         assert_eq!(unconfirmed(&unknown, cut_off), error::TIMEOUT);
         let nobody = ClientError::Unreachable { endpoints: String::new(), last: String::new() };

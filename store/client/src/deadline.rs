@@ -3,7 +3,7 @@
 //! The timeout of a request is meant for waiting: for leaders, the sequencer and earlier writes. Reading can take longer than that. A sort
 //! walks all keys of its range, and a page of a busy API server has tens of megabytes. If that were cut off, the client would
 //! repeat it, and the store would never catch up. So a [page](is_page) may take as long as its client allows, as in etcd. Proxy and store
-//! still limit each wait for it to [`request_timeout`]. A write may wait as long for a large delete, [while that advances](Patience::prolonged).
+//! still limit each wait for it to [`request_timeout`]. A write may wait as long for a large delete, [while that advances](Timeouts::prolonged).
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ const READING_MAX: Duration = Duration::from_secs(300);
 const PAGE_KEYS_MAX: i64 = 100_000;
 /// See [`lost_after`].
 const LOST_AFTER: Duration = Duration::from_secs(5);
-/// See [`Patience::cut_off`].
+/// See [`Timeouts::cut_off`].
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The header with the time for which a client waits.
@@ -69,7 +69,7 @@ pub fn in_time_for(timeout: Duration) -> Duration {
 
 /// What a request's metadata says about waiting.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct Timeouts {
     /// When the request must have been answered.
     pub deadline: Instant,
     /// Metadata `hasleader`: without a leader the error is "no leader" instead of a timeout.
@@ -90,7 +90,7 @@ pub struct Patience {
     pub holds_locks: bool,
 }
 
-impl Patience {
+impl Timeouts {
     /// For a request that has just arrived: the client's `grpc-timeout` or `timeout_max`, whichever is shorter.
     pub fn of(metadata: &MetadataMap, timeout_max: Duration) -> Self {
         let client = client_timeout(metadata).unwrap_or(Duration::MAX);
@@ -262,18 +262,18 @@ mod tests {
     async fn writes_are_prolonged_and_pages_are_read_for_as_long_as_the_client_waits() {
         let (mut metadata, end) = (MetadataMap::new(), Instant::now() + in_time_for(Duration::from_secs(600)));
         metadata.insert("grpc-timeout", "10M".parse().expect("ASCII"));
-        let mut patience = Patience::of(&metadata, REQUEST_TIMEOUT);
+        let mut timeouts = Timeouts::of(&metadata, REQUEST_TIMEOUT);
         let sorted =
             RangeRequest { range_end: "z".into(), limit: 1, sort_order: 2, serializable: true, ..Default::default() };
         let mut txn = TxnRequest { success: vec![Default::default()], ..Default::default() };
         txn.success[0].request = Some(request_op::Request::RequestRange(sorted));
-        assert_eq!(patience.reading(&metadata).for_answer(&region_request::Op::Txn(txn)).deadline, end);
-        while !patience.is_over() {
-            patience = patience.prolonged();
-            assert_eq!(patience.deadline, end.min(Instant::now() + REQUEST_TIMEOUT));
+        assert_eq!(timeouts.reading(&metadata).for_answer(&region_request::Op::Txn(txn)).deadline, end);
+        while !timeouts.is_over() {
+            timeouts = timeouts.prolonged();
+            assert_eq!(timeouts.deadline, end.min(Instant::now() + REQUEST_TIMEOUT));
             tokio::time::advance(Duration::from_secs(5)).await;
         }
-        assert_eq!(patience.deadline, end);
+        assert_eq!(timeouts.deadline, end);
     }
 
     #[tokio::test(start_paused = true)]
@@ -282,11 +282,11 @@ mod tests {
         let allowed = |timeout: &'static str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", timeout.parse().expect("ASCII"));
-            Patience::of(&metadata, Duration::from_secs(7)).deadline - now
+            Timeouts::of(&metadata, Duration::from_secs(7)).deadline - now
         };
         assert_eq!(allowed("1S"), Duration::from_millis(950));
         assert_eq!(allowed("5S"), Duration::from_millis(4900));
         assert_eq!(allowed("1M"), Duration::from_secs(7));
-        assert_eq!(Patience::of(&MetadataMap::new(), Duration::from_secs(7)).deadline - now, Duration::from_secs(7));
+        assert_eq!(Timeouts::of(&MetadataMap::new(), Duration::from_secs(7)).deadline - now, Duration::from_secs(7));
     }
 }

@@ -34,7 +34,7 @@ use futures::future::join_all;
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-use crate::deadline::Patience;
+use crate::deadline::Timeouts;
 use crate::regions::{Ask, NoAnswer, RegionClient};
 
 mod taking;
@@ -178,9 +178,9 @@ impl Locks {
         regions: &Arc<RegionClient>,
         terms: &LockTerms,
         parts: &[Part],
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<(Self, Vec<GrantedLock>), NotLocked> {
-        Taking::new(regions, terms, parts, patience).run().await
+        Taking::new(regions, terms, parts, timeouts).run().await
     }
 
     fn new(regions: &Arc<RegionClient>, parts: &[Part]) -> Self {
@@ -206,13 +206,13 @@ impl Locks {
     ///
     /// # Errors
     /// The primary does not answer.
-    pub async fn stand(&self, terms: &LockTerms, patience: Patience) -> Result<bool, Status> {
+    pub async fn stand(&self, terms: &LockTerms, timeouts: Timeouts) -> Result<bool, Status> {
         if !self.early && terms.passed_since(self.begun).is_some_and(|passed| passed < LASTS_MIN) {
             return Ok(true);
         }
         let op = region_request::Op::Outcome(OutcomeRequest { txn: Some(self.txn), ..OutcomeRequest::default() });
         let ask = Ask { anchor: &self.primary, within: |_: &_| true, op: &op };
-        match self.regions.ask(ask, patience).await {
+        match self.regions.ask(ask, timeouts).await {
             Ok(region_response::Result::Outcome(answer)) => Ok(answer.outcome() == outcome_response::Outcome::Later),
             Err(NoAnswer::Failed(status)) => Err(status),
             Ok(_) | Err(NoAnswer::Spread | NoAnswer::TooLarge) => Ok(false),
@@ -227,12 +227,12 @@ impl Locks {
     ///
     /// # Errors
     /// See [`NotDecided`].
-    pub async fn decide(mut self, shares: Vec<Share>, patience: Patience) -> Result<i64, NotDecided> {
+    pub async fn decide(mut self, shares: Vec<Share>, timeouts: Timeouts) -> Result<i64, NotDecided> {
         let asked = std::mem::take(&mut self.asked);
         self.in_doubt = self.only_lock_of_primary(&shares);
         let op = region_request::Op::Decide(DecideRequest { txn: Some(self.txn), shares });
         let ask = Ask { anchor: &self.primary, within: |_: &_| true, op: &op };
-        let why = match self.regions.ask(ask, patience).await {
+        let why = match self.regions.ask(ask, timeouts).await {
             Ok(region_response::Result::Decide(DecideResponse { over: false, revision })) => {
                 self.in_doubt = None;
                 return Ok(revision);
@@ -257,8 +257,8 @@ impl Locks {
     }
 
     /// Releases everything, and waits until that is done.
-    pub async fn release(mut self, patience: Patience) {
-        release(Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.asked), patience).await;
+    pub async fn release(mut self, timeouts: Timeouts) {
+        release(Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.asked), timeouts).await;
     }
 
     /// Releases everything. When this returns, the requests to all regions have been sent, so later ones arrive after them. It does not
@@ -268,21 +268,21 @@ impl Locks {
         if asked.is_empty() {
             return;
         }
-        send(release(Arc::clone(&self.regions), txn, asked, Patience::within(RELEASE_TIMEOUT))).await;
+        send(release(Arc::clone(&self.regions), txn, asked, Timeouts::within(RELEASE_TIMEOUT))).await;
     }
 
     /// Releases only these locks, in the same way. It tries for as long as the transaction may want them again, because it would then wait
     /// for itself.
-    async fn give_back(&self, locks: Vec<GrantedLock>, patience: Patience) {
+    async fn give_back(&self, locks: Vec<GrantedLock>, timeouts: Timeouts) {
         let (regions, txn) = (Arc::clone(&self.regions), self.txn);
         send(async move {
-            let messages = locks.iter().map(|lock| tell(&regions, txn, Some(lock.token), &lock.key, patience));
+            let messages = locks.iter().map(|lock| tell(&regions, txn, Some(lock.token), &lock.key, timeouts));
             join_all(messages).await;
         })
         .await;
     }
 
-    async fn ask(&self, part: &Part, how: How<'_>, patience: Patience) -> Result<LockAnswer, NotLocked> {
+    async fn ask(&self, part: &Part, how: How<'_>, timeouts: Timeouts) -> Result<LockAnswer, NotLocked> {
         let (decided, beside) = match how {
             How::Wait => (Vec::new(), None),
             How::Try { happened, beside } => (happened.to_vec(), beside),
@@ -307,7 +307,7 @@ impl Locks {
         });
         let within = |range: &KeyRange| part.lies_in(range);
         let ask = Ask { anchor: part.key(), within, op: &op };
-        match self.regions.ask(ask, patience).await {
+        match self.regions.ask(ask, timeouts).await {
             Ok(region_response::Result::Lock(LockResponse { conflict: true, .. })) => Ok(LockAnswer::Conflict),
             Ok(region_response::Result::Lock(LockResponse { fails: true, .. })) => Ok(LockAnswer::Fails),
             Ok(region_response::Result::Lock(LockResponse { token: Some(token), data, decided, .. })) => {
@@ -334,7 +334,7 @@ impl Locks {
             loop {
                 tokio::time::sleep(HOLD_INTERVAL).await;
                 let ask = Ask { anchor: &primary, within: |_: &_| true, op: &op };
-                let answer = regions.ask(ask, Patience::within(HOLD_INTERVAL)).await;
+                let answer = regions.ask(ask, Timeouts::within(HOLD_INTERVAL)).await;
                 tracing::trace!(?answer, "held a transaction's locks");
             }
         }));
@@ -348,12 +348,12 @@ impl Drop for Locks {
         }
         if let Some(token) = self.in_doubt {
             let (regions, txn, primary) = (Arc::clone(&self.regions), self.txn, self.primary.clone());
-            let patience = Patience::within(RELEASE_TIMEOUT);
-            tokio::spawn(async move { tell(&regions, txn, Some(token), &primary, patience).await });
+            let timeouts = Timeouts::within(RELEASE_TIMEOUT);
+            tokio::spawn(async move { tell(&regions, txn, Some(token), &primary, timeouts).await });
         }
         if !self.asked.is_empty() {
             let (regions, txn, asked) = (Arc::clone(&self.regions), self.txn, std::mem::take(&mut self.asked));
-            tokio::spawn(release(regions, txn, asked, Patience::within(RELEASE_TIMEOUT)));
+            tokio::spawn(release(regions, txn, asked, Timeouts::within(RELEASE_TIMEOUT)));
         }
     }
 }
@@ -371,15 +371,15 @@ impl Part {
 }
 
 /// Releases what `txn` has locked, or is about to lock, in the regions of `keys`.
-async fn release(regions: Arc<RegionClient>, txn: TxnId, keys: Vec<Bytes>, patience: Patience) {
-    join_all(keys.iter().map(|key| tell(&regions, txn, None, key, patience))).await;
+async fn release(regions: Arc<RegionClient>, txn: TxnId, keys: Vec<Bytes>, timeouts: Timeouts) {
+    join_all(keys.iter().map(|key| tell(&regions, txn, None, key, timeouts))).await;
 }
 
 /// Releases what `txn` has locked in the region of `key`, or only one lock. If the region does not answer, the locks end by themselves.
-async fn tell(regions: &RegionClient, txn: TxnId, token: Option<LockToken>, key: &Bytes, patience: Patience) {
+async fn tell(regions: &RegionClient, txn: TxnId, token: Option<LockToken>, key: &Bytes, timeouts: Timeouts) {
     let op = region_request::Op::Release(ReleaseRequest { txn: Some(txn), token });
     let ask = Ask { anchor: key, within: |_: &_| true, op: &op };
-    if let Err(why) = regions.ask(ask, patience).await {
+    if let Err(why) = regions.ask(ask, timeouts).await {
         tracing::debug!(?why, "a region could not be asked to release a transaction's locks");
     }
 }

@@ -39,7 +39,7 @@ use tonic::Status;
 
 use crate::admission::{Outcome, Slot, caller};
 use crate::bound::no_leader;
-use crate::deadline::Patience;
+use crate::deadline::Timeouts;
 use crate::lost::lost;
 use crate::operation::{Rule, rule};
 use crate::retry::{self, Kind, Lesson, Step};
@@ -161,37 +161,37 @@ impl RegionClient {
     pub async fn ask<C: Fn(&KeyRange) -> bool>(
         &self,
         ask: Ask<'_, C>,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<region_response::Result, NoAnswer> {
-        let mut patience = patience.for_next_step();
+        let mut timeouts = timeouts.for_next_step();
         let mut attempts = Attempts::default();
         let Rule { kind, any_replica } = rule(ask.op);
         let queued_as = caller::take_flow().zip(Work::of(ask.op, kind));
         loop {
             let route = match self.router.known(ask.anchor) {
                 Some(route) => route,
-                None => self.find(ask.anchor, patience).await.map_err(NoAnswer::Failed)?,
+                None => self.find(ask.anchor, timeouts).await.map_err(NoAnswer::Failed)?,
             };
             if !(ask.within)(&route.range) {
                 return Err(NoAnswer::Spread);
             }
             let tried = if any_replica || attempts.hurried { Some(0) } else { route.trouble.may_try(batch::now()) };
             let Some(tried) = tried else {
-                Box::pin(self.stand_by(&route, &mut attempts, patience)).await?;
+                Box::pin(self.stand_by(&route, &mut attempts, timeouts)).await?;
                 continue;
             };
             attempts.turns = attempts.turns.max(tried);
             let store = self.choose(&route, &attempts, any_replica);
             let mut slot = None;
             if let Some(queued_as) = queued_as {
-                let entered = self.admissions.enter(&route, store, queued_as, patience.deadline).await;
+                let entered = self.admissions.enter(&route, store, queued_as, timeouts.deadline).await;
                 let Some(entered) = entered.map_err(NoAnswer::Failed)? else { continue };
                 slot = Some(entered);
             }
             let begun = batch::now();
             let question = Question { key: ask.anchor, op: ask.op, kind };
             let in_hand = &mut attempts.in_hand;
-            let refusal = match end_slot(self.attempt(&route, store, question, in_hand, patience).await, slot) {
+            let refusal = match end_slot(self.attempt(&route, store, question, in_hand, timeouts).await, slot) {
                 Ok((_, region_response::Result::Refusal(refusal))) => refusal,
                 Ok((from, answer)) => {
                     if !any_replica {
@@ -199,20 +199,20 @@ impl RegionClient {
                     }
                     return Ok(answer);
                 }
-                Err(silence) => return Err(self.silent(&route, store, begun, kind, patience).unwrap_or(silence)),
+                Err(silence) => return Err(self.silent(&route, store, begun, kind, timeouts).unwrap_or(silence)),
             };
             tracing::trace!(region = %route.region, %store, attempt = attempts.count, ?refusal, "refused");
             if !matches!(refusal.reason, Some(refusal::Reason::Unknown(_) | refusal::Reason::TimedOut(_))) {
-                patience = patience.after_reading(begun.elapsed());
+                timeouts = timeouts.after_reading(begun.elapsed());
             }
             if matches!(refusal.reason, Some(refusal::Reason::TimedOut(_))) {
                 self.doubt_leader(ask.anchor, store);
             }
             if matches!(&refusal.reason, Some(refusal::Reason::Busy(busy)) if busy.what == retry::WIPING) {
-                if patience.restarts {
+                if timeouts.restarts {
                     return Err(NoAnswer::Failed(Status::unavailable(retry::WIPING)));
                 }
-                patience = patience.prolonged();
+                timeouts = timeouts.prolonged();
             }
             match retry::decide(kind, refusal, attempts.count) {
                 Step::TooLarge => return Err(NoAnswer::TooLarge),
@@ -230,15 +230,15 @@ impl RegionClient {
                     if any_replica && !is_rerouted && attempts.turns == turns {
                         attempts.turn(&route.peers);
                     }
-                    if let Some(lasts) = lasts.filter(|lasts| attempts.gives_up(*lasts, patience)) {
+                    if let Some(lasts) = lasts.filter(|lasts| attempts.gives_up(*lasts, timeouts)) {
                         return Err(NoAnswer::Failed(lost(&route, lasts)));
                     }
-                    if patience.is_over() || (leaderless && patience.is_leader_overdue()) {
-                        let status = if leaderless { no_leader(patience) } else { error::TIMEOUT };
+                    if timeouts.is_over() || (leaderless && timeouts.is_leader_overdue()) {
+                        let status = if leaderless { no_leader(timeouts) } else { error::TIMEOUT };
                         return Err(NoAnswer::Failed(status.into()));
                     }
                     if refresh && route.trouble.may_ask(Instant::now()) {
-                        self.refresh(&route, ask.anchor, patience).await;
+                        self.refresh(&route, ask.anchor, timeouts).await;
                     }
                     // Skips the pause only once in a row, because replicas may name each other as the leader.
                     attempts.hurried = !attempts.hurried && route.leader().is_some_and(|leader| led != Some(leader));
@@ -246,7 +246,7 @@ impl RegionClient {
                         if leaderless {
                             attempts.stall(&self.stalled)?;
                         }
-                        route.wait(pause.min(patience.deadline - Instant::now())).await;
+                        route.wait(pause.min(timeouts.deadline - Instant::now())).await;
                     }
                 }
             }
@@ -258,22 +258,22 @@ impl RegionClient {
         &'a self,
         route: &Route,
         attempts: &mut Attempts<'a>,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<(), NoAnswer> {
         let _wait = trace::wait(Phase::Retry);
         let now = Instant::now();
         attempts.refused.get_or_insert(now);
-        if let Some(lasts) = route.trouble.lasts(now).filter(|lasts| attempts.gives_up(*lasts, patience)) {
+        if let Some(lasts) = route.trouble.lasts(now).filter(|lasts| attempts.gives_up(*lasts, timeouts)) {
             return Err(NoAnswer::Failed(lost(route, lasts)));
         }
-        if patience.is_leader_overdue() {
-            return Err(NoAnswer::Failed(no_leader(patience).into()));
+        if timeouts.is_leader_overdue() {
+            return Err(NoAnswer::Failed(no_leader(timeouts).into()));
         }
         attempts.stall(&self.stalled)?;
         // What they find is newer than what this request knows.
         attempts.shunned = None;
         let pause = Duration::from_millis(1 + world::draw() % STANDBY_MS_MAX);
-        route.wait(pause.min(patience.leader_deadline() - now)).await;
+        route.wait(pause.min(timeouts.leader_deadline() - now)).await;
         Ok(())
     }
 
@@ -283,7 +283,7 @@ impl RegionClient {
         &self,
         span: &KeyRange,
         range: &RangeRequest,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Option<BoxFuture<RegionResponse>> {
         let route = self.router.known(&span.start)?;
         let here = |peer: &Peer| Some((StoreId(peer.store_id), self.stores.local(StoreId(peer.store_id))?));
@@ -292,7 +292,7 @@ impl RegionClient {
         if !is_led_elsewhere || route.trouble.any() || !route.range.contains_range(span) {
             return None;
         }
-        service.range_beside(route.region, route.epoch, range, Duration::from_millis(patience.left_ms().into()))
+        service.range_beside(route.region, route.epoch, range, Duration::from_millis(timeouts.left_ms().into()))
     }
 
     /// Returns when the region of `route` answers: at once, unless it is in trouble. This is for callers that would delay others while they
@@ -300,13 +300,13 @@ impl RegionClient {
     ///
     /// # Errors
     /// If it is lost, or does not answer in time.
-    pub async fn ready(&self, route: &Route, patience: Patience) -> Result<(), Status> {
+    pub async fn ready(&self, route: &Route, timeouts: Timeouts) -> Result<(), Status> {
         if !route.trouble.any() {
             return Ok(());
         }
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
         let ask = Ask { anchor: &route.range.start, within: |_: &_| true, op: &op };
-        match self.ask(ask, patience).await {
+        match self.ask(ask, timeouts).await {
             Ok(_) | Err(NoAnswer::Spread | NoAnswer::TooLarge) => Ok(()),
             Err(NoAnswer::Failed(why)) => Err(why),
         }
@@ -320,7 +320,7 @@ impl RegionClient {
         store: StoreId,
         begun: Instant,
         kind: Kind,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Option<NoAnswer> {
         let now = Instant::now();
         let silent = now - begun;
@@ -332,7 +332,7 @@ impl RegionClient {
             self.router.led_by(store).iter().for_each(|route| route.trouble.unanswered(now));
         }
         route.trouble.unanswered(now);
-        let lasts = route.trouble.lasts(now).filter(|_| patience.lost_after.is_some() && kind == Kind::Read);
+        let lasts = route.trouble.lasts(now).filter(|_| timeouts.lost_after.is_some() && kind == Kind::Read);
         lasts.map(|lasts| NoAnswer::Failed(lost(route, lasts.max(silent))))
     }
 
@@ -340,18 +340,18 @@ impl RegionClient {
     ///
     /// # Errors
     /// If some are unknown, and placement does not answer in time.
-    pub async fn pieces(&self, range: &KeyRange, patience: Patience) -> Result<Vec<(Arc<Route>, KeyRange)>, Status> {
-        let patience = patience.for_next_step();
-        self.persist(patience, || self.router.pieces(range, patience.leader_deadline())).await
+    pub async fn pieces(&self, range: &KeyRange, timeouts: Timeouts) -> Result<Vec<(Arc<Route>, KeyRange)>, Status> {
+        let timeouts = timeouts.for_next_step();
+        self.persist(timeouts, || self.router.pieces(range, timeouts.leader_deadline())).await
     }
 
     /// The region of `key`, an internal key.
     ///
     /// # Errors
     /// If it is unknown, and placement does not answer in time.
-    pub async fn find(&self, key: &[u8], patience: Patience) -> Result<Arc<Route>, Status> {
-        let patience = patience.for_next_step();
-        self.persist(patience, || self.router.find(key, patience.leader_deadline())).await
+    pub async fn find(&self, key: &[u8], timeouts: Timeouts) -> Result<Arc<Route>, Status> {
+        let timeouts = timeouts.for_next_step();
+        self.persist(timeouts, || self.router.find(key, timeouts.leader_deadline())).await
     }
 
     /// Stores in other processes that have answered nothing for at least `silence_min`, although they were asked.
@@ -395,15 +395,15 @@ impl RegionClient {
 
     /// Updates the route of `key` after `store` has refused an order for this region on another stream. `refusal` is `None` if the store
     /// cannot be reached. Returns after the pause that belongs before attempt number `attempt` + 1.
-    pub async fn heed(&self, key: &[u8], store: StoreId, refusal: Option<Refusal>, attempt: u32, patience: Patience) {
+    pub async fn heed(&self, key: &[u8], store: StoreId, refusal: Option<Refusal>, attempt: u32, timeouts: Timeouts) {
         let lost = Refusal { reason: Some(refusal::Reason::NotLeader(NotLeader { leader: None })) };
         let unknown_address = self.address(store).is_none();
         let step = retry::decide(Kind::Read, refusal.unwrap_or(lost), attempt);
         let Step::Again { lesson, refresh, pause, .. } = step else { return };
-        let Ok(route) = self.find(key, patience).await else { return };
+        let Ok(route) = self.find(key, timeouts).await else { return };
         self.take_in(lesson, &route, store, key, &mut Attempts::default());
         if refresh || unknown_address {
-            self.refresh(&route, key, patience).await;
+            self.refresh(&route, key, timeouts).await;
         }
         if !pause.is_zero() {
             route.wait(pause).await;
@@ -411,7 +411,7 @@ impl RegionClient {
     }
 
     /// Asks for routes until they are known or the time is up.
-    async fn persist<T, F>(&self, patience: Patience, question: impl Fn() -> F) -> Result<T, Status>
+    async fn persist<T, F>(&self, timeouts: Timeouts, question: impl Fn() -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, NoRoute>>,
     {
@@ -419,13 +419,13 @@ impl RegionClient {
         loop {
             match question().await {
                 Ok(routes) => return Ok(routes),
-                Err(why) if patience.is_leader_overdue() => {
+                Err(why) if timeouts.is_leader_overdue() => {
                     tracing::debug!(%why, "no route");
-                    return Err(no_leader(patience).into());
+                    return Err(no_leader(timeouts).into());
                 }
                 Err(why) => {
                     tracing::debug!(%why, "no route yet");
-                    let until = patience.leader_deadline().min(Instant::now() + retry::pause(attempt));
+                    let until = timeouts.leader_deadline().min(Instant::now() + retry::pause(attempt));
                     trace::sleep_until(Phase::Retry, until).await;
                     attempt += 1;
                 }
@@ -447,13 +447,13 @@ impl RegionClient {
     }
 
     /// `None`: the address of that store is unknown.
-    fn send(&self, route: &Route, store: StoreId, op: &region_request::Op, patience: Patience) -> Option<Answering> {
+    fn send(&self, route: &Route, store: StoreId, op: &region_request::Op, timeouts: Timeouts) -> Option<Answering> {
         let request = RegionRequest {
             region_id: route.region.0,
             epoch: Some(route.epoch),
-            timeout_ms: patience.left_ms(),
+            timeout_ms: timeouts.left_ms(),
             op: Some(op.clone()),
-            holds_locks: patience.holds_locks,
+            holds_locks: timeouts.holds_locks,
         };
         self.stores.call(store, request)
     }
@@ -467,11 +467,11 @@ impl RegionClient {
         route: &Route,
         store: StoreId,
         op: &region_request::Op,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<region_response::Result, NoAnswer> {
         let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
-        match self.send(route, store, op, patience) {
-            Some(answering) => result_of(answering.by(patience.deadline).await),
+        match self.send(route, store, op, timeouts) {
+            Some(answering) => result_of(answering.by(timeouts.deadline).await),
             None => Ok(unknown_store()),
         }
     }
@@ -485,9 +485,9 @@ impl RegionClient {
         store: StoreId,
         region: &Region,
         op: &region_request::Op,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<region_response::Result, NoAnswer> {
-        self.ask_replica(&Route::new(region.clone(), StoreId::INVALID), store, op, patience).await
+        self.ask_replica(&Route::new(region.clone(), StoreId::INVALID), store, op, timeouts).await
     }
 
     fn take_in(&self, lesson: Lesson, route: &Arc<Route>, store: StoreId, anchor: &[u8], attempts: &mut Attempts<'_>) {
@@ -515,7 +515,7 @@ impl RegionClient {
 
     /// Asks placement for a newer route, and waits briefly for it. After that, the question continues in the background: placement may have
     /// no leader either, and meanwhile another replica may say who leads.
-    async fn refresh(&self, route: &Arc<Route>, key: &[u8], patience: Patience) {
+    async fn refresh(&self, route: &Arc<Route>, key: &[u8], timeouts: Timeouts) {
         let (me, route, key) = (Weak::clone(&self.me), Arc::clone(route), Bytes::copy_from_slice(key));
         let asked = tokio::spawn(async move {
             let Some(regions) = me.upgrade() else { return };
@@ -525,7 +525,7 @@ impl RegionClient {
             }
             route.trouble.placement_answered(!matches!(refreshed, Err(NoRoute::Placement(_))));
         });
-        _ = timeout_at(patience.deadline.min(Instant::now() + REFRESH_WAIT), asked).await;
+        _ = timeout_at(timeouts.deadline.min(Instant::now() + REFRESH_WAIT), asked).await;
     }
 }
 
@@ -582,10 +582,10 @@ impl<'a> Attempts<'a> {
 
     /// Whether the request stops waiting for a region that has been in trouble for `lasts`. It tries for a moment itself first, because
     /// what other requests have seen may be over.
-    fn gives_up(&self, lasts: Duration, patience: Patience) -> bool {
-        let Some(after) = patience.lost_after else { return false };
+    fn gives_up(&self, lasts: Duration, timeouts: Timeouts) -> bool {
+        let Some(after) = timeouts.lost_after else { return false };
         let tried = self.refused.map_or(Duration::ZERO, |since| since.elapsed());
-        (lasts >= after && tried >= after.min(TRIED)) || (lasts >= SILENT && patience.is_over())
+        (lasts >= after && tried >= after.min(TRIED)) || (lasts >= SILENT && timeouts.is_over())
     }
 
     /// Moves on to the next replica. After each round, the skipped store may be asked again.
@@ -651,20 +651,20 @@ mod tests {
         let placement = silent.local_addr().expect("it has one").to_string();
         let regions = RegionClient::connect(ClusterId(1), Arc::new(PlacementClient::new(vec![placement])));
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let ask = async |patience: Patience| {
+        let ask = async |timeouts: Timeouts| {
             let begun = Instant::now();
-            match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, patience).await {
+            match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await {
                 Err(NoAnswer::Failed(status)) => (status.message().to_owned(), begun.elapsed()),
                 other => panic!("{other:?}"),
             }
         };
         let long = Duration::from_secs(7);
-        let (why, took) = ask(Patience::within(long).cut_off()).await;
+        let (why, took) = ask(Timeouts::within(long).cut_off()).await;
         assert!(why == error::NO_LEADER.message && took < long / 4, "without a route: {why} after {took:?}");
         add_leaderless(&regions);
-        let (why, took) = ask(Patience::within(long).cut_off()).await;
+        let (why, took) = ask(Timeouts::within(long).cut_off()).await;
         assert!(why == error::NO_LEADER.message && took < long / 4, "with a route: {why} after {took:?}");
-        let (why, took) = ask(Patience::within(long)).await;
+        let (why, took) = ask(Timeouts::within(long)).await;
         assert!(why == error::TIMEOUT.message && took > long / 2, "{why} after {took:?}");
     }
 
@@ -689,11 +689,11 @@ mod tests {
         regions.add_local(StoreId(1), Arc::new(Elected::default()));
         let epoch = Some(RegionEpoch { conf_ver: 1, version: 1 });
         regions.router.learn(vec![Region { id: 7, epoch, peers: vec![Peer::voter(1, 1)], ..Region::default() }]);
-        let patience = Patience::within(Duration::from_secs(7)).cut_off();
+        let timeouts = Timeouts::within(Duration::from_secs(7)).cut_off();
         // The steps before have taken this long.
         tokio::time::advance(Duration::from_secs(2)).await;
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let answer = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, patience).await;
+        let answer = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await;
         assert!(matches!(answer, Ok(region_response::Result::Frontier(_))), "{answer:?}");
     }
 
@@ -707,7 +707,7 @@ mod tests {
         let ask = async |number| {
             tokio::time::sleep(Duration::from_millis(number)).await;
             let ask = Ask { anchor: b"k", within: |_: &_| true, op: &op };
-            regions.ask(ask, Patience::within(Duration::from_secs(2))).await
+            regions.ask(ask, Timeouts::within(Duration::from_secs(2))).await
         };
         let answers = join_all((0..300).map(|number| ask(number % 50))).await;
         assert!(answers.iter().all(Result::is_err), "nobody leads");

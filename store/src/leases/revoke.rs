@@ -38,7 +38,7 @@ use braid_proto::pb::{
 };
 use braid_proto::service::BoxFuture;
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::{Patience, lost_after};
+use braid_store_client::deadline::{Timeouts, lost_after};
 use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
 use braid_store_client::lost;
 use braid_store_client::regions::{Ask, NoAnswer};
@@ -107,8 +107,8 @@ struct Revocation<'a> {
     lease: i64,
     ranges: &'a [KeyRange],
     is_revoking: IsRevoking<'a>,
-    /// As it was when the revocation had just `begun`. See [`Self::patience`].
-    patience: Patience,
+    /// As it was when the revocation had just `begun`. See [`Self::timeouts`].
+    timeouts: Timeouts,
     begun: Instant,
     /// When it last made progress.
     progressed: Mutex<Instant>,
@@ -137,7 +137,7 @@ struct Closing {
 
 /// Deletes all keys of `lease` at one revision. They are in `ranges`, which are in order, do not overlap, and are not empty. Returns a
 /// revision at which no key is left: the one at which they were deleted, if that is known. 0: there are no ranges, and no region was asked.
-/// `terms`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `patience` is for each step.
+/// `terms`: what this store has heard so far. `large`: its [`LARGE_MAX`] turns. `timeouts` are for each step.
 ///
 /// # Errors
 /// See [`NotDone`].
@@ -148,7 +148,7 @@ pub async fn carry_out(
     lease: i64,
     ranges: &[KeyRange],
     is_revoking: IsRevoking<'_>,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<i64, NotDone> {
     let begun = Instant::now();
     let revocation = Revocation {
@@ -158,7 +158,7 @@ pub async fn carry_out(
         lease,
         ranges,
         is_revoking,
-        patience,
+        timeouts,
         begun,
         progressed: Mutex::new(begun),
     };
@@ -187,7 +187,7 @@ pub async fn carry_out(
         attempts += 1;
         // A later call would have to find these out again, and might never get further.
         let has_learned = wide != was_wide || !long_lists.is_empty();
-        if (patience.is_over() && !has_learned) || lost::is(&why) {
+        if (timeouts.is_over() && !has_learned) || lost::is(&why) {
             return Err(not_done(attempts, why));
         }
         sleep(pause).await;
@@ -200,9 +200,9 @@ impl Revocation<'_> {
         *self.progressed.lock() = Instant::now();
     }
 
-    /// The patience for the next step.
-    fn patience(&self) -> Patience {
-        Patience { deadline: self.patience.deadline + (*self.progressed.lock() - self.begun), ..self.patience }
+    /// The timeouts for the next step.
+    fn timeouts(&self) -> Timeouts {
+        Timeouts { deadline: self.timeouts.deadline + (*self.progressed.lock() - self.begun), ..self.timeouts }
     }
 
     /// One attempt. `wide`: no keys are listed. If it only fails to get its locks, it leaves its `long_lists` for the next one.
@@ -241,26 +241,26 @@ impl Revocation<'_> {
         if parts.is_empty() {
             return Ok(closed.iter().map(|closed| closed.keys.revision).max().unwrap_or_default());
         }
-        let (locks, taken) = Locks::take(self.cluster, self.terms, &parts, self.patience()).await?;
+        let (locks, taken) = Locks::take(self.cluster, self.terms, &parts, self.timeouts()).await?;
         self.note_progress();
         let shares = match shares(self.lease, &parts, &taken) {
             Ok(shares) => shares,
             Err(why) => {
-                locks.release(self.patience()).await;
+                locks.release(self.timeouts()).await;
                 return Err(Failed::With(why));
             }
         };
         let mut read = taken.iter().flat_map(|lock| &lock.data).flat_map(|data| &data.kvs);
         if !read.any(|kv| kv.lease == self.lease) && !self.has_keys_within(&parts).await {
-            locks.release(self.patience()).await;
+            locks.release(self.timeouts()).await;
             return Err(Failed::Again("nothing_left", error::TIMEOUT.into()));
         }
         // A leader that was replaced may not know it yet. If the next one has ended the lease, these keys may belong to a new one.
-        if timeout_at(self.closing_patience().deadline, (self.is_revoking)()).await != Ok(true) {
-            locks.release(self.patience()).await;
+        if timeout_at(self.closing_timeouts().deadline, (self.is_revoking)()).await != Ok(true) {
+            locks.release(self.timeouts()).await;
             return Err(Failed::Again("not_confirmed", error::TIMEOUT.into()));
         }
-        Ok(locks.decide(shares, self.patience()).await?)
+        Ok(locks.decide(shares, self.timeouts()).await?)
     }
 
     /// Whether a locked range still has a key of the lease between its ends. Its region lists them again, now that nobody can change them.
@@ -268,7 +268,7 @@ impl Revocation<'_> {
         for part in parts.iter().filter(|part| part.reads[0].count_only) {
             let range = KeyRange { start: part.ranges[0].start.clone(), end: part.ranges[0].end.clone() };
             let piece = Piece { region: part.region, ranges: vec![range.clone()] };
-            let listed = self.page(&piece, ListedKeys::default(), self.closing_patience().under_locks()).await;
+            let listed = self.page(&piece, ListedKeys::default(), self.closing_timeouts().under_locks()).await;
             if listed.is_ok_and(|keys| keys.count > 0 && range.contains(&keys.first)) {
                 return true;
             }
@@ -277,16 +277,16 @@ impl Revocation<'_> {
     }
 
     /// A region that has not sent its next page by then counts as lost.
-    fn closing_patience(&self) -> Patience {
-        let patience = self.patience();
-        Patience { deadline: patience.deadline.min(*self.progressed.lock() + lost_after()), ..patience }
+    fn closing_timeouts(&self) -> Timeouts {
+        let timeouts = self.timeouts();
+        Timeouts { deadline: timeouts.deadline.min(*self.progressed.lock() + lost_after()), ..timeouts }
     }
 
     /// Lets every region close the lease, and collects their answers. What was `listed` before is not listed again.
     async fn close(&self, listed: &[Closed]) -> Result<Closing, Failed> {
         let mut pieces = Vec::new();
         for range in self.ranges {
-            let found = self.cluster.pieces(range, self.patience()).await;
+            let found = self.cluster.pieces(range, self.timeouts()).await;
             pieces.extend(found.map_err(|why| Failed::Again("no_route", why))?);
         }
         self.note_progress();
@@ -315,7 +315,7 @@ impl Revocation<'_> {
         let mut keys = before.map(|closed| closed.keys.clone()).unwrap_or_default();
         loop {
             let AttachedKeysResponse { count, first, last, keys: earlier, .. } = keys;
-            keys = self.page(&piece, ListedKeys { count, first, last }, self.closing_patience()).await?;
+            keys = self.page(&piece, ListedKeys { count, first, last }, self.closing_timeouts()).await?;
             if keys.is_page {
                 keys.keys.splice(..0, earlier);
             }
@@ -329,7 +329,7 @@ impl Revocation<'_> {
         }
     }
 
-    async fn page(&self, piece: &Piece, after: ListedKeys, patience: Patience) -> Result<AttachedKeysResponse, Failed> {
+    async fn page(&self, piece: &Piece, after: ListedKeys, timeouts: Timeouts) -> Result<AttachedKeysResponse, Failed> {
         let op = region_request::Op::AttachedKeys(AttachedKeysRequest {
             lease: self.lease,
             close: true,
@@ -340,16 +340,16 @@ impl Revocation<'_> {
         let ask = Ask { anchor, within, op: &op };
         sabotage!(L5, {
             let op = region_request::Op::DetachLease(DetachLeaseRequest { lease: self.lease });
-            _ = Box::pin(self.cluster.ask(Ask { anchor, within, op: &op }, patience)).await;
+            _ = Box::pin(self.cluster.ask(Ask { anchor, within, op: &op }, timeouts)).await;
         });
-        match self.cluster.ask(ask, patience).await {
+        match self.cluster.ask(ask, timeouts).await {
             Ok(region_response::Result::AttachedKeys(keys)) if keys.count <= 0 || bounded(&keys) => {
                 self.note_progress();
                 Ok(keys)
             }
             Ok(other) => Err(Failed::With(unexpected(other))),
             Err(NoAnswer::Spread | NoAnswer::TooLarge) => Err(Failed::Again("split", error::TIMEOUT.into())),
-            Err(NoAnswer::Failed(why)) if lost::is(&why) || patience.is_over() => Err(Failed::Lost(why)),
+            Err(NoAnswer::Failed(why)) if lost::is(&why) || timeouts.is_over() => Err(Failed::Lost(why)),
             Err(NoAnswer::Failed(why)) => Err(Failed::Again("unanswered", why)),
         }
     }

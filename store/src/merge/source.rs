@@ -9,7 +9,7 @@ use braid_proto::id::{StoreId, Term};
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{AbsorbRequest, AbsorbResponse, FrozenRequest, Region, region_request, region_response};
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::Ask;
 use braid_store_client::retry;
 use braid_store_core::pipeline::timed_out;
@@ -43,7 +43,7 @@ pub async fn is_ready(regions: &Regions, target: &Region) -> Result<(), Undraine
     let Some(leader) = peer.handle().leader() else { return unanswered("has no leader") };
     let op = region_request::Op::Frozen(FrozenRequest {});
     let cluster = &peer.shared().cluster;
-    let asked = cluster.ask_store(StoreId(leader.store_id), target, &op, Patience::within(READY_TIMEOUT));
+    let asked = cluster.ask_store(StoreId(leader.store_id), target, &op, Timeouts::within(READY_TIMEOUT));
     match asked.await {
         Ok(region_response::Result::Frozen(response)) if response.held.is_empty() => Ok(()),
         Ok(region_response::Result::Frozen(response)) => Err((response.held, response.lasts).into()),
@@ -102,9 +102,9 @@ async fn step(
     region: Region,
     local: Option<Region>,
 ) {
-    let patience = Patience::within(ABSORB_TIMEOUT);
+    let timeouts = Timeouts::within(ABSORB_TIMEOUT);
     let (id, into) = (region.region_id(), frozen.target);
-    match anchor(cluster, &region, &frozen, local.as_ref(), patience).await {
+    match anchor(cluster, &region, &frozen, local.as_ref(), timeouts).await {
         Some(anchor) => {
             let op = region_request::Op::Absorb(AbsorbRequest {
                 source: Some(region),
@@ -112,7 +112,7 @@ async fn step(
                 epoch: Some(frozen.epoch),
             });
             let ask = Ask { anchor: &anchor, within: |_: &_| true, op: &op };
-            match cluster.ask(ask, patience).await {
+            match cluster.ask(ask, timeouts).await {
                 Ok(region_response::Result::Absorb(AbsorbResponse { absorbed: true, .. })) => {
                     if let Some(peer) = source.upgrade()
                         && timeout(DESTROY_TIMEOUT, peer.destroyed()).await.is_err()
@@ -158,7 +158,7 @@ async fn anchor(
     source: &Region,
     frozen: &Frozen,
     local: Option<&Region>,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Option<Bytes> {
     if let Some(target) = local {
         // If the target was just split off, this process may not know it yet.
@@ -166,13 +166,13 @@ async fn anchor(
         return Some(target.start.clone());
     }
     // This store has no replica of the target any more, or not yet. The target is one of the neighbours.
-    if !source.end.is_empty() && cluster.find(&source.end, patience).await.is_ok_and(|r| r.region == frozen.target) {
+    if !source.end.is_empty() && cluster.find(&source.end, timeouts).await.is_ok_and(|r| r.region == frozen.target) {
         return Some(source.end.clone());
     }
     if source.start.is_empty() {
         return None;
     }
     let before = KeyRange { start: Bytes::new(), end: source.start.clone() };
-    let (route, piece) = cluster.pieces(&before, patience).await.ok()?.pop()?;
+    let (route, piece) = cluster.pieces(&before, timeouts).await.ok()?.pop()?;
     (route.region == frozen.target).then_some(piece.start)
 }

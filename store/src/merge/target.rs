@@ -9,7 +9,7 @@ use braid_proto::pb::{
     AbsorbRequest, AbsorbResponse, FrozenRequest, Region, RegionEpoch, RegionResponse, refusal as refused,
     region_request, region_response,
 };
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use braid_store_core::pipeline::{Until, busy, unknown};
 use futures::future::join_all;
@@ -128,9 +128,9 @@ async fn frozen_on(target: &RegionPeer, source: &Region, store: StoreId, wanted:
         if left.is_zero() {
             return false;
         }
-        let patience = Patience::within(left.min(FROZEN_TIMEOUT));
+        let timeouts = Timeouts::within(left.min(FROZEN_TIMEOUT));
         let cluster = &target.shared().cluster;
-        match cluster.ask_store(store, source, &op, patience).await {
+        match cluster.ask_store(store, source, &op, timeouts).await {
             Ok(region_response::Result::Frozen(response)) if response.frozen => {
                 return (RegionId(response.target_id), response.epoch) == (wanted.0, Some(wanted.1));
             }

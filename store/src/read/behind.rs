@@ -16,7 +16,7 @@ use braid_proto::etcd::etcdserverpb::RangeRequest;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{ReadRequest, RegionResponse, region_request};
 use braid_proto::range::{Fetch, fetch};
-use braid_store_client::deadline::{Patience, in_time_for, request_timeout};
+use braid_store_client::deadline::{Timeouts, in_time_for, request_timeout};
 use braid_store_client::regions::Ask;
 use braid_store_client::trace::{self, Phase};
 use braid_store_core::pipeline::timed_out;
@@ -45,7 +45,7 @@ pub async fn at_the_leader(
     let _wait = trace::wait(Phase::Replicas);
     // A longer time is for reading, not for waiting.
     let waits = waits.min(request_timeout());
-    let patience = Patience::within(in_time_for(waits));
+    let timeouts = Timeouts::within(in_time_for(waits));
     // The rest of the time is for the read itself.
     let is_behind = || async { frontier::near(region, floor, waits / 2).await == Near::Behind };
     // The leader quickly returns a few keys. Larger reads give this replica a moment to catch up.
@@ -59,10 +59,10 @@ pub async fn at_the_leader(
             if let Err(refused) = region.admit(asked) {
                 return Some(*refused);
             }
-            if patience.is_over() {
+            if timeouts.is_over() {
                 return Some(refusal(timed_out("neither this replica nor its leader has the revision yet")));
             }
-            sleep(CHECK_BACKOFF.after(checks).min(patience.deadline - Instant::now())).await;
+            sleep(CHECK_BACKOFF.after(checks).min(timeouts.deadline - Instant::now())).await;
             checks += 1;
         }
         None
@@ -70,7 +70,7 @@ pub async fn at_the_leader(
     tokio::select! {
         biased;
         refused = without_leader => refused,
-        Some(answer) = ask_leader(region, range, floor, &asked.keys[0], patience) => {
+        Some(answer) = ask_leader(region, range, floor, &asked.keys[0], timeouts) => {
             (answer != etcd_error(error::FUTURE_REVISION)).then_some(answer)
         }
     }
@@ -82,7 +82,7 @@ async fn ask_leader(
     range: &RangeRequest,
     floor: i64,
     span: &KeyRange,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Option<RegionResponse> {
     let range = RangeRequest { serializable: false, ..range.clone() };
     let op = region_request::Op::Read(ReadRequest {
@@ -98,7 +98,7 @@ async fn ask_leader(
         // Placement may be the party that is lost.
         cluster.router.learn(vec![(*region.handle().region()).clone()]);
     }
-    let answer = cluster.ask(ask, patience).await.ok()?;
+    let answer = cluster.ask(ask, timeouts).await.ok()?;
     Some(RegionResponse { result: Some(answer), phases: None })
 }
 
@@ -135,7 +135,7 @@ mod tests {
         store.shared.cluster.add_local(StoreId(1), Arc::new(LocalRegions::new(Arc::clone(&store.regions))));
         let region = store.regions.get(RegionId(1)).expect("created");
         let (range, span) = (RangeRequest { key: "k".into(), ..RangeRequest::default() }, KeyRange::user(b"k", b""));
-        assert!(ask_leader(&region, &range, 1, &span, Patience::within(Duration::from_secs(60))).await.is_some());
+        assert!(ask_leader(&region, &range, 1, &span, Timeouts::within(Duration::from_secs(60))).await.is_some());
         store.shared.cluster.remove_local(StoreId(1));
         store.close().await;
     }

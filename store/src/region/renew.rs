@@ -28,7 +28,7 @@ use braid_proto::pb::{
 };
 use braid_proto::pool;
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::route::Route;
 use braid_store_core::pipeline::busy;
 use braid_world::backoff::Backoff;
@@ -200,15 +200,15 @@ async fn remove(cluster: &RegionClient, unfit: &Unfit) -> bool {
     let _turn = TURNS.acquire().await;
     let (region, peer) = (unfit.region(), unfit.peer);
     for attempt in 0..QUESTIONS {
-        let patience = Patience::within(CHANGE_TIMEOUT);
-        let route = match route_of(cluster, &unfit.known, patience).await {
+        let timeouts = Timeouts::within(CHANGE_TIMEOUT);
+        let route = match route_of(cluster, &unfit.known, timeouts).await {
             Ok(route) => route,
             Err(why) => {
                 tracing::debug!(%region, %peer, why, "the region of the peer is not found");
                 return false;
             }
         };
-        match step(cluster, unfit, &route, attempt, patience).await {
+        match step(cluster, unfit, &route, attempt, timeouts).await {
             Ok(true) => {
                 tracing::info!(%region, %peer, "the region has removed this store's peer");
                 return true;
@@ -226,7 +226,7 @@ async fn step(
     unfit: &Unfit,
     route: &Route,
     attempt: u32,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Result<bool, String> {
     if route.epoch.conf_ver < unfit.known.region_epoch().conf_ver {
         // The route may be older than the peer.
@@ -239,7 +239,7 @@ async fn step(
         Ok(None) => return Ok(true),
         Err(why) => {
             // The route may be outdated.
-            cluster.heed(&route.range.start, leader, None, attempt, patience).await;
+            cluster.heed(&route.range.start, leader, None, attempt, timeouts).await;
             return Err(why);
         }
     };
@@ -257,18 +257,18 @@ async fn step(
         Ok(ChangePeersResponse { failed, .. }) => (Some(busy(&failed)), Err(failed)),
         Err(why) => (None, Err(format!("{leader}: {why}"))),
     };
-    cluster.heed(&route.range.start, leader, refusal, attempt, patience).await;
+    cluster.heed(&route.range.start, leader, refusal, attempt, timeouts).await;
     ended
 }
 
 /// The route of the region that was once `known`. After a merge and a split it may have none of its former keys.
-async fn route_of(cluster: &RegionClient, known: &Region, patience: Patience) -> Result<Arc<Route>, String> {
-    let find = async |key: &[u8]| cluster.find(key, patience).await.map_err(|status| status.message().to_owned());
+async fn route_of(cluster: &RegionClient, known: &Region, timeouts: Timeouts) -> Result<Arc<Route>, String> {
+    let find = async |key: &[u8]| cluster.find(key, timeouts).await.map_err(|status| status.message().to_owned());
     let route = find(&known.start).await?;
     if route.region == known.region_id() {
         return Ok(route);
     }
-    let moved = cluster.router.locate(known.region_id(), patience.deadline).await.map_err(|why| why.to_string())?;
+    let moved = cluster.router.locate(known.region_id(), timeouts.deadline).await.map_err(|why| why.to_string())?;
     let route = match moved {
         Some(moved) => find(&moved.start).await?,
         None => route,

@@ -11,7 +11,7 @@ use braid_proto::etcd::mvccpb::KeyValue;
 use braid_proto::id::RegionId;
 use braid_proto::key::{KeyRange, user_key};
 use braid_proto::pb::{Change, LockRange, LockRead, ReadRequest, Share, region_request, region_response};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::locks::{GrantedLock, LockTerms, Locks, NotDecided, NotLocked, Part};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -221,10 +221,10 @@ async fn get_at(world: &World, key: &str, read_at: i64) -> Option<KeyValue> {
 
 /// Raises both counters in one transaction, wherever they are. `None`: another transaction was in the way, or the outcome is unknown.
 async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i64, String)> {
-    let patience = Patience::within(WRITE_TIMEOUT);
+    let timeouts = Timeouts::within(WRITE_TIMEOUT);
     let mut parts: Vec<Part> = Vec::new();
     for key in COUNTERS.map(|key| user_key(key.as_bytes())) {
-        let region: RegionId = world.client.find(&key, patience).await.ok()?.region;
+        let region: RegionId = world.client.find(&key, timeouts).await.ok()?.region;
         let KeyRange { start, end } = KeyRange::single(key);
         let read = LockRead { start: start.clone(), end: end.clone(), count_only: false, ..LockRead::default() };
         let lock = LockRange { start, end, exclusive: true };
@@ -248,7 +248,7 @@ async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i6
             }
         }
     }
-    let (locks, taken) = match Locks::take(&world.client, terms, &parts, patience).await {
+    let (locks, taken) = match Locks::take(&world.client, terms, &parts, timeouts).await {
         Ok(taken) => taken,
         Err(NotLocked::Again(_)) => {
             sleep(POLL_INTERVAL).await;
@@ -266,7 +266,7 @@ async fn raise(world: &World, terms: &LockTerms, log: &Mutex<Log>) -> Option<(i6
         log.lock().tried.insert((key.to_owned(), value.clone()));
     }
     let shares = shares(&taken, &value);
-    match locks.decide(shares, patience).await {
+    match locks.decide(shares, timeouts).await {
         Ok(revision) => Some((world.sequencer.uses(revision), value)),
         Err(NotDecided::Over | NotDecided::Unknown(_)) => None,
         Err(other) => panic!("{other:?}"),

@@ -16,7 +16,7 @@ use braid_proto::pb::{
 use braid_proto::service::{NumberService, RegionService};
 use braid_store::{RegionStoreService, Store};
 use braid_store_client::RegionClient;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::regions::Ask;
 use braid_store_client::route::Route;
 use tempfile::TempDir;
@@ -285,7 +285,7 @@ impl World {
         loop {
             let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..Default::default() });
             self.ask(anchor, op, DEADLINE).await;
-            let route = self.client.find(anchor, Patience::within(DEADLINE)).await.expect("a route");
+            let route = self.client.find(anchor, Timeouts::within(DEADLINE)).await.expect("a route");
             // Another caller may have found out meanwhile that it no longer leads.
             if let Some(leader) = route.leader() {
                 return (route, leader.0);
@@ -296,13 +296,13 @@ impl World {
     /// Asks the region of an internal key until it answers. The request must be one that can be repeated.
     pub async fn ask(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
         let ask = Ask { anchor, within: |_: &_| true, op: &op };
-        let asked = self.client.ask(ask, Patience::within(timeout)).await;
+        let asked = self.client.ask(ask, Timeouts::within(timeout)).await;
         asked.unwrap_or_else(|why| panic!("no answer about {anchor:?} in {timeout:?}: {why:?}"))
     }
 
     /// Sends a request to the store that probably leads the region of an internal key. Refusals are returned.
     pub async fn send(&self, anchor: &[u8], op: region_request::Op, timeout: Duration) -> region_response::Result {
-        let route = self.client.find(anchor, Patience::within(timeout)).await.expect("a route");
+        let route = self.client.find(anchor, Timeouts::within(timeout)).await.expect("a route");
         self.send_to(route.leader().map_or(1, |store| store.0), anchor, op, timeout).await
     }
 
@@ -314,7 +314,7 @@ impl World {
         op: region_request::Op,
         timeout: Duration,
     ) -> region_response::Result {
-        let route = self.client.find(anchor, Patience::within(timeout)).await.expect("a route");
+        let route = self.client.find(anchor, Timeouts::within(timeout)).await.expect("a route");
         let request = RegionRequest {
             region_id: route.region.0,
             epoch: Some(route.epoch),

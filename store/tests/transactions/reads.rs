@@ -7,7 +7,7 @@ use braid_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRe
 use braid_proto::id::StoreId;
 use braid_proto::key::user_key;
 use braid_proto::pb::{FrontierRequest, ReadRequest, RegionRequest, region_request, region_response};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use tokio::time::{Instant, timeout};
 
 use super::cluster::{Cluster, World};
@@ -111,7 +111,7 @@ async fn counts_at_replicas(world: &World, key: &str, range_end: &str, floor: i6
     let range = RangeRequest { key: text(key), range_end: text(range_end), serializable: true, ..Default::default() };
     let read = region_request::Op::Read(ReadRequest { range: Some(range), floor, ..Default::default() });
     let count =
-        async |store| match world.client.ask_replica(&route, StoreId(store), &read, Patience::within(LIMIT)).await {
+        async |store| match world.client.ask_replica(&route, StoreId(store), &read, Timeouts::within(LIMIT)).await {
             Ok(region_response::Result::Range(answer)) => answer.count,
             other => panic!("store {store}: {other:?}"),
         };

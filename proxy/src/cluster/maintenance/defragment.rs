@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use braid_proto::id::StoreId;
 use braid_proto::pb::FullStore;
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 use braid_store_client::retry;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Status;
@@ -37,20 +37,20 @@ async fn wait_for_room<F>(metadata: &MetadataMap, measure: impl Fn(Instant) -> F
 where
     F: Future<Output = (Vec<FullStore>, u64)>,
 {
-    let mut patience = Patience::of(metadata, STALL_TIMEOUT);
+    let mut timeouts = Timeouts::of(metadata, STALL_TIMEOUT);
     let (mut least_bytes, mut attempt) = (u64::MAX, 0);
     loop {
-        let (full, bytes) = measure(patience.deadline).await;
+        let (full, bytes) = measure(timeouts.deadline).await;
         if full.is_empty() {
             return Ok(());
         }
         if bytes < least_bytes {
-            (least_bytes, patience) = (bytes, patience.prolonged());
+            (least_bytes, timeouts) = (bytes, timeouts.prolonged());
         }
-        if patience.is_over() {
+        if timeouts.is_over() {
             return Err(still_full(&full));
         }
-        sleep_until(patience.deadline.min(Instant::now() + retry::pause(attempt))).await;
+        sleep_until(timeouts.deadline.min(Instant::now() + retry::pause(attempt))).await;
         attempt += 1;
     }
 }

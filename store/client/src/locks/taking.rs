@@ -7,7 +7,7 @@ use braid_proto::pb::TxnId;
 use futures::future::join_all;
 
 use super::{GrantedLock, How, LockAnswer, LockTerms, Locks, NotLocked, Part, Unattached};
-use crate::deadline::Patience;
+use crate::deadline::Timeouts;
 use crate::regions::RegionClient;
 
 /// Locks that are being taken.
@@ -15,7 +15,7 @@ pub struct Taking<'a> {
     regions: &'a Arc<RegionClient>,
     terms: &'a LockTerms,
     parts: &'a [Part],
-    patience: Patience,
+    timeouts: Timeouts,
     locks: Locks,
     /// The locks of the first parts, without a gap.
     taken: Vec<GrantedLock>,
@@ -33,10 +33,10 @@ enum Tried {
 
 impl<'a> Taking<'a> {
     /// Starts without any locks.
-    pub fn new(regions: &'a Arc<RegionClient>, terms: &'a LockTerms, parts: &'a [Part], patience: Patience) -> Self {
+    pub fn new(regions: &'a Arc<RegionClient>, terms: &'a LockTerms, parts: &'a [Part], timeouts: Timeouts) -> Self {
         let locks = Locks::new(regions, parts);
         terms.sample_clocks(locks.begun);
-        Self { regions, terms, parts, patience, locks, taken: Vec::new(), happened: terms.last_happened() }
+        Self { regions, terms, parts, timeouts, locks, taken: Vec::new(), happened: terms.last_happened() }
     }
 
     /// Takes all locks.
@@ -67,7 +67,7 @@ impl<'a> Taking<'a> {
         self.locks.asked.extend(left.iter().map(|part| part.key().clone()));
         let asked = left.iter().enumerate().map(|(at, part)| {
             let how = How::Try { happened: &self.happened, beside: beside.filter(|_| at == 0) };
-            self.locks.ask(part, how, self.patience)
+            self.locks.ask(part, how, self.timeouts)
         });
         let answers: Vec<LockAnswer> = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
         self.locks.asked.truncate(self.locks.asked.len() - left.len());
@@ -102,7 +102,7 @@ impl<'a> Taking<'a> {
         }
         self.locks.asked.truncate(self.taken.len());
         if !behind.is_empty() {
-            self.locks.give_back(behind, self.patience).await;
+            self.locks.give_back(behind, self.timeouts).await;
         }
         Ok(Tried::InTheWay)
     }
@@ -112,7 +112,7 @@ impl<'a> Taking<'a> {
         let at = self.taken.len();
         let part = &self.parts[at];
         self.locks.asked.push(part.key().clone());
-        let answer = self.locks.ask(part, How::Wait, self.patience).await?;
+        let answer = self.locks.ask(part, How::Wait, self.timeouts).await?;
         if let LockAnswer::Taken { lock, happened, .. } = answer {
             if at == 0 {
                 // If the leader's term has changed, that was why the first attempt was refused.
@@ -152,7 +152,7 @@ impl<'a> Taking<'a> {
         let part = Part { reads: Vec::new(), attaches: Vec::new(), compares: Vec::new(), ..part.clone() };
         let mut alone = Locks::new(self.regions, slice::from_ref(&part));
         alone.asked.push(part.key().clone());
-        alone.ask(&part, How::Wait, self.patience).await?;
+        alone.ask(&part, How::Wait, self.timeouts).await?;
         alone.give_up().await;
         Ok(())
     }

@@ -114,7 +114,7 @@ impl World {
     }
 
     async fn take_parts(&self, parts: &[Part]) -> Result<(Locks, Vec<GrantedLock>), NotLocked> {
-        Locks::take(&self.regions, &self.terms, parts, patience()).await
+        Locks::take(&self.regions, &self.terms, parts, timeouts()).await
     }
 
     /// Locks all three regions, and returns what they were asked.
@@ -125,7 +125,7 @@ impl World {
         assert_eq!(taken.iter().map(|lock| lock.token.region_id).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!(self.store.0.lock().lines.len(), 0, "the whole script was used");
         self.store.0.lock().decision = Some(DecideResponse { over: false, revision: 9 });
-        assert_eq!(locks.decide(shares(&taken), patience()).await.expect("decided"), 9);
+        assert_eq!(locks.decide(shares(&taken), timeouts()).await.expect("decided"), 9);
         self.asked()
     }
 
@@ -149,8 +149,8 @@ fn part(region: u64, key: &'static str, leases: &[i64]) -> Part {
     Part { region: RegionId(region), ranges, reads, puts: true, attaches, compares, early: false, patient: false }
 }
 
-fn patience() -> Patience {
-    Patience::within(Duration::from_secs(5))
+fn timeouts() -> Timeouts {
+    Timeouts::within(Duration::from_secs(5))
 }
 
 /// Shares that change nothing.
@@ -295,7 +295,7 @@ async fn the_primary_is_asked_about_locks_only_if_they_may_be_gone() {
         let (locks, _) =
             world.take_parts(&[Part { early, ..part(1, "a", &[]) }, part(2, "n", &[])]).await.expect("both are locked");
         world.asked();
-        let stand = locks.stand(&world.terms, patience()).await.expect("answered");
+        let stand = locks.stand(&world.terms, timeouts()).await.expect("answered");
         let expected: &[&str] = if has_clocks && !early { &[] } else { &["r1 outcome"] };
         assert_eq!(stand, expected.is_empty());
         assert_eq!(world.asked(), expected);
@@ -318,7 +318,7 @@ async fn an_aborted_transaction_releases_everything() {
     let (locks, taken) = world.take().await.expect("both are locked");
     world.asked();
     world.store.0.lock().decision = Some(DecideResponse { over: true, revision: 0 });
-    assert!(matches!(locks.decide(shares(&taken), patience()).await, Err(NotDecided::Over)));
+    assert!(matches!(locks.decide(shares(&taken), timeouts()).await, Err(NotDecided::Over)));
     assert_eq!(world.asked(), ["r1 release", "r2 release"]);
 }
 
@@ -329,7 +329,7 @@ async fn a_decision_that_is_dropped_releases_only_the_primary() {
         let world = World::new([]);
         let (locks, taken) = world.take_parts(&[part(1, "a", &[]), second]).await.expect("both are locked");
         world.asked();
-        assert!(futures::poll!(Box::pin(locks.decide(shares(&taken), patience()))).is_pending());
+        assert!(futures::poll!(Box::pin(locks.decide(shares(&taken), timeouts()))).is_pending());
         // A task releases it, and this runtime runs all others before it returns to the test.
         tokio::task::yield_now().await;
         assert_eq!(world.asked(), released);

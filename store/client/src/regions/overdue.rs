@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::silent::Question;
 use super::{NoAnswer, RegionClient};
 use crate::admission::caller;
-use crate::deadline::Patience;
+use crate::deadline::Timeouts;
 use crate::lost::lost;
 use crate::operation::rule;
 use crate::retry::Kind;
@@ -42,7 +42,7 @@ impl RegionClient {
         mut word: Word,
         question: Question<'_>,
         store: StoreId,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<Word, NoAnswer> {
         let (is_read, is_lock) = (question.kind == Kind::Read, matches!(question.op, region_request::Op::Lock(_)));
         let can_leave = is_read || is_lock || matches!(question.op, region_request::Op::Restore(_));
@@ -59,7 +59,7 @@ impl RegionClient {
             };
             // The replica in this process was not chosen for leading.
             if rule(question.op).any_replica && self.stores.is_local(store) {
-                return Ok(answering.word(patience.deadline).await);
+                return Ok(answering.word(timeouts.deadline).await);
             }
             let (route, now) = (self.router.known(question.key), Instant::now());
             was_replaced = route.as_ref().and_then(|route| route.leader()).is_some_and(|leader| leader != store);
@@ -68,18 +68,18 @@ impl RegionClient {
             } else {
                 self.doubt_leader(question.key, store);
             }
-            if patience.is_over() {
+            if timeouts.is_over() {
                 return Ok(Word::Overdue(answering));
             }
             if let Some(route) = route.filter(|_| is_lock && !was_replaced && self.stores.is_silent(store)) {
                 route.trouble.unanswered(now);
-                let is_lost = |lasts: &Duration| patience.lost_after.is_some_and(|after| *lasts >= after);
+                let is_lost = |lasts: &Duration| timeouts.lost_after.is_some_and(|after| *lasts >= after);
                 if let Some(lasts) = route.trouble.lasts(now).filter(is_lost) {
                     return Err(NoAnswer::Failed(lost(&route, lasts)));
                 }
             }
             // A leader that was replaced gets this time, too: after a handover, its answer is on its way.
-            word = answering.word(patience.deadline.min(now + reach(PAUSE_MIN) + (now - begun) / 8)).await;
+            word = answering.word(timeouts.deadline.min(now + reach(PAUSE_MIN) + (now - begun) / 8)).await;
         }
     }
 
@@ -102,8 +102,8 @@ impl RegionClient {
     /// Asks `store` whether it leads, and updates the route. Whom it names as the leader is not believed, because that may be old.
     async fn check_lead(&self, route: &Arc<Route>, store: StoreId) {
         let op = region_request::Op::Frontier(FrontierRequest { leader: true, ..FrontierRequest::default() });
-        let patience = Patience::within(reach(OVERDUE));
-        let reason = match self.ask_replica(route, store, &op, patience).await {
+        let timeouts = Timeouts::within(reach(OVERDUE));
+        let reason = match self.ask_replica(route, store, &op, timeouts).await {
             Ok(region_response::Result::Refusal(refusal)) => refusal.reason,
             Ok(_) => return route.answered(store),
             Err(_) => return,
@@ -117,7 +117,7 @@ impl RegionClient {
             _ => false,
         };
         if has_moved && route.trouble.may_ask(Instant::now()) {
-            self.refresh(route, &route.range.start, patience).await;
+            self.refresh(route, &route.range.start, timeouts).await;
         }
     }
 }

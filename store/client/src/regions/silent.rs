@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::overdue::OVERDUE;
 use super::{NoAnswer, RegionClient, refusal_for, result_of, unknown_store};
-use crate::deadline::Patience;
+use crate::deadline::Timeouts;
 use crate::retry::Kind;
 use crate::route::Route;
 use crate::stores::Word;
@@ -50,10 +50,10 @@ impl RegionClient {
         store: StoreId,
         question: Question<'_>,
         in_hand: &mut Option<InHand>,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<(StoreId, region_response::Result), NoAnswer> {
         let Some(first) = in_hand else {
-            return Ok((store, self.put(route, store, question, in_hand, patience).await?));
+            return Ok((store, self.put(route, store, question, in_hand, timeouts).await?));
         };
         let (from, mut second) = (first.store, None);
         let asked = async {
@@ -63,7 +63,7 @@ impl RegionClient {
                 sleep(POLL_INTERVAL).await;
                 return Ok(silence());
             }
-            self.put(route, store, question, &mut second, patience).await
+            self.put(route, store, question, &mut second, timeouts).await
         };
         let answer = match select(pin!(asked), &mut first.answer).await {
             Either::Left((answer, _)) => return Ok((store, answer?)),
@@ -83,15 +83,15 @@ impl RegionClient {
         store: StoreId,
         question: Question<'_>,
         in_hand: &mut Option<InHand>,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<region_response::Result, NoAnswer> {
-        let patience = patience.for_answer(question.op);
+        let timeouts = timeouts.for_answer(question.op);
         let _wait = trace::wait_for_region(route.region, store, self.stores.is_local(store));
-        let Some(answering) = self.send(route, store, question.op, patience) else { return Ok(unknown_store()) };
-        let late = match answering.word(patience.deadline.min(batch::now() + reach(OVERDUE))).await {
+        let Some(answering) = self.send(route, store, question.op, timeouts) else { return Ok(unknown_store()) };
+        let late = match answering.word(timeouts.deadline.min(batch::now() + reach(OVERDUE))).await {
             Word::Answer(answer) => return result_of(Some(answer)),
             // Boxed, because few requests get here.
-            word => Box::pin(self.await_late(word, store, question, in_hand, patience)),
+            word => Box::pin(self.await_late(word, store, question, in_hand, timeouts)),
         };
         late.await
     }
@@ -103,12 +103,12 @@ impl RegionClient {
         store: StoreId,
         question: Question<'_>,
         in_hand: &mut Option<InHand>,
-        patience: Patience,
+        timeouts: Timeouts,
     ) -> Result<region_response::Result, NoAnswer> {
-        match self.await_overdue(word, question, store, patience).await? {
+        match self.await_overdue(word, question, store, timeouts).await? {
             Word::Answer(answer) => result_of(Some(answer)),
             Word::Silence(rest) => {
-                *in_hand = Some(InHand { store, answer: Box::pin(rest.by(patience.deadline)) });
+                *in_hand = Some(InHand { store, answer: Box::pin(rest.by(timeouts.deadline)) });
                 Ok(silence())
             }
             Word::Overdue(_) => result_of(None),

@@ -7,7 +7,7 @@ use std::future::{pending, ready};
 use std::time::Duration;
 
 use braid_proto::pb::{AttachedKeysResponse, DecideRequest, Refusal, TooLarge, Unknown, refusal};
-use braid_store_client::deadline::Patience;
+use braid_store_client::deadline::Timeouts;
 
 use super::*;
 use world::{LEASE, State, World, other_txn};
@@ -39,7 +39,7 @@ impl World {
             LEASE,
             &ranges,
             &is_revoking,
-            Patience::within(step_timeout).naming_lost(),
+            Timeouts::within(step_timeout).naming_lost(),
         )
         .await
     }
@@ -81,8 +81,8 @@ async fn nothing_is_deleted_unless_the_revocation_is_confirmed_under_the_locks()
     let denied = || -> BoxFuture<bool> { Box::pin(ready(world.locked() < 2)) };
     let unanswered = || -> BoxFuture<bool> { Box::pin(pending()) };
     for is_revoking in [&denied as IsRevoking<'_>, &unanswered] {
-        let patience = Patience::within(WAIT_TIMEOUT);
-        let ended = carry_out(&world.cluster, &world.terms, &large, LEASE, &all, is_revoking, patience).await;
+        let timeouts = Timeouts::within(WAIT_TIMEOUT);
+        let ended = carry_out(&world.cluster, &world.terms, &large, LEASE, &all, is_revoking, timeouts).await;
         ended.expect_err("it is not confirmed");
         assert_eq!((world.decisions(), world.locked()), (0, 0));
     }
@@ -114,7 +114,7 @@ async fn keys_of_several_regions_go_at_one_revision() {
 async fn only_many_keys_wait_for_a_turn_and_lose_no_time_by_it() {
     let (world, large, all) = (two_regions(), Semaphore::new(0), [world::range("", "")]);
     let revoke =
-        || carry_out(&world.cluster, &world.terms, &large, LEASE, &all, &is_revoking, Patience::within(WAIT_TIMEOUT));
+        || carry_out(&world.cluster, &world.terms, &large, LEASE, &all, &is_revoking, Timeouts::within(WAIT_TIMEOUT));
     revoke().await.expect("two keys need no turn");
     for number in 0..=SMALL_KEYS_MAX {
         world.put(&format!("k{number}"), LEASE);
@@ -139,7 +139,7 @@ async fn a_revocation_that_is_held_up_passes_its_turn_on() {
         LEASE,
         &all,
         &is_revoking,
-        Patience::within(4 * TURN_MAX)
+        Timeouts::within(4 * TURN_MAX)
     ));
     assert!(timeout(TURN_MAX, &mut many).await.is_err(), "it waits for a turn");
     world.state().lost.insert(2);

@@ -158,7 +158,7 @@ async fn led_by(frozen: &Frozen) -> (Arc<RegionClient>, Arc<Heir>) {
 
 async fn ask(regions: &RegionClient, op: region_request::Op) -> Result<region_response::Result, NoAnswer> {
     let ask = Ask { anchor: b"k", within: |_: &_| true, op: &op };
-    regions.ask(ask, Patience::within(LONG)).await
+    regions.ask(ask, Timeouts::within(LONG)).await
 }
 
 #[tokio::test]
@@ -208,8 +208,8 @@ async fn the_first_answer_of_a_store_that_was_busy_counts() {
 async fn a_lock_on_its_way_to_a_frozen_leader_is_given_up_with_the_region() {
     let (regions, _) = led_by(&Frozen::default()).await;
     let op = region_request::Op::Lock(LockRequest::default());
-    let patience = Patience { lost_after: Some(Duration::from_millis(200)), ..Patience::within(LONG) };
-    match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, patience).await {
+    let timeouts = Timeouts { lost_after: Some(Duration::from_millis(200)), ..Timeouts::within(LONG) };
+    match regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &op }, timeouts).await {
         Err(NoAnswer::Failed(status)) => assert!(lost::is(&status), "{status}"),
         other => panic!("{other:?}"),
     }
@@ -232,7 +232,7 @@ async fn requests_leave_a_leader_that_is_alive_and_finishes_nothing() {
         let (regions, heir) = led_by(&Frozen::default()).await;
         regions.add_local(FROZEN, Arc::new(Hanging));
         heir.leads.store(true, Ordering::SeqCst);
-        let first = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &put }, Patience::within(limit)).await;
+        let first = regions.ask(Ask { anchor: b"k", within: |_: &_| true, op: &put }, Timeouts::within(limit)).await;
         assert!(matches!(&first, Err(NoAnswer::Failed(status)) if status.message() == TIMEOUT.message), "{first:?}");
         heir.asked_more_than(0).await;
         assert!(matches!(ask(&regions, put.clone()).await, Ok(region_response::Result::Put(_))));
@@ -245,8 +245,8 @@ async fn watches_are_not_sent_to_a_store_that_requests_have_found_silent() {
     let (regions, _) = led_by(&Frozen::default()).await;
     let route = regions.router.known(b"k").expect("known");
     assert_eq!(regions.likely_leader(&route, 0), FROZEN);
-    let (put, patience) = (region_request::Op::Put(PutRequest::default()), Patience::within(LONG));
-    let _unanswered = regions.send(&route, FROZEN, &put, patience).expect("an address").word(patience.deadline).await;
+    let (put, timeouts) = (region_request::Op::Put(PutRequest::default()), Timeouts::within(LONG));
+    let _unanswered = regions.send(&route, FROZEN, &put, timeouts).expect("an address").word(timeouts.deadline).await;
     assert_eq!([0, 1, 2].map(|attempt| regions.likely_leader(&route, attempt)), [HEIR; 3]);
 }
 
