@@ -85,7 +85,7 @@ pub struct RegionPeer {
     listed: AtomicBool,
     /// Whether it is on the list of regions that need ticks.
     ticks: AtomicBool,
-    /// Whether the publisher has to look at it in its next round.
+    /// Whether the publisher has to look at it in its next flush.
     restless: Arc<Mark>,
     /// How many of the store's leases are counted for it. Written under the pipeline's lock.
     counted_leases: AtomicUsize,
@@ -241,7 +241,7 @@ impl RegionPeer {
             self.propose_all(&mut effects, round);
             self.count(&pipeline);
             if !pipeline.is_calm() {
-                // Before a number is requested, so that no later round can miss it.
+                // Before a number is requested, so that no later flush can miss it.
                 self.shared.unrest.stir_locked(|| self.id(), &self.restless);
             }
             (result, self.counted_held.raise(pipeline.held()), pipeline.wait_times())
@@ -291,7 +291,7 @@ impl RegionPeer {
         self.pipeline.lock().is_calm()
     }
 
-    /// Something may hold its frontier back from now on, so the publisher looks at it in its next round.
+    /// Something may hold its frontier back from now on, so the publisher looks at it in its next flush.
     pub fn stir(&self) {
         self.shared.unrest.stir(self.id(), &self.restless);
     }

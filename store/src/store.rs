@@ -190,9 +190,9 @@ impl Store {
         };
         let counts = tokio::spawn(counts::keep(Arc::clone(&host), Arc::clone(&regions), stopped.clone()));
         let ticker = tokio::spawn(multi::tick(Arc::clone(&regions), stopped.clone()));
-        let rounds = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
+        let flushes = tokio::spawn(watch::run(Arc::clone(&publisher), stopped.clone()));
         let heartbeat = tokio::spawn(heartbeat.run(stopped.clone()));
-        let mut tasks = vec![heartbeat, ticker, rounds, flow, disk_check, fitness, counts, wait];
+        let mut tasks = vec![heartbeat, ticker, flushes, flow, disk_check, fitness, counts, wait];
         tasks.push(follow_data(&config, &host, Arc::clone(&space), stopped.clone()));
         if config.snapshot_bytes_per_second.is_none() {
             tasks.push(tokio::spawn(crate::copy_rate::run(Arc::clone(&host), stopped)));

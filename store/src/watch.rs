@@ -4,7 +4,7 @@
 //!  proxy ── WatchOrder ──► Following ─► follow ─┬─► catch_up    past events, from disk, on threads that may block
 //!    ▲                                          ▼
 //!    │                                        live ◄── apply    new events, on the apply thread
-//!    └── WatchFeed ◄── feed ◄──────────────────┴────── rounds   frontiers, after the events that they cover
+//!    └── WatchFeed ◄── feed ◄──────────────────┴────── flushes  frontiers, after the events that they cover
 //! ```
 //!
 //! Deliberately absent: merging regions and holding events back, which the proxy does; and deadlines. A proxy that does not read is left
@@ -14,12 +14,12 @@ mod catch_up;
 mod dues;
 mod feed;
 mod feed_frontier;
+mod flushes;
 mod handover;
 mod hearing;
 pub mod live;
 mod promises;
 mod ranges;
-mod rounds;
 mod service;
 
 use std::collections::BTreeMap;
@@ -47,7 +47,7 @@ use feed::{Feed, Follow};
 use handover::Handover;
 use hearing::Hearing;
 
-pub use rounds::run;
+pub use flushes::run;
 pub use service::RegionWatchService;
 
 /// Follows of one proxy; more are refused.
@@ -64,9 +64,9 @@ pub struct Publisher {
     kicked: Notify,
     /// The host whose leader leases the promises depend on.
     host: OnceLock<Weak<Host>>,
-    /// Regions that rounds must look at, because their frontiers may be held back from now on ([`RegionPeer::stir`]).
+    /// Regions that flushes must look at, because their frontiers may be held back from now on ([`RegionPeer::stir`]).
     unrest: Arc<Unrest<RegionId>>,
-    rounds: Mutex<rounds::Rounds>,
+    flushes: Mutex<flushes::Flushes>,
     hearing: Mutex<Hearing>,
 }
 
@@ -93,7 +93,7 @@ impl Publisher {
             kicked: Notify::new(),
             host: OnceLock::new(),
             unrest,
-            rounds: Mutex::default(),
+            flushes: Mutex::default(),
             hearing: Mutex::default(),
         })
     }
@@ -103,17 +103,17 @@ impl Publisher {
         _ = self.regions.set(Arc::downgrade(regions));
     }
 
-    /// Sets the host whose leader leases the promises depend on. Until then, every round looks at every region.
+    /// Sets the host whose leader leases the promises depend on. Until then, every flush looks at every region.
     pub fn lean_on(&self, host: &Arc<Host>) {
         _ = self.host.set(Arc::downgrade(host));
     }
 
-    /// A region's frontier may have moved: requests a round.
+    /// A region's frontier may have moved: requests a flush.
     pub fn kick(&self) {
         self.kicked.notify_one();
     }
 
-    /// Makes sure that this process hears of `due`, the revision for which a frontier is wanted. When it has, there is a round. `ticked`:
+    /// Makes sure that this process hears of `due`, the revision for which a frontier is wanted. When it has, there is a flush. `ticked`:
     /// some time has passed.
     fn hear_of(self: &Arc<Self>, due: i64, ticked: bool) {
         if self.hearing.lock().asks(due, self.numbers.heard().1, ticked) {

@@ -113,7 +113,7 @@ async fn events_come_together_with_the_frontier_that_releases_them() {
             listener.listen().await;
         }
     }
-    // A round that had already started when an event was applied does not cover it.
+    // A flush that had already started when an event was applied does not cover it.
     assert!(listener.uncovered < 10, "{} of 100 had to wait", listener.uncovered);
 }
 

@@ -1,7 +1,7 @@
 //! The frontiers that a proxy is still waiting for: for events that it was sent, and for revisions that it has asked about.
 //!
-//! The caller that adds one makes sure that there is a round afterwards. The round sends how far everything is, and removes what that
-//! covers. What is newer stays due, and causes another round.
+//! The caller that adds one makes sure that there is a flush afterwards. The flush sends how far everything is, and removes what that
+//! covers. What is newer stays due, and causes another flush.
 //!
 //! `tests/interleavings` runs through the interleavings.
 

@@ -1,4 +1,4 @@
-//! Computes the frontier that a round sends to one feed. Pure.
+//! Computes the frontier that a flush sends to one feed. Pure.
 //!
 //! The frontier of a follow is the lowest of these: what this process has heard, how far its region is, how far the region is for keys that
 //! a transaction has locked, and how far the follow's past has been read. A region that lags is listed, and delays everyone who follows it.

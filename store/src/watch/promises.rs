@@ -1,9 +1,9 @@
 //! What followers are promised, and for which regions that can increase without looking at them. Pure.
 //!
-//! Every followed region is restless, or calm, or has stirred since the last round began:
+//! Every followed region is restless, or calm, or has stirred since the last flush began:
 //!
-//! - *Restless*: rounds look at it, and promise what they find.
-//! - *Calm*: when a round looked at it, nothing was in flight and its lease held. It stirs before it requests a number, so until it stirs,
+//! - *Restless*: flushes look at it, and promise what they find.
+//! - *Calm*: when a flush looked at it, nothing was in flight and its lease held. It stirs before it requests a number, so until it stirs,
 //!   all numbers that it may still get are above what was heard. And while the support that its lease rests on is uninterrupted, nobody
 //!   else leads it. So without another check, it is promised everything that was heard before both were checked.
 //!
@@ -21,15 +21,15 @@ pub struct Promises<R, S> {
     support: Option<S>,
     /// What every calm region is promised. Inclusive.
     promised: i64,
-    /// Counts rounds over all feeds.
+    /// Counts flushes over all feeds.
     turn: u64,
 }
 
-/// A region that rounds look at.
+/// A region that flushes look at.
 struct Restless {
     /// The newest frontier that it was promised. What was held back then still counts if the region cannot be looked at.
     promised: Frontier,
-    /// The newest round over all feeds that had begun when it stirred or was looked at.
+    /// The newest flush over all feeds that had begun when it stirred or was looked at.
     since: u64,
 }
 
@@ -40,8 +40,8 @@ impl<R, S> Default for Promises<R, S> {
 }
 
 impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> Promises<R, S> {
-    /// A round begins. `heard` was sampled first, then `support`, and then the regions that have stirred were taken: whatever stirs later
-    /// also requests its numbers later. `whole`: the round covers all feeds.
+    /// A flush begins. `heard` was sampled first, then `support`, and then the regions that have stirred were taken: whatever stirs later
+    /// also requests its numbers later. `whole`: the flush covers all feeds.
     pub fn begin(&mut self, heard: i64, support: Option<S>, stirred: &[R], whole: bool) {
         if support.is_none() || support != self.support {
             for id in std::mem::take(&mut self.calm) {
@@ -63,22 +63,22 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> Promises<R, S> {
         }
     }
 
-    /// Whether rounds can skip a region that they have found calm.
+    /// Whether flushes can skip a region that they have found calm.
     pub fn may_rest(&self) -> bool {
         self.support.is_some()
     }
 
-    /// How many regions rounds have to look at.
+    /// How many regions flushes have to look at.
     pub fn restless_count(&self) -> usize {
         self.restless.len()
     }
 
-    /// The regions that rounds have to look at.
+    /// The regions that flushes have to look at.
     pub fn restless(&self) -> impl Iterator<Item = R> {
         self.restless.keys().copied()
     }
 
-    /// Whether rounds have to look at a region.
+    /// Whether flushes have to look at a region.
     pub fn is_restless(&self, id: R) -> bool {
         self.restless.contains_key(&id)
     }
@@ -93,7 +93,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> Promises<R, S> {
         self.restless.get(&id).map(|restless| restless.promised.clone()).unwrap_or_default()
     }
 
-    /// This round has looked at a region and promised it `frontier`, which is no lower than before. `calm`: it has not stirred since, and
+    /// This flush has looked at a region and promised it `frontier`, which is no lower than before. `calm`: it has not stirred since, and
     /// nothing is in flight.
     pub fn on_checked(&mut self, id: R, frontier: Frontier, calm: bool) {
         if calm && self.may_rest() {
@@ -104,7 +104,7 @@ impl<R: Copy + Eq + std::hash::Hash, S: PartialEq> Promises<R, S> {
         }
     }
 
-    /// A round over all feeds has ended. Forgets the restless regions that it did not reach: nobody follows them, and a new follow stirs
+    /// A flush over all feeds has ended. Forgets the restless regions that it did not reach: nobody follows them, and a new follow stirs
     /// its region.
     pub fn forget_unfollowed(&mut self) {
         let turn = self.turn;
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_takes_in_what_has_stirred_before_its_promise_rises() {
+    fn a_flush_takes_in_what_has_stirred_before_its_promise_rises() {
         let mut promises = Promises::default();
         rest(&mut promises, 7, 10);
         // The region has number 11 and has not applied it yet; 12 was heard.
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn who_stirs_after_the_round_began_keeps_its_promise() {
+    fn who_stirs_after_the_flush_began_keeps_its_promise() {
         let mut promises = Promises::default();
         rest(&mut promises, 7, 10);
         promises.begin(12, Some(1), &[], false);

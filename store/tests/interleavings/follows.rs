@@ -116,8 +116,8 @@ impl Locked {
         self.frontier.store(4, Ordering::SeqCst);
     }
 
-    /// As `Publisher::round` makes it.
-    fn round(&self) {
+    /// As `Publisher::flush` makes it.
+    fn flush(&self) {
         let region = self.frontier.load(Ordering::SeqCst);
         self.sent.lock().push((false, region.min(self.follow.queued())));
     }
@@ -154,9 +154,9 @@ fn what_was_read_is_no_promise_while_a_lower_revision_is_locked() {
         let reader = Arc::clone(&region);
         let reader = loom::thread::spawn(move || reader.read_the_rest());
         region.unlock();
-        region.round();
+        region.flush();
         reader.join().expect("it ends");
-        region.round();
+        region.flush();
         let sent = region.sent.lock();
         let mut promised = 1;
         for (is_event, revision) in &*sent {

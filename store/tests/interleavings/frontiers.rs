@@ -12,7 +12,7 @@ use crate::unrest::{Mark, Unrest};
 struct Store {
     /// The newest revision that was assigned. Everybody hears of it at once.
     newest: AtomicI64,
-    /// Whether a write of the region waits for its number or is not applied yet. This is what rounds look at.
+    /// Whether a write of the region waits for its number or is not applied yet. This is what flushes look at.
     in_flight: Mutex<bool>,
     mark: Arc<Mark>,
     unrest: Unrest<u8>,
@@ -51,8 +51,8 @@ impl Store {
         *self.in_flight.lock() = false;
     }
 
-    /// A round, as `Publisher::round` makes it.
-    fn round(&self, promises: &mut Promises<u8, ()>) {
+    /// A flush, as `Publisher::flush` makes it.
+    fn flush(&self, promises: &mut Promises<u8, ()>) {
         let heard = self.newest.load(Ordering::SeqCst);
         promises.begin(heard, Some(()), &self.unrest.take(), true);
         let mut frontier = Frontier::new(heard);
@@ -80,11 +80,11 @@ impl Store {
     }
 }
 
-/// Makes a first round, which finds the region calm.
+/// Makes a first flush, which finds the region calm.
 fn followed(store: &Store) -> Promises<u8, ()> {
     let mut promises = Promises::default();
     store.unrest.stir(REGION, &store.mark);
-    store.round(&mut promises);
+    store.flush(&mut promises);
     promises
 }
 
@@ -98,10 +98,10 @@ fn no_event_comes_below_a_frontier_that_was_said_before() {
             writer.put();
             writer.put();
         });
-        store.round(&mut promises);
-        store.round(&mut promises);
+        store.flush(&mut promises);
+        store.flush(&mut promises);
         writer.join().expect("it ends");
-        store.round(&mut promises);
+        store.flush(&mut promises);
         store.check();
         assert_eq!(store.sent.lock().last(), Some(&News::Frontier(3)), "nothing holds the frontier back for good");
     });
@@ -150,8 +150,8 @@ impl TestFeed {
         news.push(News::Event(revision));
     }
 
-    /// As `Publisher::round` does it.
-    fn round(&self, newest: &AtomicI64) {
+    /// As `Publisher::flush` does it.
+    fn flush(&self, newest: &AtomicI64) {
         if self.dues.any() {
             let heard = newest.load(Ordering::SeqCst);
             self.news.lock().push(News::Frontier(heard));
@@ -175,11 +175,11 @@ fn what_is_due_stays_due_until_a_frontier_covers_it() {
         });
         let asks = Arc::clone(&feed);
         let asks = loom::thread::spawn(move || asks.dues.asked(2));
-        feed.round(&newest);
+        feed.flush(&newest);
         writer.join().expect("it ends");
         asks.join().expect("it ends");
-        // A round that finds nothing due sends nothing.
-        feed.round(&newest);
+        // A flush that finds nothing due sends nothing.
+        feed.flush(&newest);
         let news = feed.news.lock();
         assert_eq!(news.last(), Some(&News::Frontier(2)), "{news:?}");
         assert!(!feed.dues.any(), "{news:?}");

@@ -1,16 +1,16 @@
 //! Frontiers: up to which revision proxies have been sent everything that they follow (rules F1, F2).
 //!
-//! A round sends one number for the whole store, and a lower one for each region that lags. First it samples what this process has heard.
+//! A flush sends one number for the whole store, and a lower one for each region that lags. First it samples what this process has heard.
 //! Then it looks at the regions: at each one's pipeline, and then at its lease. It queues the frontier after the events that it covers,
-//! because those were queued before the pipeline learned of them. There is a round after events, when a proxy asks, when writes get
+//! because those were queued before the pipeline learned of them. There is a flush after events, when a proxy asks, when writes get
 //! their numbers while a proxy waits, and at every tick.
-//! Events are only sent with the round that follows them, so that a proxy gets them together with the frontier that releases them.
+//! Events are only sent with the flush that follows them, so that a proxy gets them together with the frontier that releases them.
 //!
-//! Rounds only look at regions that may hold a frontier back. [`super::promises`] says which these are, and what the others are promised. A
-//! region stirs before it requests a number, takes a lock, begins a barrier or gives up its lease ([`RegionPeer::stir`]).
+//! Flushes only look at regions that may hold a frontier back. [`super::promises`] says which these are, and what the others are promised.
+//! A region stirs before it requests a number, takes a lock, begins a barrier or gives up its lease ([`RegionPeer::stir`]).
 //!
 //! [`super::feed_frontier`] computes what a proxy is sent. If a lock holds that back and the proxy has asked for more, or at the next tick,
-//! the round asks the transaction's primary whether the lock can be passed (rule M7).
+//! the flush asks the transaction's primary whether the lock can be passed (rule M7).
 
 use std::slice;
 use std::sync::{Arc, Weak};
@@ -35,29 +35,29 @@ use crate::region::RegionPeer;
 
 /// Time between two frontiers if nothing else causes one.
 const TICK: Duration = Duration::from_millis(100);
-/// After a round that is too heavy to be made promptly, pause for this many times as long as it took.
+/// After a flush that is too heavy to be made promptly, pause for this many times as long as it took.
 const REST: u32 = 8;
 /// The longest pause. If a store owes a proxy an answer and sends nothing for most of a second, the proxy considers it silent.
 const REST_MAX: Duration = Duration::from_millis(300);
-/// There is no pause after rounds that are shorter than this.
+/// There is no pause after flushes that are shorter than this.
 const SHORT: Duration = Duration::from_micros(50);
-/// Rounds over all feeds between two checks that no followed region was forgotten.
+/// Flushes over all feeds between two checks that no followed region was forgotten.
 const CHECK_TURNS: u64 = 10;
-/// Rounds are made on the thread that has applied something, if the last one looked at no more regions, and follows that are reading their
+/// Flushes are made on the thread that has applied something, if the last one looked at no more regions, and follows that are reading their
 /// past, than this. Otherwise they wait for their turn.
 const PROMPT_WEIGHT_MAX: usize = 64;
 /// Locks that are checked at the same time. For others, their regions ask, some ticks later.
 const LOCK_CHECKS_MAX: usize = 256;
 
-/// What is kept between rounds.
+/// What is kept between flushes.
 #[derive(Default)]
-pub struct Rounds {
+pub struct Flushes {
     promises: Promises<RegionId, SupportHeld>,
-    /// Counts rounds over all feeds.
+    /// Counts flushes over all feeds.
     turn: u64,
     /// Locks that are being checked.
     locks_in_check: FxHashSet<LockName>,
-    /// How many regions, and follows that are reading their past, the last round looked at.
+    /// How many regions, and follows that are reading their past, the last flush looked at.
     weight: usize,
 }
 
@@ -73,7 +73,7 @@ struct HoldingLock {
     wanted: i64,
 }
 
-/// What a round has found out about a region.
+/// What a flush has found out about a region.
 struct Found {
     frontier: Frontier,
     /// It can be promised everything that is heard until it stirs.
@@ -90,8 +90,8 @@ impl Found {
     }
 }
 
-impl Rounds {
-    /// Remembers what a round has found, and ends the follows of damaged regions. No feed may be locked, because ending a follow locks it.
+impl Flushes {
+    /// Remembers what a flush has found, and ends the follows of damaged regions. No feed may be locked, because ending a follow locks it.
     fn take_in(&mut self, found: FxHashMap<RegionId, Found>, all: bool) {
         let mut damaged = Vec::new();
         for (id, found) in found {
@@ -107,7 +107,7 @@ impl Rounds {
     }
 }
 
-/// Makes rounds until `stop` changes.
+/// Makes flushes until `stop` changes.
 pub async fn run(publisher: Arc<Publisher>, mut stop: watch::Receiver<bool>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -120,10 +120,10 @@ pub async fn run(publisher: Arc<Publisher>, mut stop: watch::Receiver<bool>) {
             () = publisher.kicked.notified() => false,
         };
         let pause = {
-            let mut rounds = publisher.rounds.lock();
+            let mut flushes = publisher.flushes.lock();
             let begun = Instant::now();
-            publisher.round(&mut rounds, ticked);
-            rest(rounds.weight, begun.elapsed())
+            publisher.flush(&mut flushes, ticked);
+            rest(flushes.weight, begun.elapsed())
         };
         if !pause.is_zero() {
             tokio::select! {
@@ -139,14 +139,14 @@ impl Publisher {
     /// Everything that an entry of a region did is queued, and the pipeline knows of it; or more was heard. Sends the new frontiers, at
     /// once if that costs little, so that the queued events leave together with the frontier that covers them.
     pub fn applied(self: &Arc<Self>) {
-        match self.rounds.try_lock() {
-            Some(mut rounds) if rounds.weight <= PROMPT_WEIGHT_MAX => self.round(&mut rounds, false),
+        match self.flushes.try_lock() {
+            Some(mut flushes) if flushes.weight <= PROMPT_WEIGHT_MAX => self.flush(&mut flushes, false),
             _ => self.kick(),
         }
     }
 
     /// Writes no longer hold their region's frontier at their floor, because the sequencer has answered. A proxy that waits need not
-    /// wait until they are applied. The task makes the round, once for all regions that share the answer, and after they have proposed.
+    /// wait until they are applied. The task makes the flush, once for all regions that share the answer, and after they have proposed.
     pub fn numbered(&self) {
         if self.feeds.lock().values().any(|feed| feed.dues.any()) {
             self.kick();
@@ -154,13 +154,13 @@ impl Publisher {
     }
 
     /// Sends what is new to every feed that is waiting for it, or, if `all`, to every feed.
-    fn round(self: &Arc<Self>, rounds: &mut Rounds, all: bool) {
+    fn flush(self: &Arc<Self>, flushes: &mut Flushes, all: bool) {
         let wants = |feed: &&Arc<Feed>| all || feed.dues.any();
         let feeds: Vec<Arc<Feed>> = self.feeds.lock().values().filter(wants).map(Arc::clone).collect();
         if feeds.is_empty() {
             return;
         }
-        let heard = self.begin(rounds, all);
+        let heard = self.begin(flushes, all);
         // Read after the revision, so it is no older than the epoch that assigned it.
         let epoch = self.numbers.heard().0;
         let compacted = self.numbers.compacted();
@@ -176,14 +176,14 @@ impl Publisher {
                 continue;
             }
             // With the feed's follows locked, because each follow has stirred its region when it was added.
-            self.take_stirred(rounds, &mut found);
-            if all && rounds.turn.is_multiple_of(CHECK_TURNS) {
-                self.check_known(&follows, &mut rounds.promises);
+            self.take_stirred(flushes, &mut found);
+            if all && flushes.turn.is_multiple_of(CHECK_TURNS) {
+                self.check_known(&follows, &mut flushes.promises);
             }
             let mut next = FeedFrontier::new(heard);
-            for (id, followed) in restless(&follows, &rounds.promises) {
+            for (id, followed) in restless(&follows, &flushes.promises) {
                 let found = found.entry(id).or_insert_with(|| {
-                    check_region(rounds.promises.of_restless(id), rounds.promises.may_rest(), &followed.region, heard)
+                    check_region(flushes.promises.of_restless(id), flushes.promises.may_rest(), &followed.region, heard)
                 });
                 let holds = next.region(id, &found.frontier, &followed.follows);
                 let Some((region, term)) = &found.led else { continue };
@@ -192,7 +192,7 @@ impl Publisher {
                     holds.into_iter().filter(|held| held.revision < wanted.min(heard))
                 {
                     let name = (id, token.term, token.seq);
-                    if rounds.locks_in_check.len() < LOCK_CHECKS_MAX && rounds.locks_in_check.insert(name) {
+                    if flushes.locks_in_check.len() < LOCK_CHECKS_MAX && flushes.locks_in_check.insert(name) {
                         let (region, term, range) = (Arc::clone(region), *term, range.clone());
                         locks_to_check.push(HoldingLock { name, region, term, range, wanted });
                     }
@@ -201,8 +201,8 @@ impl Publisher {
             catching += follows.catching_up.len();
             send_frontier(&feed, &mut follows, next, epoch, compacted);
         }
-        rounds.weight = found.len() + catching;
-        rounds.take_in(found, all);
+        flushes.weight = found.len() + catching;
+        flushes.take_in(found, all);
         locks_to_check.into_iter().for_each(|lock| self.check_lock(lock));
         // The newest event may be part of a transaction over several regions that got its number from another store. Then this process has
         // not heard of that number.
@@ -210,18 +210,18 @@ impl Publisher {
     }
 
     /// Samples what was heard, and then takes in what may hold it back. See [`Promises::begin`] for the order.
-    fn begin(&self, rounds: &mut Rounds, all: bool) -> i64 {
+    fn begin(&self, flushes: &mut Flushes, all: bool) -> i64 {
         let heard = self.numbers.heard().1;
         let support = self.host.get().and_then(Weak::upgrade).and_then(|host| host.support_held());
-        rounds.turn += u64::from(all);
-        rounds.promises.begin(heard, support, &self.unrest.take(), all);
+        flushes.turn += u64::from(all);
+        flushes.promises.begin(heard, support, &self.unrest.take(), all);
         heard
     }
 
-    /// Takes in the regions that have stirred since the round began. Those that it has already looked at stay restless.
-    fn take_stirred(&self, rounds: &mut Rounds, found: &mut FxHashMap<RegionId, Found>) {
+    /// Takes in the regions that have stirred since the flush began. Those that it has already looked at stay restless.
+    fn take_stirred(&self, flushes: &mut Flushes, found: &mut FxHashMap<RegionId, Found>) {
         let ids = self.unrest.take();
-        rounds.promises.stirred(&ids);
+        flushes.promises.stirred(&ids);
         for id in ids {
             if let Some(found) = found.get_mut(&id) {
                 found.calm = false;
@@ -234,7 +234,7 @@ impl Publisher {
         let unknown: Vec<RegionId> = follows.regions.keys().copied().filter(|id| promises.is_unknown(*id)).collect();
         if !unknown.is_empty() {
             promises.stirred(&unknown);
-            broken(Invariant::FollowedKnown, format_args!("no round looks at these followed regions: {unknown:?}"));
+            broken(Invariant::FollowedKnown, format_args!("no flush looks at these followed regions: {unknown:?}"));
         }
     }
 
@@ -247,8 +247,8 @@ impl Publisher {
             // If the peer no longer leads, the region's follows end anyway.
             _ = wait_for_earlier_writes(&region, slice::from_ref(&range), (wanted, term), false).await;
             let reached = region.frontiers(wanted).is_some_and(|(_, frontier)| frontier.of(&range) >= wanted);
-            publisher.rounds.lock().locks_in_check.remove(&name);
-            // Otherwise an entry that is on its way releases the lock, and causes a round by itself. Without a quorum that may take long.
+            publisher.flushes.lock().locks_in_check.remove(&name);
+            // Otherwise an entry that is on its way releases the lock, and causes a flush by itself. Without a quorum that may take long.
             if reached {
                 publisher.kick();
             }
@@ -272,13 +272,13 @@ fn send_frontier(feed: &Arc<Feed>, follows: &mut Follows, mut next: FeedFrontier
     feed.flush();
 }
 
-/// How long to pause after a round that `took` this long. If a light one took long, its thread was interrupted, and a pause would only
+/// How long to pause after a flush that `took` this long. If a light one took long, its thread was interrupted, and a pause would only
 /// multiply that delay.
 fn rest(weight: usize, took: Duration) -> Duration {
     if weight <= PROMPT_WEIGHT_MAX || took <= SHORT { Duration::ZERO } else { (took * REST).min(REST_MAX) }
 }
 
-/// The followed regions that the round has to look at.
+/// The followed regions that the flush has to look at.
 fn restless<'a>(follows: &'a Follows, promises: &Promises<RegionId, SupportHeld>) -> Vec<(RegionId, &'a Followed)> {
     match promises.restless_count() < follows.regions.len() {
         true => promises.restless().filter_map(|id| Some((id, follows.regions.get(&id)?))).collect(),
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_round_leaves_no_proxy_without_an_answer_for_long() {
+    fn a_long_flush_leaves_no_proxy_without_an_answer_for_long() {
         assert_eq!(rest(24, Duration::from_millis(2)), Duration::ZERO);
         assert_eq!(rest(1_000, Duration::from_millis(2)), Duration::from_millis(16));
         assert!(rest(1_000, Duration::from_millis(200)) < Duration::from_millis(400));
