@@ -35,6 +35,7 @@ use crate::request_scope::RequestScope;
 
 mod answers;
 mod barrier;
+mod commit_groups;
 mod damage;
 mod effects;
 mod ended;
@@ -42,22 +43,21 @@ mod frontiers;
 mod life;
 pub mod renew;
 mod requester;
-mod rounds;
 mod shared;
 mod unrest;
 mod writes;
 
+use commit_groups::CommitGroup;
 use damage::GivenUp;
 use life::Life;
-use rounds::Round;
 use unrest::Mark;
 
 pub use answers::{etcd_error, refusal};
 pub use barrier::{LOCKS_BLOCKED_MAX, Undrained};
+pub use commit_groups::StoreCommitGroups;
 pub use effects::Errands;
 pub use ended::Ended;
 pub use requester::Requester;
-pub use rounds::StoreRounds;
 pub use shared::{Busy, Peers, Shared};
 pub use unrest::Unrest;
 
@@ -89,8 +89,8 @@ pub struct RegionPeer {
     restless: Arc<Mark>,
     /// How many of the store's leases are counted for it. Written under the pipeline's lock.
     counted_leases: AtomicUsize,
-    /// Its requests that are counted for the next round. Written under the pipeline's lock.
-    counted_held: rounds::Counted,
+    /// Its requests that are counted for the next commit group. Written under the pipeline's lock.
+    counted_held: commit_groups::Counted,
     /// The terms that it has given up lately.
     given_up: GivenUp,
     /// The terms that it has handed over lately because its data is damaged.
@@ -130,7 +130,7 @@ impl RegionPeer {
             ticks: AtomicBool::new(false),
             restless: Mark::new(),
             counted_leases: AtomicUsize::new(0),
-            counted_held: rounds::Counted::default(),
+            counted_held: commit_groups::Counted::default(),
             given_up: GivenUp::default(),
             handed_over: GivenUp::default(),
             peers: Arc::downgrade(peers),
@@ -216,13 +216,13 @@ impl RegionPeer {
 
     /// Runs `event` on the pipeline, lets the pipeline continue, and carries out the effects.
     pub fn with<T>(&self, event: impl FnOnce(&mut Pipeline<Requester, Waker>, &mut Effects) -> T) -> T {
-        self.with_round(None, event, |effect| self.carry_out(effect))
+        self.with_group(None, event, |effect| self.carry_out(effect))
     }
 
-    /// The same, for an event whose entries belong to `round`.
-    fn with_round<T>(
+    /// The same, for an event whose entries belong to `group`.
+    fn with_group<T>(
         &self,
-        round: Option<&Arc<Round>>,
+        group: Option<&Arc<CommitGroup>>,
         event: impl FnOnce(&mut Pipeline<Requester, Waker>, &mut Effects) -> T,
         carry_out: impl FnMut(Effect<Requester, Waker>),
     ) -> T {
@@ -238,7 +238,7 @@ impl RegionPeer {
                 self.poison(&damage.0);
                 self.send_elsewhere(&mut effects);
             }
-            self.propose_all(&mut effects, round);
+            self.propose_all(&mut effects, group);
             self.count(&pipeline);
             if !pipeline.is_calm() {
                 // Before a number is requested, so that no later flush can miss it.
@@ -249,7 +249,7 @@ impl RegionPeer {
         requester::add_phases(&mut effects, wait_times, self.handle.slow_log_us());
         effects.into_iter().for_each(carry_out);
         if let Some((is_new, requests)) = joins {
-            rounds::join(&self.shared, is_new.then(|| self.weak()), requests);
+            commit_groups::join(&self.shared, is_new.then(|| self.weak()), requests);
         }
         result
     }

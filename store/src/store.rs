@@ -32,7 +32,7 @@ use crate::machine::Machine;
 use crate::multi;
 use crate::orders::Orders;
 use crate::readers::Readers;
-use crate::region::{Busy, Ended, Shared, StoreRounds, Unrest, renew};
+use crate::region::{Busy, Ended, Shared, StoreCommitGroups, Unrest, renew};
 use crate::regions::Regions;
 use crate::reports::Reports;
 use crate::service::{LocalRegions, RegionStoreService};
@@ -345,7 +345,7 @@ fn shared_state(config: &StoreConfig, numbers: Arc<Numbers>, cluster: &Arc<Regio
         runtime: Handle::current(),
         space,
         boundary,
-        rounds: StoreRounds::default(),
+        commit_groups: StoreCommitGroups::default(),
         cluster: Arc::clone(cluster),
         started: Instant::now(),
         busy: Busy::default(),

@@ -85,7 +85,7 @@ impl TestStore {
             runtime: Handle::current(),
             space: Arc::new(Space::new(dir.path().into(), SpaceLimits { quota_bytes: 0, free_bytes_min: 1 << 10 })),
             boundary: Arc::new(Boundary::default()),
-            rounds: Default::default(),
+            commit_groups: Default::default(),
             cluster: RegionClient::connect(ClusterId(80), placement),
             started: Instant::now(),
             busy: Busy::default(),

@@ -29,7 +29,7 @@ pub async fn run(host: Arc<Host>, shared: Arc<Shared>, mut stop: watch::Receiver
             waits.note_work(now);
         }
         host.note_wake(due.elapsed(), now);
-        shared.rounds.note_cpu_wait(waits.of_request().unwrap_or_default());
+        shared.commit_groups.note_cpu_wait(waits.of_request().unwrap_or_default());
     }
 }
 

@@ -51,7 +51,8 @@ pub struct Config {
     pub leader_zones: Vec<String>,
     /// Names of the members that should lead placement. For members without a store in their process, whose zones are unknown.
     pub leader_members: Vec<String>,
-    /// Operations per second in the cluster from which leaders gather beside the sequencer; 0: never. Below, rounds have few requests anyway.
+    /// Operations per second in the cluster from which leaders gather beside the sequencer; 0: never. Below, commit groups have few
+    /// requests anyway.
     pub gather_ops: u64,
     /// Per cent of its CPU or disk from which a store's load is spread; 0: never. Moving regions needs some of both, too.
     pub spread_percent: u32,

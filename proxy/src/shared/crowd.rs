@@ -1,10 +1,10 @@
-//! Whether this process coordinates so many transactions at once that their steps are likely to find others to share a round with.
+//! Whether this process coordinates so many transactions at once that their steps are likely to find others to share a commit group with.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// So many transactions in progress are a crowd.
 const CROWD_MIN: u32 = 4;
-/// For how many more transactions a crowd is remembered. Those that share a round end together, and their clients return one by one.
+/// For how many more transactions a crowd is remembered. Those that share a commit group end together, and their clients return one by one.
 const REMEMBERED: u32 = 16;
 
 /// See the module documentation.

@@ -69,7 +69,7 @@ pub struct Part {
     /// If this is the primary, it may respond before its lock is in the log. What is read under the locks then counts only after
     /// [`Locks::decide`] or [`Locks::stand`].
     pub early: bool,
-    /// Whether the lock, and the decision, may wait a moment for a round that they share with others.
+    /// Whether the lock, and the decision, may wait a moment for a commit group that they share with others.
     pub patient: bool,
 }
 

@@ -17,6 +17,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests run on the machine"))]
 
 pub mod buckets;
+pub mod commit_groups;
 pub mod entry;
 pub mod epoch;
 pub mod eval;
@@ -27,5 +28,4 @@ pub mod overlay;
 pub mod pipeline;
 pub mod placeholder;
 pub mod record;
-pub mod rounds;
 pub mod view;

@@ -21,9 +21,9 @@
 //! 4. When the entry is applied, its requests are answered, and its writes are removed from the overlay.
 //!
 //! Locks and shares of transactions over several regions go through the same queue (`multi`). They take no numbers here, except for
-//! decisions, and most of them share entries and rounds with others (`Urgency`). Evaluations that meet a lock are parked until it is released
-//! (rule M2). Leases are handled in the same way (`leases`): the lease records of this region are kept in a table, and a put with an
-//! unknown lease waits until the region with the lease's record has been asked.
+//! decisions, and most of them share entries and commit groups with others (`Urgency`). Evaluations that meet a lock are parked until it is
+//! released (rule M2). Leases are handled in the same way (`leases`): the lease records of this region are kept in a table, and a put with
+//! an unknown lease waits until the region with the lease's record has been asked.
 //!
 //! The time in which a leader evaluates is one value, its `Reign`. Everything that belongs to it ends with it (rule O1):
 //!
@@ -46,8 +46,8 @@ use braid_proto::id::Term;
 use braid_proto::key::KeyRange;
 use braid_proto::pb::{self, Peer, Refusal, Region, RegionEpoch, refusal};
 
+use crate::commit_groups::Requests;
 use crate::epoch;
-use crate::rounds::Requests;
 use crate::view::{BaseView, Damaged};
 
 mod answers;
@@ -144,12 +144,12 @@ struct Lasting<R> {
     /// See [`WaitTimes`].
     numbers_ms: u64,
     entries_ms: u64,
-    /// Whether evaluated work has to wait for a round.
+    /// Whether evaluated work has to wait for a commit group.
     is_held: bool,
     /// Whether wipes have to wait for disk space.
     lacks_space: bool,
-    /// Whether the round that lets it go on asks the sequencer.
-    round_asks: bool,
+    /// Whether the commit group that lets it go on asks the sequencer.
+    group_asks: bool,
 }
 
 impl<R> Lasting<R> {
@@ -191,7 +191,7 @@ impl<R, W> Pipeline<R, W> {
             entries_ms: 0,
             is_held: false,
             lacks_space: false,
-            round_asks: false,
+            group_asks: false,
         };
         Self { state: State::Following, lasting, newest_term: Term::default(), leader: None }
     }
@@ -237,7 +237,7 @@ impl<R, W> Pipeline<R, W> {
         (waiting, self.lasting.entries.len())
     }
 
-    /// The evaluated requests that need a round, and only wait because they are [held](Self::hold_back).
+    /// The evaluated requests that need a commit group, and only wait because they are [held](Self::hold_back).
     pub fn held(&self) -> Requests {
         let Some(reign) = self.state.reign() else { return Requests::default() };
         let (items, entries) = (&reign.unproposed, &self.lasting.entries);
@@ -275,14 +275,14 @@ impl<R, W> Pipeline<R, W> {
         }
     }
 
-    /// From now on, evaluated work waits for a [round](crate::rounds), instead of becoming a batch.
+    /// From now on, evaluated work waits for a [commit group](crate::commit_groups), instead of becoming a batch.
     pub fn hold_back(&mut self) {
         self.lasting.is_held = true;
     }
 
-    /// Lets it go on. `asks`: a region of this round [needs numbers](Self::needs_numbers).
-    pub fn begin_round(&mut self, asks: bool) {
-        (self.lasting.is_held, self.lasting.round_asks) = (false, asks);
+    /// Lets it go on. `asks`: a region of this commit group [needs numbers](Self::needs_numbers).
+    pub fn begin_commit_group(&mut self, asks: bool) {
+        (self.lasting.is_held, self.lasting.group_asks) = (false, asks);
     }
 
     /// Sets whether wipes wait for disk space. They try again with each tick.

@@ -23,7 +23,7 @@ use braid_world::invariant::{Invariant, broken};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Effects, RegionPeer, Requester, Round, Waker};
+use super::{CommitGroup, Effects, RegionPeer, Requester, Waker};
 
 // An entry can hold one batch, or one request of the largest size that may be evaluated, including the overhead of encoding.
 const _: () = assert!(EFFECT_BYTES_MAX + ROWS_BYTES_MAX + BATCH_BYTES_MAX < PROPOSAL_BYTES_MAX);
@@ -56,35 +56,40 @@ pub trait Errands {
 }
 
 impl RegionPeer {
-    /// Makes a batch of the requests that have waited for `round`, and adds what it needs from the sequencer to `requests`. Its entry will be
-    /// part of `burst`.
-    pub(super) fn begin_batch(&self, round: &Arc<Round>, burst: &Arc<Mutex<Burst>>, requests: &mut Vec<(u32, Done)>) {
+    /// Makes a batch of the requests that have waited for `group`, and adds what it needs from the sequencer to `requests`. Its entry will
+    /// be part of `burst`.
+    pub(super) fn begin_batch(
+        &self,
+        group: &Arc<CommitGroup>,
+        burst: &Arc<Mutex<Burst>>,
+        requests: &mut Vec<(u32, Done)>,
+    ) {
         let begin = |pipeline: &mut Pipeline<Requester, Waker>, _: &mut Effects| {
             self.counted_held.clear();
-            pipeline.begin_round(round.asks);
+            pipeline.begin_commit_group(group.asks);
         };
-        self.with_round(Some(round), begin, |effect| match effect {
+        self.with_group(Some(group), begin, |effect| match effect {
             Effect::Number { batch, count } if self.may_number(count) => {
-                requests.push((count, self.when_numbered(batch, Some((Arc::clone(round), Arc::clone(burst))))));
+                requests.push((count, self.when_numbered(batch, Some((Arc::clone(group), Arc::clone(burst))))));
             }
             effect => self.carry_out(effect),
         });
     }
 
     /// Hands entries to raft. Called under the pipeline's lock, so that they come in the order in which they were numbered.
-    pub(super) fn propose_all(&self, effects: &mut Effects, round: Option<&Arc<Round>>) {
+    pub(super) fn propose_all(&self, effects: &mut Effects, group: Option<&Arc<CommitGroup>>) {
         for effect in effects {
             if let Effect::Propose { entry, term, data, numbers } = effect {
                 self.shared.flow.proposed(data.len());
-                self.propose(*entry, *term, std::mem::take(data), *numbers, round.cloned());
+                self.propose(*entry, *term, std::mem::take(data), *numbers, group.cloned());
             }
         }
     }
 
-    fn propose(&self, entry: EntryId, term: Term, data: Bytes, numbers: u64, round: Option<Arc<Round>>) {
+    fn propose(&self, entry: EntryId, term: Term, data: Bytes, numbers: u64, group: Option<Arc<CommitGroup>>) {
         let me = self.weak();
         let done = Box::new(move |outcome: Outcome| {
-            round.inspect(|round| round.end());
+            group.inspect(|group| group.end());
             match outcome {
                 Outcome::Applied => {}
                 Outcome::Dropped => count_holes(numbers),
@@ -174,15 +179,15 @@ impl RegionPeer {
         self.shared.numbers.request(count, self.when_numbered(batch, None));
     }
 
-    fn when_numbered(&self, batch: BatchId, with: Option<(Arc<Round>, Arc<Mutex<Burst>>)>) -> Done {
+    fn when_numbered(&self, batch: BatchId, with: Option<(Arc<CommitGroup>, Arc<Mutex<Burst>>)>) -> Done {
         let me = self.weak();
         Box::new(move |answer: Result<braid_placement_client::Block, NumberError>| {
             let Some(region) = me.upgrade() else {
                 return count_holes(answer.map_or(0, |block| u64::from(block.count)));
             };
-            let round = with.as_ref().map(|(round, burst)| {
+            let group = with.as_ref().map(|(group, burst)| {
                 burst.lock().include(region.handle());
-                round
+                group
             });
             let event = |pipeline: &mut Pipeline<Requester, Waker>, effects: &mut Effects| match answer {
                 Ok(block) => {
@@ -193,7 +198,7 @@ impl RegionPeer {
                 }
                 Err(error) => pipeline.not_numbered(batch, &error.to_string(), effects),
             };
-            region.with_round(round, event, |effect| region.carry_out(effect));
+            region.with_group(group, event, |effect| region.carry_out(effect));
             region.tell_numbered();
         })
     }

@@ -12,7 +12,7 @@ use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{Ended, Errands, RegionPeer, StoreRounds, Unrest};
+use super::{Ended, Errands, RegionPeer, StoreCommitGroups, Unrest};
 use crate::engine::Boundary;
 use crate::flow::Flow;
 use crate::readers::Readers;
@@ -29,7 +29,7 @@ pub struct Shared {
     /// The compaction boundary.
     pub boundary: Arc<Boundary>,
     /// When its regions begin their entries.
-    pub rounds: StoreRounds,
+    pub commit_groups: StoreCommitGroups,
     /// This process's client for the regions of the cluster.
     pub cluster: Arc<RegionClient>,
     /// When the process was started. The time of leases is counted from there.

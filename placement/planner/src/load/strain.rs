@@ -3,8 +3,9 @@
 //! A store's *usage* is that of its busiest thread, of its CPU quota, or of its disk. Usage is not proportional to load, because batches
 //! grow with the load. So it only says when to spread, and slowly corrects the share of a store that stays much busier than the others.
 //!
-//! Each store that leads has rounds of its own, and each round costs every replica a sync. So if every store has every region, leaders
-//! gather beside the sequencer until a store is saturated. They return only when the load has long been so low that one store bears it.
+//! Each store that leads has commit groups of its own, and each commit group costs every replica a sync. So if every store has every
+//! region, leaders gather beside the sequencer until a store is saturated. They return only when the load has long been so low that one
+//! store bears it.
 
 use braid_proto::pace::{self, SATURATED_SYNC_MS};
 

@@ -74,9 +74,9 @@ impl<R, W> Reign<R, W> {
     /// newest revision that this process has heard of.
     pub fn start_batches(&mut self, heard: i64, lasting: &mut Lasting<R>, effects: &mut Vec<Effect<R, W>>) {
         // A serializable read of a share must not depend on the sequencer (rule Q4).
-        let with_round = lasting.round_asks && !self.is_read_waiting(&lasting.entries);
+        let with_group = lasting.group_asks && !self.is_read_waiting(&lasting.entries);
         while lasting.entries.may_follow(self.unproposed.len())
-            && let Some(batch) = self.unproposed.next_batch(with_round)
+            && let Some(batch) = self.unproposed.next_batch(with_group)
         {
             if batch.is_numberless {
                 self.propose(batch, 0, lasting, effects);

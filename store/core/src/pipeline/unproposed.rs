@@ -27,9 +27,9 @@ pub enum Numbering {
 /// How soon an item needs its entry. Items keep their order, so each takes those before it along.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
-    /// It begins a round.
+    /// It begins a commit group.
     Urgent,
-    /// It waits a moment for a round that it can share.
+    /// It waits a moment for a commit group that it can share.
     Patient,
     /// It waits for the region's next entry, or until [`Unproposed::hurry`].
     Idle,
@@ -188,12 +188,12 @@ impl<R> Unproposed<R> {
         asked.map(|asked| asked.heard)
     }
 
-    /// Takes out the next batch, unless another one waits for its numbers. `round_asks`: its round asks the sequencer in any case.
-    pub fn next_batch(&mut self, round_asks: bool) -> Option<Batch<R>> {
-        // Urgent items that need no number do not wait for one, unless they come after an item that does. Others wait with their round,
-        // which would otherwise take two syncs.
+    /// Takes out the next batch, unless another one waits for its numbers. `group_asks`: its commit group asks the sequencer in any case.
+    pub fn next_batch(&mut self, group_asks: bool) -> Option<Batch<R>> {
+        // Urgent items that need no number do not wait for one, unless they come after an item that does. Others wait with their commit
+        // group, which would otherwise take two syncs.
         let first = self.ready.front().filter(|_| !self.is_asking())?;
-        let is_numberless = first.is_numberless() && (first.urgency == Urgency::Urgent || !round_asks);
+        let is_numberless = first.is_numberless() && (first.urgency == Urgency::Urgent || !group_asks);
         let mut items = Vec::with_capacity(self.ready.len().min(BATCH_ITEMS_MAX));
         let mut bytes = 0;
         while let Some(item) = self.ready.front() {

@@ -1,4 +1,4 @@
-//! Which steps of transactions share an entry or a round, and what is left of a lock that never reached the log.
+//! Which steps of transactions share an entry or a commit group, and what is left of a lock that never reached the log.
 
 use super::*;
 
@@ -14,27 +14,27 @@ fn decision(token: LockToken) -> Work {
 }
 
 impl Script {
-    fn in_rounds() -> Self {
+    fn in_commit_groups() -> Self {
         let mut script = Self::leading(10);
         script.pipeline.hold_back();
         script
     }
 
-    /// The urgent and the patient requests that want a round.
+    /// The urgent and the patient requests that want a commit group.
     fn wants(&self) -> (usize, usize) {
         let held = self.pipeline.held();
         (held.urgent, held.patient)
     }
 
-    fn begin_round(&mut self, asks: bool) {
-        self.pipeline.begin_round(asks);
+    fn begin_commit_group(&mut self, asks: bool) {
+        self.pipeline.begin_commit_group(asks);
         self.pump();
         self.pipeline.hold_back();
     }
 
-    /// Runs a round, which has to write everything as one entry.
+    /// Runs a commit group, which has to write everything as one entry.
     fn one_entry(&mut self) {
-        self.begin_round(self.pipeline.needs_numbers());
+        self.begin_commit_group(self.pipeline.needs_numbers());
         if !self.asks_nothing() {
             let (batch, _) = self.asked();
             self.numbered(batch, self.heard + 10);
@@ -52,7 +52,7 @@ impl Script {
 #[test]
 fn a_primary_locks_decides_and_deletes_earlier_records_in_one_entry() {
     for (patient, wants) in [(false, (1, 0)), (true, (0, 1))] {
-        let mut script = Script::in_rounds();
+        let mut script = Script::in_commit_groups();
         for revision in [21, 31, 41] {
             script.work(1, early(M, "a", patient));
             let token = script.token_for(1);
@@ -68,7 +68,7 @@ fn a_primary_locks_decides_and_deletes_earlier_records_in_one_entry() {
 
 #[test]
 fn a_participant_answers_from_the_log_and_its_share_joins_the_next_entry() {
-    let mut script = Script::in_rounds();
+    let mut script = Script::in_commit_groups();
     script.work(1, early(M, "y", false));
     assert!(script.lock_answer(1).is_none());
     script.one_entry();
@@ -83,14 +83,14 @@ fn a_participant_answers_from_the_log_and_its_share_joins_the_next_entry() {
 
 #[test]
 fn the_reader_of_a_share_waits_neither_for_company_nor_the_sequencer_nor_the_next_lock() {
-    let mut script = Script::in_rounds();
+    let mut script = Script::in_commit_groups();
     script.work(1, early(M, "y", false));
     script.one_entry();
     let token = script.token_for(1);
     script.work(2, commit(15, share(token, "y", vec![change("y", "new", 0)], vec![0])));
     script.pipeline.wait_applied(token.seq + 1, 9, &mut script.effects);
     assert_eq!(script.wants(), (1, 0));
-    script.begin_round(true);
+    script.begin_commit_group(true);
     assert!(script.asks_nothing());
     script.settle();
     script.work(3, early(OTHER, "y", false));
@@ -100,9 +100,9 @@ fn the_reader_of_a_share_waits_neither_for_company_nor_the_sequencer_nor_the_nex
 #[test]
 fn only_patient_work_waits_for_the_numbers_of_other_regions() {
     for patient in [false, true] {
-        let mut script = Script::in_rounds();
+        let mut script = Script::in_commit_groups();
         script.work(1, early(M, "z", patient));
-        script.begin_round(true);
+        script.begin_commit_group(true);
         assert_eq!(script.asks_nothing(), !patient);
     }
 }
@@ -110,7 +110,7 @@ fn only_patient_work_waits_for_the_numbers_of_other_regions() {
 /// O4.
 #[test]
 fn a_primary_does_not_show_writes_in_flight_early() {
-    let mut script = Script::in_rounds();
+    let mut script = Script::in_commit_groups();
     script.submit(1, put("a", "v"));
     script.work(2, early(M, "a", true));
     assert!(script.lock_answer(2).is_none());
@@ -127,7 +127,7 @@ fn an_early_lock_is_written_after_a_tick_or_when_others_wait() {
         |script| script.submit(2, put("a", "waits")),
     ];
     for cause in causes {
-        let mut script = Script::in_rounds();
+        let mut script = Script::in_commit_groups();
         script.work(1, early(M, "a", true));
         cause(&mut script);
         assert_eq!(script.wants(), (1, 0));
@@ -140,20 +140,20 @@ fn a_transaction_is_over_if_its_primarys_lock_never_reaches_the_log() {
     let losses: [fn(&mut Script); 2] = [
         |script| script.pipeline.on_leader(Term(6), Vec::new(), Vec::new(), &mut script.effects),
         |script| {
-            script.begin_round(true);
+            script.begin_commit_group(true);
             let (batch, _) = script.asked();
             script.pipeline.not_numbered(batch, "no sequencer", &mut script.effects);
         },
     ];
     for lose in losses {
-        let mut script = Script::in_rounds();
+        let mut script = Script::in_commit_groups();
         script.work(1, early(M, "a", false));
         let token = script.token_for(1);
         assert_eq!(script.pipeline.outcome(M), TxnOutcome::Later);
         lose(&mut script);
         assert_eq!(script.pipeline.outcome(M), TxnOutcome::Over);
         script.work(2, decision(token));
-        script.begin_round(true);
+        script.begin_commit_group(true);
         script.number(20);
         assert_eq!(script.answers(), ["2 judged Decide(DecideResponse { over: true, revision: 0 })"]);
         assert_eq!((script.value("a"), script.rows().len()), (None, 0));

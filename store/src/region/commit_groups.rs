@@ -1,48 +1,48 @@
-//! The shell around [`braid_store_core::rounds`]. A lone request begins its round itself. Under load a task does, after the runtime has
-//! looked at its connections once more.
+//! The shell around [`braid_store_core::commit_groups`]. A lone request begins its commit group itself. Under load a task does, after the
+//! runtime has looked at its connections once more.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use braid_store_core::rounds::{Requests, RoundId, Rounds};
+use braid_store_core::commit_groups::{CommitGroupId, CommitGroups, Requests};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
 use super::{RegionPeer, Shared};
 
-/// The rounds of a store.
+/// The commit groups of a store.
 #[derive(Default)]
-pub struct StoreRounds {
+pub struct StoreCommitGroups {
     state: Mutex<State>,
-    /// Tells the task that the next round is due sooner.
+    /// Tells the task that the next commit group is due sooner.
     sooner: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    rounds: Rounds<Weak<RegionPeer>>,
-    /// Whether there is a task that will begin the next round.
+    groups: CommitGroups<Weak<RegionPeer>>,
+    /// Whether there is a task that will begin the next commit group.
     has_task: bool,
 }
 
-impl StoreRounds {
-    /// See [`Rounds::note_cpu_wait`].
+impl StoreCommitGroups {
+    /// See [`CommitGroups::note_cpu_wait`].
     pub fn note_cpu_wait(&self, wait: Duration) {
-        self.state.lock().rounds.note_cpu_wait(wait.as_millis() as u64);
+        self.state.lock().groups.note_cpu_wait(wait.as_millis() as u64);
     }
 
-    fn change(&self, state: &mut State, change: impl FnOnce(&mut Rounds<Weak<RegionPeer>>)) {
-        let before = state.rounds.due();
-        change(&mut state.rounds);
-        if state.rounds.due() < before {
+    fn change(&self, state: &mut State, change: impl FnOnce(&mut CommitGroups<Weak<RegionPeer>>)) {
+        let before = state.groups.due();
+        change(&mut state.groups);
+        if state.groups.due() < before {
             self.sooner.notify_one();
         }
     }
 }
 
-/// The requests of a region that are counted for the next round. Without any, the region does not wait for one.
+/// The requests of a region that are counted for the next commit group. Without any, the region does not wait for one.
 #[derive(Default)]
 pub struct Counted {
     urgent: AtomicUsize,
@@ -50,7 +50,7 @@ pub struct Counted {
 }
 
 impl Counted {
-    /// Counts `held`. If that is more than before, returns whether the region is new to the round, and the additional requests.
+    /// Counts `held`. If that is more than before, returns whether the region is new to the commit group, and the additional requests.
     pub fn raise(&self, held: Requests) -> Option<(bool, Requests)> {
         let urgent = self.urgent.fetch_max(held.urgent, Ordering::Relaxed);
         let patient = self.patient.fetch_max(held.patient, Ordering::Relaxed);
@@ -59,52 +59,55 @@ impl Counted {
         (more != Requests::default()).then_some((urgent + patient == 0, more))
     }
 
-    /// Their round has begun.
+    /// Their commit group has begun.
     pub fn clear(&self) {
         self.urgent.store(0, Ordering::Relaxed);
         self.patient.store(0, Ordering::Relaxed);
     }
 }
 
-/// A round under way. It ends with the first of its entries, so that a slow region delays no others, or when it turns out to have none.
-pub struct Round {
+/// A commit group under way. It ends with the first of its entries, so that a slow region delays no others, or when it turns out to have
+/// none.
+pub struct CommitGroup {
     shared: Weak<Shared>,
-    id: RoundId,
+    id: CommitGroupId,
     has_ended: AtomicBool,
     /// Whether one of its regions needs the sequencer.
     pub asks: bool,
 }
 
-impl Round {
-    /// Lets the next round begin. Takes no lock of a region.
+impl CommitGroup {
+    /// Lets the next commit group begin. Takes no lock of a region.
     pub fn end(&self) {
         if !self.has_ended.swap(true, Ordering::Relaxed)
             && let Some(shared) = self.shared.upgrade()
         {
-            shared.rounds.change(&mut shared.rounds.state.lock(), |rounds| rounds.end(self.id, shared.now()));
+            shared
+                .commit_groups
+                .change(&mut shared.commit_groups.state.lock(), |groups| groups.end(self.id, shared.now()));
         }
     }
 }
 
-impl Drop for Round {
+impl Drop for CommitGroup {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-/// Adds requests to the next round, and their region unless it waits already. The caller holds no lock of a region.
+/// Adds requests to the next commit group, and their region unless it waits already. The caller holds no lock of a region.
 pub fn join(shared: &Arc<Shared>, region: Option<Weak<RegionPeer>>, requests: Requests) {
-    let mut state = shared.rounds.state.lock();
-    shared.rounds.change(&mut state, |rounds| {
-        rounds.join(region, requests.urgent);
+    let mut state = shared.commit_groups.state.lock();
+    shared.commit_groups.change(&mut state, |groups| {
+        groups.join(region, requests.urgent);
         if requests.patient > 0 {
-            rounds.add_patient(requests.patient, shared.now());
+            groups.add_patient(requests.patient, shared.now());
         }
     });
     if state.has_task {
         return;
     }
-    let begun = if state.rounds.is_quiet() { state.rounds.begin(shared.now()) } else { None };
+    let begun = if state.groups.is_quiet() { state.groups.begin(shared.now()) } else { None };
     state.has_task = begun.is_none();
     drop(state);
     match begun {
@@ -117,8 +120,8 @@ async fn begin_when_due(shared: Arc<Shared>) {
     loop {
         tokio::task::yield_now().await;
         let (begun, due) = {
-            let mut state = shared.rounds.state.lock();
-            let next = (state.rounds.begin(shared.now()), state.rounds.due());
+            let mut state = shared.commit_groups.state.lock();
+            let next = (state.groups.begin(shared.now()), state.groups.due());
             state.has_task = next.1.is_some();
             next
         };
@@ -126,20 +129,20 @@ async fn begin_when_due(shared: Arc<Shared>) {
             run(&shared, begun);
         }
         let Some(due) = due else { return };
-        _ = timeout_at(shared.started + Duration::from_millis(due), shared.rounds.sooner.notified()).await;
+        _ = timeout_at(shared.started + Duration::from_millis(due), shared.commit_groups.sooner.notified()).await;
     }
 }
 
 /// Has each region make its batch, and asks the sequencer once for all of them.
-fn run(shared: &Arc<Shared>, (id, regions): (RoundId, Vec<Weak<RegionPeer>>)) {
+fn run(shared: &Arc<Shared>, (id, regions): (CommitGroupId, Vec<Weak<RegionPeer>>)) {
     let asks = regions.iter().filter_map(Weak::upgrade).any(|region| region.pipeline().needs_numbers());
-    let round = Arc::new(Round { shared: Arc::downgrade(shared), id, has_ended: AtomicBool::new(false), asks });
+    let group = Arc::new(CommitGroup { shared: Arc::downgrade(shared), id, has_ended: AtomicBool::new(false), asks });
     // Entries that wait for no numbers are proposed now, the others by callbacks. The last of these drops `later`.
     let (mut now, later) = (braid_host::Burst::default(), Arc::default());
     let mut requests = Vec::with_capacity(regions.len());
     for region in regions.iter().filter_map(Weak::upgrade) {
         now.include(region.handle());
-        region.begin_batch(&round, &later, &mut requests);
+        region.begin_batch(&group, &later, &mut requests);
     }
     drop(later);
     shared.numbers.request_all(requests);

@@ -1,0 +1,205 @@
+//! When the regions of a store begin their next entries. They do so together, in commit groups.
+//!
+//! A commit group takes one request to the sequencer, one sync on each store, and one frame each way between two stores, however many
+//! regions and requests it has. So while a commit group is under way, the next one waits until it has as many requests. Then commit groups
+//! grow with the load, and a lone request waits for nothing.
+//!
+//! Steps of transactions over several regions can be *patient*. They take part in the next commit group, but begin one themselves only when
+//! none is under way, and the first of them has waited for as long as the last commit group took.
+//!
+//! This decides only about time. Each region numbers, proposes and commits its entries by itself.
+
+use std::collections::VecDeque;
+
+/// Commit groups that may be under way at once.
+const UNDER_WAY_MAX: usize = 2;
+/// How many milliseconds a commit group keeps others waiting at most, unless CPU is short. Its regions may be far away, or have lost their
+/// quorum.
+pub const ROUND_WAIT_MS_MAX: u64 = 20;
+/// The most that a lack of CPU adds to that.
+const CPU_WAIT_MS_MAX: u64 = 300;
+
+/// The least and the most milliseconds that patient requests wait for company.
+const LINGER_MS_MIN: u64 = 1;
+const LINGER_MS_MAX: u64 = 5;
+/// So many patient requests are worth a commit group, and count as urgent.
+const PATIENT_MAX: usize = 32;
+
+/// Numbers of requests that wait for a commit group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Requests {
+    /// Those that begin one as soon as possible.
+    pub urgent: usize,
+    /// Those that wait for company.
+    pub patient: usize,
+}
+
+/// Identifies a commit group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommitGroupId(u64);
+
+struct UnderWay {
+    id: CommitGroupId,
+    requests: usize,
+    begun_ms: u64,
+    until_ms: u64,
+}
+
+/// The commit groups of one store, whose regions are of type `R`. Times are milliseconds of the shell's clock.
+pub struct CommitGroups<R> {
+    waiting: Vec<R>,
+    requests: usize,
+    patient: usize,
+    /// When the first patient request stops waiting for company.
+    patient_until_ms: u64,
+    /// How long the last commit group took.
+    took_ms: u64,
+    cpu_wait_ms: u64,
+    /// Oldest first.
+    under_way: VecDeque<UnderWay>,
+    begun: u64,
+    last_requests: usize,
+}
+
+impl<R> Default for CommitGroups<R> {
+    fn default() -> Self {
+        Self {
+            waiting: Vec::new(),
+            requests: 0,
+            patient: 0,
+            patient_until_ms: 0,
+            took_ms: 0,
+            cpu_wait_ms: 0,
+            under_way: VecDeque::new(),
+            begun: 0,
+            last_requests: 0,
+        }
+    }
+}
+
+impl<R> CommitGroups<R> {
+    /// Adds requests to the next commit group, and their region unless it waits already.
+    pub fn join(&mut self, region: Option<R>, requests: usize) {
+        self.waiting.extend(region);
+        self.requests += requests;
+    }
+
+    /// Adds patient requests of a region that has joined.
+    pub fn add_patient(&mut self, requests: usize, now_ms: u64) {
+        if self.patient == 0 {
+            self.patient_until_ms = now_ms + self.took_ms.clamp(LINGER_MS_MIN, LINGER_MS_MAX);
+        }
+        self.patient += requests;
+        if self.patient >= PATIENT_MAX {
+            self.requests += std::mem::take(&mut self.patient);
+        }
+    }
+
+    /// Whether requests come one by one, so that it is useless to look for company.
+    pub fn is_quiet(&self) -> bool {
+        self.under_way.is_empty() && self.last_requests <= 1
+    }
+
+    /// From when on the next commit group may begin; `None` if nobody waits.
+    pub fn due(&self) -> Option<u64> {
+        if self.requests == 0 && !self.waiting.is_empty() {
+            return Some(self.under_way.back().map_or(0, |last| last.until_ms).max(self.patient_until_ms));
+        }
+        let larger = self.under_way.back().filter(|last| last.requests > self.requests);
+        let in_the_way = larger.or_else(|| self.under_way.iter().nth_back(UNDER_WAY_MAX - 1));
+        (!self.waiting.is_empty()).then(|| in_the_way.map_or(0, |group| group.until_ms))
+    }
+
+    /// A request waits this long for a CPU, and presumably as long again at the followers. More commit groups would only add to that, so
+    /// they keep each other waiting for longer.
+    pub fn note_cpu_wait(&mut self, wait_ms: u64) {
+        self.cpu_wait_ms = (2 * wait_ms).min(CPU_WAIT_MS_MAX);
+    }
+
+    /// Begins the next commit group, if it is due.
+    pub fn begin(&mut self, now_ms: u64) -> Option<(CommitGroupId, Vec<R>)> {
+        self.due().filter(|due| *due <= now_ms)?;
+        self.under_way.retain(|group| group.until_ms > now_ms);
+        self.begun += 1;
+        self.patient = 0;
+        self.last_requests = std::mem::take(&mut self.requests);
+        let id = CommitGroupId(self.begun);
+        let until_ms = now_ms + ROUND_WAIT_MS_MAX + self.cpu_wait_ms;
+        self.under_way.push_back(UnderWay { id, requests: self.last_requests, begun_ms: now_ms, until_ms });
+        Some((id, std::mem::take(&mut self.waiting)))
+    }
+
+    /// A commit group keeps nobody waiting any more.
+    pub fn end(&mut self, id: CommitGroupId, now_ms: u64) {
+        if let Some(group) = self.under_way.iter().find(|group| group.id == id) {
+            self.took_ms = now_ms.saturating_sub(group.begun_ms);
+        }
+        self.under_way.retain(|group| group.id != id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_group_needs_as_many_requests_and_a_third_waits_for_the_first() {
+        let mut groups = CommitGroups::default();
+        assert!(groups.is_quiet() && groups.begin(0).is_none());
+        groups.join(Some('a'), 3);
+        let (first, _) = groups.begin(0).unwrap();
+        groups.join(Some('b'), 1);
+        groups.join(Some('c'), 1);
+        assert!(groups.begin(1).is_none());
+        groups.join(None, 1);
+        assert_eq!(groups.begin(1).unwrap().1, ['b', 'c']);
+        groups.join(Some('d'), 100);
+        assert_eq!(groups.due(), Some(ROUND_WAIT_MS_MAX));
+        groups.end(first, 2);
+        assert_eq!(groups.begin(2).unwrap().1, ['d']);
+    }
+
+    #[test]
+    fn groups_are_further_apart_while_cpu_is_short() {
+        let mut groups = CommitGroups::default();
+        groups.note_cpu_wait(100);
+        groups.join(Some('a'), 2);
+        groups.begin(0).unwrap();
+        groups.join(Some('b'), 1);
+        assert_eq!(groups.due(), Some(ROUND_WAIT_MS_MAX + 200));
+    }
+
+    #[test]
+    fn patient_requests_wait_for_company_but_delay_nobody() {
+        let mut groups = CommitGroups::default();
+        let patient = |groups: &mut CommitGroups<char>, region, requests, now_ms| {
+            groups.join(Some(region), 0);
+            groups.add_patient(requests, now_ms);
+            groups.due()
+        };
+        assert_eq!(patient(&mut groups, 'a', 1, 0), Some(LINGER_MS_MIN));
+        groups.join(Some('b'), 1);
+        let (first, regions) = groups.begin(0).unwrap();
+        assert_eq!(regions, ['a', 'b']);
+        groups.end(first, 1_000);
+        assert_eq!(patient(&mut groups, 'c', 1, 1_000), Some(1_000 + LINGER_MS_MAX));
+        assert_eq!(patient(&mut groups, 'd', 1, 1_001), Some(1_000 + LINGER_MS_MAX), "later ones prolong nothing");
+        groups.begin(1_100).unwrap();
+        assert_eq!(patient(&mut groups, 'e', 1, 1_100), Some(1_100 + ROUND_WAIT_MS_MAX), "a commit group is under way");
+        assert_eq!(patient(&mut groups, 'f', PATIENT_MAX, 1_100), Some(0));
+    }
+
+    #[test]
+    fn groups_that_never_end_delay_others_once_and_are_forgotten() {
+        let mut groups = CommitGroups::default();
+        for lost in ['a', 'b'] {
+            groups.join(Some(lost), 50);
+            groups.begin(5).unwrap();
+        }
+        groups.join(Some('c'), 1);
+        assert!(groups.begin(4 + ROUND_WAIT_MS_MAX).is_none());
+        let (group, _) = groups.begin(5 + ROUND_WAIT_MS_MAX).unwrap();
+        groups.end(group, 6 + ROUND_WAIT_MS_MAX);
+        assert!(groups.is_quiet());
+    }
+}
