@@ -1,7 +1,7 @@
 //! Keeps the key counts of all replicas ready and stored, so that neither a restart nor a new leader makes a request walk a region's keys.
-//! A region costs next to nothing in a round, unless it has changed much or its history was compacted.
+//! A region costs next to nothing in a pass, unless it has changed much or its history was compacted.
 //!
-//! The same rounds drop the changes that replicas have kept in memory for some seconds.
+//! The same passes drop the changes that replicas have kept in memory for some seconds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::regions::Regions;
 
-/// The shortest rest between two rounds.
+/// The shortest rest between two passes.
 const REST: Duration = Duration::from_secs(2);
-/// After this time, a round leaves the regions that have no counts yet to the next one.
+/// After this time, a pass leaves the regions that have no counts yet to the next one.
 const BUILDING: Duration = Duration::from_secs(1);
 
-/// Runs rounds until `stop` is set. They take at most half of one thread's time.
+/// Runs passes until `stop` is set. They take at most half of one thread's time.
 pub async fn keep(host: Arc<Host>, regions: Arc<Regions>, mut stop: watch::Receiver<bool>) {
     let (mut rest, mut done_at) = (REST, None);
     loop {
@@ -32,14 +32,14 @@ pub async fn keep(host: Arc<Host>, regions: Arc<Regions>, mut stop: watch::Recei
             continue;
         }
         let (regions, stop, begun) = (Arc::clone(&regions), stop.clone(), Instant::now());
-        // An error: the runtime ends, or the round has panicked.
-        let Ok(is_done) = world::off_thread(move || round(&regions, &|| !*stop.borrow())).await else { return };
+        // An error: the runtime ends, or the pass has panicked.
+        let Ok(is_done) = world::off_thread(move || pass(&regions, &|| !*stop.borrow())).await else { return };
         (rest, done_at) = (REST.max(begun.elapsed()), state.filter(|_| is_done));
     }
 }
 
 /// Returns whether nothing is left to do until more is written or compacted.
-fn round(regions: &Regions, goes_on: &dyn Fn() -> bool) -> bool {
+fn pass(regions: &Regions, goes_on: &dyn Fn() -> bool) -> bool {
     let (begun, has_room) = (Instant::now(), regions.shared().space.takes_puts());
     let (mut all, mut is_done) = (regions.all(), has_room);
     all.sort_by_cached_key(|region| (region.data().has_counts(), region.id().0));
@@ -77,7 +77,7 @@ mod tests {
     use crate::test_store::TestStore;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn rounds_go_on_until_an_idle_replica_keeps_no_changes() {
+    async fn passes_go_on_until_an_idle_replica_keeps_no_changes() {
         let store = TestStore::open(1);
         let region = store.regions.get(RegionId(1)).expect("just created");
         while !region.leads() {
@@ -85,7 +85,7 @@ mod tests {
         }
         let before = region.data().max_applied();
         store.put(1, "k", 1).await;
-        let check = || (round(&store.regions, &|| true), region.data().remembers(before));
+        let check = || (pass(&store.regions, &|| true), region.data().remembers(before));
         assert_eq!([check(), check(), check()], [(false, true), (false, true), (true, false)]);
         drop(region);
         store.close().await;
@@ -100,7 +100,7 @@ mod tests {
         }
         let (db, head) = (store.host.db(), StoredKey::Counts { region: RegionId(1), part: CountsPart::Head });
         let stored_at = || {
-            round(&store.regions, &|| true);
+            pass(&store.regions, &|| true);
             let head = db.get_cf(db.cf_handle(EVENTS).expect("a family"), head.encode()).expect("readable")?;
             head.last_chunk().copied().map(i64::from_be_bytes)
         };

@@ -5,7 +5,7 @@
 //! 1. Data entries go to the state machine, with a batch that already contains the apply state. Host entries are applied by the host
 //!    itself.
 //! 2. The applied index that readers see is advanced.
-//! 3. The proposers get their results, together with those of the round's other regions (`results`).
+//! 3. The proposers get their results, together with those of the pass's other regions (`results`).
 //! 4. The raft worker is told.
 //!
 //! A region's data and its apply state are always in the same batch, so after a crash exactly a prefix of the log is applied.
@@ -125,10 +125,10 @@ impl Applier {
         while let Ok(task) = tasks.try_recv() {
             did = Did::Something;
             match task {
-                ApplyTask::Committed(round, sent) => {
-                    host.note_wait(core, &round, sent, now);
+                ApplyTask::Committed(pass, sent) => {
+                    host.note_wait(core, &pass, sent, now);
                     let may_wait = |committed: &Committed| committed.can_wait && !host.is_awaited(committed.region);
-                    ready.extend(round.into_iter().filter_map(|committed| match may_wait(&committed) {
+                    ready.extend(pass.into_iter().filter_map(|committed| match may_wait(&committed) {
                         true => later.add(committed, now),
                         false => Some(later.join(committed)),
                     }));
@@ -140,7 +140,7 @@ impl Applier {
                     other = Some(task);
                 }
             }
-            // Several rounds are taken only so that they wait for the disk together.
+            // Several passes are taken only so that they wait for the disk together.
             if other.is_some() || !is_cold || ready.bytes() >= bytes_max {
                 break;
             }
@@ -181,13 +181,13 @@ impl Applier {
 }
 
 impl Host<'_> {
-    /// Notes how long a round has waited for this thread.
-    fn note_wait(&self, core: &Core, round: &[Committed], sent: Now, now: Now) {
+    /// Notes how long a pass has waited for this thread.
+    fn note_wait(&self, core: &Core, pass: &[Committed], sent: Now, now: Now) {
         // These entries have not woken the thread.
-        let is_patient = round.iter().all(|committed| committed.can_wait);
+        let is_patient = pass.iter().all(|committed| committed.can_wait);
         let allowed = if is_patient { later::DELAY_MAX } else { Duration::ZERO };
         core.waits.note(Queue::Apply(self.thread), now.since(sent).saturating_sub(allowed), now);
-        if round.iter().any(|committed| committed.can_wait) {
+        if pass.iter().any(|committed| committed.can_wait) {
             core.waits.note_work(now);
         }
     }

@@ -20,7 +20,7 @@ pub(crate) use queues::ApplyQueues;
 pub(crate) enum ApplyTask {
     /// A new peer. It replaces everything known about its region.
     Register(Box<Delegate>),
-    /// The entries of one round of a worker, and when it passed them on.
+    /// The entries of one pass of a worker, and when it handed them on.
     Committed(Vec<Committed>, Now),
     /// A reader waits for entries of this region.
     Wanted(u64),

@@ -40,13 +40,13 @@ mod births;
 mod deaths;
 mod election_clocks;
 mod outbox;
-mod rounds;
+mod ticks;
 mod unfit;
 mod untold;
 
 use births::EarlyVotes;
 use election_clocks::ElectionClocks;
-use rounds::keep_awake;
+use ticks::keep_awake;
 use untold::Untold;
 
 /// How many notes, and how many pieces of mail, are taken before raft processes them.
@@ -408,14 +408,14 @@ impl Worker {
             if Now::monotonic() >= self.next_tick {
                 return;
             }
-            // New mail is taken between rounds, so that its entries share the next fsync.
+            // New mail is taken between passes, so that its entries share the next fsync.
             if !self.dirty.is_empty() {
                 self.drain();
             }
         }
     }
 
-    /// Writes the log once for all regions of the round.
+    /// Writes the log once for all regions of the pass.
     fn write(&mut self, effects: &mut Effects) {
         for (region, index) in self.compactions.drain(..) {
             effects.log.push(region, LogOp::Compact(index + 1));

@@ -53,15 +53,15 @@ impl RegionData {
         self.renew_counts(true, &|| true)
     }
 
-    /// Leaves little to do for [`Self::build_counts`], while it `goes_on`. Returns false if the next round should try again.
+    /// Leaves little to do for [`Self::build_counts`], while it `goes_on`. Returns false if the next pass should try again.
     ///
     /// # Errors
     /// The keys cannot be read.
     pub fn prepare_counts(&self, goes_on: &dyn Fn() -> bool) -> Result<bool, Damaged> {
         {
             let mut stored = self.stored.lock();
-            stored.rounds_to_wait = stored.rounds_to_wait.saturating_sub(1);
-            if stored.is_stopped || stored.rounds_to_wait > 0 && !self.has_counts() {
+            stored.passes_to_wait = stored.passes_to_wait.saturating_sub(1);
+            if stored.is_stopped || stored.passes_to_wait > 0 && !self.has_counts() {
                 return Ok(stored.is_stopped);
             }
         }

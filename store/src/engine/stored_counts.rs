@@ -29,8 +29,8 @@ use super::scan::Reader;
 use super::snapshot::Snapshot;
 use super::unreadable;
 
-/// For so many rounds after a restore has written, the keys are not walked unasked: its next part would make that useless.
-const RESTORE_ROUNDS: u32 = 5;
+/// For so many passes after a restore has written, the keys are not walked unasked: its next part would make that useless.
+const RESTORE_PASSES: u32 = 5;
 
 /// Counts are stored again after so many changes, or sooner in a small region. After a start, up to so many events are read.
 const CHANGES_MAX: u64 = 4_096;
@@ -42,8 +42,8 @@ pub struct Stored {
     pub(super) done: Option<(i64, KeyRange)>,
     /// How many changes were applied at that time.
     changes: u64,
-    /// See [`RESTORE_ROUNDS`].
-    pub(super) rounds_to_wait: u32,
+    /// See [`RESTORE_PASSES`].
+    pub(super) passes_to_wait: u32,
     /// See [`RegionData::stop_upkeep`].
     pub(super) is_stopped: bool,
 }
@@ -90,7 +90,7 @@ impl RegionData {
     /// Lets `batch` make the stored counts stale. None are stored while the result is kept.
     pub(super) fn outdate_counts(&self, batch: &mut WriteBatch) -> MutexGuard<'_, Stored> {
         let mut stored = self.stored.lock();
-        (stored.done, stored.rounds_to_wait) = (None, RESTORE_ROUNDS);
+        (stored.done, stored.passes_to_wait) = (None, RESTORE_PASSES);
         batch.delete_cf(Reader::now(&self.db).family(EVENTS), row(self.region, CountsPart::Head));
         stored
     }
@@ -106,7 +106,7 @@ impl RegionData {
         let (stored, inner) = (self.stored.lock(), self.inner.read());
         let published = &inner.published;
         let (Some((revision, range)), Some(counts)) = (&stored.done, &published.counts) else { return true };
-        // The events below the boundary stay for some more rounds.
+        // The events below the boundary stay for some more passes.
         let loses_events = *revision < self.boundary().max(published.events_mark) && *revision < published.applied;
         let changes_max = (world::limit(CHANGES_MAX as usize) as u64).min(counts.total() / 4 + 1);
         *range != published.range || loses_events || published.changes - stored.changes >= changes_max

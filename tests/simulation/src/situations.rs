@@ -287,7 +287,7 @@ fn interrupted(setup: Setup) -> Setup {
 }
 
 /// All disks are slow while raft snapshots are sent. A leader sends the entries after a snapshot only when it gets a heartbeat response. So
-/// they reach the follower in the same round only if that response has waited at the leader.
+/// they reach the follower in the same pass only if that response has waited at the leader.
 fn slow_snapshots(setup: Setup) -> Setup {
     let slow_disks = (1..=4).map(|server| (server, Duration::from_millis(150))).collect();
     Setup { slow_disks, requests: 25, races: false, leases: false, ..moves(setup) }

@@ -1,4 +1,4 @@
-//! Results of applied entries that are not reported yet. They are reported for all regions of a round at once, so that the threads that
+//! Results of applied entries that are not reported yet. They are reported for all regions of a pass at once, so that the threads that
 //! get them wake once, and their answers share frames.
 
 use crate::mail::Note;

@@ -26,7 +26,7 @@ pub(super) struct Members {
     strangers: Vec<PeerMeta>,
     /// Removed peers, and how many times they still have to be told so. This peer does that while it leads.
     farewells: Vec<(PeerMeta, u8)>,
-    /// Peers to tell in the next round that they do not belong to the region.
+    /// Peers to tell in the next pass that they do not belong to the region.
     dismissals: Vec<PeerMeta>,
 }
 
@@ -97,14 +97,14 @@ impl Members {
         false
     }
 
-    /// Tells a removed peer so in the next round.
+    /// Tells a removed peer so in the next pass.
     fn dismiss(&mut self, peer: PeerMeta) {
         if self.dismissals.len() < STRANGERS_MAX && !self.dismissals.iter().any(|known| known.id == peer.id) {
             self.dismissals.push(peer);
         }
     }
 
-    /// Whether there are peers to tell in the next round that they were removed.
+    /// Whether there are peers to tell in the next pass that they were removed.
     pub fn has_dismissals(&self) -> bool {
         !self.dismissals.is_empty()
     }

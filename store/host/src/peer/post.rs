@@ -180,7 +180,7 @@ mod tests {
         leader.mut_prs().get_mut(2).unwrap().become_replicate();
         leader.send_append(2);
         let whole = leader.msgs.pop().unwrap();
-        // In one round: an empty append, then a step back, as after a late rejection.
+        // In one pass: an empty append, then a step back, as after a late rejection.
         leader.send_append(2);
         leader.mut_prs().get_mut(2).unwrap().become_probe();
         leader.send_append(2);

@@ -14,7 +14,7 @@ use crate::storage::{SnapshotFiles, entry_bytes};
 use crate::support::Now;
 use crate::tasks::{Committed, HelperTask};
 
-/// Everything that the peers of a worker want done in one round.
+/// Everything that the peers of a worker want done in one pass.
 #[derive(Default)]
 pub(crate) struct Effects {
     /// Messages, each with the host it is sent to.
@@ -117,7 +117,7 @@ impl Peer {
         self.send(messages, now, effects);
         let committed = light.take_committed_entries();
         match &mut self.arrival {
-            // These entries follow the raft snapshot and came in the same round.
+            // These entries follow the raft snapshot and came in the same pass.
             Some(Arrival::Installing(withheld)) => *withheld = committed,
             _ => self.hand(committed, effects),
         }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Sleep relies on support between stores, not on heartbeats. While a store is promised support, its leaders cannot be replaced. While it
-//! holds support, its leaders need not ask. So a peer is woken by everything that affects this (`worker/rounds.rs`): a message, a proposal,
+//! holds support, its leaders need not ask. So a peer is woken by everything that affects this (`worker/ticks.rs`): a message, a proposal,
 //! a command, or a note from this host's threads; for a leader also by every change in the support held from a store of its region; for a
 //! follower by the end of the promise to its leader's store, including a restart of that store. In case this is incomplete, a patrol wakes
 //! every peer once in a long while.

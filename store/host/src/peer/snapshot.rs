@@ -28,15 +28,15 @@ const SAFE_VOTERS: usize = 3;
 
 /// An incoming raft snapshot.
 pub(super) enum Arrival {
-    /// raft has accepted it. These are its files; the next round has its intent written.
+    /// raft has accepted it. These are its files; the next pass has its intent written.
     Accepted(Box<(SnapshotManifest, SnapshotDir)>),
     /// A helper is writing its intent.
     Intending,
-    /// Its intent is durable. The next round cleans the log.
+    /// Its intent is durable. The next pass cleans the log.
     Intended(Box<Install>),
     /// Its data is being installed. These entries after it are already committed, and have to wait.
     Installing(Vec<Entry>),
-    /// Its data is installed. The next round passes these entries to the apply thread.
+    /// Its data is installed. The next pass hands these entries to the apply thread.
     Installed(Vec<Entry>),
 }
 

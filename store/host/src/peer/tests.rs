@@ -60,8 +60,8 @@ fn region() -> Region {
     }
 }
 
-/// One round of a worker. Returns the indexes that are passed to the apply thread.
-fn round(peer: &mut Peer, log: &MemoryLog, at: Now, env: &Env) -> Vec<u64> {
+/// One pass of a worker. Returns the indexes that are passed to the apply thread.
+fn pass(peer: &mut Peer, log: &MemoryLog, at: Now, env: &Env) -> Vec<u64> {
     let mut effects = Effects::default();
     if let Some(ready) = peer.collect(at, env, true, &mut effects) {
         log.write(std::mem::take(&mut effects.log), effects.sync).unwrap();
@@ -70,7 +70,7 @@ fn round(peer: &mut Peer, log: &MemoryLog, at: Now, env: &Env) -> Vec<u64> {
     if let Some(HelperTask::Intend(install)) = effects.installs.pop() {
         assert!(peer.collect(at, env, true, &mut effects).is_none(), "the intent comes first");
         peer.on_intended(install);
-        return round(peer, log, at, env);
+        return pass(peer, log, at, env);
     }
     effects.committed.iter().flat_map(|committed| &committed.entries).map(|entry| entry.index).collect()
 }
@@ -131,8 +131,8 @@ impl Follower {
         self.peer.step((LEADER, 1), 1, append, at, &self.env);
     }
 
-    fn round(&mut self, at: Now) -> Vec<u64> {
-        round(&mut self.peer, &self.log, at, &self.env)
+    fn pass(&mut self, at: Now) -> Vec<u64> {
+        pass(&mut self.peer, &self.log, at, &self.env)
     }
 }
 
@@ -143,12 +143,12 @@ fn entries_that_came_with_a_snapshot_wait_for_its_data() {
     let at = Now(0).plus(follower.env.timing.election() * 10);
     follower.snapshot(500, at);
     follower.entry_after(500, at);
-    assert_eq!(follower.round(at), [0; 0], "the data is not installed");
-    assert_eq!(follower.round(at), [0; 0], "it is still not installed");
+    assert_eq!(follower.pass(at), [0; 0], "the data is not installed");
+    assert_eq!(follower.pass(at), [0; 0], "it is still not installed");
     follower.peer.on_installed(Arc::new(Machine), ApplyState::at(500, Follower::TERM));
-    assert_eq!(follower.round(at), [501]);
+    assert_eq!(follower.pass(at), [501]);
     follower.entry_after(501, at);
-    assert_eq!(follower.round(at), [502], "only once, and the next one as usual");
+    assert_eq!(follower.pass(at), [502], "only once, and the next one as usual");
 }
 
 #[test]
@@ -156,10 +156,10 @@ fn changes_of_peers_from_before_a_snapshot_do_not_change_its_configuration() {
     let mut follower = Follower::new();
     let at = Now(0).plus(follower.env.timing.election() * 10);
     follower.snapshot(500, at);
-    follower.round(at);
+    follower.pass(at);
     follower.peer.on_installed(Arc::new(Machine), ApplyState::at(500, Follower::TERM));
     follower.entry_after(500, at);
-    assert_eq!(follower.round(at), [501]);
+    assert_eq!(follower.pass(at), [501]);
     // Arrives while the apply thread is still busy with entry 501, which adds a peer that does not exist any more.
     follower.snapshot(600, at);
     let add = Change { conf_ver: 1, version: 1, add: Some(PeerMeta::learner(14, 4)), ..Change::default() };
@@ -174,17 +174,17 @@ fn a_change_of_peers_is_applied_only_when_the_log_knows_durably_that_it_is_commi
     let mut follower = Follower::new();
     let at = Now(0).plus(follower.env.timing.election() * 10);
     follower.snapshot(500, at);
-    follower.round(at);
+    follower.pass(at);
     follower.peer.on_installed(Arc::new(Machine), ApplyState::at(500, Follower::TERM));
     let mut entry = Entry { index: 501, term: Follower::TERM, ..Entry::default() };
     entry.set_entry_type(EntryType::EntryConfChangeV2);
     let mut append = Follower::message(MessageType::MsgAppend);
     (append.index, append.log_term, append.entries) = (500, Follower::TERM, vec![entry].into());
     follower.peer.step((LEADER, 1), 1, append, at, &follower.env);
-    assert_eq!(follower.round(at), [0; 0]);
+    assert_eq!(follower.pass(at), [0; 0]);
     let heartbeat = Message { commit: 501, ..Follower::message(MessageType::MsgHeartbeat) };
     follower.peer.step((LEADER, 1), 1, heartbeat, at, &follower.env);
-    assert_eq!(follower.round(at), [501]);
+    assert_eq!(follower.pass(at), [501]);
     let commit = follower.log.raft_state(1).unwrap().map(|state| state.commit);
     assert_eq!((commit, follower.log.unsynced()), (Some(501), 0));
 }
@@ -217,7 +217,7 @@ impl Leader {
     fn hear(&mut self, kind: MessageType, conf_ver: u64, index: u64) -> bool {
         let message = Message { index, term: ApplyState::INITIAL.applied_term + 1, ..Follower::message(kind) };
         self.peer.step((LEADER, conf_ver), 1, message, Now(1), &self.env);
-        round(&mut self.peer, &self.log, Now(1), &self.env);
+        pass(&mut self.peer, &self.log, Now(1), &self.env);
         self.peer.raw.raft.lead_transferee.is_some()
     }
 
@@ -288,7 +288,7 @@ fn a_leader_that_has_to_greet_sends_heartbeats_with_the_next_tick_however_long_t
     let handle = PeerHandle::detached(&region);
     let mut peer = Peer::new(&env, handle, Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(Now(1), &env);
-    round(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, Now(1), &env);
     assert!(peer.is_leader());
     for tick in 0..40 {
         peer.greet();
@@ -296,7 +296,7 @@ fn a_leader_that_has_to_greet_sends_heartbeats_with_the_next_tick_however_long_t
         let sent = &peer.raw.raft.msgs;
         let heartbeats = sent.iter().filter(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
         assert_eq!(heartbeats.count(), 1, "tick {tick}");
-        round(&mut peer, &log, Now(1), &env);
+        pass(&mut peer, &log, Now(1), &env);
     }
 }
 
@@ -309,7 +309,7 @@ fn a_copy_of_a_leaders_folder_does_not_end_what_the_leader_was_promised() {
     let at = Now(0).plus(follower.env.timing.election() * 10);
     assert!(support.on_frame(LEADER.store_id, 1, &asks, at).is_some());
     follower.snapshot(500, at);
-    follower.round(at);
+    follower.pass(at);
     follower.peer.on_installed(Arc::new(Machine), ApplyState::at(500, Follower::TERM));
     follower.entry_after(500, at);
     let mut follows_after_vote_of = |incarnation, at| {
@@ -330,17 +330,17 @@ fn who_counts_on_a_leader_hears_of_the_end_of_its_term() {
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
     let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(Now(1), &env);
-    round(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, Now(1), &env);
     let term = handle.term();
     assert!(handle.is_leader(term));
     assert_eq!(handle.0.basis.load().term, term.0);
     let (sender, receiver) = std::sync::mpsc::channel();
     let done = Box::new(move |leads| sender.send(leads).unwrap());
     peer.command(Command::Confirm { term: term.0, done }, Now(1), &env);
-    round(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, Now(1), &env);
     assert!(receiver.try_recv().is_err(), "nothing of the term is applied yet");
     peer.give_up(term.0);
-    round(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, Now(1), &env);
     assert_eq!(receiver.try_recv(), Ok(false));
     assert!(!handle.is_leader(term));
     assert_eq!(handle.0.basis.load().term, 0);
@@ -353,7 +353,7 @@ fn a_sole_voter_does_not_lead_again_before_its_log_is_written() {
     let (store, guard) = (Arc::clone(&log) as _, VoteGuard::new(0, 0));
     let mut peer = Peer::new(&env, handle.clone(), Arc::new(Machine), store, None, ApplyState::INITIAL, guard);
     peer.campaign(Now(1), &env);
-    round(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, Now(1), &env);
     let term = handle.term().0;
     peer.propose(term, b"k=v".as_slice().into(), Box::new(|_| ()));
     // The first entry of the term is not applied yet, and the apply thread takes no more.
@@ -363,10 +363,10 @@ fn a_sole_voter_does_not_lead_again_before_its_log_is_written() {
     let ticks = 3 * env.timing.election_ticks;
     (0..ticks).for_each(|_| peer.tick(Now(1), &env, true));
     assert!(!peer.is_leader());
-    round(&mut peer, &log, Now(1), &env);
+    pass(&mut peer, &log, Now(1), &env);
     for _ in 0..ticks {
         peer.tick(Now(1), &env, true);
-        round(&mut peer, &log, Now(1), &env);
+        pass(&mut peer, &log, Now(1), &env);
     }
     assert!(peer.leads(term + 1), "once it is written, as usual");
 }
@@ -380,11 +380,11 @@ fn timeouts(seed: u64, terms: u64) -> Vec<usize> {
         let mut answer = Message { from: 11, to: 13, term: 100 + term, ..Message::default() };
         answer.set_msg_type(MessageType::MsgAppendResponse);
         peer.step((LEADER, 1), 1, answer, Now(1), &env);
-        round(&mut peer, &log, Now(1), &env);
+        pass(&mut peer, &log, Now(1), &env);
         let mut ticks = 0;
         while peer.raw.raft.state == StateRole::Follower {
             peer.tick(Now(1), &env, true);
-            round(&mut peer, &log, Now(1), &env);
+            pass(&mut peer, &log, Now(1), &env);
             ticks += 1;
         }
         ticks

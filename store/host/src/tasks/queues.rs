@@ -50,7 +50,7 @@ impl ApplyQueues {
     /// Passes a task to the threads that it concerns.
     pub fn send(&self, task: ApplyTask) {
         let region = match task {
-            ApplyTask::Committed(round, now) => return self.divide(round, now),
+            ApplyTask::Committed(pass, now) => return self.divide(pass, now),
             ApplyTask::Stop => return self.0.iter().for_each(|queue| queue.tasks.send(ApplyTask::Stop)),
             ApplyTask::Register(ref delegate) => delegate.handle.id(),
             ApplyTask::Wanted(region)
@@ -86,11 +86,11 @@ impl ApplyQueues {
         })
     }
 
-    fn divide(&self, mut round: Vec<Committed>, now: Now) {
+    fn divide(&self, mut pass: Vec<Committed>, now: Now) {
         for (thread, queue) in self.0.iter().enumerate().skip(1) {
-            queue.push(round.extract_if(.., |committed| self.thread_of(committed.region) == thread).collect(), now);
+            queue.push(pass.extract_if(.., |committed| self.thread_of(committed.region) == thread).collect(), now);
         }
-        self.0[0].push(round, now);
+        self.0[0].push(pass, now);
     }
 }
 
@@ -111,14 +111,14 @@ impl Queue {
         marks.front().map_or(Duration::ZERO, |(since, _)| now.since(*since))
     }
 
-    fn push(&self, round: Vec<Committed>, now: Now) {
-        if round.is_empty() {
+    fn push(&self, pass: Vec<Committed>, now: Now) {
+        if pass.is_empty() {
             return;
         }
-        self.sent.fetch_add(round.iter().map(|committed| committed.bytes).sum(), Ordering::AcqRel);
-        match round.iter().all(|committed| committed.can_wait) {
-            true => self.tasks.leave(ApplyTask::Committed(round, now)),
-            false => self.tasks.send(ApplyTask::Committed(round, now)),
+        self.sent.fetch_add(pass.iter().map(|committed| committed.bytes).sum(), Ordering::AcqRel);
+        match pass.iter().all(|committed| committed.can_wait) {
+            true => self.tasks.leave(ApplyTask::Committed(pass, now)),
+            false => self.tasks.send(ApplyTask::Committed(pass, now)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Outgoing messages: one frame for each host and round, split if it is large. Raft snapshots are sent separately.
+//! Outgoing messages: one frame for each host and pass, split if it is large. Raft snapshots are sent separately.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::peer::OutgoingSnapshot;
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
 impl Worker {
-    /// Sends what the round has collected so far.
+    /// Sends what the pass has collected so far.
     pub(super) fn send(&mut self, effects: &mut Effects) {
         if !effects.messages.is_empty() {
             metrics::counter!("braid_raft_messages_sent_total").increment(effects.messages.len() as u64);

@@ -31,7 +31,7 @@ fn flip(data: &RegionData, revision: i64, keys: impl IntoIterator<Item = u64>, a
     data.apply(&[txn], &[], &[], batch).expect("applied");
 }
 
-fn round(data: &RegionData) {
+fn pass(data: &RegionData) {
     assert_eq!((data.prepare_counts(&|| true), data.store_counts()), (Ok(true), Ok(())));
 }
 
@@ -39,9 +39,9 @@ fn round(data: &RegionData) {
 fn stored() -> (Disk, RegionData) {
     let disk = Disk::default();
     let data = start(&disk, 1);
-    round(&data);
+    pass(&data);
     flip(&data, 10, 0..KEYS, false);
-    round(&data);
+    pass(&data);
     (disk, data)
 }
 
@@ -65,7 +65,7 @@ fn they_are_exact_whenever_the_process_ends() {
             let first = random.below(2 * KEYS);
             flip(&data, data.max_applied() + 1, first..=first + random.below(1_200), false);
             if random.below(2) == 0 {
-                round(&data);
+                pass(&data);
             }
         }
         data = start(&disk, number);
@@ -78,7 +78,7 @@ fn the_first_count_of_a_whole_region_reads_no_keys() {
     let (disk, data) = stored();
     let left = Region { end: key(2_000), ..region() };
     data.on_region(&left);
-    round(&data);
+    pass(&data);
     data.boundary.raise(99).expect("written");
     let whole = start(&disk, 2);
     let (data, before) = (RegionData::open(whole.database(), &left, Arc::clone(&whole.boundary)), rows_read());
@@ -96,7 +96,7 @@ fn a_share_that_arrives_late_is_counted_once() {
     let lock = Some(pb::StoredLock { token, ranges, floor: 11, ..Default::default() });
     data.apply(&[], &[pb::LockRow { key: key(0), token, lock }], &[], WriteBatch::default()).expect("applied");
     flip(&data, 13, 100..200, false);
-    round(&data);
+    pass(&data);
     flip(&data, 12, 0..9, false);
     assert!(are_loaded(&start(&disk, 2)));
 }
@@ -109,7 +109,7 @@ fn they_are_stale_after_an_older_version_has_had_the_folder() {
     assert!(!are_loaded(&start(&disk, 3)));
     let data = start(&disk, 4);
     assert!(!are_loaded(&data));
-    round(&data);
+    pass(&data);
     assert!(are_loaded(&start(&disk, 5)));
 }
 
@@ -129,7 +129,7 @@ fn they_are_stale_after_changes_that_no_later_event_shows() {
         data.stop_upkeep();
         forget_counts(&data.db, data.region()).expect("written");
         flip(data, 11, [0], false);
-        round(data);
+        pass(data);
     };
     let cases: [fn(&RegionData); 4] = [restored, loaded, compacted, replaced];
     for (case, change) in cases.into_iter().enumerate() {
@@ -143,7 +143,7 @@ fn they_are_stale_after_changes_that_no_later_event_shows() {
 fn the_last_keys_are_found_through_them_at_any_revision() {
     let ((_disk, data), mut random) = (stored(), Dice(3));
     flip(&data, 11, 2_000..2 * KEYS, false);
-    round(&data);
+    pass(&data);
     for _ in 0..30 {
         let range = KeyRange { start: key(random.below(1_000)), end: key(1_000 + random.below(2 * KEYS)) };
         let (revision, max_mod_revision) = (10 + random.below(2) as i64, 10 * random.below(2) as i64);
